@@ -57,8 +57,8 @@ def standin_backend(job: JobFile, slots: dict[str, int], roster_size: int) -> tu
     return backend, nominal_costs(job, backend.size)
 
 
-def plain_backend(job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, Costs]:
+def shares_backend(job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, Costs]:
     """Ops on shares of slots instead of tensors, so that the final weights tell the slots in them."""
-    from fog_learning.backend.plain import PlainBackend
+    from fog_learning.backend.shares import SharesBackend
 
-    return PlainBackend(job, slots, roster_size), nominal_costs(job, 256)
+    return SharesBackend(job, slots, roster_size), nominal_costs(job, 256)

@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from fog_learning.backend.torch import TorchBackend
 from fog_learning.job.sections import Data, JobFile, Partition, Privacy, Train
-from fog_learning.ops.values import Weights
+from fog_learning.ops.average import on_grid
+from fog_learning.ops.values import Weights, as_arrays
 
 JOB: Final = JobFile(
     name="digits",
@@ -36,3 +37,9 @@ def first_of(backend: TorchBackend) -> Weights:
 def equal(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> bool:
     """Same names in the same order, same bits."""
     return list(one) == list(other) and all(torch.equal(one[name], other[name]) for name in one)
+
+
+def gridded(weights: Weights) -> Weights:
+    """On the grid of updates, in place."""
+    on_grid(as_arrays(weights))
+    return weights

@@ -25,7 +25,7 @@ OpResult = tuple[dict[str, Any], dict[str, float]]
 BACKENDS: Final = {
     "torch": ("fog_learning.backend.torch", "TorchBackend"),
     "standin": ("fog_learning.backend.standin", "StandinBackend"),
-    "plain": ("fog_learning.backend.plain", "PlainBackend"),
+    "shares": ("fog_learning.backend.shares", "SharesBackend"),
 }
 """Name -> (module, class). A module is imported when its backend is opened."""
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
-from importlib import import_module
 from typing import Any
 
+import numpy as np
 import torch
 from msgspec.structs import replace
 
@@ -15,6 +15,7 @@ from fog_common.errors import OpError
 from fog_common.telemetry.speed import Speed
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import ExampleSet, Inputs
+from fog_learning.backend.arrays import run_plain
 from fog_learning.backend.base import OpResult
 from fog_learning.backend.batches import Batches
 from fog_learning.backend.device import Device
@@ -25,9 +26,10 @@ from fog_learning.backend.tensors import TensorBackend
 from fog_learning.data import Columns, Dataset, load_dataset
 from fog_learning.job.sections import Data, JobFile
 from fog_learning.methods import method_of
+from fog_learning.ops.arrays import ARRAY_TYPES, Arrays
 from fog_learning.ops.losses import LOSSES
-from fog_learning.ops.row import Arguments
-from fog_learning.ops.values import Weights, decode, encode
+from fog_learning.ops.row import Arguments, function_of
+from fog_learning.ops.values import NAMES, Weights, as_arrays, as_weights, decode, encode
 
 Operation = Callable[[TensorBackend, str, dict[str, Any], Arguments], OpResult]
 
@@ -113,16 +115,36 @@ class TorchBackend:
         self.rows.assign(self.slots.values(), roster_size)
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-        """An op that the job's method names."""
-        module, _, function = self._method.op(op).function.partition(":")
-        operation: Operation = getattr(import_module(module), function)
-        return operation(self, task, dict(inputs), dict(numbers))
+        """An op that the job's method names. A plain one works on the memory of the tensors."""
+        row = self._method.op(op)
+        if row.engine != "plain":
+            operation: Operation = function_of(row.function)
+            return operation(self, task, dict(inputs), dict(numbers))
+        arrays = {name: as_arrays(value) if isinstance(value, dict) else value for name, value in inputs.items()}
+        outputs, measured = run_plain(self, row, task, arrays, numbers)
+        return {name: inputs[name] if value is arrays.get(name) else as_weights(value) for name, value in outputs.items()}, measured
 
     def encode(self, value: Weights) -> bytearray:
         return encode(value)
 
     def decode(self, content: bytes | bytearray | memoryview) -> Weights:
         return decode(content)
+
+    # -- ArrayBackend ----------------------------------------------------------------------
+
+    @property
+    def untrained(self) -> frozenset[str]:
+        return self.models.untrained
+
+    def first_arrays(self) -> Arrays:
+        return as_arrays(self.models.first_weights())
+
+    def dtype_of(self, name: str) -> np.dtype[Any]:
+        own = self.models.first_weights() if self.models.spec.factory else Weights()
+        return ARRAY_TYPES[NAMES[own[name].dtype if name in own else self.dtype]]
+
+    def count_rows(self, slot: int) -> int:
+        return len(self.rows.train(slot))
 
     # -- TensorBackend, beside models, rows, batches and loss ------------------------------
 

@@ -14,7 +14,7 @@ from fog_learning.ops.row import Op, combined, counted_steps, one_step
 __all__ = ["OPS", "Op", "rows"]
 
 _ROWS: Final = (
-    Op(name="init", function="fog_learning.ops.train:init", family="train"),
+    Op(name="init", function="fog_learning.ops.first:init", family="train", engine="plain"),
     Op(
         name="train",
         function="fog_learning.ops.train:train",
@@ -37,22 +37,23 @@ _ROWS: Final = (
         tells="rating",
         flops=lambda work, numbers: work.batch,
     ),
-    Op(name="accumulate", function="fog_learning.ops.average:accumulate", family="average"),
-    Op(name="mean", function="fog_learning.ops.average:mean", family="average"),
-    Op(name="vet", function="fog_learning.ops.vetting:vet", family="average"),
+    Op(name="accumulate", function="fog_learning.ops.average:accumulate", family="average", engine="plain"),
+    Op(name="mean", function="fog_learning.ops.average:mean", family="average", engine="plain"),
+    Op(name="vet", function="fog_learning.ops.vetting:vet", family="average", engine="plain"),
     Op(
         name="combine",
         function="fog_learning.ops.combine:combine",
         family="average",
+        engine="plain",
         flops=lambda work, numbers: combined(work.parameters, float(numbers["updates"]), str(numbers["rule"])),
     ),
-    Op(name="server_opt", function="fog_learning.ops.average:server_opt", family="average"),
-    Op(name="pair", function="fog_learning.ops.consensus:pair", family="consensus"),
-    Op(name="mix", function="fog_learning.ops.consensus:mix", family="consensus"),
-    Op(name="settle", function="fog_learning.ops.consensus:settle", family="consensus"),
-    Op(name="join", function="fog_learning.ops.consensus:join", family="consensus"),
-    Op(name="sketch", function="fog_learning.ops.consensus:sketch", family="consensus"),
-    Op(name="spread", function="fog_learning.ops.consensus:spread", family="consensus"),
+    Op(name="server_opt", function="fog_learning.ops.average:server_opt", family="average", engine="plain"),
+    Op(name="pair", function="fog_learning.ops.consensus:pair", family="consensus", engine="plain"),
+    Op(name="mix", function="fog_learning.ops.consensus:mix", family="consensus", engine="plain"),
+    Op(name="settle", function="fog_learning.ops.consensus:settle", family="consensus", engine="plain"),
+    Op(name="join", function="fog_learning.ops.consensus:join", family="consensus", engine="plain"),
+    Op(name="sketch", function="fog_learning.ops.consensus:sketch", family="consensus", engine="plain"),
+    Op(name="spread", function="fog_learning.ops.consensus:spread", family="consensus", engine="plain"),
     Op(name="split_init", function="fog_learning.ops.split:split_init", family="split"),
     Op(
         name="front_forward",
@@ -142,7 +143,7 @@ _ROWS: Final = (
     Op(name="share_rows", function="fog_learning.ops.sharing:share_rows", family="other", rows=True),
     Op(name="receive_rows", function="fog_learning.ops.moving:receive_rows", family="other", rows=True),
     Op(name="check_rows", function="fog_learning.ops.moving:check_rows", family="other"),
-    Op(name="plan_rows", function="fog_learning.ops.planning:plan_rows", family="other", rows=True),
+    Op(name="plan_rows", function="fog_learning.ops.planning:plan_rows", family="other", engine="plain", rows=True),
     Op(
         name="train_interval",
         function="fog_learning.ops.moving:train_interval",

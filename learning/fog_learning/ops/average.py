@@ -8,17 +8,16 @@ ordinary rounding. A weight moves by at most 2^-33 ≈ 1.2e-10 on its way to the
 
 from __future__ import annotations
 
+from math import isfinite
 from typing import Any, Final
 
 import numpy as np
-import torch
-from torch import Tensor
 
 from fog_common.errors import OpError
+from fog_learning.backend.arrays import ArrayBackend
 from fog_learning.backend.base import OpResult
-from fog_learning.backend.tensors import TensorBackend
+from fog_learning.ops.arrays import Array, Arrays, narrowed, widened
 from fog_learning.ops.row import Arguments
-from fog_learning.ops.values import Weights
 from fog_learning.ops.vetting import is_finite, require_fit
 
 COUNT: Final = "#n"
@@ -26,11 +25,11 @@ COUNT_GRID: Final = 2.0**20
 """Steps per 1, for n: that of a late update is a fraction, and on this grid Σ n is exact in every order."""
 GRID: Final = 2.0**32
 """Steps per 1, for weights."""
-BLOCK: Final = 131_072
-"""Values at a time: the block in float64 stays in the second-level cache between its two passes. Measured with 4 Ki to 256 Ki values."""
+BLOCK: Final = 32_768
+"""Values at a time: a block in float64 stays in the second-level cache between its passes."""
 
 
-def accumulate(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def accumulate(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """sum += n·add, in place. sum None: a new one. add may be a sum itself (of a part of the tree); then n is not used.
 
     like: the weights from which another node made `add`, which must fit them (`vet`). OpError if it does not: the sum is unchanged then.
@@ -42,45 +41,57 @@ def accumulate(backend: TensorBackend, task: str, inputs: dict[str, Any], number
     n = float(add[COUNT]) if is_sum else round(float(numbers["n"]) * COUNT_GRID) / COUNT_GRID
     if not 0 < n < 2**32:
         raise OpError(f"an update of {float(numbers.get('n', n)):g} examples cannot be averaged")
+    first = total is None
     if total is None:
-        names = [name for name in add if name != COUNT]
-        # memory from numpy comes in huge pages where the system has them: a large sum is touched for the first time in a fifth of the time
-        total = Weights({name: torch.from_numpy(np.zeros(add[name].shape)) for name in names})
-        total[COUNT] = torch.zeros((), dtype=torch.float64)
+        total = Arrays({name: np.empty(tensor.shape) for name, tensor in add.items() if name != COUNT})
+        total[COUNT] = np.zeros(())
     _same(total, add)
     total = total.own()
     for name, tensor in add.items():
-        if name == COUNT:
-            continue
-        if is_sum:
-            total[name].add_(tensor)
-        else:
-            add_multiple(total[name], tensor, n)
+        if name != COUNT:
+            add_multiple(total[name], tensor, 1.0 if is_sum else n, first)
     total[COUNT] += n
     return {"sum": total}, {"n": float(total[COUNT])}
 
 
-def add_multiple(total: Tensor, tensor: Tensor, n: float) -> None:
-    """total += n · tensor. total: contiguous float64. A fractional n leaves the grid: its products are put back on it."""
-    parts, sums = tensor.reshape(-1).split(BLOCK), total.reshape(-1).split(BLOCK)
-    if n == int(n):
-        torch._foreach_add_(sums, parts, alpha=n)  # widens one block at a time, which is still in the cache when it is added
-    else:
-        for part, out in zip(parts, sums, strict=True):
-            out.add_(part.to(torch.float64).mul_(n * GRID).round_(), alpha=1.0 / GRID)
+def add_multiple(total: Array, tensor: Array, n: float, first: bool = False) -> None:
+    """total += n · tensor; first: total = n · tensor. total: contiguous float64. A fractional n leaves the grid: its products are put back on it."""
+    scratch = np.empty(min(BLOCK, total.size))
+    for sums, part in zip(_blocks(total), _blocks(tensor), strict=True):
+        product = sums if first else scratch[: len(part)]
+        product[:] = part
+        if n == int(n):
+            product *= n
+        else:
+            product *= n * GRID
+            _to_grid(product)
+        if not first:
+            np.add(sums, product, out=sums)
 
 
-def on_grid(weights: Weights) -> Weights:
+def on_grid(weights: Arrays) -> Arrays:
     """Its float32 tensors rounded to the grid, in place (the caller's own memory). A value too large for the grid stays as it is."""
     for tensor in weights.values():
-        if tensor.dtype == torch.float32:
-            for part in tensor.reshape(-1).split(BLOCK):
-                rounded = (part * GRID).round_().mul_(1.0 / GRID)
-                part.copy_(rounded if is_finite(rounded) else torch.where(torch.isfinite(rounded), rounded, part))
+        for part in _blocks(tensor) if tensor.dtype == np.float32 else ():
+            if isfinite(np.vdot(part, part)):  # so no value is above 2^64
+                _to_grid(np.multiply(part, GRID, out=part))
+            else:
+                small = np.abs(part) < 1.0
+                part[small] = _to_grid(part[small] * GRID)
     return weights
 
 
-def mean(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def _to_grid(steps: Array) -> Array:
+    """Numbers of grid steps become the nearest values of the grid, in place."""
+    return np.multiply(np.rint(steps, out=steps), 1.0 / GRID, out=steps)
+
+
+def _blocks(tensor: Array) -> list[Array]:
+    flat = tensor.reshape(-1)
+    return [flat[first : first + BLOCK] for first in range(0, len(flat), BLOCK)]
+
+
+def mean(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """weights: Σ n·w / Σ n in the dtype of the model; blocks that the sum lacks come from `base`, if given. bytes: their size.
 
     OpError if there is no update or the mean of a trained tensor is not finite.
@@ -89,29 +100,29 @@ def mean(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arg
     if total is None or not float(total[COUNT]):
         raise OpError("no update to average; the method should have kept the round open")
     n = float(total[COUNT])
-    state = backend.models.first_weights()
     base = inputs.get("base") or {}
-    weights = Weights({name: tensor for name, tensor in base.items() if name not in total})
+    weights = on_grid(Arrays({name: tensor.copy() for name, tensor in base.items() if name not in total}))
     for name, tensor in total.items():
         if name != COUNT:
-            dtype = state[name].dtype if name in state else backend.dtype
-            weights[name] = divided(tensor, n, dtype)
-            if name not in backend.models.untrained and not is_finite(weights[name]):
+            weights[name], finite = _divided(tensor, n, backend.dtype_of(name))
+            if not finite and name not in backend.untrained:
                 raise OpError(f"the mean of {name} is not finite: an update holds NaN, infinity or values beyond 1e28")
-    return {"weights": on_grid(weights)}, {"n": n, "bytes": float(weights.size_bytes)}
+    return {"weights": weights}, {"n": n, "bytes": float(weights.size_bytes)}
 
 
-def divided(total: Tensor, by: float, dtype: torch.dtype) -> Tensor:
-    """total / by, rounded once to dtype (whole-number dtypes: to the nearest)."""
-    flat = total.reshape(-1)
-    result = torch.empty(len(flat), dtype=dtype)
-    for first in range(0, len(flat), BLOCK):
-        part = flat[first : first + BLOCK] / by
-        result[first : first + BLOCK] = part if dtype.is_floating_point else part.round_()
-    return result.reshape(total.shape)
+def _divided(total: Array, by: float, dtype: np.dtype[Any]) -> tuple[Array, bool]:
+    """(total / by, rounded to dtype and, as float32, to the grid; whether all of it is finite)."""
+    result, finite = np.empty(total.shape, dtype), True
+    for sums, part in zip(_blocks(total), _blocks(result), strict=True):
+        if dtype == np.float32 and is_finite(_to_grid(np.divide(sums, by / GRID, out=part))):
+            continue
+        part[:] = narrowed(sums / by, dtype)
+        on_grid(Arrays({"part": part}))
+        finite = finite and is_finite(part)
+    return result, finite
 
 
-def server_opt(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def server_opt(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """Server optimisers of Reddi et al. 2021 (FedOpt), with Δ = mean - weights.
 
     momentum (Hsu et al. 2019): m = beta1 m + Δ, w += lr m. adam: m = beta1 m + (1-beta1) Δ, v = beta2 v + (1-beta2) Δ²,
@@ -125,34 +136,43 @@ def server_opt(backend: TensorBackend, task: str, inputs: dict[str, Any], number
         raise OpError(f"there is no server optimiser {kind!r}; known: momentum, adam, yogi")
     adaptive = kind != "momentum"
     eps = float(numbers["eps"]) if adaptive else 0.0
-    trained = {name: tensor for name, tensor in weights.items() if name not in backend.models.untrained}
-    m = inputs["m"].own() if inputs.get("m") is not None else Weights({name: torch.zeros_like(w) for name, w in trained.items()})
-    new, outputs = Weights(), {}
-    v = Weights()
+    trained = {name: tensor for name, tensor in weights.items() if name not in backend.untrained}
+    m = inputs["m"].own() if inputs.get("m") is not None else Arrays({name: np.zeros(w.shape, w.dtype) for name, w in trained.items()})
+    new, outputs = Arrays(), {}
+    v = Arrays()
     if adaptive:
         beta2 = float(numbers["beta2"])
-        v = inputs["v"].own() if inputs.get("v") is not None else Weights({name: torch.full_like(w, eps**2) for name, w in trained.items()})
+        v = inputs["v"].own() if inputs.get("v") is not None else Arrays({name: np.full(w.shape, eps**2, w.dtype) for name, w in trained.items()})
         outputs["v"] = v
     for name, old in weights.items():
         if name not in trained:
-            new[name] = average[name].clone()
+            new[name] = average[name].copy()
             continue
         delta = average[name] - old
+        m[name] *= beta1
         if not adaptive:
-            m[name].mul_(beta1).add_(delta)
-            new[name] = old.add(m[name], alpha=lr)
+            m[name] += delta
+            new[name] = _fused(old.copy(), lr, m[name])
             continue
-        m[name].mul_(beta1).add_(delta, alpha=1 - beta1)
-        square = delta.square()
+        _fused(m[name], 1 - beta1, delta)
+        square = np.square(delta)
         if kind == "adam":
-            v[name].mul_(beta2).add_(square, alpha=1 - beta2)
+            v[name] *= beta2
+            _fused(v[name], 1 - beta2, square)
         else:
-            v[name].addcmul_(square, torch.sign(v[name] - square), value=-(1 - beta2))
-        new[name] = old.addcdiv(m[name], v[name].sqrt().add_(eps), value=lr)
+            v[name] -= (1 - beta2) * square * np.sign(v[name] - square)
+        new[name] = np.asarray(old + lr * m[name] / (np.sqrt(v[name]) + eps), old.dtype)
     return {"weights": new, "m": m, **outputs}, {}
 
 
-def _same(one: dict[str, Tensor], other: dict[str, Tensor]) -> None:
+def _fused(total: Array, factor: float, tensor: Array) -> Array:
+    """total += factor · tensor, in place; a product of float32 is not rounded before it is added. total: contiguous."""
+    for sums, part in zip(_blocks(total), _blocks(tensor), strict=True):
+        np.add(sums, widened(part) * float(total.dtype.type(factor)), out=sums)
+    return total
+
+
+def _same(one: dict[str, Array], other: dict[str, Array]) -> None:
     """OpError unless both hold the same names and shapes."""
     missing = [name for name in one if name not in other and name != COUNT] or [name for name in other if name not in one and name != COUNT]
     if missing:

@@ -12,54 +12,49 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 import numpy as np
-import torch
-from torch import Tensor
 
 from fog_common.errors import OpError
+from fog_learning.backend.arrays import ArrayBackend
 from fog_learning.backend.base import OpResult
-from fog_learning.backend.tensors import TensorBackend
 from fog_learning.job.aggregation import applied
+from fog_learning.ops.arrays import Array, Arrays, blocks_of, narrowed, widened
 from fog_learning.ops.average import on_grid
 from fog_learning.ops.row import Arguments
-from fog_learning.ops.values import Weights, blocks_of, only
 from fog_learning.ops.vetting import require_fit
 
 SPAN: Final = 1 << 18
 """Values of a block of all updates together; fastest of 2^14 to 2^22."""
 
-Array = np.ndarray[Any, Any]
 
-
-def combine(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def combine(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """weights: one model of add0, add1 … (`updates` of them), which were trained from `like`; those that do not fit it are left out.
 
     rule, byzantine, clip: as in the job's section `aggregation`, 0 for None; without: as in `vet`. clipped weighs update i by its examples n{i},
     every other rule counts each once. Gives bytes, and median = 1 if too few updates came for the rule. OpError without an update that fits.
     """
-    like = only(inputs["like"], blocks_of(numbers.get("without")), inside=False)
+    like = inputs["like"].only(blocks_of(numbers.get("without")), inside=False)
     fitting = [i for i in range(int(numbers["updates"])) if _fits(inputs[f"add{i}"], like)]
     if not fitting:
         raise OpError("no update to combine; the method should have kept the round open")
     updates = [inputs[f"add{i}"] for i in fitting]
     rule, f = applied(str(numbers["rule"]), int(numbers["byzantine"]), len(updates))
-    trained = [name for name in like if name not in backend.models.untrained]
+    trained = [name for name in like if name not in backend.untrained]
     shares: Array | None = None
     if rule in ("krum", "multi_krum"):
         shares = krum(updates, like, trained, f, 1 if rule == "krum" else len(updates) - f - 2)
     elif rule == "clipped":
         shares = clipped(updates, like, trained, np.array([float(numbers[f"n{i}"]) for i in fitting]), float(numbers["clip"]))
     middle = (len(updates) - 1) // 2
-    weights = Weights()
+    weights = Arrays()
     for name, tensor in like.items():
-        flat, rows = torch.empty(tensor.numel(), dtype=tensor.dtype), [update[name] for update in updates]
+        flat, rows = np.empty(tensor.size, dtype=tensor.dtype), [update[name] for update in updates]
         for first, block in blocks(rows):
             if shares is not None and name in trained:
-                base = tensor.reshape(-1)[first : first + block.shape[1]].double().numpy()
+                base = widened(tensor.reshape(-1)[first : first + block.shape[1]])
                 mixed = base + shares @ (block - base)
             else:
                 mixed = trimmed(block, f if rule == "trimmed_mean" and name in trained else middle)
-            part = torch.from_numpy(mixed)
-            flat[first : first + len(part)] = part if tensor.is_floating_point() else part.round_()
+            flat[first : first + len(mixed)] = narrowed(mixed, tensor.dtype)
         weights[name] = flat.reshape(tensor.shape)
     few = float(rule != str(numbers["rule"]))
     return {"weights": on_grid(weights)}, {"bytes": float(weights.size_bytes), "median": few}
@@ -71,12 +66,11 @@ def trimmed(block: Array, f: int) -> Array:
     return ordered[f : len(ordered) - f].mean(axis=0, dtype=np.float64)
 
 
-def krum(updates: Sequence[Weights], like: Weights, names: Sequence[str], f: int, most: int) -> Array:
+def krum(updates: Sequence[Arrays], like: Arrays, names: Sequence[str], f: int, most: int) -> Array:
     """Shares of the updates in the result: alike for the `most` with the smallest sum of squared distances to their n - f - 2 nearest."""
     products = np.zeros((len(updates), len(updates)))
     for away in _away(updates, like, names):
-        rows = torch.from_numpy(away)  # numpy's own product takes threads that the job was not given
-        products += (rows @ rows.T).numpy()
+        products += away @ away.T
     squares = products.diagonal()
     with np.errstate(invalid="ignore"):
         distances = np.nan_to_num(squares[:, None] + squares - 2 * products, nan=np.inf, posinf=np.inf)
@@ -87,7 +81,7 @@ def krum(updates: Sequence[Weights], like: Weights, names: Sequence[str], f: int
     return shares
 
 
-def clipped(updates: Sequence[Weights], like: Weights, names: Sequence[str], n: Array, clip: float) -> Array:
+def clipped(updates: Sequence[Arrays], like: Arrays, names: Sequence[str], n: Array, clip: float) -> Array:
     """Shares of the updates' ways from `like`: by examples, less for a way that is longer than `clip` (0: than the median)."""
     squares = np.zeros(len(updates))
     for away in _away(updates, like, names):
@@ -97,23 +91,23 @@ def clipped(updates: Sequence[Weights], like: Weights, names: Sequence[str], n: 
     return n / n.sum() * np.minimum(1.0, longest / np.maximum(lengths, np.finfo(np.float64).tiny))
 
 
-def blocks(rows: Sequence[Tensor]) -> Iterator[tuple[int, Array]]:
+def blocks(rows: Sequence[Array]) -> Iterator[tuple[int, Array]]:
     """(first coordinate, values (updates, coordinates)) of one tensor of all updates, block by block."""
     flat, step = [row.reshape(-1) for row in rows], max(256, SPAN // len(rows))
     for first in range(0, len(flat[0]), step):
-        block = torch.stack([row[first : first + step] for row in flat])
-        yield first, (block if block.dtype in (torch.float32, torch.float64) else block.double()).numpy()
+        block = np.stack([row[first : first + step] for row in flat])
+        yield first, block if block.dtype == np.float32 else widened(block)
 
 
-def _away(updates: Sequence[Weights], like: Weights, names: Sequence[str]) -> Iterator[Array]:
+def _away(updates: Sequence[Arrays], like: Arrays, names: Sequence[str]) -> Iterator[Array]:
     """Ways (updates, coordinates) of the updates from `like`, in float64, block by block."""
     for name in names:
-        base = like[name].reshape(-1).double().numpy()
+        base = like[name].reshape(-1)
         for first, block in blocks([update[name] for update in updates]):
-            yield block - base[first : first + block.shape[1]]
+            yield block - widened(base[first : first + block.shape[1]])
 
 
-def _fits(update: Weights, like: Weights) -> bool:
+def _fits(update: Arrays, like: Arrays) -> bool:
     try:
         require_fit(update, like)
     except OpError:

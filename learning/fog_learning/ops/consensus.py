@@ -13,21 +13,19 @@ from math import sqrt
 from typing import Any, Final
 
 import numpy as np
-import torch
-from torch import Tensor
 
 from fog_common.errors import OpError
+from fog_learning.backend.arrays import ArrayBackend
 from fog_learning.backend.base import OpResult
-from fog_learning.backend.tensors import TensorBackend
+from fog_learning.ops.arrays import TRACE, Array, Arrays, blocks_of, narrowed, widened
 from fog_learning.ops.row import Arguments
-from fog_learning.ops.values import TRACE, Weights, blocks_of, only
 from fog_learning.ops.vetting import require_fit
 
 BLOCKS: Final = 8
 """Of a sketch. In a single block, two values that differ and share a place may hide each other."""
 
 
-def pair(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def pair(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """value: y = n·weights; sent: y in the dtypes of the model.
 
     before: weights = before + gain·(weights - before) first. What no gradient changes (running means and variances, counters) goes at
@@ -37,11 +35,11 @@ def pair(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arg
     if not 0 < n < 2**53:
         raise OpError(f"weights of {n:g} examples cannot be averaged")
     weights = _stepped(backend, inputs["weights"], inputs["before"], float(numbers["gain"])) if "before" in inputs else inputs["weights"]
-    value = Weights({name: tensor.double().mul_(n) if tensor.dtype != torch.float64 else tensor * n for name, tensor in weights.items()})
-    return {"value": value, "sent": _narrowed(backend, value)}, {}
+    value = Arrays({name: np.asarray(np.multiply(tensor, n, dtype=np.float64)) for name, tensor in weights.items()})
+    return {"value": value, "sent": _as_sent(backend, value)}, {}
 
 
-def mix(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """One turn, in place: value += sum_i w{i}·(from{i} - sent). change: Euclidean norm of the addition.
 
     bad = i + 1: from{i} does not fit `sent` (`vet`), and nothing has changed. clip: of a difference from{i}/m{i} - sent/m that is longer,
@@ -60,56 +58,53 @@ def mix(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Argu
         others = [(w * kept[f"kept{i}"], other) for i, (w, other) in enumerate(others)]
     square = 0.0
     for name, tensor in value.items():
-        mine = sent[name].double()
-        added = torch.zeros_like(tensor)
+        mine, added, difference = widened(sent[name]), np.zeros(tensor.shape), np.empty(tensor.shape)
         for w, other in others:
-            difference = other[name].double().sub_(mine) if other[name].dtype != torch.float64 else other[name] - mine
-            if name in backend.models.untrained:  # a mask may hold infinity, which differs from itself by NaN
-                difference.masked_fill_(other[name] == sent[name], 0.0)
-            added.add_(difference, alpha=w)
-        tensor.add_(added)
-        square += float(added.square().sum())
-    return {"value": value, "sent": _narrowed(backend, value)}, {"change": sqrt(square), **kept}
+            np.subtract(other[name], mine, out=difference)
+            if name in backend.untrained:  # a mask may hold infinity, which differs from itself by NaN
+                difference[other[name] == sent[name]] = 0.0
+            difference *= w
+            added += difference
+        np.add(tensor, added, out=tensor)
+        square += _square(added)
+    return {"value": value, "sent": _as_sent(backend, value)}, {"change": sqrt(square), **kept}
 
 
-def _kept(backend: TensorBackend, other: Weights, m: float, mine: Weights, n: float, clip: float) -> float:
+def _kept(backend: ArrayBackend, other: Arrays, m: float, mine: Arrays, n: float, clip: float) -> float:
     """min(1, clip / |other/m - mine/n|), over the tensors that are trained: the same at both ends of a link."""
-    names = [name for name in sorted(mine) if name not in backend.models.untrained]
-    length = sqrt(sum(float((other[name].double() / m - mine[name].double() / n).square().sum()) for name in names))
+    names = [name for name in sorted(mine) if name not in backend.untrained]
+    length = sqrt(sum(_square(widened(other[name]) / m - widened(mine[name]) / n) for name in names))
     return min(1.0, clip / length) if length else 1.0
 
 
-def settle(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def settle(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """weights: y / m in the dtypes of the model; with of > 1 only slice `part` of `of`, flat, under the name `slice`."""
     m, part, of = float(numbers["m"]), int(numbers.get("part", 0)), int(numbers.get("of", 1))
-    value: Weights = inputs["value"]
+    value: Arrays = inputs["value"]
     if of == 1:
-        state = backend.models.first_weights()
-        return {
-            "weights": Weights({name: _cast(tensor / m, state[name].dtype if name in state else backend.dtype) for name, tensor in value.items()})
-        }, {}
+        return {"weights": Arrays({name: narrowed(tensor / m, backend.dtype_of(name)) for name, tensor in value.items()})}, {}
     flat = _flat(value)
     cut = flat[part * len(flat) // of : (part + 1) * len(flat) // of]
-    return {"weights": Weights({"slice": (cut / m).to(backend.dtype)})}, {}
+    return {"weights": Arrays({"slice": narrowed(cut / m, backend.dtype_of(""))})}, {}
 
 
-def join(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def join(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """weights: the slices put together again, with names, shapes and dtypes of `like`, less its blocks `without` (names with commas).
     bytes: their size. OpError for slices that hold other numbers of values, or some that are not finite."""
-    like = only(inputs["like"], blocks_of(numbers.get("without")), inside=False)
-    flat = torch.cat([inputs[f"slice{i}"]["slice"] for i in range(len(inputs) - 1)])
-    if len(flat) != sum(tensor.numel() for tensor in like.values()):
-        raise OpError(f"the slices hold {len(flat)} values, the model {sum(tensor.numel() for tensor in like.values())}")
-    weights, at = Weights(dict.fromkeys(like, flat)), 0
+    like = inputs["like"].only(blocks_of(numbers.get("without")), inside=False)
+    flat = np.concatenate([inputs[f"slice{i}"]["slice"] for i in range(len(inputs) - 1)])
+    if len(flat) != sum(tensor.size for tensor in like.values()):
+        raise OpError(f"the slices hold {len(flat)} values, the model {sum(tensor.size for tensor in like.values())}")
+    weights, at = Arrays(dict.fromkeys(like, flat)), 0
     for name in sorted(like):
         tensor = like[name]
-        weights[name] = _cast(flat[at : at + tensor.numel()], tensor.dtype).reshape(tensor.shape).clone()
-        at += tensor.numel()
+        weights[name] = narrowed(flat[at : at + tensor.size], tensor.dtype).reshape(tensor.shape)
+        at += tensor.size
     require_fit(weights, like)
     return {"weights": weights}, {"bytes": float(weights.size_bytes)}
 
 
-def sketch(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def sketch(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """A linear projection of the trained tensors of y to `size` numbers that keeps lengths. If y has no more than `size` values it is y itself: exact = 1.
 
     The numbers are BLOCKS equal blocks; each value goes to one random place in every block, with a random sign (Kane and Nelson, Sparser
@@ -117,55 +112,55 @@ def sketch(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: A
     where y is zero but for a few values. seed, a number or a text, draws places and signs: the same for all whose sketches are compared.
     """
     size = int(numbers["size"])
-    untrained = backend.models.untrained
+    untrained = backend.untrained
     flat = _flat({name: tensor for name, tensor in inputs["value"].items() if name not in untrained and not name.startswith(TRACE)})
     if len(flat) <= size:
-        return {"sketch": Weights({"sketch": flat})}, {"exact": 1.0}
-    y, wide = flat.numpy(), size // BLOCKS
+        return {"sketch": Arrays({"sketch": flat})}, {"exact": 1.0}
+    y, wide = flat, size // BLOCKS
     dice = np.random.default_rng(int.from_bytes(blake2b(str(numbers.get("seed", 0)).encode(), digest_size=16).digest(), "big"))
     sums = np.empty((BLOCKS, wide))
     for block in sums:
         drawn = dice.integers(0, 2 * wide, len(y), dtype=np.int32)  # place and sign in one number
         block[:] = np.bincount(drawn >> 1, weights=np.where(drawn & 1, y, -y), minlength=wide)
-    return {"sketch": Weights({"sketch": torch.from_numpy(sums.reshape(-1) / sqrt(BLOCKS))})}, {"exact": 0.0}
+    return {"sketch": Arrays({"sketch": sums.reshape(-1) / sqrt(BLOCKS)})}, {"exact": 0.0}
 
 
-def spread(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def spread(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """error: max_i |y_i/m_i - sum(y)/sum(m)|, from the sketches of y; times sqrt(2), as a bound, unless exact."""
     names = [f"sketch{i}" for i in range(len(inputs))]
-    rows, masses = [inputs[name]["sketch"].double() for name in names], [float(numbers[f"m{i}"]) for i in range(len(inputs))]
+    rows, masses = [widened(inputs[name]["sketch"]) for name in names], [float(numbers[f"m{i}"]) for i in range(len(inputs))]
     if len({len(row) for row in rows}) > 1:
         raise OpError("the members' sketches have different lengths; another model of the same job?")
-    mean = torch.stack(rows).sum(0) / sum(masses)
-    error = max(float((row / m - mean).norm()) for row, m in zip(rows, masses, strict=True))
+    mean = np.stack(rows).sum(0) / sum(masses)
+    error = max(sqrt(_square(row / m - mean)) for row, m in zip(rows, masses, strict=True))
     return {}, {"error": error if int(numbers.get("exact", 0)) else error * sqrt(2)}
 
 
-def _stepped(backend: TensorBackend, weights: Weights, before: Weights, gain: float) -> Weights:
+def _stepped(backend: ArrayBackend, weights: Arrays, before: Arrays, gain: float) -> Arrays:
     """before + gain·(weights - before) in float64; see `pair`."""
-    untrained, stepped = backend.models.untrained, Weights()
+    untrained, stepped = backend.untrained, Arrays()
     for name, tensor in weights.items():
         if name.startswith(TRACE):
-            stepped[name] = tensor.double() * gain
+            stepped[name] = widened(tensor) * gain
         else:
-            old, new = before[name].double(), tensor.double()
-            stepped[name] = torch.lerp(old, new, min(1.0, gain) if name in untrained else gain)
+            old, new, part = widened(before[name]), widened(tensor), min(1.0, gain) if name in untrained else gain
+            stepped[name] = old + part * (new - old) if part < 0.5 else new + (part - 1.0) * (new - old)  # exact at both ends
             if name in untrained:  # a mask may hold infinity, which differs from itself by NaN
-                stepped[name][old == new] = new[old == new]
+                stepped[name] = np.where(old == new, new, stepped[name])
     return stepped
 
 
-def _flat(value: Mapping[str, Tensor]) -> Tensor:
-    return torch.cat([value[name].reshape(-1).double() for name in sorted(value)])
+def _flat(value: Mapping[str, Array]) -> Array:
+    return np.concatenate([value[name].reshape(-1) for name in sorted(value)], dtype=np.float64)
 
 
-def _cast(tensor: Tensor, dtype: torch.dtype) -> Tensor:
-    return tensor.to(dtype) if dtype.is_floating_point else tensor.round().to(dtype)
+def _square(tensor: Array) -> float:
+    """Sum of the squares; unlike a dot product it is the same with any number of threads."""
+    return float(np.square(tensor).sum())
 
 
-def _narrowed(backend: TensorBackend, value: Weights) -> Weights:
+def _as_sent(backend: ArrayBackend, value: Arrays) -> Arrays:
     """In the model's floating dtype; whole-number tensors (counters) are mixed as float64."""
-    state = backend.models.first_weights()
-    dtypes = {name: state[name].dtype if name in state else backend.dtype for name in value}
+    dtypes = {name: backend.dtype_of(name) for name in value}
     # a copy even where nothing is narrowed: value changes in place while the sent tensors are on their way
-    return Weights({name: tensor.to(dtypes[name], copy=True) if dtypes[name].is_floating_point else tensor.clone() for name, tensor in value.items()})
+    return Arrays({name: tensor.astype(dtypes[name] if dtypes[name].kind == "f" else tensor.dtype) for name, tensor in value.items()})

@@ -17,7 +17,8 @@ from fog_learning.ops.row import Arguments
 if TYPE_CHECKING:
     import numpy as np
 
-    from fog_learning.backend.base import Backend, OpResult
+    from fog_learning.backend.arrays import ArrayBackend
+    from fog_learning.backend.base import OpResult
 
     Array = np.ndarray[Any, Any]
 
@@ -33,25 +34,25 @@ SHOWN: Final = 5
 """Flows that people are told of."""
 
 
-def plan_rows(backend: Backend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def plan_rows(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """`flows{slot}` for each node of `nodes`, as `fog_learning.ops.moving` reads them; numbers: `saving`, the part of the cost without movement that
     the plan saves; what a row that arrives is to cost on average, by figures.PARTS; `discard`, the price of a discarded row;
     `partI.J`, the part of slot I's rows that go to slot J, of the largest flows.
     Links between nodes that do not all consent are left out."""
-    import torch
+    import numpy as np
 
-    from fog_learning.ops.values import Weights
+    from fog_learning.ops.arrays import Arrays
 
     nodes = msgspec.json.decode(str(numbers["nodes"]), type=list[RowNode])
     links, sent, discarded, figures = planned_rows(nodes, numbers, inputs.get("may_move", lambda sender, receiver: True))
     outputs = {}
     for at, node in enumerate(nodes):
         mine = [(nodes[to].report.slot, part) for (sender, to), part in zip(links, sent, strict=True) if sender == at and part > 0]
-        outputs[f"flows{node.report.slot}"] = Weights(
+        outputs[f"flows{node.report.slot}"] = Arrays(
             {
-                "to": torch.tensor([slot for slot, _ in mine], dtype=torch.int64),
-                "sent": torch.tensor([part for _, part in mine], dtype=torch.float64),
-                "discarded": torch.tensor(discarded[at], dtype=torch.float64),
+                "to": np.array([slot for slot, _ in mine], dtype=np.int64),
+                "sent": np.array([part for _, part in mine], dtype=np.float64),
+                "discarded": np.array(discarded[at], dtype=np.float64),
             }
         )
     most = sorted(zip(sent, links, strict=True), reverse=True)[:SHOWN]

@@ -6,7 +6,8 @@ A row names its function; the simulator and placement read its FLOPs, the worker
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Final
+from importlib import import_module
+from typing import Any, Final, Literal
 
 from msgspec import Struct
 
@@ -14,6 +15,9 @@ from fog_common.wire.consent import Statistic
 
 Arguments = Mapping[str, float | int | str]
 """Numbers and names that a machine gives to a Run."""
+
+Engine = Literal["plain", "torch"]
+"""The library that computes an op, by the name of its backend. plain: numpy alone."""
 
 TOUCH_FLOPS: Final = 8.0
 """Per parameter, for an op that passes the weights through memory once."""
@@ -70,6 +74,12 @@ def counted_steps(numbers: Arguments) -> float:
     return float(numbers.get("steps", 1))
 
 
+def function_of(name: str) -> Any:
+    """The function that a row names as 'package.module:function'; its module is imported now."""
+    module, _, function = name.partition(":")
+    return getattr(import_module(module), function)
+
+
 class Op(Struct, frozen=True, kw_only=True):
     """One op."""
 
@@ -78,6 +88,8 @@ class Op(Struct, frozen=True, kw_only=True):
     """'package.module:function' with the signature (backend, task, inputs, numbers) -> (outputs, numbers)."""
     family: str
     """Label `op` of the metrics."""
+    engine: Engine = "torch"
+    """plain: the function takes an ArrayBackend and Arrays, in any worker; torch: a TensorBackend and Weights."""
     flops: Callable[[Work, Arguments], float] = touch
     """FLOPs of one run."""
     steps: Callable[[Arguments], float] = no_step

@@ -13,20 +13,12 @@ from fog_common.errors import OpError
 from fog_learning.backend.base import OpResult
 from fog_learning.backend.rows import RowSource
 from fog_learning.backend.tensors import TensorBackend
+from fog_learning.ops.arrays import TRACE, blocks_of
 from fog_learning.ops.average import on_grid
 from fog_learning.ops.optimise import STEPS, state_of, update
 from fog_learning.ops.row import Arguments
 from fog_learning.ops.sharing import SharedRows
-from fog_learning.ops.values import TRACE, Weights, blocks_of, only
-
-
-def init(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """weights: the first ones, of the whole model or of `layers` (block names with commas). bytes: their size.
-    slot: gives `examples`, too, the slot's number of training rows."""
-    layers = blocks_of(numbers.get("layers"))
-    weights = only(backend.models.first_weights(), layers) if layers else backend.models.first_weights()
-    counted = {"examples": float(len(backend.rows.train(int(numbers["slot"]))))} if "slot" in numbers else {}
-    return {"weights": weights}, {"bytes": float(weights.size_bytes), **counted}
+from fog_learning.ops.values import Weights, as_arrays, only
 
 
 def train(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
@@ -46,7 +38,8 @@ def train(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
     source = SharedRows(backend, inputs["shared"]) if "shared" in inputs else None
     batches = _seeded(backend, slot, range(first, first + steps), source)
     loss = descend(backend, module, batches, lr, prox_mu=float(numbers.get("prox_mu", 0.0)), correction=correction)
-    weights = on_grid(backend.models.weights_of(module))
+    weights = backend.models.weights_of(module)
+    on_grid(as_arrays(weights))
     trained = [name for name, parameter in module.named_parameters() if parameter.requires_grad]
     if bad := next((name for name in trained if not bool(torch.isfinite(weights[name]).all())), None):
         raise OpError(f"training diverged: {bad} is not finite after {steps} steps; lower train.lr ({backend.job.train.lr:g})")

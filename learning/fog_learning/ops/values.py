@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Mapping
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from fog_common.errors import OpError
 from fog_common.wire import tensors
+from fog_learning.ops.arrays import BFLOAT16, Array, Arrays
 
 DTYPES: dict[str, torch.dtype] = {
     "F64": torch.float64,
@@ -32,6 +35,7 @@ with warnings.catch_warnings():
     # torch warns once per process that a received buffer must not be written to; Weights.frozen says so
     warnings.simplefilter("ignore")
     torch.frombuffer(b"\0", dtype=torch.uint8)
+    torch.from_numpy(np.frombuffer(b"\0", np.uint8))
 
 
 class Weights(dict[str, Tensor]):
@@ -74,15 +78,24 @@ def decode(content: bytes | bytearray | memoryview) -> Weights:
     return value
 
 
-TRACE = "z/"
-"""Gradient tracking: tensors of this prefix travel with the model, by the names of its parameters, beside its own tensors."""
-
-
-def blocks_of(names: Any) -> set[str]:
-    """'c1,c2' -> {'c1', 'c2'}; '' -> the empty set."""
-    return {name for name in str(names or "").split(",") if name}
-
-
 def only(value: dict[str, Tensor], blocks: set[str], inside: bool = True) -> Weights:
     """The tensors of these blocks (inside) or of all others. A tensor's block is its name up to the first dot."""
     return Weights({name: tensor for name, tensor in value.items() if (name.split(".")[0] in blocks) is inside})
+
+
+def as_arrays(value: Mapping[str, Tensor]) -> Arrays:
+    """The same memory, for a plain op."""
+    return Arrays({name: _array(tensor) for name, tensor in value.items()}, isinstance(value, Weights) and value.frozen)
+
+
+def as_weights(value: Arrays) -> Weights:
+    """The same memory, for an op of torch."""
+    return Weights({name: _tensor(array) for name, array in value.items()}, value.frozen)
+
+
+def _array(tensor: Tensor) -> Array:
+    return tensor.view(torch.uint16).numpy().view(BFLOAT16) if tensor.dtype == torch.bfloat16 else tensor.numpy(force=True)
+
+
+def _tensor(array: Array) -> Tensor:
+    return torch.from_numpy(array.view(np.uint16)).view(torch.bfloat16) if array.dtype == BFLOAT16 else torch.from_numpy(array)

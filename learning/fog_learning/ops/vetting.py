@@ -6,45 +6,41 @@ from collections.abc import Mapping
 from math import isfinite
 from typing import Any
 
-import torch
-from torch import Tensor
+import numpy as np
 
 from fog_common.errors import OpError
+from fog_learning.backend.arrays import ArrayBackend
 from fog_learning.backend.base import OpResult
-from fog_learning.backend.tensors import TensorBackend
+from fog_learning.ops.arrays import BFLOAT16, Array, Arrays, blocks_of
 from fog_learning.ops.row import Arguments
-from fog_learning.ops.values import blocks_of, only
 
 
-def vet(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def vet(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """OpError unless `add` fits `like`, less the blocks `without` (names with commas)."""
     require_fit(inputs["add"], inputs["like"], numbers)
     return {}, {}
 
 
-def require_fit(add: Mapping[str, Tensor], like: dict[str, Tensor], numbers: Arguments = {}) -> None:  # noqa: B006 - never changed
+def require_fit(add: Mapping[str, Array], like: Arrays, numbers: Arguments = {}) -> None:  # noqa: B006 - never changed
     """OpError unless both have the same names, shapes and dtypes and `add` is finite wherever `like` is. numbers: `without` as in `vet`."""
-    like = only(like, blocks_of(numbers.get("without")), inside=False)
+    like = like.only(blocks_of(numbers.get("without")), inside=False)
     if unlike := sorted(add.keys() ^ like.keys()):
         raise OpError(f"{unlike[0][:80]!r} is {'missing' if unlike[0] in like else 'not a tensor of the model'}")
     for name, tensor in add.items():
         mine = like[name]
         if tensor.shape != mine.shape or tensor.dtype != mine.dtype:
             raise OpError(f"{name!r} is {_form(tensor)}, the model has {_form(mine)}")
-        if tensor.is_floating_point() and not is_finite(tensor) and not bool((tensor.isfinite() | (tensor == mine)).all()):
+        if not is_finite(tensor) and not (np.isfinite(tensor) | (tensor == mine)).all():
             raise OpError(f"{name!r} holds NaN or infinity")  # a mask that is never trained may hold infinity: the same as ours
 
 
-def _form(tensor: Tensor) -> str:
-    return f"{str(tensor.dtype).removeprefix('torch.')} {tuple(tensor.shape)}"
+def _form(tensor: Array) -> str:
+    return f"{'bfloat16' if tensor.dtype == BFLOAT16 else tensor.dtype} {tensor.shape}"
 
 
-def is_finite(tensor: Tensor) -> bool:
-    """Whether a tensor of a floating dtype holds neither NaN nor infinity.
+def is_finite(tensor: Array) -> bool:
+    """Whether an array holds neither NaN nor infinity.
 
-    A sum of products is finite only if every factor is. With a value of one half times one of the other, each is read once, in a
-    twentieth of the time of `isfinite`, which is asked only if the sum is too large.
+    A sum of squares is finite only if every value is. It takes one pass and no memory; `isfinite` is asked only if the sum is too large.
     """
-    flat = tensor.reshape(-1)
-    half = (len(flat) + 1) // 2
-    return isfinite(float(torch.dot(flat[:half], flat[len(flat) - half :]))) or bool(tensor.isfinite().all())
+    return (tensor.dtype == np.float32 and isfinite(np.vdot(tensor, tensor))) or bool(np.isfinite(tensor).all())

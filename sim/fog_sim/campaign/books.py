@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 from blake3 import blake3
 
 from fog_common.runtime.machine import Numbers
-from fog_learning.backend import plain_ops, standin_joint
-from fog_learning.backend.plain import PlainBackend
+from fog_learning.backend import shares_ops, standin_joint
+from fog_learning.backend.shares import SharesBackend
 from fog_learning.backend.standin import StandinBackend, Value, examples
 from fog_learning.job.sections import JobFile
 
@@ -112,7 +112,7 @@ class StarBook(StandinBackend):
         return Verdict(violations, whole, frozenset(counted), frozenset(trained))
 
 
-class TreeBook(PlainBackend):
+class TreeBook(SharesBackend):
     """The plain ops, with a check that the weights before each training are a mean with each slot once, at its own weight."""
 
     TOLERANCE = 1e-6
@@ -134,7 +134,7 @@ class TreeBook(PlainBackend):
     def _judge(self, what: str, weights: list[float]) -> list[int]:
         """Slots in the weights; a violation is noted if their shares are not those of a mean that holds each slot once."""
         inside = [slot for slot, share in enumerate(weights[1:]) if share > self.TOLERANCE]
-        if any(abs(share - right) > self.TOLERANCE for share, right in zip(weights[1:], plain_ops.shares(inside), strict=True)):
+        if any(abs(share - right) > self.TOLERANCE for share, right in zip(weights[1:], shares_ops.shares(inside), strict=True)):
             self.violations.append(f"{what}: shares {[round(share, 4) for share in weights[1:]]} are no mean of slots {inside}")
         return inside
 
@@ -146,12 +146,12 @@ class TreeBook(PlainBackend):
         if len(inside) != last["slots"]:
             violations.append(f"round {last['round']}: the history says {last['slots']} slots; {inside} are in it")
         whole = all(record["slots"] == wanted for record in status["history"])
-        if whole and abs(final[0] - plain_ops.flat(len(status["history"]), wanted)) > self.TOLERANCE:
+        if whole and abs(final[0] - shares_ops.flat(len(status["history"]), wanted)) > self.TOLERANCE:
             violations.append("every slot was counted in every round, and the weights are not those of federated averaging")
         return Verdict(violations, whole, frozenset())
 
 
-class RingBook(PlainBackend):
+class RingBook(SharesBackend):
     """The plain ops for peers of which each has a model of its own, with a check that nothing is added to a model or lost from it.
 
     The first model holds the same share of every slot. Shares add up to 1 from then on, whatever is averaged with whatever weights.
@@ -168,7 +168,7 @@ class RingBook(PlainBackend):
             self._judge(f"what {task} trains from in round {numbers['round']}", inputs["weights"])
         outputs, gives = super().run(op, task, dict(inputs), dict(numbers))
         if op == "init":
-            outputs["weights"] = [0.0, *[1.0 / plain_ops.SLOTS] * plain_ops.SLOTS]
+            outputs["weights"] = [0.0, *[1.0 / shares_ops.SLOTS] * shares_ops.SLOTS]
         return outputs, gives
 
     def _judge(self, what: str, weights: list[float]) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 from fog_common.runtime.machine import Numbers
 from fog_learning.backend.base import OpResult
-from fog_learning.backend.plain import PlainBackend
+from fog_learning.backend.shares import SharesBackend
 from fog_learning.job.sections import JobFile
 from fog_learning.movement.figures import PARTS
 from fog_sim.campaign.books import Verdict
@@ -20,7 +20,7 @@ SETTLED = 4
 """Rounds after which a row that arrived must have been processed, if all trainers took part in them."""
 
 
-class RowBook(PlainBackend):
+class RowBook(SharesBackend):
     """A row is `slot.interval.k`. Each has one way, if there is a plan: kept, sent to another slot, or discarded. Without a plan it is kept."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:

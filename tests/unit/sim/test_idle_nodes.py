@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from fog_common.errors import OpError
-from fog_learning.backend.plain import PlainBackend
+from fog_learning.backend.shares import SharesBackend
 from fog_learning.job.sections import JobFile
 from fog_sim.campaign import chaos
 from fog_sim.costs import nominal_costs
@@ -18,7 +18,7 @@ ROUNDS = 4
 TREE = {"method": {"name": "fog", "local_steps": 2}, "topology": {"layers": [{"on": "member", "size": 2}]}}
 
 
-class Lame(PlainBackend):
+class Lame(SharesBackend):
     """Training fails for some slots, in the given rounds."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int, lame: Mapping[int, Collection[int]]) -> None:

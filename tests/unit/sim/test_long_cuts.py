@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from fog_common.runtime.saves import Record
-from fog_sim.costs import OpenBackend, plain_backend, standin_backend
+from fog_sim.costs import OpenBackend, shares_backend, standin_backend
 from fog_sim.faults import Fault, Kind, Schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.shape import NodePlace
@@ -89,7 +89,7 @@ class Watched:
 @pytest.mark.parametrize("away", AWAY)
 def test_a_site_gossips_for_long_without_its_observer(away: int):
     watched = Watched(
-        plain_backend, away + MORE, method={"name": "gossip", "local_steps": 1}, evaluation={"every": 100}, nodes={"select": {"site": ["site-1"]}}
+        shares_backend, away + MORE, method={"name": "gossip", "local_steps": 1}, evaluation={"every": 100}, nodes={"select": {"site": ["site-1"]}}
     )
     watched.rounds_of("peer-0", 40)
     watched.world.broker.sever("site-1", LONG_S)
@@ -131,7 +131,7 @@ def test_trainers_spools_stay_small_while_the_roots_copy_cannot_be_made(away: in
     ],
 )
 def test_a_site_is_cut_off_while_the_other_goes_on(spec: dict[str, Any], away: int):
-    watched = Watched(plain_backend, away + MORE, **spec)
+    watched = Watched(shares_backend, away + MORE, **spec)
     watched.rounds_of("server", 40)
     watched.world.broker.sever("site-1", LONG_S)
     watched.rounds_of("server", away)

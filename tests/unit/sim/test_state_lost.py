@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from fog_sim.campaign import chaos
-from fog_sim.costs import plain_backend, standin_backend
+from fog_sim.costs import shares_backend, standin_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
 
@@ -66,7 +66,7 @@ def undisturbed(spec: dict[str, Any], backend: Any) -> str:
     return str(Lost(spec, backend).finished()["digest"])
 
 
-@pytest.mark.parametrize(("spec", "backend"), [(STAR, standin_backend), (TREE, plain_backend)], ids=["star", "tree"])
+@pytest.mark.parametrize(("spec", "backend"), [(STAR, standin_backend), (TREE, shares_backend)], ids=["star", "tree"])
 def test_a_job_outlives_the_loss_of_the_coordinators_state(spec: dict[str, Any], backend: Any):
     lost = Lost(spec, backend)
     lost.until_round(5)

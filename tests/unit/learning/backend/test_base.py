@@ -25,11 +25,11 @@ def loaded(*names):
     print(*(name for name in names if name in sys.modules), sep=",")
 
 def opened(name, **more):
-    loaded("torch", "numpy", "fog_learning.backend.standin", "fog_learning.backend.plain")
+    loaded("torch", "numpy", "fog_learning.backend.standin", "fog_learning.backend.shares")
     return open_backend(name, JobFile("j", {"name": "fedavg"}, {"name": "cnn"}), {"t": 0}, 4, **more)
 
 opened("standin")
-opened("plain")
+opened("shares")
 backend = opened("torch", env={}, evaluates=True)
 loaded("torch", "numpy")
 assert backend.preflight() == []
@@ -40,8 +40,8 @@ backend.run("evaluate", "s", backend.run("mean", "s", {"sum": total}, {})[0], {}
 loaded("sympy", "torch._dynamo", "sklearn", "scipy", "pandas")
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    standin, plain = "fog_learning.backend.standin", "fog_learning.backend.plain"
-    assert done.stdout.splitlines() == ["", standin, f"{standin},{plain}", "torch,numpy", ""], done.stderr
+    standin, shares = "fog_learning.backend.standin", "fog_learning.backend.shares"
+    assert done.stdout.splitlines() == ["", standin, f"{standin},{shares}", "torch,numpy", ""], done.stderr
     assert done.stderr == ""
 
 

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Blob, Command, Peer, Run, Slots
-from fog_learning.backend.plain_ops import OPS
+from fog_learning.backend.shares_ops import OPS
 from fog_learning.clusters.head import ClusterHead
 from fog_learning.clusters.messages import Contribution, NoContribution
 from fog_learning.methods import resolve_method

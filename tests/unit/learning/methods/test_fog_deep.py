@@ -1,4 +1,4 @@
-"""fog: layer-wise periods. A model of two blocks, each as in fog_learning.backend.plain_ops; "deep" is averaged less often than "shallow"."""
+"""fog: layer-wise periods. A model of two blocks, each as in fog_learning.backend.shares_ops; "deep" is averaged less often than "shallow"."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import pytest
 
 from fog_common.errors import ConfigError, OpError
 from fog_common.runtime.machine import Command, Event, Finish, Peer, Run, Save, Send
-from fog_learning.backend import plain_ops
-from fog_learning.backend.plain_ops import SLOTS, examples, gain, shares
+from fog_learning.backend import shares_ops
+from fog_learning.backend.shares_ops import SLOTS, examples, gain, shares
 from fog_learning.clusters.messages import Call, Contribution
 from fog_learning.job.sections import JobFile, Stragglers, Topology, Train
 from fog_learning.methods import resolve_method
@@ -48,7 +48,7 @@ def each(op: str) -> Any:
                 if value is not None and name not in ("base", "like") and sorted(value) != sorted(first):
                     raise OpError(f"{op} of different blocks: {sorted(value)}, {sorted(first)}")
             part = {name: value[block] for name, value in inputs.items() if value is not None and name not in ("base", "like")}
-            some, given = plain_ops.OPS[op](task, part, numbers)
+            some, given = shares_ops.OPS[op](task, part, numbers)
             for name, value in some.items():
                 outputs.setdefault(name, {})[block] = value
             gives = {name: max(gives.get(name, 0.0), value) for name, value in given.items()}

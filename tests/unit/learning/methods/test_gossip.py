@@ -27,7 +27,7 @@ from fog_common.runtime.machine import (
     Started,
 )
 from fog_common.runtime.walk import refs_in
-from fog_learning.backend.plain_ops import OPS, SLOTS, examples, flat, shares
+from fog_learning.backend.shares_ops import OPS, SLOTS, examples, flat, shares
 from fog_learning.clusters.graphs import components, edges_of, ring, without
 from fog_learning.clusters.mixing import Share
 from fog_learning.job.sections import Evaluation, JobFile, Stragglers, Train

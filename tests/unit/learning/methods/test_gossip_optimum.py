@@ -13,7 +13,7 @@ from torch.nn.functional import one_hot
 
 from fog_common.errors import ConfigError
 from fog_learning.backend.base import OpResult
-from fog_learning.backend.plain_ops import OPS, examples
+from fog_learning.backend.shares_ops import OPS, examples
 from fog_learning.backend.torch import TorchBackend
 from fog_learning.clusters.graphs import metropolis, ring
 from fog_learning.data import Dataset

@@ -13,9 +13,8 @@ from msgspec.structs import replace
 from fog_common.errors import OpError
 from fog_learning.backend.torch import TorchBackend
 from fog_learning.ops import combine
-from fog_learning.ops.average import on_grid
 from fog_learning.ops.values import Weights
-from support.backends import JOB, backend_for, equal, first_of
+from support.backends import JOB, backend_for, equal, first_of, gridded
 
 SHARED = backend_for()
 PEERS = backend_for(replace(JOB, method={"name": "gossip"}))
@@ -26,7 +25,7 @@ def updates(count: int, hostile: int = 0) -> tuple[Weights, list[Weights]]:
     like, dice = first_of(SHARED), torch.Generator().manual_seed(5)
     near = [Weights({name: each + 0.01 * torch.randn(each.shape, generator=dice) for name, each in like.items()}) for _ in range(count - hostile)]
     far = [Weights({name: each - 50.0 - i for name, each in like.items()}) for i in range(hostile)]
-    return like, [on_grid(each) for each in (*near, *far)]
+    return like, [gridded(each) for each in (*near, *far)]
 
 
 def combined(

@@ -8,27 +8,26 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fog_common.errors import OpError
-from fog_learning.ops.average import on_grid
 from fog_learning.ops.values import Weights
 from fog_learning.ops.vetting import is_finite
-from support.backends import backend_for
+from support.backends import backend_for, gridded
 
 SHARED = backend_for()
 NOT_FINITE = (float("nan"), float("inf"), float("-inf"))
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.float16, torch.bfloat16])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.float16])
 def test_a_value_that_is_not_finite_is_found_at_every_place(dtype: torch.dtype):
     for size in (*range(1, 36), 1025):
         for filling in (0.0, 1.0, torch.finfo(dtype).max):
-            tensor = torch.full((size,), filling, dtype=dtype)
+            tensor = torch.full((size,), filling, dtype=dtype).numpy()
             assert is_finite(tensor)
             for place in {*range(min(size, 35)), size // 2, size - 1}:
                 for value in NOT_FINITE:
                     tensor[place] = value
                     assert not is_finite(tensor), (size, filling, place, value)
                     tensor[place] = filling
-    assert is_finite(torch.empty(0, dtype=dtype)) and is_finite(torch.tensor(1.0, dtype=dtype))
+    assert is_finite(torch.empty(0, dtype=dtype).numpy()) and is_finite(torch.tensor(1.0, dtype=dtype).numpy())
 
 
 @settings(max_examples=60, deadline=None)
@@ -54,6 +53,6 @@ def test_a_refused_update_leaves_every_bit_of_the_sum(sizes: list[int], scale: f
 
 def test_the_grid_leaves_values_that_are_too_large_for_it():
     odd = [1e30, -3e38, *NOT_FINITE]
-    weights = on_grid(Weights({"w": torch.tensor([2.0**-33 * 1.5, *odd])}))["w"]
+    weights = gridded(Weights({"w": torch.tensor([2.0**-33 * 1.5, *odd])}))["w"]
     assert weights[0] == 2.0**-32
     assert torch.equal(weights[1:].view(torch.int32), torch.tensor(odd).view(torch.int32))

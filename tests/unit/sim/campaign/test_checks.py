@@ -12,7 +12,7 @@ from bench.chaos.watch import Closing, Watch, figures
 from blake3 import blake3
 from msgspec.structs import replace
 
-from fog_learning.backend import plain_ops
+from fog_learning.backend import shares_ops
 from fog_learning.backend.standin import examples
 from fog_learning.job.reading import job_from
 from fog_sim.campaign import chaos
@@ -176,8 +176,8 @@ def test_the_book_of_a_star_sees_weights_that_come_from_nowhere():
 def test_the_book_of_a_tree_sees_a_slot_counted_twice(slots: list[int], twice: int | None):
     book = TreeBook(job_from(SHORT.job), {}, 3)
     members = slots if twice is None else [*slots, twice]
-    n = [plain_ops.examples(slot) for slot in members]
-    weights = [0.0, *(sum(k for slot, k in zip(members, n, strict=True) if slot == other) / sum(n) for other in range(plain_ops.SLOTS))]
+    n = [shares_ops.examples(slot) for slot in members]
+    weights = [0.0, *(sum(k for slot, k in zip(members, n, strict=True) if slot == other) / sum(n) for other in range(shares_ops.SLOTS))]
     book.run("train", "trainer-0", {"weights": weights}, {"slot": 0, "round": 2})
     assert bool(book.violations) == (twice is not None)
 

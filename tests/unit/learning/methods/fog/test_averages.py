@@ -18,7 +18,7 @@ from fog_common.runtime.machine import (
     Run,
     Started,
 )
-from fog_learning.backend.plain_ops import flat, shares
+from fog_learning.backend.shares_ops import flat, shares
 from fog_learning.clusters.messages import Call, Neighbours, PassOn
 from fog_learning.methods import resolve_method
 from support.few import few

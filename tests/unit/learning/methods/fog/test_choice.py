@@ -17,7 +17,7 @@ from fog_common.runtime.machine import (
     Send,
     Started,
 )
-from fog_learning.backend.plain_ops import OPS, flat
+from fog_learning.backend.shares_ops import OPS, flat
 from fog_learning.clusters.graphs import full, ring
 from fog_learning.clusters.messages import Call
 from fog_learning.clusters.tradeoff import LinkCosts, choose, known_links

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Blob, Command, Delivered, Event, Joined, Run, Send, Started
-from fog_learning.backend.plain_ops import OPS, flat, shares
+from fog_learning.backend.shares_ops import OPS, flat, shares
 from fog_learning.clusters.member import BROUGHT
 from fog_learning.clusters.messages import Call, Contribution, Passed, PassOn, Unserved
 from fog_learning.methods import resolve_method

@@ -11,7 +11,7 @@ from fog_common.runtime.machine import (
     Joined,
     Send,
 )
-from fog_learning.backend.plain_ops import OPS, flat, shares
+from fog_learning.backend.shares_ops import OPS, flat, shares
 from fog_learning.clusters.messages import Call, Neighbours, Passed, PassOn
 from fog_learning.methods import resolve_method
 from support.few import few

@@ -21,7 +21,7 @@ from fog_common.runtime.machine import (
     Send,
     Started,
 )
-from fog_learning.backend.plain_ops import OPS, examples, gain
+from fog_learning.backend.shares_ops import OPS, examples, gain
 from fog_learning.clusters.messages import Call, Contribution, Lacking, Ready
 from fog_learning.job.sections import JobFile, Layer, Stragglers, Topology
 from fog_learning.methods import resolve_method

@@ -1,4 +1,4 @@
-"""The plain ops as the backend of a simulated fleet: the final weights show the share of every slot's training."""
+"""Ops on lists of numbers as the backend of a simulated fleet: the final weights show the share of every slot's training."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from fog_common.telemetry.speed import Speed
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_learning.backend.base import OpResult
-from fog_learning.backend.plain_ops import OPS
+from fog_learning.backend.shares_ops import OPS
 from fog_learning.job.sections import JobFile
 
 
-class PlainBackend:
+class SharesBackend:
     """Keeps nothing of the job. options: of TorchBackend, ignored."""
 
     classes: ClassSet | None = None
@@ -39,7 +39,7 @@ class PlainBackend:
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
         if op not in OPS:
-            raise OpError(f"no plain op {op!r}")
+            raise OpError(f"no op {op!r} on shares")
         outputs, gives = OPS[op](task, dict(inputs), dict(numbers))
         return outputs, {name: float(value) for name, value in gives.items()}
 
