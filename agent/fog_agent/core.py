@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from fog_agent.effects import Effect, Say, SendLog, Speak
 from fog_agent.link import LinkProbe
-from fog_agent.presence import COALESCE_S, Herald
+from fog_agent.presence import COALESCE_S, Herald, earliest
 from fog_agent.supervised import Slot
 from fog_agent.supervisor import AgentLimits, Supervisor
 from fog_common.ids import COORDINATOR, is_id
@@ -93,7 +93,7 @@ class AgentCore:
         if self.exited:
             return None
         times = (self._supervisor.next_timer(self.connected), self._herald.next_timer())
-        return min((time for time in times if time is not None), default=None)
+        return earliest(times)
 
     @property
     def slots(self) -> dict[str, Slot]:

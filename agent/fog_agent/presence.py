@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from random import Random
 from typing import Final
 
@@ -12,6 +13,15 @@ COALESCE_S: Final = 0.05
 """Urgent changes within this time share a heartbeat."""
 REFRESH_S: Final = 60.0
 """Seconds between publications of the presence; its echo also measures the round trip to the broker."""
+
+
+def earliest(times: Iterable[float | None]) -> float | None:
+    """The first of the timers that are set; None if none is."""
+    first = None
+    for time in times:
+        if time is not None and (first is None or time < first):
+            first = time
+    return first
 
 
 class Herald:
@@ -31,7 +41,7 @@ class Herald:
 
     def next_timer(self) -> float | None:
         times = (self._announce_at, self._beat_at, self._refresh_at) if self.connected else ()
-        return min((time for time in times if time is not None), default=None)
+        return earliest(times)
 
     def on_connected(self, now: float) -> None:
         """Announce soon: at once after the start, jittered after a loss, so that a fleet does not announce all at once."""

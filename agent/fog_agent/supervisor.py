@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from fog_agent.effects import AssignWorker, Effect, Exit, KillWorker, Say, StartWorker, StopWorker
 from fog_agent.policy import Policy
+from fog_agent.presence import earliest
 from fog_agent.remains import Remains
 from fog_agent.supervised import Slot, exit_reason, memory_need_mb, worker_state
 from fog_agent.warden import Warden
@@ -90,7 +91,7 @@ class Supervisor:
                 times.append(slot.connecting_since + CONNECT_S)
             if not slot.running and slot.retry_at and not slot.given_up and not self.draining:
                 times.append(slot.retry_at)
-        return min((time for time in times if time is not None), default=None)
+        return earliest(times)
 
     def states(self, now: float) -> tuple[WorkerState, ...]:
         """One state per job, for the heartbeat; the marks of past rounds are returned once."""

@@ -5,26 +5,18 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable
 
+from msgspec import Struct
+
 Action = Callable[[], None]
 
 
-class Timer:
+class Timer(Struct):
     """One scheduled action; `cancel()` makes it do nothing."""
 
-    __slots__ = ("_action",)
-
-    def __init__(self, action: Action) -> None:
-        self._action: Action | None = action
+    action: Action | None
 
     def cancel(self) -> None:
-        self._action = None
-
-    def fire(self) -> bool:
-        action, self._action = self._action, None
-        if action is None:
-            return False
-        action()
-        return True
+        self.action = None
 
 
 class Kernel:
@@ -41,19 +33,21 @@ class Kernel:
         """Run `action` at virtual time `when`, or now if that has passed."""
         timer = Timer(action)
         self._order += 1
-        heapq.heappush(self._heap, (max(when, self.now), self._order, timer))
+        heapq.heappush(self._heap, (when if when > self.now else self.now, self._order, timer))
         return timer
 
     def after(self, seconds: float, action: Action) -> Timer:
         return self.at(self.now + seconds, action)
 
-    def run(self, until: float, done: Callable[[], bool] = lambda: False) -> None:
+    def run(self, until: float, done: Callable[[], bool] | None = None) -> None:
         """Run actions until none is scheduled up to `until`, or until `done()` is true after an action."""
         while self._heap and self._heap[0][0] <= until:
             self.now, _, timer = heapq.heappop(self._heap)
-            if timer.fire():
+            if (action := timer.action) is not None:
+                timer.action = None
+                action()
                 self.events += 1
-                if done():
+                if done is not None and done():
                     return
         if self._heap or self.now < until:
             self.now = max(self.now, until)

@@ -8,8 +8,12 @@ the site go through the node's own uplink, or, if the site has a bridge, through
 from __future__ import annotations
 
 import random
+import sys
 from collections.abc import Callable
+from functools import partial
+from typing import Any
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.bus.base import BusEvent, Connected, Disconnected, Received, Will
@@ -25,31 +29,56 @@ class Trie:
     """MQTT topic filters with '+' and their subscribers ('#' is not used)."""
 
     def __init__(self) -> None:
-        self._root: dict[str, object] = {}
+        self._root: dict[str, Any] = {}
+        """Level -> the levels below it; '' -> the subscribers of the filter that ends here."""
 
     def add(self, filter_: str, who: Connection) -> None:
         node = self._root
         for level in filter_.split("/"):
-            node = node.setdefault(level, {})  # type: ignore[assignment]
-        node.setdefault("", {})[who] = None  # type: ignore[index]
+            node = node.setdefault(sys.intern(level), {})
+        node.setdefault("", {})[who] = None
 
     def discard(self, filter_: str, who: Connection) -> None:
         node = self._root
         for level in filter_.split("/"):
             if level not in node:
                 return
-            node = node[level]  # type: ignore[assignment]
-        node.get("", {}).pop(who, None)  # type: ignore[attr-defined]
+            node = node[level]
+        node.get("", {}).pop(who, None)
 
     def match(self, topic: str) -> list[Connection]:
         """Connections with a matching filter, each once, in the order of subscription."""
         subscribers: dict[Connection, None] = {}
         nodes = [self._root]
         for level in topic.split("/"):
-            nodes = [node[key] for node in nodes for key in (level, "+") if key in node]  # type: ignore[misc]
+            above, nodes = nodes, []
+            for node in above:
+                if level in node:
+                    nodes.append(node[level])
+                if "+" in node:
+                    nodes.append(node["+"])
         for node in nodes:
-            subscribers.update(node.get("", {}))  # type: ignore[call-overload]
+            subscribers.update(node.get("", ()))
         return list(subscribers)
+
+
+class Packet(Struct, frozen=True, gc=False):
+    """A message on its way, shared by all its receivers."""
+
+    event: Received
+    size_bytes: int
+    """On a link, with topic and header."""
+    plane: str
+    """d2d, to, cast, node or ctl."""
+    stays: bool
+    """The message does not leave the sender's site."""
+
+
+def _packet(topic: str, payload: bytes, retained: bool = False) -> Packet:
+    parts = topic.split("/", 5)
+    plane = parts[3] if len(parts) > 4 else ""
+    stays = plane == "d2d" or (plane == "cast" and parts[4] != ALL_SITES)
+    return Packet(Received(topic, payload, retained), len(payload) + len(topic) + 8, plane, stays)
 
 
 class Connection:
@@ -117,7 +146,8 @@ class SimBroker:
         self.trie = Trie()
         self.up = True
         self.connections: dict[Connection, None] = {}
-        self.retained: dict[str, bytes] = {}
+        self.retained: dict[int, dict[str, bytes]] = {}
+        """Slashes of a topic -> topic -> payload, so that the filter of an inbox is not compared with every presence."""
         self.frames = 0
         self.lost = 0
         self.bridges: dict[str, Lane] = {}
@@ -153,104 +183,99 @@ class SimBroker:
 
     def subscribe(self, connection: Connection, filter_: str) -> None:
         self.trie.add(filter_, connection)
-        start = filter_.split("+", 1)[0]
-        for topic, payload in [item for item in self.retained.items() if item[0].startswith(start)]:
-            if _matches(filter_, topic) and connection.port.site not in self.severed:
-                if connection.port.site in self.bridges:
-                    self._cross(connection.port.site, [connection], topic, payload, retain=True)
+        site, retained = connection.port.site, self.retained.get(filter_.count("/"), {})
+        for topic in retained if "+" in filter_ else [filter_]:
+            if topic in retained and _matches(filter_, topic) and site not in self.severed:
+                packet = _packet(topic, retained[topic], retained=True)
+                if site in self.bridges:
+                    self._cross(site, [connection], packet)
                 else:
-                    self._deliver(connection, topic, payload, retain=True)
+                    self._deliver(connection, packet)
 
     def publish(self, sender: Connection, topic: str, payload: bytes, qos: int, retain: bool) -> None:
         """Send a message through the sender's link, one or two brokers, and each subscriber's link, in order per connection."""
-        port = sender.port
-        size = len(payload) + len(topic) + 8
-        plane, stays = _plane(topic)
-        near = port.local if stays or port.site in self.bridges else None
-        lane = near or port
+        port, packet = sender.port, _packet(topic, payload)
+        lane = self._lane(port, packet)
         if qos == 0 and lane.link.loss and self._random.random() < lane.link.loss:
             self.lost += 1
-            lane.send(self.kernel, size, lambda: None, sender.payer)
+            lane.send(self.kernel, packet.size_bytes, lambda: None, sender.payer)
+        else:
+            lane.send(self.kernel, packet.size_bytes, partial(self._accept, sender, sender.session, packet, retain), sender.payer)
+
+    def _lane(self, port: Port, packet: Packet) -> Lane:
+        return port.local if port.local is not None and (packet.stays or port.site in self.bridges) else port
+
+    def _accept(self, sender: Connection, session: int, packet: Packet, retain: bool, again: bool = False) -> None:
+        """A message has passed its sender's link."""
+        port = sender.port
+        if again and not (sender.online and sender.session == session):  # TCP repeats the message on its own connection only
             return
-        session = sender.session
+        if self.kernel.now < port.dark_until:
+            self.kernel.at(port.dark_until, partial(self._accept, sender, session, packet, retain, again=True))
+        elif port.cut:
+            return
+        elif self._lane(port, packet) is port:
+            if self.up and port.site not in self.severed:
+                self._route(packet, retain)
+        elif self.up or port.site:
+            self._route_inside(port.site, packet, retain)
 
-        def arrive() -> None:
-            if self.kernel.now < port.dark_until:
-                self.kernel.at(port.dark_until, again)
-                return
-            if not self.up and not (near is not None and port.site):
-                return
-            if port.cut:
-                return
-            if near is None:
-                if port.site not in self.severed:
-                    self._route(topic, payload, qos, retain)
-                return
-            self.frames += 1
-            self.on_message(topic, payload)
-            self._count(port.site, plane, len(payload))
-            for connection in self.trie.match(topic):
-                if connection.port.site == port.site:
-                    self._deliver(connection, topic, payload)
-            if not stays and port.site not in self.severed:
+    def _route_inside(self, site: str, packet: Packet, retain: bool) -> None:
+        """Route a message at the broker of a site."""
+        for connection in self._subscribers(site, packet):
+            if connection.port.site == site:
+                self._deliver(connection, packet)
+        if not packet.stays and site not in self.severed:
+            self.bridges[site].send(self.kernel, packet.size_bytes, lambda: self._route(packet, retain, site) if self.up else None)
 
-                def cross() -> None:
-                    if self.up:
-                        self._route(topic, payload, qos, retain, port.site)
-
-                self.bridges[port.site].send(self.kernel, size, cross)
-
-        def again() -> None:
-            if sender.online and sender.session == session:  # TCP repeats the message on its own connection only
-                arrive()
-
-        lane.send(self.kernel, size, arrive, sender.payer)
-
-    def _route(self, topic: str, payload: bytes, qos: int, retain: bool, origin: str = "") -> None:
+    def _route(self, packet: Packet, retain: bool, origin: str = "") -> None:
         """Route a message at the cloud's broker. origin: site whose bridge it came through, and whose nodes have it already."""
-        self.frames += 1
-        self.on_message(topic, payload)
-        self._count(CLOUD_SITE, _plane(topic)[0], len(payload))
         if retain:
-            self.retained[topic] = payload
+            self.retained.setdefault(packet.event.topic.count("/"), {})[packet.event.topic] = packet.event.payload
         beyond: dict[str, list[Connection]] = {}
-        for connection in self.trie.match(topic):
+        for connection in self._subscribers(CLOUD_SITE, packet):
             site = connection.port.site
             if site in self.bridges:
                 if site != origin:
                     beyond.setdefault(site, []).append(connection)
             elif site not in self.severed:
-                self._deliver(connection, topic, payload)
+                self._deliver(connection, packet)
         for site, connections in beyond.items():
             if site not in self.severed:
-                self._cross(site, connections, topic, payload)
+                self._cross(site, connections, packet)
 
-    def _cross(self, site: str, connections: list[Connection], topic: str, payload: bytes, retain: bool = False) -> None:
+    def _subscribers(self, broker: str, packet: Packet) -> list[Connection]:
+        """Note that the broker has received a message; returns its subscribers at all brokers."""
+        self.frames += 1
+        self.on_message(packet.event.topic, packet.event.payload)
+        self._count(broker, packet)
+        return self.trie.match(packet.event.topic)
+
+    def _cross(self, site: str, connections: list[Connection], packet: Packet) -> None:
         """Send a message down a site's bridge once, then to each of its connections."""
 
         def arrive() -> None:
-            self._count(site, _plane(topic)[0], len(payload))
+            self._count(site, packet)
             for connection in connections:
-                self._deliver(connection, topic, payload, retain)
+                self._deliver(connection, packet)
 
-        self.bridges[site].receive(self.kernel, len(payload) + len(topic) + 8, arrive)
+        self.bridges[site].receive(self.kernel, packet.size_bytes, arrive)
 
-    def _deliver(self, connection: Connection, topic: str, payload: bytes, retain: bool = False) -> None:
+    def _deliver(self, connection: Connection, packet: Packet) -> None:
+        arrive = partial(self._hand_over, connection, connection.session, packet.event)
+        self._lane(connection.port, packet).receive(self.kernel, packet.size_bytes, arrive, connection.payer)
+
+    def _hand_over(self, connection: Connection, session: int, event: Received) -> None:
+        """A message has passed its receiver's link."""
         port = connection.port
-        near = port.local if port.site in self.bridges or _plane(topic)[1] else None
-        session = connection.session
+        if self.kernel.now < port.dark_until:
+            self.kernel.at(port.dark_until, partial(self._hand_over, connection, session, event))
+        elif connection.online and connection.session == session and not port.cut:
+            connection.on_event(event)
 
-        def arrive() -> None:
-            if self.kernel.now < port.dark_until:
-                self.kernel.at(port.dark_until, arrive)
-            elif connection.online and connection.session == session and not port.cut:
-                connection.on_event(Received(topic, payload, retain))
-
-        (near or port).receive(self.kernel, len(payload) + len(topic) + 8, arrive, connection.payer)
-
-    def _count(self, broker: str, plane: str, size: int) -> None:
+    def _count(self, broker: str, packet: Packet) -> None:
         planes = self.bytes.setdefault(broker, {})
-        planes[plane] = planes.get(plane, 0) + size
+        planes[packet.plane] = planes.get(packet.plane, 0) + len(packet.event.payload)
 
     def drop(self, connection: Connection, why: str, with_will: bool) -> None:
         """End a connection for both sides; an open one connects again."""
@@ -266,7 +291,7 @@ class SimBroker:
             self.trie.discard(filter_, connection)
         if with_will and was_online and self.up and connection.will is not None and connection.port.site not in self.severed:
             will = connection.will
-            self.kernel.after(0.0, lambda: self._route(will.topic, will.payload, will.qos, will.retain))
+            self.kernel.after(0.0, lambda: self._route(_packet(will.topic, will.payload), will.retain))
 
     def restart(self, away_s: float) -> None:
         """Take the cloud's broker down for `away_s`; it forgets all, including retained messages. Brokers of sites stay up."""
@@ -326,13 +351,6 @@ class SimBroker:
                 port.link = port.usual
 
         self.kernel.after(seconds, back)
-
-
-def _plane(topic: str) -> tuple[str, bool]:
-    """(plane: d2d, to, cast, node or ctl; whether the message stays in the sender's site)."""
-    parts = topic.split("/", 5)
-    plane = parts[3] if len(parts) > 4 else ""
-    return plane, plane == "d2d" or (plane == "cast" and parts[4] != ALL_SITES)
 
 
 def _matches(filter_: str, topic: str) -> bool:

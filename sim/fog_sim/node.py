@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import random
 from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -27,6 +29,8 @@ from fog_sim.lane import Port
 from fog_sim.links import NodeModel
 from fog_sim.network import Connection
 from fog_sim.worker import SimWorker, World
+
+COUNTERS: Final = {use: joules("modelled", use) for use in USES}
 
 
 class SimNode:
@@ -64,7 +68,7 @@ class SimNode:
         self._vanished: list[Connection] = []
         """Connections that the broker may still believe in."""
         self._limits = limits
-        self._alarm = Wakeup(world.kernel, self._timer)
+        self._alarm = Wakeup(world.kernel, partial(self.when_awake, None, self._timer))
         self._random = random.Random(f"{name}-{seed}")
 
     def _measured(self) -> Profile:
@@ -94,7 +98,9 @@ class SimNode:
             self.name, nonce, self._measured(), self._limits, self.disk.incarnations, self._random.randrange(1 << 30), now, self.disk.submitted
         )
         exchange = self._exchange = AgentExchange(self.world.fleet, self.core)
-        self.connection = Connection(self.world.broker, self.port, self._bus_event, will=exchange.farewell, payer=self._own)
+        self.connection = Connection(
+            self.world.broker, self.port, partial(self.when_awake, None, self._bus_event), will=exchange.farewell, payer=self._own
+        )
         self.connection.subscribe(*exchange.filters, qos=1)
         self.connection.start()
 
@@ -140,35 +146,33 @@ class SimNode:
 
     # -- time ------------------------------------------------------------------------------
 
-    def postponed(self, worker: SimWorker | None, action: Callable[[], None]) -> bool:
-        """True if the node is frozen: `action` comes when it wakes."""
-        now, life = self.world.kernel.now, self._boots
-        if now >= self.frozen_until:
-            return False
-        self.world.kernel.at(self.frozen_until, lambda: action() if (worker.alive if worker else self.alive and self._boots == life) else None)
-        return True
+    def when_awake(self, worker: SimWorker | None, action: Callable[..., None], *arguments: Any) -> None:
+        """Let a living worker act, or the agent (None): now, or if the node is frozen, when it wakes."""
+        if not (worker or self).alive:
+            return
+        if self.world.kernel.now >= self.frozen_until:
+            action(*arguments)
+        else:
+            self.world.kernel.at(self.frozen_until, partial(self._thaw, self._boots, worker, partial(action, *arguments)))
+
+    def _thaw(self, boots: int, worker: SimWorker | None, action: Callable[[], None]) -> None:
+        if boots == self._boots:
+            self.when_awake(worker, action)
 
     def later(self, seconds: float, worker: SimWorker, action: Callable[[], None]) -> None:
-        def run() -> None:
-            if worker.alive and not self.postponed(worker, run):
-                action()
-
-        self.world.kernel.after(seconds, run)
+        kernel = self.world.kernel
+        kernel.at(kernel.now + seconds, partial(self.when_awake, worker, action))
 
     # -- daemon ----------------------------------------------------------------------------
 
     def _bus_event(self, event: BusEvent) -> None:
-        if self.postponed(None, lambda: self._bus_event(event)):
-            return
-        if self.alive and self._exchange is not None:
+        if self._exchange is not None:
             with contextlib.suppress(WireError):
                 self._exchange.on_bus(self.world.kernel.now, event)
             self._after()
 
     def _timer(self) -> None:
-        if self.postponed(None, self._timer):
-            return
-        if self.alive and self.core is not None:
+        if self.core is not None:
             self.core.on_measured(self._sample())
             self.core.on_timer(self.world.kernel.now)
             self._after()
@@ -178,7 +182,7 @@ class SimNode:
         now, (since, tail_j) = self.world.kernel.now, self._booted
         rest = Parts(idle=self.board.idle_w * (now - since) + self._own.work, tail=self.port.tail_j(now) - tail_j)
         used = sum(self._reported.values(), rest)
-        return Sample(counters={joules("modelled", use): part for use in USES if (part := getattr(used, use))}, energy_j={"modelled": used.total})
+        return Sample(counters={name: part for use, name in COUNTERS.items() if (part := getattr(used, use))}, energy_j={"modelled": used.total})
 
     def worker_state(self, worker: SimWorker, state: WorkerState, urgent: bool) -> None:
         if self.core is not None and self.alive:
@@ -200,6 +204,9 @@ class SimNode:
         assert connection is not None
         for effect in core.take():
             match effect:
+                case agent_effects.Speak() | agent_effects.ShowPresence() | agent_effects.ProbeLink():
+                    for message in exchange.messages(effect):
+                        connection.publish(*message)
                 case agent_effects.SaveIncarnation(job, incarnation, submitted_at):
                     self.disk.incarnations[job], self.disk.submitted[job] = incarnation, submitted_at
                 case agent_effects.StartWorker(job, incarnation):
@@ -216,9 +223,6 @@ class SimNode:
                     for table in (self.disk.blobs, self.disk.records, self.disk.submitted):
                         table.pop(job, None)
                     self.disk.incarnations = dict(core.incarnations)
-                case agent_effects.Speak() | agent_effects.ShowPresence() | agent_effects.ProbeLink():
-                    for message in exchange.messages(effect):
-                        connection.publish(*message)
                 case agent_effects.SendLog(query):
                     for message in exchange.messages(agent_effects.Speak(LogPiece(self.name, query.ticket, refusal="it is simulated"))):
                         connection.publish(*message)

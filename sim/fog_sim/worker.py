@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, Protocol
 
 from fog_agent.worker import hosting
@@ -81,7 +82,7 @@ class Home(Protocol):
 
     def speed(self) -> dict[str, float]: ...
 
-    def postponed(self, worker: SimWorker | None, action: Callable[[], None]) -> bool: ...
+    def when_awake(self, worker: SimWorker | None, action: Callable[..., None], *arguments: Any) -> None: ...
 
     def later(self, seconds: float, worker: SimWorker, action: Callable[[], None]) -> None: ...
 
@@ -121,7 +122,7 @@ class SimWorker:
         self._shared: SharedBackend | None = None
         self._ops: deque[Compute] = deque()
         self._busy = False
-        self._alarm = Wakeup(world.kernel, self._timer)
+        self._alarm = Wakeup(world.kernel, partial(home.when_awake, self, self._timer))
         self._alarm.set(self.core.next_timer())
 
     # -- life ------------------------------------------------------------------------------
@@ -164,18 +165,12 @@ class SimWorker:
         return self.home.world.kernel.now
 
     def _bus_event(self, event: BusEvent) -> None:
-        if self.home.postponed(self, lambda: self._bus_event(event)):
-            return
-        if self.alive:
-            self.core.on_bus(self._now, event)
-            self._perform()
+        self.core.on_bus(self._now, event)
+        self._perform()
 
     def _timer(self) -> None:
-        if self.home.postponed(self, self._timer):
-            return
-        if self.alive:
-            self.core.on_timer(self._now)
-            self._perform()
+        self.core.on_timer(self._now)
+        self._perform()
 
     # -- effects ---------------------------------------------------------------------------
 
@@ -209,10 +204,12 @@ class SimWorker:
                     case Prepare(desired):
                         self._prepare(desired)
                     case Connect(filters):
-                        self.connection = Connection(self.home.world.broker, self.home.port, self._bus_event, payer=self.joules)
+                        on_event = partial(self.home.when_awake, self, self._bus_event)
+                        self.connection = Connection(self.home.world.broker, self.home.port, on_event, payer=self.joules)
                         self.connection.subscribe(*filters)
                         self.connection.start()
-        self._next_op()
+        if self._ops and not self._busy:
+            self._next_op()
         self._alarm.set(self.core.next_timer() if self.alive else None)
 
     @property
@@ -235,8 +232,6 @@ class SimWorker:
 
     def _next_op(self) -> None:
         """Begin the next op: its values are computed at once, and the core learns of its end after the modelled time."""
-        if self._busy or not self._ops:
-            return
         compute = self._ops.popleft()
         self._busy = True
         home, shared, host = self.home, self._shared, self.core.host

@@ -27,6 +27,7 @@ from fog_sim.cell import Cell
 from fog_sim.coordinator import SimCoordinator
 from fog_sim.costs import OpenBackend
 from fog_sim.faults import Fault, Schedule
+from fog_sim.garbage import rare_collections
 from fog_sim.kernel import Kernel
 from fog_sim.lane import Lane, Port
 from fog_sim.links import WIRED, CellModel, Fleet, LinkModel, NodeModel, Station
@@ -80,8 +81,9 @@ class Simulation:
         cloud = Profile(tier="cloud", site="cloud", cores=8, memory_bytes=16 << 30, memory_free_bytes=16 << 30, torch=True)
         self._add("cloud-1", cloud, fleet.cloud, Port(fleet.cloud_link or WIRED))
         where = [NodePlace(place.name, *tiers(index)) for index, place in enumerate(uniform(nodes))] if isinstance(nodes, int) else nodes
-        for place in where:
-            self._place(place, rng)
+        with rare_collections(len(where)):
+            for place in where:
+                self._place(place, rng)
         self.coordinator.boot()
         for node in self.nodes.values():
             self.kernel.at(rng.uniform(0.0, 0.5), node.boot)
@@ -128,17 +130,17 @@ class Simulation:
         self.trace("message", topic, f"{len(payload)} B {zlib.crc32(payload):08x}")
 
     def trace(self, what: str, node: str, text: str) -> None:
-        line = json.dumps({"t": round(self.kernel.now, 6), "what": what, "node": node, "text": text})
-        self.digest.update(line.encode())
+        self.digest.update(f"{self.kernel.now:.6f} {what} {node} {text}\n".encode(errors="backslashreplace"))
         if self._trace is not None:
-            self._trace.write(line + "\n")
+            self._trace.write(json.dumps({"t": round(self.kernel.now, 6), "what": what, "node": node, "text": text}) + "\n")
 
     # -- for people ------------------------------------------------------------------------
 
     def submit(self, spec: dict[str, Any], after_s: float = 3.0) -> str:
         """Wait until the fleet is up, then submit a job file; returns the job's id. ConfigError with the coordinator's answer."""
-        self.kernel.run(self.kernel.now + after_s)
-        reply = self.coordinator.request("job.submit", spec=spec)
+        with rare_collections(len(self.nodes)):
+            self.kernel.run(self.kernel.now + after_s)
+            reply = self.coordinator.request("job.submit", spec=spec)
         if reply.exit_code:
             raise ConfigError(reply.error)
         return str(reply.body["job"])
@@ -241,14 +243,15 @@ class Simulation:
             return False
 
         until = self.kernel.now + limit_s
-        while self.kernel.now < until:
-            self.kernel.run(min(until, self.kernel.now + 1.0), report)
-            look()
-            if self.kernel.now < until and not self.kernel.pending:
-                break
-            if self.coordinator.alive and self._ended(job):
-                break
-        return self.status(job)
+        with rare_collections(len(self.nodes)):
+            while self.kernel.now < until:
+                self.kernel.run(min(until, self.kernel.now + 1.0), report if on_progress is not None else None)
+                look()
+                if self.kernel.now < until and not self.kernel.pending:
+                    break
+                if self.coordinator.alive and self._ended(job):
+                    break
+            return self.status(job)
 
     def _rounds(self, job: str) -> tuple[int, int] | None:
         """(closed rounds, all rounds) by the job's root, which the coordinator hears later; None while the coordinator is down."""

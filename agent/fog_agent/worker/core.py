@@ -305,7 +305,7 @@ class WorkerCore:
         """Take over the effects of the host."""
         if self.host is None:
             return
-        self._odometer.enter(max(self.host.rounds().values(), default=None), self.desired.history_seen if self.desired else 0)
+        self._odometer.enter(self.host.round, self.desired.history_seen if self.desired else 0)
         for effect in self.host.take():
             match effect:
                 case Listen(casts):

@@ -34,7 +34,7 @@ class Saving:
 
     def following(self, needed: Callable[[Persist], bool]) -> Persist | None:
         """The Save to be written now; None if one is being written, or none may be. needed: whether it is still to be written."""
-        while self._writing is None and (queue := self._ready()):
+        while (self._own or self._copies) and self._writing is None and (queue := self._ready()):
             if needed(persist := queue.popleft()):
                 self._writing = persist
                 return persist

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from operator import add
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
+from msgspec.structs import astuple
 
 from fog_common.energy.hardware import Board, BoardName, Radio, RadioName, board_of, radio_of
 
@@ -67,7 +69,7 @@ class Parts(Struct):
         return self.idle + self.work + self.tail
 
     def __add__(self, other: Parts) -> Parts:
-        return Parts(*(getattr(self, use) + getattr(other, use) for use in self.__struct_fields__))
+        return Parts(*map(add, astuple(self), astuple(other)))
 
     def fitted(self, measured_j: float) -> Parts:
         """A sensor's joules by use: idle and tail as modelled, as far as they reach; all above them is work, in the model's proportions."""

@@ -16,9 +16,11 @@ class Tail:
 
     def connected(self, now: float, until: float) -> None:
         """Bytes move from now until then."""
-        quiet_from = self._quiet_from
-        asleep = quiet_from is None or now > quiet_from + self._radio.tail_s
-        self._joules = self.joules(now) + (self._radio.promotion_j if asleep else 0.0)
+        quiet_from, radio = self._quiet_from, self._radio
+        if not (radio.tail_w or radio.promotion_j):
+            return
+        asleep = quiet_from is None or now > quiet_from + radio.tail_s
+        self._joules = self.joules(now) + (radio.promotion_j if asleep else 0.0)
         self._quiet_from = until if quiet_from is None else max(until, quiet_from)
 
     def joules(self, now: float) -> float:

@@ -29,7 +29,7 @@ from fog_common.runtime.faults import Faults
 from fog_common.runtime.gate import MayMove, RowGate
 from fog_common.runtime.hosted import Hosted
 from fog_common.runtime.inbound import Inbound
-from fog_common.runtime.machine import Blob, Delivered, Failed, Handle, Machine, Numbers, Peer, Ran, Ref, Woke
+from fog_common.runtime.machine import Blob, Failed, Machine, Numbers, Peer, Ran, Ref, Woke
 from fog_common.runtime.mail import Mail
 from fog_common.runtime.outbound import Outbound
 from fog_common.runtime.placing import Placer
@@ -37,6 +37,7 @@ from fog_common.runtime.refs import Refs
 from fog_common.runtime.saves import Program, Record
 from fog_common.runtime.shelf import Shelf
 from fog_common.runtime.stepping import Stepping
+from fog_common.runtime.sweep import sweep
 from fog_common.runtime.table import Table
 from fog_common.runtime.walk import refs_in
 from fog_common.transfer.endpoint import Acked, Address, Arrived, Endpoint, LetterRefused, PublishFrame
@@ -248,6 +249,16 @@ class Host:
         """Task -> the round that its machine is in."""
         return {name: task.machine.progress() for name, task in self._hosted.tasks.items()}
 
+    @property
+    def round(self) -> int | None:
+        """The newest round that a task here is in; None without a task."""
+        newest = None
+        for task in self._hosted.tasks.values():
+            number = task.machine.progress()
+            if newest is None or number > newest:
+                newest = number
+        return newest
+
     def replica_states(self) -> tuple[ReplicaState, ...]:
         return tuple(ReplicaState(task, labels) for task, labels in self.shelf.replicas())
 
@@ -328,7 +339,7 @@ class Host:
             if task.back is not None:
                 self._placing.go_back(now, task)
         if self.refs.grown:
-            self._sweep()
+            sweep(hosted)
 
     def _take_letters(self, now: float) -> bool:
         """Take the outputs of the endpoint; returns whether a refused letter is to be tried again."""
@@ -372,27 +383,3 @@ class Host:
         else:
             faults.failed(compute.op, round_, event.why)
             self._hosted.change(urgent=True)
-
-    def _sweep(self) -> None:
-        """Drop unreachable values and bytes."""
-        hosted = self._hosted
-        handles: set[tuple[str, str]] = set()
-        digests: set[str] = {*self.endpoint.digests(), *hosted.mail.digests()}
-        for name, task in hosted.tasks.items():
-            digests |= {page.digest for page in (*task.closed.pages, *task.kept.pages)}
-            parts: list[Any] = [task.machine, task.kept.recent, task.result, task.given, [command for _, command in task.held]]
-            parts.append(hosted.unheard.of(name))
-            parts += [[compute.refs, compute.into] for compute in task.computing.values()]
-            for ref in refs_in(parts):
-                if isinstance(ref, Handle):
-                    handles.add((name, ref.name))
-                else:
-                    digests.add(ref.digest)
-        for ref in refs_in([event.message for events in hosted.early.values() for event in events if isinstance(event, Delivered)]):
-            if isinstance(ref, Blob):
-                digests.add(ref.digest)
-        for letter in [*hosted.parked, *hosted.replica_letters.values()]:
-            digests |= {meta.digest for meta in letter.content.blobs}
-        for saving in [record.digests() for record in (*hosted.persisting.values(), *hosted.undone)]:
-            digests |= saving
-        self.refs.sweep(handles, digests)

@@ -121,8 +121,8 @@ class Mail:
     def outdate(self, task: str, message: Any, targets: set[str]) -> None:
         """Cancel older messages with `latest` of this kind to `targets`; targets: tasks or roles."""
         kind = type(message).__name__
-        for at in [at for at in self._latest if at[0] == task and at[1] == kind and at[2] in targets]:
-            self.cancel(self._latest.pop(at))
+        for key in sorted(self._latest.pop(at) for target in targets if (at := (task, kind, target)) in self._latest):
+            self.cancel(key)
 
     def cancel(self, key: Key) -> None:
         self._endpoint.cancel(key)

@@ -7,25 +7,20 @@ from other nodes, and stay in memory until then.
 
 from __future__ import annotations
 
-from functools import cache
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from fog_common.runtime.machine import Delivered, Event, Machine
+from fog_common.runtime.saves import decoder_of
 
-LEAST: Final = 256
+LEAST: Final = 8
 """Events between two copies, at least."""
 BYTES_PER_EVENT: Final = 64
 """Bytes of a copy that one more event is worth."""
 MESSAGE_BYTES: Final = 4 << 20
 """Of messages between two copies, at most, or as many as the copy has."""
 _encoder = msgspec.msgpack.Encoder()
-
-
-@cache
-def _decoder(kind: type[Machine]) -> msgspec.msgpack.Decoder[Any]:
-    return msgspec.msgpack.Decoder(kind)
 
 
 class Past:
@@ -49,7 +44,7 @@ class Past:
 
     def machine(self) -> Machine:
         """The machine as it was after the last step that it took."""
-        machine: Machine = _decoder(self._kind).decode(self._state)
+        machine: Machine = decoder_of(self._kind).decode(self._state)
         for event, now in self._events:
             machine.step(event, now)
         return machine

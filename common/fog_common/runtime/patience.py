@@ -38,7 +38,7 @@ class Patience:
         self._online = False
 
     def next_timer(self) -> float:
-        return min((since for _, since, _ in self._owed.values()), default=math.inf) + PATIENCE_S if self._online else math.inf
+        return min((since for _, since, _ in self._owed.values())) + PATIENCE_S if self._owed and self._online else math.inf
 
     def over(self, now: float) -> list[tuple[str, str]]:
         """(task, node) of all that are waited for no longer."""

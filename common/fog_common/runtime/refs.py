@@ -142,14 +142,17 @@ class Refs:
             self._values.pop(key, None)
             self._encoded.pop(key, None)
 
-    def sweep(self, handles: set[tuple[str, str]], digests: set[str]) -> None:
-        """Drop all values but those of `handles`, (task, name), and all blobs in memory but those of `digests` and `handles`."""
+    def sweep(self, handles: set[tuple[str, str]], digests: set[str], peers: int = 0) -> None:
+        """Drop all values but those of `handles`, (task, name), and all blobs in memory but those of `digests` and `handles`.
+
+        peers: tasks of the host's table. A walk takes longer with each, so that the next one waits for more entries.
+        """
         for key in [key for key in list(self._values) if key not in handles]:  # a copy: op threads store meanwhile
             self._values.pop(key, None)
             self._encoded.pop(key, None)
         live = digests | {self._encoded[key].digest for key in handles if key in self._encoded}
         self.blobs.keep_only(live)
-        self._swept = (len(self._values) + len(self.blobs), self.blobs.size_bytes)
+        self._swept = (len(self._values) + len(self.blobs) + peers // 8, self.blobs.size_bytes)
 
     def __len__(self) -> int:
         return len(self._values)

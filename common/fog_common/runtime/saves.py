@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Annotated, Any
 
 import msgspec
@@ -73,9 +74,9 @@ class Codebook:
     """Typed encoding of one method's machines and messages."""
 
     def __init__(self, program: Program) -> None:
-        self._messages: Any = program.messages[0] if len(program.messages) == 1 else _union(program.messages)
-        self._message_decoder = msgspec.msgpack.Decoder(self._messages)
-        self._machine_decoders = {role: msgspec.msgpack.Decoder(machine) for role, machine in program.machines.items()}
+        self._message_decoder = decoder_of(*program.messages)
+        self._messages: Any = self._message_decoder.type
+        self._machines = program.machines
 
     def encode_message(self, message: Struct) -> bytes:
         return _encoder.encode(message)
@@ -102,7 +103,7 @@ class Codebook:
         covered: int | None = None,
     ) -> Record:
         """All refs in machine, rest and kept must be blobs already. rounds: as of ClosedRounds.save; kept, spooled: as of Spool.save."""
-        blobs = {blob.digest: blob for part in (machine, rest, kept, rounds[1], spooled) for blob in refs_in(part) if isinstance(blob, Blob)}
+        blobs = {blob.digest: blob for blob in refs_in((machine, rest, kept, rounds[1], spooled)) if isinstance(blob, Blob)}
         return Record(
             task=task,
             role=role,
@@ -137,7 +138,7 @@ class Codebook:
             raise WireError(f"save of {record.task}: it needs a value that it does not list")
 
     def machine(self, record: Record) -> Machine:
-        machine: Machine = self._machine_decoders[record.role].decode(record.machine)
+        machine: Machine = decoder_of(self._machines[record.role]).decode(record.machine)
         return machine
 
     def rest(self, record: Record) -> list[Command]:
@@ -177,8 +178,10 @@ def check_names(record: Record) -> None:
         raise WireError(f"save of {record.task}: a blob is named twice, or not by its hash")
 
 
-def _union(types: tuple[type[Struct], ...]) -> Any:
+@cache
+def decoder_of(*types: type[Struct]) -> msgspec.msgpack.Decoder[Any]:
+    """The decoder of the union of these types, which all hosts of a process share."""
     union: Any = types[0]
     for other in types[1:]:
         union = union | other
-    return union
+    return msgspec.msgpack.Decoder(union)

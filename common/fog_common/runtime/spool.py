@@ -9,7 +9,8 @@ The spool stays small also while no Save of the root becomes safe, because the r
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import Final
 
 import msgspec
@@ -42,10 +43,8 @@ class Spool:
         """A page in memory lacks messages that the root has saved by now; one that is read again from the disk has them, and they arrive twice."""
         self._recent: list[_Kept] = []
 
-    def _all(self) -> Iterator[_Kept]:
-        for _, page in self._pages:
-            yield from page
-        yield from self._recent
+    def _all(self) -> Iterable[_Kept]:
+        return chain(*(page for _, page in self._pages), self._recent) if self._pages else self._recent
 
     def __iter__(self) -> Iterator[Send]:
         """All messages, oldest first."""
@@ -117,7 +116,7 @@ class Spool:
 
     def save(self) -> tuple[list[Send], tuple[Blob, ...]]:
         """(messages for the record of a Save, pages with the older ones); the pages' bytes are in `blobs`."""
-        while len(self._recent) >= 2 * PAGE and not any(refs_in([kept.send for kept in self._recent[:PAGE]])):
+        while len(self._recent) >= 2 * PAGE and not refs_in([kept.send for kept in self._recent[:PAGE]]):
             page, self._recent = self._recent[:PAGE], self._recent[PAGE:]
             content = _encoder.encode([kept.send for kept in page])
             blob = Blob(str(blake3(content).hexdigest()), len(content))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import deque
 
 from fog_common.runtime.closed import ClosedRounds
 from fog_common.runtime.effects import Compute
@@ -26,7 +25,7 @@ class OpenTask:
         """Number of this task among all that the host opened; the end of an op of an earlier one is ignored."""
         self.wake_at: float | None = None
         """Job time of the next `Woke`, in seconds."""
-        self.saving: deque[Record] = deque()
+        self.saving: list[Record] = []
         """Saves on their way to the disk."""
         self.held: list[tuple[int, Send | Cast | Finish]] = []
         """(number of the Save that the command waits for, command)"""

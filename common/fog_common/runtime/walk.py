@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from collections.abc import Callable
+from functools import cache
+from types import EllipsisType, UnionType
+from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 
 import msgspec
 from msgspec import Struct
@@ -18,28 +20,51 @@ _ATOMS = frozenset({int, float, str, bytes, bool, type(None), Slots, Peer, NodeL
 """Types that hold no refs: most parts of a machine's state."""
 
 
-def refs_in(value: Any) -> Iterator[Ref]:
+def _holds_refs(annotation: Any) -> bool:
+    """Whether a value of this type may hold a ref."""
+    origin, parts = get_origin(annotation), get_args(annotation)
+    if origin is Annotated:
+        return _holds_refs(parts[0])
+    if origin in (Union, UnionType, list, tuple, dict):
+        return any(_holds_refs(part) for part in parts if not isinstance(part, EllipsisType))
+    return origin is not Literal and annotation not in _ATOMS
+
+
+@cache
+def _fields(kind: type) -> tuple[str, ...]:
+    """Fields of a struct that may hold refs, by their declared types; () for any other class."""
+    if not issubclass(kind, Struct) or kind in _ATOMS:
+        return ()
+    try:
+        return tuple(field.name for field in msgspec.structs.fields(kind) if _holds_refs(field.type))
+    except NameError:  # a type that only the type checker knows
+        return kind.__struct_fields__
+
+
+def refs_in(value: Any) -> list[Ref]:
     """Every Blob and Handle reachable from a struct, mapping or sequence."""
-    open_ = [value]
+    refs, open_ = [], [value]
     while open_:
         part = open_.pop()
-        kind = type(part)
+        kind: type = type(part)
         if kind in _ATOMS:
             continue
         if kind is Blob or kind is Handle:
-            yield part
+            refs.append(part)
         elif kind is list or kind is tuple:
-            open_.extend(item for item in part if type(item) not in _ATOMS)
+            open_ += part
         elif kind is dict:
-            open_.extend(item for item in part.values() if type(item) not in _ATOMS)
-        elif isinstance(part, Struct):
-            open_.extend(getattr(part, name) for name in part.__struct_fields__)
+            open_ += part.values()
+        else:
+            for name in _fields(kind):
+                open_.append(getattr(part, name))
+    return refs
 
 
 def map_refs(value: T, change: Callable[[Ref], Ref]) -> T:
     """A copy of `value` with every ref replaced by change(ref). Parts without refs are shared, not copied."""
     result: Any = value
-    kind = type(value)
+    kind: type = type(value)
     if kind in _ATOMS:
         return value
     if kind is Blob or kind is Handle:
@@ -52,12 +77,12 @@ def map_refs(value: T, change: Callable[[Ref], Ref]) -> T:
         items = {key: item if type(item) in _ATOMS else map_refs(item, change) for key, item in result.items()}
         if any(items[key] is not old for key, old in result.items()):
             result = items
-    elif isinstance(value, Struct):
+    else:
         changed = {}
-        for name in value.__struct_fields__:
+        for name in _fields(kind):
             old = getattr(value, name)
             if type(old) not in _ATOMS and (new := map_refs(old, change)) is not old:
                 changed[name] = new
         if changed:
-            result = msgspec.structs.replace(value, **changed)
+            result = msgspec.structs.replace(result, **changed)
     return result  # type: ignore[no-any-return]

@@ -3,33 +3,28 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Hashable
+from collections.abc import Collection, Hashable
 from typing import Final
 
-from fog_common.transfer.outgoing import Flow, LetterId, Parcel, PeerLine, Sending, Stream
+from fog_common.transfer.outgoing import Flow, LetterId, Parcel, Sending, Stream
+from fog_common.transfer.pace import CastPace
 from fog_common.transfer.window import bits
 
-PACE: Final = 0.75
-"""Fraction of the peers that must keep up; at least one peer."""
 GATHER: Final = 0.125
 """Fraction of the stall time for which reports of losses are gathered before chunks go out again."""
-
-
-def pace(behind: list[int]) -> int:
-    """Lag of the slowest peer of the quorum. behind: lag of each peer, in frames."""
-    return sorted(behind)[max(1, int(PACE * len(behind))) - 1]
 
 
 class Pass:
     """A parcel of a cast: every chunk goes to all once, then those that many peers miss go again."""
 
-    __slots__ = ("again", "cast", "flows", "next", "parcel")
+    __slots__ = ("_pace", "again", "cast", "flows", "next", "parcel")
 
     def __init__(self, cast: Casting, parcel: Parcel) -> None:
         self.cast, self.parcel = cast, parcel
         self.flows: dict[str, Flow] = {}
         self.next = 0
         self.again: deque[int] = deque()
+        self._pace = CastPace()
 
     @property
     def passed(self) -> bool:
@@ -44,6 +39,7 @@ class Pass:
     def leave(self, flow: Flow) -> None:
         """Serve the flow alone from now on."""
         if self.flows.pop(flow.line.peer, None) is not None:
+            self.review((flow.line.peer,))
             flow.passing = None
             lost, flow.lost = flow.lost, 0
             if not self.passed:
@@ -67,10 +63,7 @@ class Pass:
             return None
         if self.passed:
             return self._again(window)
-        flows = [flow for flow in self.flows.values() if not flow.done and not flow.line.probing]
-        if not flows:
-            return None
-        if pace([self.next - (flow.received | flow.lost).bit_count() for flow in flows]) >= window:
+        if not self._pace.allows(self.flows, self._lag, window):
             return None
         index = self.next
         self.next += 1
@@ -82,12 +75,23 @@ class Pass:
                 self.cast.gather()
         return index
 
+    def review(self, peers: Collection[str]) -> None:
+        self._pace.review(peers, self._lag)
+
+    def _lag(self, peer: str) -> int | None:
+        """Frames by which the peer is behind, if it answers and needs the next chunk."""
+        flow = self.flows.get(peer)
+        if flow is None or flow.done or flow.line.probing:
+            return None
+        if not self.passed:
+            return self.next - (flow.received | flow.lost).bit_count()
+        return flow.line.in_flight if self.again and not flow.received >> self.again[0] & 1 else None
+
     def _again(self, window: int) -> int | None:
-        while self.again:
+        while self.again and not self._pace.waits(window):
             index = self.again[0]
             takers = [flow for flow in self.flows.values() if not flow.received >> index & 1]
-            heard = [flow.line.in_flight for flow in takers if not flow.line.probing]
-            if takers and (not heard or pace(heard) >= window):
+            if takers and not self._pace.allows(self.flows, self._lag, window):
                 return None
             self.again.popleft()
             if takers:
@@ -122,6 +126,7 @@ class Casting:
     """A letter to a group. The line of each member has a Sending with the same id."""
 
     __slots__ = (
+        "_pace",
         "deadline",
         "id",
         "inline",
@@ -148,6 +153,7 @@ class Casting:
         self.inline = self.long = False
         self.undecided = False
         self.deadline: float | None = None
+        self._pace = CastPace()
 
     def gather(self) -> None:
         """Losses were reported: decide soon between another cast and single repairs."""
@@ -163,13 +169,27 @@ class Casting:
 
     def ready(self, window: int) -> bool:
         """Whether the letter's frame may go out: the quorum has fewer than `window` unanswered letters."""
-        lines: list[PeerLine] = [sending.line for sending in self.members.values()]
-        heard = [line for line in lines if not line.probing]
-        return pace([len(line.unanswered) for line in heard or lines]) < window
+        if self._pace.allows(self.members, self._lag, window):
+            return True
+        silent = not self._pace.waits(window)  # then all members count
+        return silent and CastPace().allows(self.members, lambda peer: len(self.members[peer].line.unanswered), window)
+
+    def review(self, peers: Collection[str]) -> None:
+        """The lines of these peers have changed."""
+        self._pace.review(peers, self._lag)
+        for one in self.passes:
+            one.review(peers)
+
+    def _lag(self, peer: str) -> int | None:
+        sending = self.members.get(peer)
+        return None if sending is None or sending.line.probing else len(sending.line.unanswered)
 
     def leave(self, peer: str) -> None:
         self.members.pop(peer, None)
         self.missing.pop(peer, None)
+        self.review((peer,))
+        if not self.members:
+            self.passes = []  # in a cycle, the parcels would stay until the garbage collector runs
 
     def decide(self) -> int:
         """Decide after the gathering; returns the number of frames to cast again."""

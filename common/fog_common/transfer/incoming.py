@@ -88,11 +88,22 @@ class Memory:
         return [seq for seq in self.waiting if seq < base]
 
 
+class Underway:
+    """Index of the blobs on their way in, which the sources of one endpoint keep."""
+
+    __slots__ = ("by_digest", "sources")
+
+    def __init__(self) -> None:
+        self.sources: set[Source] = set()
+        """Sources with a blob on its way."""
+        self.by_digest: dict[str, dict[Source, None]] = {}
+
+
 class Source:
     """One peer as a sender."""
 
     __slots__ = (
-        "acks",
+        "_underway",
         "address",
         "assemblies",
         "busy",
@@ -113,7 +124,8 @@ class Source:
         "window",
     )
 
-    def __init__(self, address: Address, incarnation: int, topic: str, plane: str, acks: int = 0) -> None:
+    def __init__(self, address: Address, incarnation: int, topic: str, plane: str, underway: Underway) -> None:
+        self._underway = underway
         self.address, self.incarnation, self.topic, self.plane = address, incarnation, topic, plane
         self.streams: dict[str, Memory] = {}
         self.assemblies: dict[int, Assembly] = {}
@@ -129,35 +141,31 @@ class Source:
         self.received = 0
         """Bytes of new chunks."""
         self.echo = 0
-        self.acks = acks
         self.told = (1 << 16, 1 << 16)
         """The last two grants; the sender may use either."""
         self.window = 2
-
-    @property
-    def letters(self) -> int:
-        """Number of letters that the host has not accepted or refused yet."""
-        return sum(len(memory.waiting) + len(memory.parked) for memory in self.streams.values())
-
-    @property
-    def bytes(self) -> int:
-        """Bytes that the letters of this peer take here, or will take once their blobs have come."""
-        here = sum(sum(memory.parked.values()) + sum(waiting.bytes for waiting in memory.waiting.values()) for memory in self.streams.values())
-        return here + sum(assembly.size for assembly in self.assemblies.values())
 
     def no_room(self, offer: Offer, new: bool, limit_bytes: int) -> str | None:
         """Why a letter is not taken now ("full"), or never ("too_large"). new: the offer is the first of this letter."""
         parts = [part for part in offer.parts if part.number and part.digest not in self.by_digest]
         size = sum(part.size for part in parts) + (len(offer.body) + sum(map(len, offer.inline)) if new else 0)
-        if new and sum(map(len, self.streams.values())) >= REMEMBERED:  # first, because refusals are remembered, too
+        remembered = undecided = held = 0
+        for memory in self.streams.values():
+            remembered += len(memory)
+            if memory.waiting or memory.parked:
+                undecided += len(memory.waiting) + len(memory.parked)
+                held += sum(memory.parked.values()) + sum(waiting.bytes for waiting in memory.waiting.values())
+        for assembly in self.assemblies.values():
+            held += assembly.size
+        if new and remembered >= REMEMBERED:  # first, because refusals are remembered, too
             return "full"
         if size > limit_bytes:
             return "too_large"
         if parts and len(self.assemblies) + len(parts) > MAX_ASSEMBLIES:
             return "full"
-        if new and self.letters >= MAX_LETTERS:
+        if new and undecided >= MAX_LETTERS:
             return "full"
-        return "full" if size and self.bytes + size > limit_bytes else None
+        return "full" if size and held + size > limit_bytes else None
 
     def heard(self) -> None:
         """Count a frame; an Ack is due every half window."""
@@ -165,11 +173,28 @@ class Source:
         if self.count >= max(1, min(self.window, *self.told) // 2):
             self.flush = True
 
+    def begin(self, assembly: Assembly) -> None:
+        """Wait for the chunks of a blob."""
+        self.assemblies[assembly.number] = self.by_digest[assembly.digest] = assembly
+        self.finished.pop(assembly.number, None)
+        self._underway.sources.add(self)
+        self._underway.by_digest.setdefault(assembly.digest, {})[self] = None
+
     def finish(self, assembly: Assembly) -> None:
         """Remove a blob whose bytes are complete, or that no letter needs."""
         self.assemblies.pop(assembly.number, None)
         if self.by_digest.get(assembly.digest) is assembly:
             del self.by_digest[assembly.digest]
+            del self._underway.by_digest[assembly.digest][self]
+            if not self._underway.by_digest[assembly.digest]:
+                del self._underway.by_digest[assembly.digest]
+        if not self.assemblies:
+            self._underway.sources.discard(self)
+
+    def close(self) -> None:
+        """The endpoint forgets this source."""
+        for assembly in [*self.assemblies.values(), *self.by_digest.values()]:
+            self.finish(assembly)
 
     def done(self, number: int) -> None:
         self.finished.pop(number, None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 import math
 from collections.abc import Callable, Hashable, Iterable
 from typing import Final
@@ -40,6 +41,8 @@ class Outbox:
         """Casts that may have frames to send."""
         self.soonest = math.inf
         """Lower bound of the next due timer."""
+        self._deadlines: list[tuple[float, str]] = []
+        """Heap of (deadline, peer); an entry counts while the peer's line has this deadline."""
         self._streams: dict[str, Stream] = {}
         self._last_number = 0
         self._rests = 0
@@ -195,8 +198,25 @@ class Outbox:
 
     def arm(self, line: PeerLine, sending: Sending, due: float) -> None:
         sending.due = due
-        line.deadline = min(line.deadline, due)
-        self.soonest = min(self.soonest, due)
+        if due < line.deadline:
+            line.deadline = due
+            self.watch(line)
+
+    def watch(self, line: PeerLine) -> None:
+        """The line has a new deadline."""
+        if line.deadline < math.inf:
+            heapq.heappush(self._deadlines, (line.deadline, line.peer))
+            self.soonest = min(self.soonest, line.deadline)
+
+    def overdue(self, now: float) -> list[PeerLine]:
+        """Lines whose deadline is reached, to be watched anew; `soonest` becomes the first deadline of the others."""
+        lines = {}
+        while self._deadlines and self._deadlines[0][0] <= now:
+            deadline, peer = heapq.heappop(self._deadlines)
+            if (line := self.lines.get(peer)) is not None and line.deadline == deadline:
+                lines[peer] = line
+        self.soonest = self._deadlines[0][0] if self._deadlines else math.inf
+        return list(lines.values())
 
     def cut_anew(self, limits: TransferLimits) -> None:
         """Take new limits; parcels whose chunks exceed them are cut into smaller ones, under new numbers."""

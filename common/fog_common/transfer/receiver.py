@@ -13,7 +13,7 @@ from fog_common.transfer import frames
 from fog_common.transfer.assembly import Assembly
 from fog_common.transfer.blobs import Blobs
 from fog_common.transfer.frames import MAX_STATES, Ack, BlobPart, BlobState, LetterState, Offer, StateProbe, is_hash
-from fog_common.transfer.incoming import MAX_STREAMS, LetterRefusal, Memory, PendingLetter, Source, offered
+from fog_common.transfer.incoming import MAX_STREAMS, LetterRefusal, Memory, PendingLetter, Source, Underway, offered
 from fog_common.transfer.letters import REST, Address, Arrived, BlobMeta, Content, Letter, Output, PublishFrame, TransferLimits
 from fog_common.wire.text import printable
 from fog_common.wire.topics import Route
@@ -39,6 +39,7 @@ class Receiver:
         self._reject, self._way, self._address_of = reject, way, address_of
         self._sources: dict[str, Source] = {}
         self._flushing: dict[str, Source] = {}
+        self._underway = Underway()
         self._acks = 0
         """Number of the last Ack. All peers share the numbers: a peer that was forgotten does not take the next Ack for an old one."""
         self._sweep_at = math.inf
@@ -52,7 +53,8 @@ class Receiver:
 
     def forget(self, node: str) -> None:
         """Drop all that came from a node; what it still wants to say it offers again."""
-        self._sources.pop(node, None)
+        if (source := self._sources.pop(node, None)) is not None:
+            source.close()
         self._flushing.pop(node, None)
 
     def renewed(self) -> None:
@@ -93,6 +95,8 @@ class Receiver:
             memory = source.streams[offer.stream] = Memory()
         self._raise_base(source, offer.stream, memory, offer.base)
         if seq < memory.base:
+            if source.count > 1:  # earlier frames wait for an Ack
+                self._mark(source)
             self._reject(route.sender, "overtaken")
             return
         source.news[name] = None
@@ -227,11 +231,11 @@ class Receiver:
 
     def acknowledge(self) -> None:
         """Send an Ack to every peer that is due one."""
-        flushing = [(key, source) for key, source in self._flushing.items() if source.flush]
-        active = sum(1 for source in self._sources.values() if source.assemblies) if flushing else 0
-        grant = max(2, min(self.limits.window_chunks, self.limits.inbox_messages // max(1, active)))
-        for key, source in flushing:
-            del self._flushing[key]
+        if not self._flushing:
+            return
+        flushing, self._flushing = [source for source in self._flushing.values() if source.flush], {}
+        grant = max(2, min(self.limits.window_chunks, self.limits.inbox_messages // max(1, len(self._underway.sources))))
+        for source in flushing:
             source.told = (source.told[1], grant)
             self._answer(source, *source.states(self.limits.chunk_bytes // 4))
 
@@ -251,7 +255,7 @@ class Receiver:
     @property
     def waiting(self) -> bool:
         """Whether an Ack is due."""
-        return any(source.flush for source in self._flushing.values())
+        return bool(self._flushing) and any(source.flush for source in self._flushing.values())
 
     def next_timer(self) -> float:
         return self._sweep_at
@@ -273,10 +277,8 @@ class Receiver:
 
     def digests(self) -> set[str]:
         """Blobs received for letters that are not complete yet."""
-        sources = self._sources.values()
-        return {
-            digest for source in sources for memory in source.streams.values() for waiting in memory.waiting.values() for digest in waiting.content
-        }
+        memories = [memory for source in self._sources.values() for memory in source.streams.values() if memory.waiting]
+        return {digest for memory in memories for waiting in memory.waiting.values() for digest in waiting.content}
 
     # -- inside ----------------------------------------------------------------------------
 
@@ -296,8 +298,8 @@ class Receiver:
         address = source.address if source is not None else self._address_of(node)
         if address is None:
             raise WireError(f"{node} may send nothing here", "stranger")
-        self._flushing.pop(node, None)
-        source = self._sources[node] = Source(address, incarnation, *self._way(address))
+        self.forget(node)
+        source = self._sources[node] = Source(address, incarnation, *self._way(address), self._underway)
         return source
 
     def _raise_base(self, source: Source, stream: str, memory: Memory, base: int) -> None:
@@ -319,8 +321,7 @@ class Receiver:
             if old is not None:  # the sender cut the blob into smaller chunks
                 source.finish(old)
                 assembly.letters.update(old.letters)
-            source.assemblies[part.number] = source.by_digest[part.digest] = assembly
-            source.finished.pop(part.number, None)
+            source.begin(assembly)
         assembly.letters[name] = None
         waiting.missing[part.digest] = None
 
@@ -344,7 +345,7 @@ class Receiver:
 
     def _share(self, source: Source, digest: str, content: memoryview) -> None:
         """Give a blob that came from `source` to all letters that wait for it: its own first, then those of other peers."""
-        for other in (source, *self._sources.values()) if is_hash(digest) else (source,):
+        for other in (source, *self._underway.by_digest.get(digest, ())) if is_hash(digest) else (source,):
             same = other.by_digest.get(digest)
             if same is not None and same.size == len(content):
                 other.flush = True

@@ -138,13 +138,10 @@ class Sender:
         outbox = self.outbox
         if not self._online or now < outbox.soonest:
             return
-        outbox.soonest = math.inf
-        for line in outbox.lines.values():
-            if line.deadline <= now:
-                quiet = list(line.quiet(now, outbox.limits.stall_s, outbox.limits.stall_max_s))
-                if quiet:
-                    self._ask(line, quiet)
-            outbox.soonest = min(outbox.soonest, line.deadline)
+        for line in outbox.overdue(now):
+            if quiet := list(line.quiet(now, outbox.limits.stall_s, outbox.limits.stall_max_s)):
+                self._ask(line, quiet)
+            outbox.watch(line)
         for cast in outbox.casts.values():
             if cast.deadline is not None and cast.deadline <= now:
                 self._decide(cast)
@@ -163,6 +160,8 @@ class Sender:
             frame = self._probe(line, letters)
         outbox.outputs.append(PublishFrame(line.topic, frame, line.plane))
         outbox.count("probes")
+        for cast in outbox.casts.values():
+            cast.review((line.peer,))
         for sending in letters:
             if sending.cast is not None:
                 outbox.casting[sending.cast.id] = outbox.casts[sending.cast.id]  # the other members do not wait for this one
@@ -190,6 +189,8 @@ class Sender:
     def _pump(self, now: float) -> None:
         outbox = self.outbox
         window = outbox.limits.window_chunks
+        for cast in outbox.casts.values():
+            cast.review(outbox.ready)
         casting, outbox.casting = outbox.casting, {}
         for cast in casting.values():
             self._gather(now, cast)

@@ -7,7 +7,7 @@ fog_common.transfer for the job's worker on that node; for the coordinator, of a
 
 from __future__ import annotations
 
-import re
+from collections import defaultdict
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -25,14 +25,13 @@ class Topic:
 
     def at(self, **parts: str) -> str:
         """The topic with its levels filled in. ValueError for a part that is not a topic level."""
-        if bad := [part for part in parts.values() if not part or set(part) & set("+#/")]:
+        if bad := [part for part in parts.values() if not part or "+" in part or "#" in part or "/" in part]:
             raise ValueError(f"not a topic level: {bad[0]!r}")
         return self.template.format(**parts)
 
     def filter(self, **parts: str) -> str:
         """The subscription filter with the named levels fixed and '+' for the others."""
-        names = re.findall(r"{(\w+)}", self.template)
-        return self.template.format(**{name: parts.get(name, "+") for name in names})
+        return self.template.format_map(defaultdict(lambda: "+", parts))
 
 
 D2D = Topic(PREFIX + "/{fleet}/d2d/{site}/{node}/{sender}/{kind}")

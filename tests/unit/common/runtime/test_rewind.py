@@ -9,6 +9,7 @@ import pytest
 from tests.support.puppets import Puppet, Puppets, Word, gone, moved, peer
 
 from fog_common.runtime.machine import Close, Command, Delivered, Finish, Handle, Ref, Rewind, RoundRecord, Run, Save, Send
+from fog_common.runtime.sweep import sweep
 from support.few import few
 
 ROOT, LEAF, NEAR = peer("root", "n"), peer("leaf", "m"), peer("near", "n")
@@ -172,7 +173,7 @@ def test_a_save_that_a_newer_one_has_just_replaced_on_the_disk_is_gone():
     net.write()
     say(net, "leaf", "3")
     host, (_, persist) = net.hosts["m"], net.persists[0]
-    host._sweep()
+    sweep(host._hosted)
     net.disks["m"].write(persist.record, False, host.refs.blobs.get)  # its end is not reported yet
     assert net.shelves["m"].labels("leaf") == (1, 2)
     say(net, "leaf", "back")

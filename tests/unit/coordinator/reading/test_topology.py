@@ -88,10 +88,10 @@ def test_a_tree_over_sites_is_federated_averaging_and_their_own_traffic_stays_th
     routes: list[Any] = []
     route = world.broker._route
 
-    def routed(topic: str, *rest: Any) -> None:
+    def routed(packet: Any, *rest: Any) -> None:
         """What the cloud's broker takes in."""
-        routes.append(topics.parse(topic))
-        route(topic, *rest)
+        routes.append(topics.parse(packet.event.topic))
+        route(packet, *rest)
 
     monkeypatch.setattr(world.broker, "_route", routed)
     name = world.submit(job(mode))

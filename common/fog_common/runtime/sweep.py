@@ -1,0 +1,33 @@
+"""The sweep of a host: all places that may still need a value or its bytes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from fog_common.runtime.hosted import Hosted
+from fog_common.runtime.machine import Blob, Delivered, Handle
+from fog_common.runtime.walk import refs_in
+
+
+def sweep(hosted: Hosted) -> None:
+    """Drop unreachable values and bytes."""
+    handles: set[tuple[str, str]] = set()
+    digests: set[str] = {*hosted.endpoint.digests(), *hosted.mail.digests()}
+    for name, task in hosted.tasks.items():
+        digests |= {page.digest for page in (*task.closed.pages, *task.kept.pages)}
+        parts: list[Any] = [task.machine, task.kept.recent, task.result, task.given, [command for _, command in task.held]]
+        parts.append(hosted.unheard.of(name))
+        parts += [[compute.refs, compute.into] for compute in task.computing.values()]
+        for ref in refs_in(parts):
+            if isinstance(ref, Handle):
+                handles.add((name, ref.name))
+            else:
+                digests.add(ref.digest)
+    for ref in refs_in([event.message for events in hosted.early.values() for event in events if isinstance(event, Delivered)]):
+        if isinstance(ref, Blob):
+            digests.add(ref.digest)
+    for letter in [*hosted.parked, *hosted.replica_letters.values()]:
+        digests |= {meta.digest for meta in letter.content.blobs}
+    for saving in [record.digests() for record in (*hosted.persisting.values(), *hosted.undone)]:
+        digests |= saving
+    hosted.refs.sweep(handles, digests, len(hosted.table.peers))
