@@ -32,11 +32,12 @@ from fog_coordinator.state.book import Book, Check
 from fog_coordinator.state.effects import Answer, Effect, Row, SendResult, Tables, Tell
 from fog_coordinator.state.invariants import violations
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node, Registry, Strangers
+from fog_coordinator.state.nodes import Node, Registry
 from fog_coordinator.state.operators import Operators
 from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.senders import Senders
 from fog_coordinator.state.story import Story, workers_of
+from fog_coordinator.state.strangers import Strangers
 from fog_coordinator.state.troubles import with_nodes
 
 
@@ -75,6 +76,7 @@ class Core:
         self.adoption = Adoption(self._docket)
         self.log_relay = LogRelay(nonce, self._docket.out)
         self._story = Story()
+        self._measure_at: float | None = None
 
     @property
     def registry(self) -> Registry:
@@ -123,14 +125,12 @@ class Core:
         limit = known.profile.payload_bytes if known is not None else 0
         node, changed = self.registry.announce(now, announce)
         if node.profile.payload_bytes != limit:  # all nodes of its jobs send smaller pieces, or larger ones again
-            self._docket.desk.measure(self.book.placed)
+            self._measure_at = self._measure_at or now + len(self.registry) * self.rules.pace_s
         if known is None or (changed and now - node.kept_at >= 1.0):  # else `keep` writes it: a flood must not keep the disk busy
             self._docket.out.write(node.row())
         self._strangers.forget(node.node)
-        self._watchdog.node_changed(now, node)
         self.adoption.take(now, node, announce.jobs, patient=self.started_at is not None and now < self.started_at + self.rules.silent_s)
-        for entry in self.book:
-            self._watchdog.join(now, entry, came=node.node)
+        self._watchdog.node_came(now, node)
 
     def on_goodbye(self, now: float, goodbye: Goodbye) -> None:
         self.begin(now)
@@ -151,14 +151,14 @@ class Core:
         if (workers := workers_of(node)) != before:
             self._story.add(now, "heartbeat", node.node, text=", ".join(workers) or "no worker")
         self.adoption.ask(now, node)
-        self._tell(now)
+        self._docket.tell_changed(now)
 
     def on_unsent(self, now: float, name: str, size_bytes: int, limit_bytes: int) -> str | None:
         """A node's Desired is larger than a message may be. Why, for a person, the first time that its content is; else None."""
         node = self.registry.get(name)
         if node is None or node.unsent:
             return None
-        jobs = [entry.job for entry in self.book.placed if name in entry.job.participants()]
+        jobs = [entry.job for entry in self.book.placed if entry.job.involves(name)]
         tasks = sum(len(job.seats) for job in jobs)
         node.unsent = (
             f"the tables of its {len(jobs)} jobs, {tasks} tasks, take {size_bytes} B, more than the {limit_bytes} B of a message: "
@@ -208,7 +208,7 @@ class Core:
             self.ending.add(now, job, running)
         self._docket.end(now, done, done.ends_as(why), with_nodes(why, done.owners) or done.stop)
         judge(now, entry, self._docket)
-        self._tell(now)
+        self._docket.tell_changed(now)
         return True
 
     def on_timer(self, now: float) -> None:
@@ -216,16 +216,21 @@ class Core:
         self.begin(now)
         if self._watchdog.sweep_at is not None and now >= self._watchdog.sweep_at:
             self._watchdog.sweep(now)
-        for job in self._docket.due(now):
-            self._settling.settle(now, job)
+        for job, nodes in self._docket.due(now):
+            self._watchdog.welcome(now, self.book[job.id])
+            self._settling.settle(now, job, nodes)
+        if self._measure_at is not None and now >= self._measure_at:
+            self._measure_at = None
+            self._docket.desk.measure(self.book.placed)
+        self._docket.write_due(now)
         if self._docket.admit_at is not None and now >= self._docket.admit_at:
             self._admit(now)
         self.ending.overdue(now)
-        self._tell(now)
+        self._docket.tell_changed(now)
 
     def next_timer(self) -> float | None:
         """None: only another event can change anything."""
-        times = (self._docket.next_timer(), self._watchdog.sweep_at, self.ending.next_timer())
+        times = (self._docket.next_timer(), self._watchdog.sweep_at, self.ending.next_timer(), self._measure_at)
         return min((time for time in times if time is not None), default=None)
 
     def take(self) -> list[Effect]:
@@ -251,7 +256,8 @@ class Core:
 
     def answer(self, now: float, user: str, session: str, reply: Reply, result: SendResult | None = None) -> None:
         """Send a reply. result: the weights that follow it."""
-        self._tell(now)
+        self._docket.write_waiting()
+        self._docket.tell_changed(now)
         self._docket.out.emit(Answer(user, session, reply))
         if result is not None:
             self._docket.out.emit(result)
@@ -317,9 +323,7 @@ class Core:
         self._docket.out.write(self.registry.record(name, record))
         if (node := self.registry.get(name)) is not None:
             self._docket.out.write(node.row())
-            self._watchdog.node_changed(now, node)
-            for entry in self.book:
-                self._watchdog.join(now, entry, came=name)
+            self._watchdog.node_came(now, node)
 
     def note(self, row: Row | None) -> None:
         """A row of the audit log."""
@@ -346,7 +350,7 @@ class Core:
 
     def _leaving(self, now: float, node: Node) -> None:
         self._watchdog.leaving(now, node)
-        self._tell(now)
+        self._docket.tell_changed(now)
 
     def _identify(self, now: float, name: str, site: str = "") -> None:
         for place in self._strangers.ask(now, name, self.registry, site):
@@ -367,7 +371,3 @@ class Core:
             self._docket.write(job)
             if job.state == PREPARING:
                 self._settling.settle(now, job)
-
-    def _tell(self, now: float) -> None:
-        for tell in self._docket.desk.due(now):
-            self._docket.out.emit(tell)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from statistics import median
 from typing import Final
 
@@ -50,24 +50,29 @@ class Use(Struct, frozen=True):
 
 def uses(job: Job, budgets: Budgets, tally: Tally, now: float) -> list[Use]:
     """Use of all budgets of the job; for a budget of single nodes, that of the node with the highest use."""
-    spent: list[Use] = []
-    if budgets.time_s is not None:
-        spent.append(Use("time", job.age_s(job.ended_at if job.ended_at is not None else now), budgets.time_s))
-    if budgets.bytes is not None:
-        spent.append(Use("bytes", job.sent().payload - (job.sent_by_node().get(job.spender, 0.0) if job.spender else 0.0), float(budgets.bytes)))
-    if budgets.joules is not None:
-        joules = sum(job.energy_j.values()) - job.node_joules.get(job.spender, 0.0) if job.energy_j else None
-        spent.append(Use("joules", joules, budgets.joules))
-    for budget, limit, by_node in _of_nodes(job, budgets, tally):
+    spent = _of_job(job, budgets, now)
+    for budget, limit, by_node in _of_nodes(job, budgets, tally, {*tally.nodes(), *job.metering.by_node, *job.node_joules}):
         node = max(by_node, key=lambda name: (by_node[name], name), default="")
         spent.append(Use(budget, by_node.get(node), limit, node))
     return spent
 
 
-def nearly_spent(job: Job, budgets: Budgets, tally: Tally, now: float) -> list[Use]:
-    """Budgets of which WARN_AT is used, including those of every node."""
-    spent = [use for use in uses(job, budgets, tally, now) if not use.node]
-    spent += [Use(budget, used, limit, node) for budget, limit, by_node in _of_nodes(job, budgets, tally) for node, used in sorted(by_node.items())]
+def _of_job(job: Job, budgets: Budgets, now: float) -> list[Use]:
+    spent: list[Use] = []
+    if budgets.time_s is not None:
+        spent.append(Use("time", job.age_s(job.ended_at if job.ended_at is not None else now), budgets.time_s))
+    if budgets.bytes is not None:
+        spent.append(Use("bytes", job.metering.payload - job.metering.by_node.get(job.spender, 0.0), float(budgets.bytes)))
+    if budgets.joules is not None:
+        joules = sum(job.energy_j.values()) - job.node_joules.get(job.spender, 0.0) if job.energy_j else None
+        spent.append(Use("joules", joules, budgets.joules))
+    return spent
+
+
+def nearly_spent(job: Job, budgets: Budgets, tally: Tally, now: float, nodes: Collection[str]) -> list[Use]:
+    """Budgets of the job and of these nodes of which WARN_AT is used."""
+    spent = _of_job(job, budgets, now)
+    spent += [Use(budget, used, limit, node) for budget, limit, by_node in _of_nodes(job, budgets, tally, nodes) for node, used in by_node.items()]
     return [use for use in spent if use.ratio >= WARN_AT]
 
 
@@ -81,7 +86,7 @@ def lone_spender(job: Job, use: Use) -> str:
         return ""
     if use.node:
         return use.node if use.node in owners else ""
-    by_node = job.sent_by_node() if use.budget == "bytes" else job.node_joules if use.budget == "joules" else {}
+    by_node = job.metering.by_node if use.budget == "bytes" else job.node_joules if use.budget == "joules" else {}
     known = sorted((by_node[name], name) for name in owners if name in by_node)  # not every node knows its energy
     if len(known) < 3:
         return ""
@@ -89,17 +94,13 @@ def lone_spender(job: Job, use: Use) -> str:
     return name if most > MOST_TIMES * median(used for used, _ in others) else ""
 
 
-def _of_nodes(job: Job, budgets: Budgets, tally: Tally) -> Iterator[tuple[str, float, dict[str, float]]]:
-    """(budget, limit, node -> its use) of each of the job's budgets of single nodes."""
-    for budget, limit, by_node in _of_all_nodes(job, budgets, tally):
-        yield budget, limit, {node: used for node, used in by_node.items() if node != job.spender}
-
-
-def _of_all_nodes(job: Job, budgets: Budgets, tally: Tally) -> Iterator[tuple[str, float, dict[str, float]]]:
-    if budgets.node_cpu_s is not None:
-        seconds = {node: tally.of(node, "cpu_seconds") for node in tally.nodes()}
-        yield "node_cpu", budgets.node_cpu_s, {node: used for node, used in seconds.items() if used is not None}
-    if budgets.node_bytes is not None:
-        yield "node_bytes", float(budgets.node_bytes), job.sent_by_node()
-    if budgets.node_joules is not None:
-        yield "node_joules", budgets.node_joules, job.node_joules
+def _of_nodes(job: Job, budgets: Budgets, tally: Tally, nodes: Collection[str]) -> Iterator[tuple[str, float, dict[str, float]]]:
+    """(budget, limit, node -> its use, where known) of each of the job's budgets of single nodes."""
+    kinds: tuple[tuple[str, float | None, Callable[[str], float | None]], ...] = (
+        ("node_cpu", budgets.node_cpu_s, lambda node: tally.of(node, "cpu_seconds")),
+        ("node_bytes", budgets.node_bytes, job.metering.by_node.get),
+        ("node_joules", budgets.node_joules, job.node_joules.get),
+    )
+    for budget, limit, use_of in kinds:
+        if limit is not None:
+            yield budget, float(limit), {node: used for node in nodes if node != job.spender and (used := use_of(node)) is not None}

@@ -45,7 +45,7 @@ def share_energy(at: float, jobs: list[Job], beat: Heartbeat, last: Reading | No
         if before is None or not before.joules:
             continue
         part = {use: work[job.id][index] / total[index] if total[index] > 0 else 1 / len(jobs) for use, index in _WORK.items()}
-        roles = sorted({seat.role for seat in job.seats if seat.node == beat.node}) or [NO_ROLE]
+        roles = sorted({seat.role for seat in job.seating.on(beat.node)}) or [NO_ROLE]
         computed = _normed({role: seconds for role, seconds in _grown(before.roles, now.roles, _same_worker(before, now)).items() if role in roles})
         evenly = dict.fromkeys(roles, 1 / len(roles))
         for source, grew in _grown(before.joules, now.joules, before.process == now.process).items():

@@ -48,10 +48,10 @@ def note_faults(entry: Entry, node: str, worker: WorkerState) -> list[str]:
         elif (seat := seats.get(state.task)) is not None and seat.slot >= 0 and seat.node == node:
             if key not in job.faults:
                 new.append(state.fault.why)
+                earlier = [other for other in job.faults if other.rpartition("/")[0] == state.task]
+                for other in earlier[: 1 - MOST_WORKERS]:
+                    del job.faults[other]
             job.faults[key] = state.fault
-            earlier = [other for other in job.faults if other.rpartition("/")[0] == state.task]
-            for other in earlier[:-MOST_WORKERS]:
-                del job.faults[other]
     return new
 
 
@@ -102,5 +102,6 @@ def judge(now: float, entry: Entry, docket: Docket) -> None:
     if job.state != FINISHED:
         return
     slots = len(job.roster)
-    if sum(each.always for each in idle(entry)) > max(0, slots - needed(entry.file.stragglers.quorum, slots)):
+    spare = max(0, slots - needed(entry.file.stragglers.quorum, slots))
+    if (job.ends or len(job.faults) > spare) and sum(each.always for each in idle(entry)) > spare:
         docket.end(now, job, FAILED, "; ".join([*([job.why] if job.why else []), *idle_lines(entry)]))

@@ -54,11 +54,16 @@ class Intake:
         entries = [entry for name in node.workers if (entry := book.get(name)) is not None and self._has_part(entry, node)]
         placed = [entry for entry in entries if entry.job.state in PLACED]
         paused = [entry for entry in entries if entry.job.state not in (*PLACED, *ENDED)]
-        forget_readings(book.jobs, beat)
+        if was[1] or before.keys() != node.workers.keys():
+            forget_readings(book.jobs, beat)
         heard = heard or min((entry.job.submitted_at for entry in placed), default=now)  # 0: not since the coordinator's start
         ending = docket.ending.heard(node)
         # the last reports of a job that has failed or was cancelled count as well
-        ended = [entry for entry in entries if entry.job.id in ending or (entry.job.state in ENDED and now < entry.job.since + docket.rules.close_s)]
+        ended = [
+            entry
+            for entry in entries
+            if entry.job.id in ending or (entry.job.state in ENDED and now < entry.job.since + docket.rules.closing_s(len(entry.job.seats)))
+        ]
         paying = [entry.job for entry in (*placed, *paused, *ended)]
         node.reading = share_energy(now, paying, beat, node.reading, now - heard)
         node.energy_j = dict(beat.energy_j)
@@ -69,11 +74,7 @@ class Intake:
         for entry in paused:
             self._of_paused(now, entry, node, node.workers[entry.job.id])
         for entry in ended:
-            self._count(now, entry, node.node, node.workers[entry.job.id])
-            if entry.job.id in ending:
-                note_faults(entry, node.node, node.workers[entry.job.id])
-                judge(now, entry, docket)
-            docket.write(entry.job)
+            self._of_ended(now, entry, node, node.workers[entry.job.id], entry.job.id in ending)
         if was != (True, False, node.goodbye):
             self._watchdog.node_changed(now, node)
         if node.goodbye and not was[2]:
@@ -81,11 +82,10 @@ class Intake:
             docket.desk.changed(node.node)
         for name in before.keys() - node.workers.keys():
             if name in book:
-                docket.touch(now, book[name].job)
+                docket.touch(now, book[name].job, node.node)
                 if book[name].job.state == PAUSED and self._has_part(book[name], node) and self._ration.take(now, name, node.node):
-                    docket.write(book[name].job)  # with the last report of its worker
-        if (tell := docket.desk.tell(now, node)) is not None:
-            docket.out.emit(tell)
+                    docket.write_soon(now, book[name].job)  # with the last report of its worker
+        docket.tell(now, node)
         return node
 
     def history(self, now: float, entry: Entry, records: tuple[RoundRecord, ...]) -> None:
@@ -98,7 +98,7 @@ class Intake:
         for row in rows:
             self._docket.out.write(row)
         if rows:
-            self._docket.write(job)
+            self._docket.write_soon(now, job)
 
     def _without_obsolete(self, node: Node, beat: Heartbeat) -> Heartbeat:
         """The heartbeat without workers of removed jobs. A node that has none and has applied its Desired has deleted their files."""
@@ -109,6 +109,15 @@ class Intake:
             node.removed = {}
             self._docket.out.write(node.row())
         return beat
+
+    def _of_ended(self, now: float, entry: Entry, node: Node, worker: WorkerState, awaited: bool) -> None:
+        """The last reports of an ended job's worker. awaited: its faults may still fail the job."""
+        self._count(now, entry, node.node, worker)
+        if awaited:
+            note_faults(entry, node.node, worker)
+            if any(state.fault is not None for state in worker.tasks):
+                judge(now, entry, self._docket)
+        self._docket.write_soon(now, entry.job)
 
     def _of_paused(self, now: float, entry: Entry, node: Node, worker: WorkerState) -> None:
         """The last reports of a paused job's worker: its sums, the Saves with which the job goes on, and the root's rounds."""
@@ -124,14 +133,14 @@ class Intake:
         job, docket = entry.job, self._docket
         self._count(now, entry, node.node, new)
         job.tops[node.node] = max(job.tops.get(node.node, 0), new.incarnation)
-        newest = max((seat.last[1] for seat in job.seats if seat.last[0] == node.node), default=0)
+        newest = max((seat.last[1] for seat in job.seating.naming(node.node) if seat.last[0] == node.node), default=0)
         if new.incarnation < newest and not job.is_stale(node.node, new.incarnation):
             job.stale[node.node] = new.incarnation
             self._quote(now, job, node.node, "the worker on {} starts anew", "a newer one has run on another machine with this id")
             docket.desk.changed(node.node, renew=True)
         for note in new.classes.notes if new.classes is not None else ():
             if note not in job.warned and self._ration.take(now, job.id, node.node):
-                job.warned.append(note)
+                job.warned.add(note)
                 docket.out.write(entry.quotes.add(now, node.node, "{}", note))
         for text in note_faults(entry, node.node, new):
             self._quote(now, job, node.node, "{} gave nothing to this round", text)
@@ -140,7 +149,7 @@ class Intake:
         if new.start_s is not None:
             job.starts[node.node] = new.start_s
         if old is None or (old.phase, old.incarnation, old.problems) != (new.phase, new.incarnation, new.problems):
-            docket.touch(now, job)
+            docket.touch(now, job, node.node)
             if new.phase == "exited" or new.given_up:
                 self._crashed(now, entry, node, new)
         if new.phase == READY:
@@ -163,8 +172,8 @@ class Intake:
             if state.finished and state.why and job.state == RUNNING and (seat.movable or not self._goes_on(now, entry, seat, state.why)):
                 docket.end(now, job, job.ends_as(state.why), f"{state.task} on {node.node}: {with_nodes(state.why, job.owners)}")
         if node.leaving:
-            docket.touch(now, job)
-        spend(now, entry, docket)
+            docket.touch(now, job, node.node)
+        spend(now, entry, docket, node.node)
 
     def _has_part(self, entry: Entry, node: Node) -> bool:
         """Whether the node runs the job by the table, or did: what any other says of it counts nowhere."""
@@ -173,7 +182,7 @@ class Intake:
     def _count(self, now: float, entry: Entry, node: str, worker: WorkerState) -> None:
         """Take over a worker's sums, if they are possible."""
         if possible(now, entry, node, worker):
-            entry.job.meter(node, worker)
+            entry.job.metering.update(node, worker)
             entry.tally.update(now, node, worker)
             entry.usage.update(node, worker, len(entry.history.rounds))
 
@@ -181,9 +190,9 @@ class Intake:
         """Whether the job goes on without a task with data that has failed: other nodes have data, too."""
         job = entry.job
         if _failure(seat) not in job.warned:
-            job.warned = [*(name for name in job.warned if not name.startswith(f"{seat.task} failed")), _failure(seat)]
+            job.warned = {*(name for name in job.warned if not name.startswith(f"{seat.task} failed")), _failure(seat)}
             self._quote(now, job, seat.node, f"the {seat.role} on {{}} has failed", with_nodes(why.removeprefix(f"{seat.task} "), job.owners))
-            self._docket.touch(now, job)
+            self._docket.touch(now, job, seat.node)
         return any(_failure(other) not in job.warned for other in job.seats if other.slot >= 0)
 
     def _quote(self, now: float, job: Job, node: str, lead: str, words: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from typing import Final
 
 MOST: Final = 10_000
@@ -14,7 +15,7 @@ class Ration:
     def __init__(self, burst: float, rate: float) -> None:
         self._burst = burst
         self._rate = rate
-        self._left: dict[tuple[str, ...], tuple[float, float]] = {}
+        self._left: OrderedDict[tuple[str, ...], tuple[float, float]] = OrderedDict()
         """key -> (what was left, at this time)"""
 
     def take(self, now: float, *key: str, amount: float = 1.0) -> bool:
@@ -24,5 +25,5 @@ class Ration:
         covered = left >= amount
         self._left[key] = (left - amount if covered else left, now)
         if len(self._left) > MOST:
-            del self._left[next(iter(self._left))]
+            self._left.popitem(last=False)
         return covered

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from math import isfinite
 from typing import Final
 
@@ -32,7 +32,7 @@ def note_saves(entry: Entry, node: str, old: WorkerState | None, new: WorkerStat
     one, and a label that anybody made up would draw a task to a Save that is none.
     """
     job, after = entry.job, _labels(new)
-    lost = (_labels(old).keys() if old is not None else {task for task, places in job.saves.items() if node in places}) - after.keys()
+    lost = (_labels(old).keys() if old is not None else job.saved_on.get(node, set())) - after.keys()
     for task in sorted(lost):
         job.saves.get(task, {}).pop(node, None)
     for task, labels in after.items():
@@ -41,6 +41,7 @@ def note_saves(entry: Entry, node: str, old: WorkerState | None, new: WorkerStat
             places.pop(node, None)
         elif places.get(node) != labels and _may_hold(entry, node, task):
             job.saves.setdefault(task, {})[node] = labels
+            job.saved_on.setdefault(node, set()).add(task)
 
 
 def _may_hold(entry: Entry, node: str, task: str) -> bool:
@@ -87,7 +88,8 @@ class Ending:
     Such a job is shown as running for a moment, so that its bytes are complete and its nodes free when it is shown as finished.
     """
 
-    def __init__(self, at_most_s: float) -> None:
+    def __init__(self, at_most_s: Callable[[int], float]) -> None:
+        """at_most_s: number of workers -> longest wait for them."""
         self._at_most_s = at_most_s
         self._jobs: dict[str, tuple[float, set[str]]] = {}
 
@@ -96,7 +98,7 @@ class Ending:
 
     def add(self, now: float, job: str, nodes: set[str]) -> None:
         if nodes:
-            self._jobs[job] = (now + self._at_most_s, nodes)
+            self._jobs[job] = (now + self._at_most_s(len(nodes)), nodes)
 
     def heard(self, node: Node) -> list[str]:
         """Ending jobs with a worker on this node; a job whose worker is gone does not wait for the node any more."""

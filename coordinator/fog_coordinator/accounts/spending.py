@@ -8,12 +8,12 @@ from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.state.book import Entry
 
 
-def spend(now: float, entry: Entry, docket: Docket) -> None:
-    """Warn when WARN_AT of a budget is used; when all of it is, ask the root for its present model."""
+def spend(now: float, entry: Entry, docket: Docket, *reporters: str) -> None:
+    """Warn when WARN_AT of a budget is used; when all of it is, ask the root for its present model. reporters: nodes with new figures."""
     job = entry.job
     if job.state != RUNNING or job.stop:
         return
-    for use in budgets.nearly_spent(job, entry.file.budgets, entry.tally, now):
+    for use in budgets.nearly_spent(job, entry.file.budgets, entry.tally, now, reporters):
         if use.ratio >= 1.0 and (node := budgets.lone_spender(job, use)):
             job.spender = node
             docket.log(now, job, f"{node} leaves the job, which goes on: by its word alone the job used {use.text}")
@@ -24,6 +24,6 @@ def spend(now: float, entry: Entry, docket: Docket) -> None:
             docket.stop(now, job, f"stopped, it used {use.text}")
             return
         if use.name not in job.warned:
-            job.warned.append(use.name)
+            job.warned.add(use.name)
             docket.log(now, job, f"warning: it used {use.text}; at 100 % it stops")
-            docket.write(job)
+            docket.write_soon(now, job)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -28,10 +28,13 @@ from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node, Registry
 from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.seats import Seat
-from fog_coordinator.state.troubles import merged
+from fog_coordinator.state.troubles import listed, merged
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.methods import rounds_of
 from fog_learning.methods.base import Method
+
+MOST_NAMED: Final = 20
+"""Nodes that a line names."""
 
 
 def checked(spec: Mapping[str, Any]) -> tuple[JobFile, Method]:
@@ -48,8 +51,9 @@ def admit(now: float, book: Book, registry: Registry, rules: Rules) -> Iterator[
 
     Yields each job whose state or reason has changed, with a line for its log.
     """
-    taken = occupied(book.jobs, rules)
-    for entry in sorted((entry for entry in book if entry.job.state in {WAITING, QUEUED}), key=lambda entry: entry.job.order):
+    waiting = [entry for entry in book if entry.job.state in {WAITING, QUEUED}]
+    taken = dict(occupied(book.jobs, rules)) if waiting else {}
+    for entry in sorted(waiting, key=lambda entry: entry.job.order):
         job, file, method = entry.job, entry.file, entry.method
         state, why = job.state, job.why
         if job.seats:  # a resumed job returns to the nodes that have its Saves
@@ -109,7 +113,7 @@ def placed(job: Job) -> str:
     """'preparing: server on cloud-1; data on pi-1, pi-2'."""
     cloud = [f"{seat.task} on {seat.node}" for seat in job.seats if seat.movable]
     cut = [job.plan.title.split(",")[0]] if job.plan is not None and job.settled else []
-    data = [f"data on {', '.join(job.roster)}"] if job.roster else []
+    data = [f"data on {listed(job.roster, MOST_NAMED)}"] if job.roster else []
     return "preparing: " + "; ".join([*cut, *cloud, *data])
 
 
@@ -215,8 +219,8 @@ def _branches(
         return (WAITING, f"topology.parents: {'; '.join(why)}", branches) if why else (PREPARING, "", branches)
     if not branches.lacking:
         return PREPARING, "", branches
-    tier = branches.lacking.on
-    asked_for = [name for name, node in known.items() if name != root and (name in job.roster if tier == tree.MEMBER else node.profile.tier == tier)]
+    tier, owners = branches.lacking.on, set(job.roster)
+    asked_for = [name for name, node in known.items() if name != root and (name in owners if tier == tree.MEMBER else node.profile.tier == tier)]
     unfit = {name: against[name] for name in asked_for}
     if busy := [name for name, reasons in unfit.items() if reasons and all(reason.kind == "busy" for reason in reasons)]:
         return QUEUED, _busy(busy, taken), branches
@@ -235,4 +239,4 @@ def held(seats: Sequence[Seat], needs: Mapping[str, int]) -> dict[str, list[int]
 
 
 def _busy(nodes: Sequence[str], taken: Mapping[str, str]) -> str:
-    return f"{', '.join(dict.fromkeys(nodes))} busy with {', '.join(sorted({taken[node] for node in nodes}))}"
+    return f"{listed(list(dict.fromkeys(nodes)), MOST_NAMED)} busy with {', '.join(sorted({taken[node] for node in nodes}))}"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -68,10 +68,10 @@ def lost_columns(job: Job, registry: Registry) -> list[str]:
     ]
 
 
-def note_scales(job: Job, registry: Registry) -> None:
+def note_scales(job: Job, registry: Registry, nodes: Iterable[str]) -> None:
     """Note the scales of nodes that each have their own (data.scale: per_node), for the job's result."""
     if job.inputs is not None and not job.inputs.shift:
-        every = (pair for examples in _sets(job, registry).values() for pair in examples.items())
+        every = (pair for examples in _sets(job, registry, nodes).values() for pair in examples.items())
         job.own_moments |= {name: each.moments for name, each in every if each.moments is not None}
 
 
@@ -183,10 +183,10 @@ def _data(job: Job) -> Data:
     return msgspec.convert(job.spec.get("data", {}), Data)
 
 
-def _sets(job: Job, registry: Registry) -> dict[str, dict[str, ExampleSet]]:
+def _sets(job: Job, registry: Registry, nodes: Iterable[str] | None = None) -> dict[str, dict[str, ExampleSet]]:
     """Data set, as ExampleSet.data names it -> node -> its examples; those of the job's `data.name` come first."""
     found: dict[str, dict[str, ExampleSet]] = {data: {} for data in ("", *(view.data for view in _data(job).seen.values() if view.data))}
-    for node, worker in _workers(job, registry):
+    for node, worker in _workers(job, registry, nodes):
         for each in (worker.examples, *worker.examples.others) if worker.examples is not None else ():
             if each.data in found:
                 found[each.data][node] = each
@@ -199,8 +199,9 @@ def _meant(classes: ClassSet) -> str:
     return ", ".join(classes.names) + (f" and {classes.labels - len(classes.names)} more" if classes.labels > len(classes.names) else "")
 
 
-def _workers(job: Job, registry: Registry) -> Iterator[tuple[str, WorkerState]]:
-    for name in sorted(job.participants()):
+def _workers(job: Job, registry: Registry, nodes: Iterable[str] | None = None) -> Iterator[tuple[str, WorkerState]]:
+    """nodes: None for all of the job."""
+    for name in sorted(job.participants() if nodes is None else nodes):
         node = registry.get(name)
         if node is not None and job.id in node.workers:
             yield name, node.workers[job.id]

@@ -7,6 +7,8 @@ with all changes until then; the desk then tells the nodes whose `Desired` has c
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import islice
+from typing import Final
 
 from fog_common.wire.api.states import ENDED, PAUSED, PLACED
 from fog_common.wire.api.trust import NodeRecord
@@ -15,11 +17,14 @@ from fog_coordinator.moves.desired import Desk
 from fog_coordinator.state.book import Book, Check
 from fog_coordinator.state.effects import EffectQueue, Erase, Tables
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Registry
+from fog_coordinator.state.nodes import Node, Registry
 from fog_coordinator.state.records import Records
 from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.seal import Seal
 from fog_coordinator.state.troubles import cut
+
+MOST_REPEATED: Final = 250
+"""Unconfirmed Desired messages that one sweep repeats, so that a coordinator that is behind does not add to its own load."""
 
 
 class Docket:
@@ -36,10 +41,14 @@ class Docket:
         self.book = Book(check, tables)
         self.out = EffectQueue()
         self.desk = Desk(nonce, self.registry, self.book, rules.resend_s, Seal(secret))
-        self.ending = Ending(rules.close_s)
+        self.ending = Ending(rules.closing_s)
         self.admit_at: float | None = None
         """Time of the next admission; None: no change could let a waiting job start."""
         self._touched: dict[str, float] = {}  # job -> time at which its table is brought up to date
+        self._news: dict[str, set[str]] = {}  # touched job -> nodes that have changed
+        self._rested_at: dict[str, float] = {}  # job -> time from which `write_soon` writes its row again
+        self._unwritten: dict[str, float] = {}  # the same, of jobs whose row waits for it
+        self._unconfirmed: dict[str, None] = {}  # nodes that may not have applied their last Desired
         for job in self.book.jobs:
             self.desk.index(job)
         for job in self.book.unreadable:
@@ -52,12 +61,55 @@ class Docket:
 
     def write(self, job: Job) -> None:
         """The job's row; of an ended or paused job those of its sums too."""
+        self._unwritten.pop(job.id, None)
         self.out.write(job.row())
         if job.state in (PAUSED, *ENDED):
             self.out.write(*self.book[job.id].sum_rows())
 
+    def write_soon(self, now: float, job: Job) -> None:
+        """As `write`, for a change that no node is told of. The row grows with the job's nodes, so their reports share one write."""
+        if now < self._rested_at.get(job.id, now):
+            self._unwritten[job.id] = self._rested_at[job.id]
+        else:
+            self._rested_at[job.id] = now + len(job.seats) * self.rules.pace_s
+            self.write(job)
+
+    def write_due(self, now: float) -> None:
+        """Write the rows that have waited long enough."""
+        for name in list(self._unwritten):
+            self.write_soon(now, self.book[name].job)
+
+    def write_waiting(self) -> None:
+        """Write all rows that wait."""
+        for name in list(self._unwritten):
+            self.write(self.book[name].job)
+
+    def tell(self, now: float, node: Node) -> None:
+        """Send the node its Desired, if that is due."""
+        if (tell := self.desk.tell(now, node)) is not None:
+            self.out.emit(tell)
+        if self.desk.lags(node):
+            self._unconfirmed[node.node] = None
+        else:
+            self._unconfirmed.pop(node.node, None)
+
+    def tell_changed(self, now: float) -> None:
+        """Send every Desired that has changed."""
+        for tell in self.desk.due(now):
+            self.out.emit(tell)
+            self._unconfirmed[tell.node] = None
+
+    def repeat(self) -> None:
+        """Mark nodes that have not confirmed their Desired, in turns."""
+        for name in list(islice(self._unconfirmed, MOST_REPEATED)):
+            del self._unconfirmed[name]
+            if (node := self.registry.get(name)) is not None and node.online and node.number and self.desk.lags(node):
+                self.desk.changed(name)
+                self._unconfirmed[name] = None
+
     def keep(self) -> None:
         """Write all sums to the journal: now and then, at the end, and before they are shown (a shown sum never falls, even after a kill)."""
+        self.write_waiting()
         for entry in self.book.live:
             if entry.job.seats:
                 self.out.write(entry.job.row())
@@ -84,15 +136,19 @@ class Docket:
             job.stop = why
             self.raise_view(now, job, f"{why}; {job.root} hands in the model that it has")
 
-    def touch(self, now: float, job: Job) -> None:
-        """The job's table may have to change."""
+    def touch(self, now: float, job: Job, node: str | None = None) -> None:
+        """The job's table may have to change. node: only by news of this node; '': only by the time; None: by anything."""
         if job.state in PLACED:
-            self._touched.setdefault(job.id, now + self.rules.coalesce_s)
+            self._touched.setdefault(job.id, now + self.rules.gathering_s(len(job.seats)))
+            if node is None:
+                self.book[job.id].unsettled = None
+            else:
+                self._news.setdefault(job.id, set()).add(node)
 
     def admit_soon(self, now: float) -> None:
         """A waiting job may be able to start."""
         if self.admit_at is None:
-            self.admit_at = now + self.rules.coalesce_s
+            self.admit_at = now + self.rules.gathering_s(len(self.registry))
 
     def end(self, now: float, job: Job, state: str, why: str = "") -> None:
         """End a job: its workers stop, its nodes are free. state: one of ENDED."""
@@ -101,6 +157,7 @@ class Docket:
         self.log(now, job, f"{state}{': ' + why if why else ''}")
         self.write(job)
         self._touched.pop(job.id, None)
+        self._news.pop(job.id, None)
         self.index(job)
         self.admit_soon(now)
 
@@ -112,6 +169,8 @@ class Docket:
 
     def remove(self, job: Job) -> None:
         """Forget an ended job. Its nodes delete its files, those that are away when they return."""
+        self._rested_at.pop(job.id, None)
+        self._unwritten.pop(job.id, None)
         for row in self.book.remove(job.id):
             self.out.write(row)
         for name in sorted(job.visited()):
@@ -123,16 +182,16 @@ class Docket:
 
     # -- time --------------------------------------------------------------------------------
 
-    def due(self, now: float) -> list[Job]:
-        """Touched jobs whose table is due to be brought up to date; each is returned once."""
+    def due(self, now: float) -> list[tuple[Job, set[str]]]:
+        """Touched jobs whose table is due to be brought up to date, with their nodes that have changed; each is returned once."""
         names = [name for name, at in self._touched.items() if at <= now]
         for name in names:
             del self._touched[name]
-        return [self.book[name].job for name in names]
+        return [(self.book[name].job, self._news.pop(name, set())) for name in names]
 
     @property
     def touched(self) -> set[str]:
         return set(self._touched)
 
     def next_timer(self) -> float | None:
-        return min((time for time in (*self._touched.values(), self.admit_at) if time is not None), default=None)
+        return min((time for time in (*self._touched.values(), *self._unwritten.values(), self.admit_at) if time is not None), default=None)

@@ -41,6 +41,7 @@ def replan(job: Job, file: JobFile, method: Method, registry: Registry, taken: M
         node = known.get(better.places.get(seat.task, ""))
         if seat.bound == "free" and node is not None:
             seat.node, seat.site, seat.tier = node.node, node.profile.site, node.profile.tier
+            job.seating.note(seat)
     return f"measured: a step takes {standing.seconds * 1000:.1f} ms with {standing.title}; better: {better.title}, {better.seconds * 1000:.1f} ms"
 
 

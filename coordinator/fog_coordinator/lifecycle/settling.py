@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from fog_common.wire.api.states import FAILED, PLACED, PREPARING, RUNNING
 from fog_common.wire.types import FEW
 from fog_coordinator.lifecycle.alike import agree, lost_columns, note_scales
@@ -21,17 +23,19 @@ class Settling:
     def __init__(self, docket: Docket) -> None:
         self._docket = docket
 
-    def settle(self, now: float, job: Job) -> None:
-        """Bring a placed job's table up to date; in PREPARING also see whether it can begin."""
+    def settle(self, now: float, job: Job, nodes: Collection[str] = ()) -> None:
+        """Bring a placed job's table up to date; in PREPARING also see whether it can begin. nodes: those that have changed."""
         entry, docket = self._docket.book[job.id], self._docket
         if job.state not in PLACED or docket.desk.is_behind(job) or (job.state == PREPARING and not self._preflight(now, entry)):
+            entry.unsettled = None
             return
-        note_scales(job, self._docket.registry)
+        seats = job.seating.in_order([*entry.watched, *(seat for node in nodes for seat in job.seating.on(node))])
+        note_scales(job, docket.registry, {seat.node for seat in seats})
         if job.state == RUNNING and (why := deserted(job, self._docket.registry)):
             docket.end(now, job, FAILED, why)
             return
         busy = occupied(self._docket.book.jobs, self._docket.rules, but=job.id)
-        raised, events = settle(now, job, self._docket.registry, self._docket.rules, busy)
+        raised, events = settle(now, job, self._docket.registry, self._docket.rules, busy, seats)
         for text in events:
             docket.log(now, job, text)
         if raised or events:
@@ -39,7 +43,19 @@ class Settling:
         root = job.seat(job.root)
         if raised and root is not None and root.since == job.view:  # the root repeats the records of the rounds that it repeats
             entry.history.seen = min(entry.history.seen, max(0, newest_label(job, root)))
-        docket.index(job)
+        unsettled = [seat for seat in seats if not seat.at_rest or self._leaves(seat.node)]
+        places = [
+            (seat.task, seat.successor, seat.fetch, leaving)
+            for seat in unsettled
+            if (leaving := list(filter(self._leaves, seat.nodes))) or seat.successor or seat.fetch
+        ]
+        if (indexed := (job.state, job.view, places)) != entry.indexed:
+            docket.index(job)
+        entry.unsettled, entry.indexed = unsettled, indexed
+
+    def _leaves(self, name: str) -> bool:
+        node = self._docket.registry.get(name)
+        return node is not None and node.leaving
 
     def _preflight(self, now: float, entry: Entry) -> bool:
         """False if the job ended here."""

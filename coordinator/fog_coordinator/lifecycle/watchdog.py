@@ -16,6 +16,8 @@ from fog_coordinator.state.nodes import Node, Registry
 
 LOOK_AGAIN: Final = 10
 """Number of sweeps after which every table is settled again, even without a change."""
+NODES_PER_SWEEP: Final = 100
+"""In a large fleet that takes one sweep for so many nodes, so that the mean cost of a sweep does not grow."""
 BY_USER: Final = "cancelled by its user"
 
 
@@ -37,29 +39,28 @@ class Watchdog:
             for node in docket.registry.silent(now):
                 self.node_changed(now, node)
         self._sweeps += 1
-        again = self._sweeps % LOOK_AGAIN == 0
+        if again := self._sweeps >= max(LOOK_AGAIN, len(docket.registry) // NODES_PER_SWEEP):
+            self._sweeps = 0
         for entry in docket.book.placed:  # this version may be unable to read the file of an ended job
             job = entry.job
-            if job.state == PREPARING or again or (job.state == RUNNING and overdue(job, docket.registry)):
-                docket.touch(now, job)
+            if job.state == PREPARING or again or overdue(entry, docket.registry):
+                docket.touch(now, job, None if again else "")
             spend(now, entry, docket)
             if job.state == RUNNING and job.cancel_by is not None and now >= job.cancel_by and not stopped(job, docket.registry):
                 docket.end(now, job, CANCELLED, f"{BY_USER}; {job.root} did not hand in its model within {rules.cancel_s:.0f} s, so none is kept")
             if again and job.state == RUNNING:
                 self._relocate(now, entry)
-            if again or join.vacant(entry.job, entry.file, docket.registry, rules, now):
-                self.join(now, entry)
-        for node in docket.registry:
-            if node.online and node.number and docket.desk.lags(node):
-                docket.desk.changed(node.node)
+            if again or join.free_slots(entry, docket.registry, rules, now):
+                self._join(now, entry, docket.registry.besides(job.roster))
+        docket.repeat()
         if any(job.state in {WAITING, QUEUED} for job in docket.book.jobs):
             docket.admit_soon(now)
 
     def node_changed(self, now: float, node: Node) -> None:
-        """Touch the jobs of a node that came, went, began to drain, or announced other facts."""
+        """A node came, went, began to drain, or announced other facts: its tasks, and tasks that wait for a node, may have to change."""
         for job in self._docket.book.jobs:
-            if job.state in PLACED and (any(seat.node == node.node for seat in job.seats) or overdue(job, self._docket.registry)):
-                self._docket.touch(now, job)
+            if job.state in PLACED:
+                self._docket.touch(now, job, node.node)
             elif job.state in {WAITING, QUEUED}:
                 self._docket.admit_soon(now)
 
@@ -69,22 +70,39 @@ class Watchdog:
         self.node_changed(now, node)
         self._docket.desk.changed(node.node, renew=True)  # its workers answer with their present round
 
-    def join(self, now: float, entry: Entry, came: str = "") -> None:
-        """Give free slots to nodes without one. came: the node that announced itself; the log tells if no slot is free for it."""
+    def node_came(self, now: float, node: Node) -> None:
+        """The node has announced itself, or has a new record: it may take a slot."""
+        self.node_changed(now, node)
+        for entry in self._docket.book.placed:
+            if not join.has_slot(entry.job, node.node):
+                entry.newcomers.add(node.node)
+
+    def welcome(self, now: float, entry: Entry) -> None:
+        """Give slots to the job's newcomers; the log names those for which none is free."""
         job, docket = entry.job, self._docket
-        if job.state not in PLACED or not job.view or docket.desk.is_behind(job):
-            return
-        taken = occupied(docket.book.jobs, docket.rules, but=job.id)
-        claimed = {name: other.id for other in docket.book.jobs if other.state in {WAITING, QUEUED} for name in other.roster}
-        for node in join.newcomers(job, entry.file, entry.method, docket.registry, {**claimed, **taken}):
-            text = join.join(now, job, entry.file, entry.method, node, docket.registry, docket.rules)
-            if text:
-                docket.raise_view(now, job, text)
-                docket.touch(now, job)
-            elif node.node == came and came not in job.watching:
-                job.watching = [*(name for name in job.watching if docket.registry.get(name)), came]
-                docket.log(now, job, f"{came} is here, but no slot is free: it watches, and takes the next one")
-                docket.write(job)
+        nodes = [node for name in sorted(entry.newcomers) if (node := docket.registry.get(name)) is not None]
+        entry.newcomers.clear()
+        if (left := self._join(now, entry, nodes)) and (watchers := sorted(left.difference(job.watching))):
+            job.watching = [*(name for name in job.watching if docket.registry.get(name)), *watchers]
+            for name in watchers:
+                docket.log(now, job, f"{name} is here, but no slot is free: it watches, and takes the next one")
+            docket.write_soon(now, job)
+
+    def _join(self, now: float, entry: Entry, nodes: list[Node]) -> set[str]:
+        """Give slots to the eligible ones of these nodes, all in one view; returns those for which none is free."""
+        job, docket = entry.job, self._docket
+        if not nodes or job.state not in PLACED or not job.view or docket.desk.is_behind(job):
+            return set()
+        claimed = {name for other in docket.book.jobs if other.state in {WAITING, QUEUED} for name in other.roster}
+        fit = join.newcomers(entry, (node for node in nodes if node.node not in claimed), occupied(docket.book.jobs, docket.rules, but=job.id))
+        slots = iter(join.free_slots(entry, docket.registry, docket.rules, now))
+        texts = {node.node: join.join(entry, node, next(slots, None), docket.registry) for node in fit}
+        if lines := [text for text in texts.values() if text]:
+            for text in lines[:-1]:
+                docket.log(now, job, text)
+            docket.raise_view(now, job, lines[-1])
+            docket.touch(now, job)
+        return {name for name, text in texts.items() if not text}
 
     def _relocate(self, now: float, entry: Entry) -> None:
         """Move the job's free tasks, in order, to places that have been clearly better for long enough."""
@@ -103,12 +121,11 @@ def stopped(job: Job, registry: Registry) -> bool:
     return is_there(node) and worker is not None and any(state.task == job.root and state.finished for state in worker.tasks)
 
 
-def overdue(job: Job, registry: Registry) -> bool:
+def overdue(entry: Entry, registry: Registry) -> bool:
     """Whether a node of the job is gone or leaves, so that a task or copy may have to move, or a round to go on without a task."""
-    if any(seat.gone_since is not None or seat.leaves_in is not None for seat in job.seats):
+    job, seats = entry.job, entry.watched
+    if any(seat.gone_since is not None or seat.leaves_in is not None for seat in seats):
         return True
-    if any(
-        (seat.movable or seat.heir) and (seat.away_since is not None or seat.successor or (seat.fetch and not seat.fetched)) for seat in job.seats
-    ):
+    if any((seat.movable or seat.heir) and (seat.away_since is not None or seat.successor or (seat.fetch and not seat.fetched)) for seat in seats):
         return True
-    return any(not is_there(registry.get(name)) for name in (*job.buddies.values(), *(seat.node for seat in job.seats if seat.movable)))
+    return any(not is_there(registry.get(name)) for name in (*job.buddies.values(), *(seat.node for seat in seats if seat.movable)))

@@ -7,7 +7,7 @@ ever made, it begins anew elsewhere after `orphan_after_s`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from fog_common.wire.api.states import OFFLINE, RUNNING
 from fog_coordinator.lifecycle.alike import misfit
@@ -24,10 +24,10 @@ from fog_coordinator.state.seats import Seat
 # -- places --------------------------------------------------------------------------------
 
 
-def move(now: float, job: Job, registry: Registry, rules: Rules, busy: Mapping[str, str]) -> list[str]:
-    """Give new places to tasks that need them; returns lines for the log. busy: node -> another job that has it."""
+def move(now: float, job: Job, registry: Registry, rules: Rules, busy: Mapping[str, str], seats: Iterable[Seat]) -> list[str]:
+    """Give new places to those of the seats that need them; returns lines for the log. busy: node -> another job that has it."""
     done: list[str] = []
-    for seat in job.seats:
+    for seat in seats:
         node = registry.get(seat.node)
         if node is None or node.state == OFFLINE:
             seat.away_since = seat.away_since if seat.away_since is not None else (node.since if node else now)
@@ -93,7 +93,7 @@ def _hand_over(now: float, job: Job, seat: Seat, registry: Registry, rules: Rule
     source = seat.node if leaves else newest(copies)
     text = f"{seat.task} moves from {seat.node}, which {'leaves' if leaves else 'is gone'}, to its neighbour {target.node}, with its samples"
     job.roster[seat.slot] = target.node
-    _place(seat, target, source if source != target.node else "")
+    _place(job, seat, target, source if source != target.node else "")
     return [text]
 
 
@@ -126,7 +126,7 @@ def _recover(now: float, job: Job, seat: Seat, registry: Registry, rules: Rules,
     if target is None:
         return []
     text = f"{seat.task} moves from {seat.node}, which {'is gone' if seat.away_since is not None else 'refuses it'}, to {target.node}"
-    _place(seat, target, way.source if way.source != target.node else "")
+    _place(job, seat, target, way.source if way.source != target.node else "")
     return [text + (f", from Save {way.label} on {way.source}" if way.source else ", from the beginning" if seat.ran else "")]
 
 
@@ -143,9 +143,10 @@ def _drain(job: Job, seat: Seat, registry: Registry, busy: Mapping[str, str]) ->
             return []
         if not seat.ran:
             text = f"{seat.task} is placed on {target.node}: {why}"
-            _place(seat, target, "")
+            _place(job, seat, target, "")
             return [text]
         seat.successor = target.node
+        job.seating.note(seat)
         successor = target
         done = [f"{why}: {target.node} is prepared to take {seat.task}"]
     else:
@@ -153,7 +154,7 @@ def _drain(job: Job, seat: Seat, registry: Registry, busy: Mapping[str, str]) ->
     worker = worker_of(job, successor)
     if worker is not None and worker.phase == READY and not misfit(job, worker) and not successor.held:
         done.append(f"{seat.task} moves from {seat.node} to {successor.node}: {why}")
-        _place(seat, successor, seat.node)
+        _place(job, seat, successor, seat.node)
     return done
 
 
@@ -167,19 +168,21 @@ def _other_source(now: float, job: Job, seat: Seat, registry: Registry, rules: R
         return []
     name = newest(copies)
     seat.fetch = name if name != seat.node else ""
+    job.seating.note(seat)
     seat.last = ("", seat.last[1])  # a new instance: the host asks again
     how = f"is restored from {name}" if name else "begins anew"
     return [f"{seat.task} {how}: the node with its newest Save is gone"]
 
 
-def _place(seat: Seat, node: Node, fetch: str) -> None:
+def _place(job: Job, seat: Seat, node: Node, fetch: str) -> None:
     seat.node, seat.site, seat.tier = node.node, node.profile.site, node.profile.tier
     seat.incarnation, seat.successor, seat.wanted, seat.away_since, seat.gone_since = 0, "", "", None, None
     seat.fetch, seat.fetched = fetch, False
+    job.seating.note(seat)
 
 
 def take_over(job: Job, seat: Seat, node: Node, registry: Registry) -> None:
     """Give a task of a node that is gone for good to another node, with a copy of the newest Save if there is one."""
     copies = holders(job, seat.task, registry, but=seat.node)
     source = newest(copies)
-    _place(seat, node, source if source != node.node else "")
+    _place(job, seat, node, source if source != node.node else "")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from fog_common.facts import NodeLink
 from fog_common.wire.api.states import PREPARING
@@ -14,30 +14,31 @@ from fog_coordinator.placement.simple import buddies
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Registry
 from fog_coordinator.state.rules import Rules
+from fog_coordinator.state.seats import Seat
 
 
-def settle(now: float, job: Job, registry: Registry, rules: Rules, busy: Mapping[str, str] = {}) -> tuple[bool, list[str]]:
-    """Bring the job's table up to date; returns (whether its view was raised, lines for the log). busy: node -> another job that has it."""
-    before = {seat.task: seat.peer() for seat in job.seats}, job.buddies, job.ingress_told, job.terms
-    for seat in job.seats:
+def settle(now: float, job: Job, registry: Registry, rules: Rules, busy: Mapping[str, str], seats: Sequence[Seat]) -> tuple[bool, list[str]]:
+    """Bring the job's table up to date; returns (whether its view was raised, lines for the log).
+
+    busy: node -> another job that has it. seats: those that may have to change; all others are at rest.
+    """
+    before = {seat.task: seat.peer() for seat in seats}, job.buddies, job.ingress_told, job.terms
+    for seat in seats:
         seat.leaves_in = leaves_in(job, seat, registry.get(seat.node))
-    done = move(now, job, registry, rules, busy)
-    for seat in job.seats:
+    done = move(now, job, registry, rules, busy, seats)
+    for seat in seats:
         seat.incarnation = 0 if job.state == PREPARING else still_live(now, job, seat, registry.get(seat.node), rules)
         if seat.incarnation and goes_on(job, seat, registry.get(seat.node)):
             seat.last = (seat.node, seat.incarnation)
-    live = {seat.node for seat in job.seats if seat.incarnation and (seat.gone_since is None or now - seat.gone_since < rules.move_after_s)}
-    if live:
-        near = {name for name in job.buddies.values() if (node := registry.get(name)) and now - node.since < rules.move_after_s}
-        job.buddies = buddies(job, live | near, lambda name, role: keeps_copies(registry.get(name), role, job), _refusers(job, registry))
+    _choose_buddies(now, job, registry, rules)
     job.terms = row_terms(job, registry)
-    anew = any(seat.incarnation and (seat.node, seat.incarnation) != seat.last for seat in job.seats)  # a live task asks another node for its Save
-    if job.view and not anew and before == ({seat.task: seat.peer() for seat in job.seats}, job.buddies, job.ingress, job.terms):
+    anew = any(seat.incarnation and (seat.node, seat.incarnation) != seat.last for seat in seats)  # a live task asks another node for its Save
+    if job.view and not anew and before == ({seat.task: seat.peer() for seat in seats}, job.buddies, job.ingress, job.terms):
         return False, done
     job.view += 1
     job.ingress_told = dict(job.ingress)
     again: set[str] = set()
-    for seat in job.seats:
+    for seat in seats:
         if seat.fetched:
             seat.fetch, seat.fetched = "", False
         if seat.incarnation:
@@ -66,9 +67,21 @@ def settle(now: float, job: Job, registry: Registry, rules: Rules, busy: Mapping
     return True, done
 
 
+def _choose_buddies(now: float, job: Job, registry: Registry, rules: Rules) -> None:
+    def runs(seat: Seat) -> bool:
+        return seat.incarnation > 0 and (seat.gone_since is None or now - seat.gone_since < rules.move_after_s)
+
+    def usable(name: str) -> bool:
+        return any(name in near or runs(seat) for seat in job.seating.on(name))
+
+    near = {name for name in job.buddies.values() if (node := registry.get(name)) and now - node.since < rules.move_after_s}
+    if any(map(runs, job.seats)):
+        job.buddies = buddies(job, usable, lambda name, role: keeps_copies(registry.get(name), role, job), _refusers(job, registry))
+
+
 def _refusers(job: Job, registry: Registry) -> dict[str, tuple[str, ...]]:
     """Task -> nodes that kept no copies of its Saves, as the node of the task says."""
-    workers = {seat.task: worker_of(job, registry.get(seat.node)) for seat in job.seats if seat.stateful}
+    workers = {seat.task: worker_of(job, registry.get(seat.node)) for seat in job.seating.stateful}
     return {
         state.task: state.refusers for task, worker in workers.items() if worker for state in worker.tasks if state.task == task and state.refusers
     }

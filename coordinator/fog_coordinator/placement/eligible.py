@@ -6,6 +6,7 @@ there at all (`absent`) is decided here and nowhere else.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, Literal
 
@@ -157,7 +158,7 @@ def short(node: Node, task: TaskNeeds, job: Job) -> Refusal | None:
         return None
     coming = [
         job.needs.get(seat.role, 0)
-        for seat in job.seats
+        for seat in job.seating.naming(node.node)
         if seat.task != task.task and (seat.successor == node.node or (seat.node == node.node and not seat.incarnation))
     ]
     there = WORKER_BYTES if worker_of(job, node) is not None else 0
@@ -211,16 +212,27 @@ def _made_of(profile: Profile) -> str:
 # -- busy nodes ----------------------------------------------------------------------------
 
 
-def occupied(jobs: Iterable[Job], rules: Rules, but: str = "") -> dict[str, str]:
-    """Nodes that have as many workers as they may -> a job that has one there."""
-    count: dict[str, int] = {}
-    by: dict[str, str] = {}
-    for job in jobs:
-        if job.state in PLACED and job.id != but:
-            for node in sorted(job.participants()):
-                count[node] = count.get(node, 0) + 1
-                by[node] = job.id
-    return {node: by[node] for node in sorted(count) if count[node] >= rules.jobs_per_node}
+def occupied(jobs: Iterable[Job], rules: Rules, but: str = "") -> Mapping[str, str]:
+    """Nodes that have as many workers as they may -> a job that has one there. A node is looked up when it is asked for."""
+    return _Occupied([job for job in jobs if job.state in PLACED and job.id != but], rules.jobs_per_node)
+
+
+class _Occupied(Mapping[str, str]):
+    def __init__(self, jobs: list[Job], most: int) -> None:
+        self._jobs, self._most = jobs, most
+
+    def __getitem__(self, node: str) -> str:
+        names = [job.id for job in self._jobs if job.involves(node)]
+        if len(names) < self._most:
+            raise KeyError(node)
+        return names[-1]
+
+    def __iter__(self) -> Iterator[str]:
+        workers = Counter(node for job in self._jobs for node in job.participants())
+        return iter(sorted(node for node, count in workers.items() if count >= self._most))
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
 
 
 # -- memory --------------------------------------------------------------------------------

@@ -6,6 +6,7 @@ No hidden minimum: without a cloud node the best node without data takes the fre
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import cache
 from typing import Any
 
 from fog_common.ids import TIERS
@@ -19,11 +20,11 @@ from fog_learning.methods.base import Method
 
 def matching(nodes: Nodes, fleet: Iterable[Node]) -> list[Node]:
     """Known nodes that the job's `nodes.select` admits, in order of their names."""
-    select = nodes.select
+    select, names = nodes.select, set(nodes.select.names)
     return [
         node
         for node in fleet
-        if (node.node in select.names if select.names else not select.tier or node.profile.tier in select.tier)
+        if (node.node in names if names else not select.tier or node.profile.tier in select.tier)
         and (not select.site or node.profile.site in select.site)
     ]
 
@@ -51,6 +52,7 @@ def described(nodes: Nodes) -> str:
 
 def best(candidates: Iterable[Node], data_nodes: Collection[str], holder: str = "", site: str = "") -> Node | None:
     """The node for a free task: of `site` (where it is now), then by `rank`. None if there is no candidate."""
+    data_nodes = set(data_nodes)
     return min(candidates, key=lambda node: (bool(site) and node.profile.site != site, *rank(node, data_nodes, holder)), default=None)
 
 
@@ -99,23 +101,40 @@ def data_seat(role: str, slot: int, node: str, known: Node | None, stateful: boo
 
 
 def buddies(
-    job: Job, usable: Collection[str], may_keep: Callable[[str, str], bool] = lambda node, role: True, refusers: Mapping[str, Collection[str]] = {}
+    job: Job,
+    usable: Callable[[str], bool],
+    may_keep: Callable[[str, str], bool] = lambda node, role: True,
+    refusers: Mapping[str, Collection[str]] = {},
 ) -> dict[str, str]:
     """For each stateful task another node of the job that keeps a copy of its Saves; a known buddy stays while it is usable.
 
-    usable: nodes of the job that run a live task of it. may_keep: (node, role of the task) -> whether it may have the copy. refusers: task ->
+    usable: whether a node of the job runs a live task of it. may_keep: (node, role of the task) -> whether it may have the copy. refusers: task ->
     nodes that kept none, which come last. Then same site first, then the same tier, then who has the fewest copies.
     """
     chosen: dict[str, str] = {}
     load: dict[str, int] = {}
-    nodes = {seat.node: seat for seat in job.seats if seat.node in usable}
-    for seat in job.seats:
-        others = [node for node in nodes if node != seat.node and may_keep(node, seat.role)]
-        if not seat.stateful or not others:
-            continue
-        old = job.buddies.get(seat.task, "")
-        bad = refusers.get(seat.task, ())
-        buddy = min(others, key=lambda n: (n in bad, n != old, nodes[n].site != seat.site, nodes[n].tier != seat.tier, load.get(n, 0), n))
+
+    @cache
+    def keepers(role: str) -> dict[str, list[Seat]]:
+        """Site -> one seat of each node there that may keep a copy."""
+        sites: dict[str, list[Seat]] = {}
+        for name, seat in {seat.node: seat for seat in job.seats}.items():
+            if usable(name) and may_keep(name, role):
+                sites.setdefault(seat.site, []).append(seat)
+        return sites
+
+    for seat in job.seating.stateful:
+        buddy, bad = job.buddies.get(seat.task, ""), refusers.get(seat.task, ())
+        if buddy in ("", seat.node, *bad) or not (usable(buddy) and may_keep(buddy, seat.role)):
+            sites = keepers(seat.role)
+            others = [other for other in sites.get(seat.site, ()) if other.node != seat.node and other.node not in bad]
+            others = others or [other for site in sites.values() for other in site if other.node != seat.node]
+            if not others:
+                continue
+            *_, buddy = min(
+                (other.node in bad, other.node != buddy, other.site != seat.site, other.tier != seat.tier, load.get(other.node, 0), other.node)
+                for other in others
+            )
         chosen[seat.task] = buddy
         load[buddy] = load.get(buddy, 0) + 1
     return chosen

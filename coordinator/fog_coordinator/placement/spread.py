@@ -27,8 +27,8 @@ def spread(
             return {}, f"no node could run {task.task}"
         roomy = [node for node in open_nodes if there.fits({**chosen, task.task: node}, node)]
         if not roomy:
-            return (together, "") if (together := _together(tasks, open_to, data_nodes, there)) else ({}, there.lack(task, chosen, open_nodes))
-        chosen[task.task] = min(roomy, key=lambda node: rank(node, data_nodes, tasks=sum(other.node == node.node for other in chosen.values())))
+            return (together, "") if (together := _together(tasks, open_to, there)) else ({}, there.lack(task, chosen, open_nodes))
+        chosen[task.task] = min(roomy, key=lambda node: rank(node, there.owned, tasks=sum(other.node == node.node for other in chosen.values())))
     return chosen, ""
 
 
@@ -58,8 +58,8 @@ class _Rooms:
         return f"{task.task} needs {need / 1e6:.0f} MB, largest free is {(largest.free_bytes or 0) / 1e6:.0f} MB on {largest.node}"
 
 
-def _together(tasks: Sequence[FreeTask], open_to: Mapping[str, Sequence[Node]], data_nodes: Sequence[str], rooms: _Rooms) -> dict[str, Node] | None:
+def _together(tasks: Sequence[FreeTask], open_to: Mapping[str, Sequence[Node]], rooms: _Rooms) -> dict[str, Node] | None:
     """Nodes on which all tasks have room, the best first."""
     names = sorted((task.task for task in tasks), key=lambda name: -rooms.needs[name])
-    places = {name: sorted(open_to[name], key=lambda node: rank(node, data_nodes)) for name in names}
+    places = {name: sorted(open_to[name], key=lambda node: rank(node, rooms.owned)) for name in names}
     return room_for_all(names, places, rooms.all_fit, 2 * MOST_ASSIGNMENTS)

@@ -23,7 +23,7 @@ def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
         site=profile.site,
         draining=node.leaving,
         stopped=node.stopped,
-        jobs=tuple(entry.job.id for entry in core.book.live if node.node in entry.job.participants()),
+        jobs=tuple(entry.job.id for entry in core.book.live if entry.job.involves(node.node)),
         cores=profile.cores,
         memory_bytes=profile.memory_bytes,
         memory_free_bytes=profile.memory_free_bytes,
@@ -62,7 +62,7 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
 
 def tasks_on(core: Core, name: str) -> list[str]:
     """'server of digits': movable tasks that are placed there."""
-    return _tasks(core, lambda seat: seat.movable and (seat.node == name or (seat.fetch == name and not seat.fetched)))
+    return _tasks(core, name, lambda seat: seat.movable and (seat.node == name or (seat.fetch == name and not seat.fetched)))
 
 
 def ago(now: float, since: float) -> str:
@@ -87,8 +87,13 @@ def _note(core: Core, now: float, node: Node) -> str:
 
 def _finishing_on(core: Core, name: str) -> list[str]:
     """Tasks with data that are still live there."""
-    return _tasks(core, lambda seat: not seat.movable and seat.node == name and seat.incarnation > 0)
+    return _tasks(core, name, lambda seat: not seat.movable and seat.node == name and seat.incarnation > 0)
 
 
-def _tasks(core: Core, wanted: Callable[[Seat], bool]) -> list[str]:
-    return [f"{seat.task} of {entry.job.id}" for entry in core.book.live for seat in entry.job.seats if wanted(seat)]
+def _tasks(core: Core, name: str, wanted: Callable[[Seat], bool]) -> list[str]:
+    return [
+        f"{seat.task} of {entry.job.id}"
+        for entry in core.book.live
+        for seat in entry.job.seating.in_order(entry.job.seating.naming(name))
+        if wanted(seat)
+    ]

@@ -22,7 +22,7 @@ def sources(entry: Entry) -> tuple[SourceShown, ...]:
         return ()
     names, judged = _names(entry), headline(entry)
     most = judged[0].most if judged and judged[0].most is not None else LARGEST
-    total, sent, slots = job.sent().payload, job.sent_by_node(), history.rounds[history.newest].record.slots
+    total, sent, slots = job.metering.payload, job.metering.by_node, history.rounds[history.newest].record.slots
     served: dict[str, set[str]] = {}
     for task, node in (*((seat.task, seat.node) for seat in job.seats), *job.buddies.items()):
         served.setdefault(node, set()).add(task)

@@ -215,8 +215,7 @@ def _machine_wait(job: Job, state: TaskState, node: Node) -> Said:
     """The task's own words, its task ids as nodes, its job time as coordinator time."""
     waiting = state.waiting
     assert waiting is not None
-    places = {seat.task: seat.node for seat in job.seats}
-    who = tuple(dict.fromkeys(places.get(task, task) for task in waiting.who))
+    who = tuple(dict.fromkeys(seat.node if (seat := job.seat(task)) is not None else task for task in waiting.who))
     text = f"{waiting.have} of {waiting.need} {waiting.what}" if waiting.need else waiting.what
     if who:
         text += f", waiting for {listed(who)}"

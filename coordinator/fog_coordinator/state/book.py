@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from fog_common.errors import ConfigError
@@ -24,7 +24,7 @@ Check = Callable[[Mapping[str, Any]], tuple[JobFile, Method]]
 class Entry:
     """One job."""
 
-    __slots__ = ("_check", "_read", "abreast", "doubted", "history", "job", "log", "quotes", "seats", "tally", "usage")
+    __slots__ = ("_check", "_read", "abreast", "doubted", "history", "indexed", "job", "log", "newcomers", "quotes", "tally", "unsettled", "usage")
 
     def __init__(self, job: Job, check: Check, counts: bytes | None = None) -> None:
         """counts: the tally's row of the journal."""
@@ -35,8 +35,12 @@ class Entry:
         self.quotes = Quotes(self.log)
         self.tally = Tally(counts)
         """Counters of the job's workers."""
-        self.seats: dict[str, Seat] = {seat.task: seat for seat in job.seats}
-        """task -> seat, as of the last `index`."""
+        self.unsettled: Sequence[Seat] | None = None
+        """Seats that were not at rest when the table was last brought up to date; None: unknown."""
+        self.indexed: object = None
+        """The facts by which the desk then noted the job's nodes; None: unknown."""
+        self.newcomers: set[str] = set()
+        """Nodes without a slot that have announced themselves since then."""
         self.abreast: set[str] = set()
         """Nodes that have shown a view that is known here: they cannot have heard of a newer one, whatever they say later."""
         self.doubted: set[str] = set()
@@ -58,8 +62,19 @@ class Entry:
         """The journal's rows of the tally, and those of the usage that have changed."""
         return [self.tally.row(self.job.id), *self.usage.rows()]
 
+    @property
+    def seats(self) -> Mapping[str, Seat]:
+        """task -> seat."""
+        return self.job.seating.by_task
+
+    @property
+    def watched(self) -> Sequence[Seat]:
+        """Seats that may change without news of their own nodes."""
+        return self.job.seats if self.unsettled is None else self.unsettled
+
     def index(self) -> None:
-        self.seats = {seat.task: seat for seat in self.job.seats}
+        """Any seat may have changed."""
+        self.unsettled = self.indexed = None
 
     def _checked(self) -> tuple[JobFile, Method]:
         if self._read is None:

@@ -36,7 +36,12 @@ def _of_entry(entry: Entry) -> Iterator[str]:
         yield "the job has ended without an end"
     if history.newest != max(history.rounds, default=0) or history.seen > history.newest:
         yield f"history: newest {history.newest}, seen {history.seen}, of rounds {sorted(history.rounds)[-3:]}"
+    watched = {seat.task for seat in entry.watched}
     for seat in job.seats:
+        if not all(seat in job.seating.naming(node) for node in seat.nodes):
+            yield f"the index of seats lacks {seat.task} on one of {seat.nodes}"
+        if job.state in PLACED and not seat.at_rest and seat.task not in watched:
+            yield f"{seat.task} is not at rest, and is not watched"
         if seat.since > job.view:
             yield f"{seat.task} is live since view {seat.since}, which is still to come"
         if seat.incarnation and (seat.node, seat.incarnation) != seat.last:

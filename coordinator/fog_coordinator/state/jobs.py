@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final
+from functools import cached_property
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta, Struct, field
@@ -13,7 +14,7 @@ from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, FINISHED, PLACE
 from fog_common.wire.consent import RowTerms
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import Inputs, Moments
-from fog_common.wire.messages import Placement, Planes, WorkerState
+from fog_common.wire.messages import Placement, Planes
 from fog_common.wire.types import (
     FEW,
     LARGEST,
@@ -37,6 +38,8 @@ from fog_common.wire.types import (
 from fog_coordinator.placement.planner import Plan
 from fog_coordinator.placement.steady import Steady
 from fog_coordinator.state.effects import Row
+from fog_coordinator.state.meters import MOST_METERS, Metering, SentMeter
+from fog_coordinator.state.seating import Seating
 from fog_coordinator.state.seats import Seat
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import Method
@@ -56,13 +59,6 @@ class Refuser(Struct, frozen=True):
     """Digest of the parts of the node's profile that only a repair changes."""
     text: Passage
     """The worker's reason."""
-
-
-class SentMeter(Struct):
-    """Bytes that one worker has sent. ideal: payload of its tensors, each counted once."""
-
-    sent: Planes = Planes()
-    ideal: Whole = 0
 
 
 class Reading(Struct, frozen=True):
@@ -97,12 +93,8 @@ class WorkerEnds(Struct, frozen=True):
     why: Passage = ""
 
 
-MOST_METERS: Final = 16
-"""Workers of a node whose bytes are counted apart."""
-
-
-class Job(Struct):
-    """A job without its history and its log, which have tables of their own."""
+class Job(Struct, dict=True):
+    """A job without its history and its log, which have tables of their own. Its indexes are not in its row."""
 
     id: Id
     name: Word
@@ -178,7 +170,7 @@ class Job(Struct):
     """Joules by node."""
     readings: Annotated[dict[Id, Reading], Meta(max_length=MANY)] = {}
     """node -> its last reading whose joules are in these sums."""
-    warned: Annotated[list[Passage], Meta(max_length=MANY)] = []
+    warned: Annotated[set[Passage], Meta(max_length=MANY)] = set()
     """Budgets about which the job has warned, and notes of its workers that its log has."""
     spender: IdOrNone = ""
     """Node with data that left because it alone used up a budget; it counts in none any more (accounts.budgets.lone_spender)."""
@@ -227,16 +219,36 @@ class Job(Struct):
         return {**self.spec, "method": {**self.spec["method"], **self.settled}} if self.settled else self.spec
 
     @property
+    def seating(self) -> Seating:
+        seating: Seating | None = vars(self).get("_seating")
+        if seating is None or not seating.is_of(self.seats):
+            seating = vars(self)["_seating"] = Seating(self.seats, self.root_role)
+        return seating
+
+    @cached_property
+    def metering(self) -> Metering:
+        return Metering(self.meters)
+
+    @cached_property
+    def saved_on(self) -> dict[str, set[str]]:
+        """node -> tasks of which `saves` has labels there, or had them."""
+        tasks: dict[str, set[str]] = {}
+        for task, places in self.saves.items():
+            for node in places:
+                tasks.setdefault(node, set()).add(task)
+        return tasks
+
+    @property
     def root(self) -> str:
-        return next((seat.task for seat in self.seats if seat.role == self.root_role), "")
+        return self.seating.root
 
     @property
     def owners(self) -> dict[str, str]:
-        """Task with data, and its slot as 'slot 3' -> their node."""
-        return {name: seat.node for seat in self.seats if seat.slot >= 0 for name in (seat.task, f"slot {seat.slot}")}
+        """See Seating.owners."""
+        return self.seating.owners
 
     def seat(self, task: str) -> Seat | None:
-        return next((seat for seat in self.seats if seat.task == task), None)
+        return self.seating.by_task.get(task)
 
     def note_workers(self) -> None:
         """Workers that a table names count in `tops`."""
@@ -269,37 +281,15 @@ class Job(Struct):
             return set()
         return {node for seat in self.seats for node in (seat.node, seat.successor, "" if seat.fetched else seat.fetch) if node}
 
-    def meter(self, node: str, worker: WorkerState) -> None:
-        """Take over the bytes that a worker has sent; sums of one process never fall."""
-        name = f"{node}/{worker.incarnation}"
-        if name not in self.meters:
-            self._fold(node)
-        meter = self.meters.setdefault(name, SentMeter())
-        old, new = meter.sent, worker.sent
-        if new.with_control >= old.with_control:
-            meter.sent = new
-        meter.ideal = max(meter.ideal, worker.ideal_bytes)
-
-    def _fold(self, node: str) -> None:
-        """Make room for another worker of a node: the sums of the oldest one go into those of worker 0, which never runs."""
-        known = [name for name in self.meters if name.startswith(f"{node}/") and not name.endswith("/0")]
-        for name in known[: max(0, len(known) + 1 - MOST_METERS)]:
-            gone, past = self.meters.pop(name), self.meters.setdefault(f"{node}/0", SentMeter())
-            past.sent, past.ideal = past.sent + gone.sent, min(LARGEST, past.ideal + gone.ideal)
+    def involves(self, node: str) -> bool:
+        """Whether the node is one of the participants."""
+        return self.state in PLACED and any(
+            node in (seat.node, seat.successor, "" if seat.fetched else seat.fetch) for seat in self.seating.naming(node)
+        )
 
     def sent(self) -> Planes:
-        total = Planes()
-        for meter in self.meters.values():
-            total = total + meter.sent
-        return total
-
-    def sent_by_node(self) -> dict[str, float]:
-        """node -> payload bytes on all planes."""
-        sent: dict[str, float] = {}
-        for name, meter in self.meters.items():
-            node = name.rpartition("/")[0]
-            sent[node] = sent.get(node, 0.0) + meter.sent.payload
-        return sent
+        planes = zip(*(msgspec.structs.astuple(meter.sent) for meter in self.meters.values()), strict=True)
+        return Planes(*(min(LARGEST, sum(plane)) for plane in planes))
 
     def ideal_bytes(self) -> int:
         return sum(meter.ideal for meter in self.meters.values())

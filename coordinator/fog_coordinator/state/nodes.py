@@ -6,7 +6,9 @@ coordinator, until its first message or a long silence: tasks on an unknown node
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterable, Iterator
+from itertools import takewhile
 from typing import Annotated, Final
 
 import msgspec
@@ -14,7 +16,7 @@ from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
 from fog_common.facts import NodeFacts
-from fog_common.ids import CLOUD_SITE, Id, is_id
+from fog_common.ids import Id
 from fog_common.telemetry.speed import speed_facts
 from fog_common.wire.api.states import OFFLINE, ONLINE, UNKNOWN
 from fog_common.wire.api.trust import NodeRecord, Right
@@ -26,11 +28,8 @@ from fog_coordinator.state.jobs import Reading
 from fog_coordinator.state.plausible import plausible
 from fog_coordinator.state.records import Records
 
-MAX_STRANGERS: Final = 1024
 MOST_RETURNS: Final = 20.0
 CALM_S: Final = 10.0
-FIRST_SITES: Final = (CLOUD_SITE, "home")
-"""Sites at which a node that never announced itself is asked, beside the known sites."""
 STOPPED: Final = "its agent was stopped"
 MOST_NONCES: Final = 8
 DOUBLED_S: Final = 1500.0
@@ -212,10 +211,19 @@ class Registry:
             node = Node(row.node, row.profile, drain=row.drain, totals=row.totals, spoke_at=row.spoke_at, kept_at=row.spoke_at, removed=row.removed)
             self._nodes[row.node] = node
             self._judge(node, row.profile)
+        self._by_silence = OrderedDict(self._nodes)
+        """Nodes that are not offline, the one that was heard longest ago first."""
+        self._by_name: list[Node] | None = None
 
     def __iter__(self) -> Iterator[Node]:
         """In order of their names."""
-        return iter([self._nodes[name] for name in sorted(self._nodes)])
+        if self._by_name is None:
+            self._by_name = self.besides(())
+        return iter(self._by_name)
+
+    def besides(self, names: Iterable[str]) -> list[Node]:
+        """All other nodes, in order of their names."""
+        return [self._nodes[name] for name in sorted(self._nodes.keys() - names)]
 
     def __len__(self) -> int:
         return len(self._nodes)
@@ -242,7 +250,7 @@ class Registry:
             if node.state != ONLINE:
                 self._online(now, node)
                 return node
-            node.heard_at = now
+            self._online(now, node)
             return None
         if (node.nonce and presence.nonce != node.nonce) or node.state == OFFLINE:
             return None
@@ -255,6 +263,7 @@ class Registry:
         node, before = self._nodes.get(announce.node), None
         if node is None:
             node = self._nodes[announce.node] = Node(announce.node, announce.profile)
+            self._by_name = None
         else:
             before = node.profile
         if node.nonce != announce.nonce:
@@ -275,6 +284,8 @@ class Registry:
     def remove(self, name: str) -> list[Row]:
         """Forget a node and its record; returns the rows that remove them from the journal."""
         self._nodes.pop(name, None)
+        self._by_silence.pop(name, None)
+        self._by_name = None
         return [Row("nodes", (name,), None), *self.records.remove(name)]
 
     def _judge(self, node: Node, profile: Profile) -> None:
@@ -318,7 +329,7 @@ class Registry:
 
     def silent(self, now: float) -> list[Node]:
         """Declare nodes offline that are silent for too long, and return them."""
-        gone = [node for node in self._nodes.values() if node.state != OFFLINE and now > self.silent_at(node)]
+        gone = list(takewhile(lambda node: now > self.silent_at(node), self._by_silence.values()))
         for node in gone:
             why = f"nothing heard for {self.silent_s:.0f} s" if node.state == ONLINE else "not heard of since the coordinator's start"
             self._offline(now, node, why, node.heard_at)
@@ -336,6 +347,8 @@ class Registry:
 
     def _online(self, now: float, node: Node) -> None:
         node.heard_at = now
+        self._by_silence[node.node] = node
+        self._by_silence.move_to_end(node.node)
         if node.state != ONLINE:
             node.state, node.since, node.why = ONLINE, now, ""
             if node.held:
@@ -343,29 +356,7 @@ class Registry:
 
     def _offline(self, now: float, node: Node, why: str, gone_at: float) -> None:
         node.state, node.since, node.why, node.gone_at = OFFLINE, now, why, gone_at
+        del self._by_silence[node.node]
         node.told = None
         node.held = True
         node.goodbye = False
-
-
-class Strangers:
-    """Nodes that must announce themselves before their messages count, each asked at most every `every_s` seconds."""
-
-    def __init__(self, every_s: float) -> None:
-        self._every_s = every_s
-        self._asked: dict[str, float] = {}
-
-    def ask(self, now: float, name: str, registry: Registry, site: str = "") -> list[str]:
-        """Sites at which to ask the node now. site: its own, if its message names one; otherwise the registry's, or all known sites."""
-        if now - self._asked.get(name, float("-inf")) < self._every_s:
-            return []
-        if len(self._asked) >= MAX_STRANGERS:
-            self._asked.clear()
-        self._asked[name] = now
-        if is_id(site):
-            return [site]
-        known = registry.get(name)
-        return [known.profile.site] if known else sorted({*FIRST_SITES, *(node.profile.site for node in registry)})
-
-    def forget(self, name: str) -> None:
-        self._asked.pop(name, None)

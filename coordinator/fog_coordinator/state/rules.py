@@ -21,6 +21,8 @@ class Rules(Struct, frozen=True):
     """A node is offline after three heartbeats plus this time of silence."""
     coalesce_s: float = 0.15
     """Changes within this time share one view."""
+    pace_s: float = 0.0002
+    """Time for each node between two runs of work that looks at all of them, so that its share of the processor does not grow with the fleet."""
     resend_s: float = 1.0
     """Shortest time between two identical Desired messages to a node."""
     sweep_s: float = 1.0
@@ -39,7 +41,7 @@ class Rules(Struct, frozen=True):
     cancel_s: float = 60.0
     """Longest wait of a cancelled job for the root to stop; the transfer of the model has no limit."""
     close_s: float = 2.0
-    """Longest wait of a finished job for the last figures of its workers."""
+    """Longest wait of a finished job for the last figures of its workers; more for a large job, see `closing_s`."""
     jobs_per_node: int = 1
     """Workers of a node at a time; further jobs wait in the queue."""
     keep_jobs: int = 200
@@ -49,3 +51,11 @@ class Rules(Struct, frozen=True):
     def silent_s(self) -> float:
         """Silence after which a node is offline."""
         return 3 * self.heartbeat_s + self.grace_s
+
+    def gathering_s(self, nodes: int) -> float:
+        """Time for which changes are gathered before a look at so many nodes."""
+        return max(self.coalesce_s, nodes * self.pace_s)
+
+    def closing_s(self, nodes: int) -> float:
+        """Longest wait of an ended job for the last figures of so many workers."""
+        return max(self.close_s, 20 * nodes * self.pace_s)

@@ -85,6 +85,17 @@ class Seat(Struct):
     def ran(self) -> bool:
         return self.last[1] > 0
 
+    @property
+    def nodes(self) -> list[str]:
+        """Nodes that the seat names: its own, its successor, the source of its Save, and that of its last instance."""
+        return [node for node in (self.node, self.successor, self.fetch, self.last[0]) if node]
+
+    @property
+    def at_rest(self) -> bool:
+        """Whether this is a live task with data and without a timer: only news of its own node can change the seat."""
+        timed = self.away_since is not None or self.gone_since is not None or self.leaves_in is not None
+        return self.slot >= 0 and self.incarnation > 0 and not timed and not self.fetch
+
     def peer(self) -> Peer:
         return Peer(
             task=self.task,

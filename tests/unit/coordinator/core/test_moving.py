@@ -127,6 +127,6 @@ def test_a_buddy_that_keeps_no_copies_is_replaced_and_stays_if_there_is_no_other
     core, first = world.core, world.status()["buddies"]["server"]
     assert core is not None
     job, usable = core.book["digits"].job, {"cloud-1", "pi-1", "pi-2"}
-    second = buddies(job, usable, refusers={"server": (first,)})["server"]
+    second = buddies(job, usable.__contains__, refusers={"server": (first,)})["server"]
     assert second not in (first, "cloud-1")
-    assert buddies(job, usable, refusers={"server": (second, first)})["server"] == first
+    assert buddies(job, usable.__contains__, refusers={"server": (second, first)})["server"] == first

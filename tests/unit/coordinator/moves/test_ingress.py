@@ -15,7 +15,7 @@ def test_a_declared_peer_is_in_the_table_from_the_next_view_on():
     places = {node.node: (node.profile.site, node.profile.tier) for node in core.registry}
 
     def settled() -> bool:
-        return settle(world.now, job, core.registry, Rules())[0]
+        return settle(world.now, job, core.registry, Rules(), {}, job.seats)[0]
 
     assert not settled()
     view = job.view

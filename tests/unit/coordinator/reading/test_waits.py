@@ -209,7 +209,7 @@ def test_a_server_without_a_copy_says_when_it_begins_anew(gone_s: float):
 def test_a_job_that_waits_for_its_workers_to_end_has_its_own_limit():
     from fog_coordinator.accounts.reports import Ending
 
-    ending = Ending(2.0)
+    ending = Ending(lambda workers: 2.0)
     ending.add(1.0, "first", {"pi-1"})
     ending.add(5.0, "second", {"pi-1"})
     assert (ending.until("first"), ending.until("second"), ending.until("third")) == (3.0, 7.0, None)

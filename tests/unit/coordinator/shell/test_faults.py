@@ -105,7 +105,7 @@ def broken(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, when: Callab
 def test_a_job_that_cannot_be_handled_fails_and_the_others_go_on(office: Office, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture):
     assert not office.ask("job.submit", spec={"name": "bad", **SPEC}).exit_code
     assert not office.ask("job.submit", spec={"name": "good", **SPEC}).exit_code
-    broken(monkeypatch, Settling, "settle", lambda now, job: job.id == "bad")
+    broken(monkeypatch, Settling, "settle", lambda now, job, *_: job.id == "bad")
     for _ in range(4 * MOST_FAULTS):
         office.wait(2.0)
         office.greet()

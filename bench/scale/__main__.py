@@ -1,0 +1,44 @@
+"""python -m bench.scale PART: growth curves of the coordinator, as Markdown tables."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from bench.scale import core
+
+PARTS: Final[dict[str, Callable[[int, str], dict[str, float]]]] = {"core": core.costs, "tables": core.tables}
+
+
+def markdown(title: str, columns: Mapping[int, Mapping[str, float]]) -> str:
+    """columns: number of nodes -> name of a figure -> its value."""
+    rows = [[title, *(f"{_number(nodes)} nodes" for nodes in columns)], ["---", *["---:"] * len(columns)]]
+    rows += [[name, *(_number(column[name]) for column in columns.values())] for name in next(iter(columns.values()))]
+    return "".join(f"| {' | '.join(row)} |\n" for row in rows)
+
+
+def _number(value: float) -> str:
+    return f"{value:,.0f}".replace(",", " ") if value >= 10 else f"{value:.2g}"
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench.scale", description="What the coordinator costs with thousands of stand-in agents.")
+    parser.add_argument("parts", nargs="+", choices=PARTS, help=" ".join(f"{name}: {part.__doc__}" for name, part in PARTS.items()))
+    parser.add_argument(
+        "--nodes", type=int, nargs="+", default=[250, 1000, 2500, 5000], metavar="N", help="sizes of the fleet (default: %(default)s)"
+    )
+    parser.add_argument("--method", nargs="+", default=["fedavg"], choices=["fedavg", "fog", "gossip"], help="of the job (default: fedavg)")
+    options = parser.parse_args()
+    if not all(2 <= nodes <= 10_000 for nodes in options.nodes):
+        parser.error("--nodes: expected 2 to 10000")
+    for part in options.parts:
+        for method in options.method:
+            sys.stdout.write(markdown(method, {nodes: PARTS[part](nodes, method) for nodes in options.nodes}) + "\n")
+            sys.stdout.flush()
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,63 @@
+"""Figures of the coordinator's core through the life of a job on all nodes. Each function gives one column of a table."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable
+from typing import Final
+
+from bench.scale.agents import JOB
+from bench.scale.played import PlayedFleet
+from fog_common.bus.base import Connected
+
+STEADY_S: Final = 10.0
+
+
+def costs(nodes: int, method: str) -> dict[str, float]:
+    """CPU time of the coordinator, timers included."""
+    PlayedFleet(2).submit(method)  # imports the method
+    fleet = PlayedFleet(nodes)
+
+    def cpu_s(act: Callable[[], None]) -> float:
+        gc.freeze()  # the agents' objects are not the coordinator's to collect
+        before = fleet.work
+        act()
+        gc.unfreeze()
+        return fleet.work - before
+
+    def heartbeat_us() -> float:
+        before = fleet.counts["heartbeats"]
+        return 1e6 * cpu_s(lambda: fleet.run(STEADY_S)) / (fleet.counts["heartbeats"] - before)
+
+    def reconnect() -> None:
+        for name in fleet.agents:
+            fleet.to_agent(name, Connected())
+        fleet.run(4.0)
+
+    return {
+        "heartbeat without a job, µs": heartbeat_us(),
+        "submit, place and tell, s": cpu_s(lambda: fleet.submit(method)),
+        "from then until all train, s": cpu_s(fleet.until_training),
+        "heartbeat in the job, µs": heartbeat_us(),
+        "re-announcement with its presence and heartbeat, ms": 1e3 * cpu_s(reconnect) / len(fleet.agents),
+        "answer to `nodes`, s": cpu_s(lambda: fleet.ask("node.list")),
+        "answer to `job status`, s": cpu_s(lambda: fleet.ask("job.status", job=JOB)),
+        "end of the job, s": cpu_s(fleet.finish),
+    }
+
+
+def tables(nodes: int, method: str) -> dict[str, float]:
+    """Encoded bytes and number of all `Desired` messages."""
+    fleet = PlayedFleet(nodes)
+    fleet.counts.clear()
+    fleet.submit(method)
+    fleet.until_training()
+    start = fleet.counts.copy()
+    fleet.counts.clear()
+    fleet.leave_and_return(max(fleet.agents))
+    return {
+        "from submit until all train, MB": start["desired"] / 1e6,
+        "from submit until all train, messages": start["tables"],
+        "one node leaves and returns, kB": fleet.counts["desired"] / 1e3,
+        "one node leaves and returns, messages": fleet.counts["tables"],
+    }
