@@ -1,6 +1,6 @@
 """All figures, side by side in one run: a table here, bench/results/latest.json for machines.
 
-python -m bench [--rounds N] [--only fleet|averaging|split|simulation|observability|movement]
+python -m bench [--rounds N] [--only rounds|fleet|averaging|split|simulation|observability|movement]
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ from fog_common.errors import FogError
 
 RESULTS: Final = Path(__file__).parent / "results" / "latest.json"
 BARS: Final[dict[str, tuple[str, float, str]]] = {
-    "round_ratio": ("at most", 3.0, "median FedAvg round / bare paho loop"),
+    "round_ratio": ("at most", 1.4, "FedAvg round / bare paho loop, 4 nodes x 1 M, wall"),
+    "round_cpu_ratio": ("at most", 1.4, "the same by the CPU of all processes"),
+    "small_ratio": ("at most", 3.0, "FedAvg round / bare paho loop, 2 nodes x 0.1 M, wall"),
+    "small_cpu_ratio": ("", 0.0, "the same by the CPU of all processes"),
     "wire_ratio": ("at most", 1.05, "bytes that the broker received / ideal payload"),
     "daemon_rss_mb": ("at most", 40.0, "memory of an idle daemon, MB"),
     "worker_rss_mb": ("", 0.0, "memory of a worker, MB (shared pages included)"),
@@ -40,12 +43,16 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=40)
     parser.add_argument(
         "--only",
-        choices=("fleet", "averaging", "split", "simulation", "observability", "movement"),
+        choices=("rounds", "fleet", "averaging", "split", "simulation", "observability", "movement"),
         default=None,
-        help="a part: the figures over a broker, the op, split training, the simulator, what it costs to be seen, planning of data movement",
+        help="a part: round time, bytes and memory, the op, split training, the simulator, what it costs to be seen, planning of data movement",
     )
     options = parser.parse_args()
     results: dict[str, Any] = {}
+    if options.only in (None, "rounds"):
+        from bench import roundtime
+
+        results |= roundtime.measure()
     if options.only in (None, "fleet"):
         from bench import rounds
 

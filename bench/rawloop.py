@@ -1,28 +1,37 @@
 """The reference for a round: the same bytes over the same broker with bare paho, and nothing else.
 
-Fixed form, so that figures stay comparable: 1 M float32 parameters, QoS 1, chunks of 256 KiB behind a header of 8 bytes, one cast
+Fixed form, so that figures stay comparable: float32 parameters, QoS 1, chunks of 256 KiB behind a header of 8 bytes, one cast
 down and one reply up per node, one process per node. No hash, no fsync, no averaging, no repair.
 
-    python -m bench.rawloop PORT NODE       (a node; the bench starts them)
+    python -m bench.rawloop PORT NODE BYTES    (a node; the bench starts them)
 """
 
 from __future__ import annotations
 
+import os
 import queue
 import statistics
 import struct
 import subprocess
 import sys
 import time
+from collections.abc import Iterable
 from typing import Any, Final
 
 import paho.mqtt.client as mqtt
 
 PARAMETERS: Final = 1_000_000
-SIZE: Final = 4 * PARAMETERS
 CHUNK: Final = 256 * 1024
 HEADER: Final = struct.Struct("<II")  # round, chunk
-CHUNKS: Final = -(-SIZE // CHUNK)
+
+
+def cpu_seconds(pids: Iterable[int]) -> float:
+    """User and system time of these processes so far, by Linux's clock of a process (clock_getcpuclockid): /proc counts in steps of 10 ms."""
+    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
+
+
+def _chunks(size: int) -> int:
+    return -(-size // CHUNK)
 
 
 def _client(port: int, name: str, topic: str) -> tuple[mqtt.Client, queue.SimpleQueue[tuple[str, bytes]]]:
@@ -40,7 +49,7 @@ def _client(port: int, name: str, topic: str) -> tuple[mqtt.Client, queue.Simple
 
 
 def _publish(client: mqtt.Client, topic: str, number: int, vector: memoryview) -> None:
-    for chunk in range(CHUNKS):
+    for chunk in range(_chunks(len(vector))):
         client.publish(topic, HEADER.pack(number, chunk) + vector[chunk * CHUNK : (chunk + 1) * CHUNK], qos=1)
 
 
@@ -51,9 +60,9 @@ def _collect(buffer: bytearray, payload: bytes) -> int:
     return int(number)
 
 
-def node(port: int, name: str) -> None:
+def node(port: int, name: str, size: int) -> None:
     client, inbox = _client(port, name, "raw/down")
-    buffer, have = bytearray(SIZE), 0
+    buffer, have, chunks = bytearray(size), 0, _chunks(size)
     client.publish("raw/up/hello", name, qos=1)
     while True:
         _, payload = inbox.get()
@@ -61,30 +70,35 @@ def node(port: int, name: str) -> None:
             break
         number = _collect(buffer, payload)
         have += 1
-        if have == CHUNKS:
+        if have == chunks:
             have = 0
             _publish(client, f"raw/up/{name}", number, memoryview(buffer))
     client.disconnect()
 
 
-def measure(port: int, nodes: int = 4, rounds: int = 20, warmup: int = 3) -> dict[str, Any]:
-    """Seconds per round: {seconds (of each), median_s, min_s, max_s, rounds, nodes}."""
+def measure(port: int, nodes: int = 4, rounds: int = 20, warmup: int = 3, parameters: int = PARAMETERS, beside: Iterable[int] = ()) -> dict[str, Any]:
+    """Seconds per round: {seconds (of each), median_s, min_s, max_s, cpu_s, rounds, nodes}. beside: further processes whose CPU counts."""
+    size = 4 * parameters
     client, inbox = _client(port, "raw-root", "raw/up/+")
     names = [f"raw-{index}" for index in range(nodes)]
-    processes = [subprocess.Popen([sys.executable, "-m", "bench.rawloop", str(port), name]) for name in names]
+    processes = [subprocess.Popen([sys.executable, "-m", "bench.rawloop", str(port), name, str(size)]) for name in names]
     try:
         for _ in names:
             inbox.get(timeout=30)
-        weights = memoryview(bytes(SIZE))
-        buffers = {f"raw/up/{name}": bytearray(SIZE) for name in names}
-        seconds = []
+        weights = memoryview(bytes(size))
+        buffers = {f"raw/up/{name}": bytearray(size) for name in names}
+        pids = [os.getpid(), *(process.pid for process in processes), *beside]
+        seconds, cpu_s = [], 0.0
         for number in range(rounds + warmup):
+            if number == warmup:
+                cpu_s = cpu_seconds(pids)
             began = time.perf_counter()
             _publish(client, "raw/down", number, weights)
-            for _ in range(nodes * CHUNKS):
+            for _ in range(nodes * _chunks(size)):
                 topic, payload = inbox.get(timeout=60)
                 _collect(buffers[topic], payload)
             seconds.append(time.perf_counter() - began)
+        cpu_s = (cpu_seconds(pids) - cpu_s) / rounds
         client.publish("raw/down", b"", qos=1).wait_for_publish(10)
         for process in processes:
             process.wait(10)
@@ -96,8 +110,16 @@ def measure(port: int, nodes: int = 4, rounds: int = 20, warmup: int = 3) -> dic
         client.disconnect()
         client.loop_stop()
     timed = seconds[warmup:]
-    return {"seconds": timed, "median_s": statistics.median(timed), "min_s": min(timed), "max_s": max(timed), "rounds": len(timed), "nodes": nodes}
+    return {
+        "seconds": timed,
+        "median_s": statistics.median(timed),
+        "min_s": min(timed),
+        "max_s": max(timed),
+        "cpu_s": cpu_s,
+        "rounds": len(timed),
+        "nodes": nodes,
+    }
 
 
 if __name__ == "__main__":
-    node(int(sys.argv[1]), sys.argv[2])
+    node(int(sys.argv[1]), sys.argv[2], int(sys.argv[3]))

@@ -1,4 +1,4 @@
-"""A real fleet on this machine, beside the raw loop on the same broker: round time, bytes, memory.
+"""A real fleet on this machine: bytes and memory of its rounds. Their time is measured in `roundtime`.
 
 FedAvg with one optimiser step of one example is the nearest a job comes to a round without learning; hashing, the durable Saves and
 evaluation-free averaging are all in it.
@@ -6,7 +6,6 @@ evaluation-free averaging are all in it.
 
 from __future__ import annotations
 
-import itertools
 import queue
 import statistics
 import tempfile
@@ -17,7 +16,6 @@ from typing import Any, Final, Self
 
 import psutil
 
-from bench import rawloop
 from fog_common.bus.base import BrokerConfig, BusEvent, Received
 from fog_common.bus.mqtt import MqttBus
 from fogctl.client import Client
@@ -26,7 +24,6 @@ from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
 NODES: Final = 4
 ROUNDS: Final = 40
 WARMUP: Final = 5
-PARAMETERS: Final = 1_000_567
 
 JOB: Final[dict[str, Any]] = {
     "name": "bench",
@@ -39,7 +36,7 @@ JOB: Final[dict[str, Any]] = {
 
 
 def measure(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
-    """{round_ratio, wire_ratio, daemon_rss_mb, worker_rss_mb}, each with `value` and its parts."""
+    """{wire_ratio, daemon_rss_mb, worker_rss_mb}, each with `value` and its parts."""
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
         LocalFleet(Path(folder), NODES, broker="mosquitto", broker_lines="sys_interval 1") as fleet,
@@ -47,32 +44,13 @@ def measure(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
         Meter(fleet.broker_config) as meter,
     ):
         fleet.wait_for_nodes(client, NODES + 1)
-        port = fleet.broker_config.port
-        before = rawloop.measure(port, NODES)
         daemon = _daemon_memory(fleet)
         wire_bytes = meter.read()
         worker, status = run(fleet, client, {**JOB, "train": {**JOB["train"], "rounds": rounds}})
         wire_bytes = meter.read() - wire_bytes
-        after = rawloop.measure(port, NODES)
-    raw_s = statistics.median([*before["seconds"], *after["seconds"]])
-    ends = [record["wall_s"] for record in status["history"]]
-    seconds = [later - earlier for earlier, later in itertools.pairwise(ends)][WARMUP:]
-    ours_s = statistics.median(seconds)
     planes = {plane: status["bytes"][plane] for plane in ("up", "down", "cast", "d2d")}
     ideal = status["bytes"]["ideal"]
     return {
-        "round_ratio": {
-            "value": ours_s / raw_s,
-            "ours_s": ours_s,
-            "ours_min_s": min(seconds),
-            "raw_s": raw_s,
-            "raw_before_s": before["median_s"],
-            "raw_after_s": after["median_s"],
-            "rounds": len(seconds),
-            "nodes": NODES,
-            "parameters": PARAMETERS,
-            "raw_parameters": rawloop.PARAMETERS,
-        },
         "wire_ratio": {
             "value": wire_bytes / max(1, ideal),
             "wire_bytes": wire_bytes,

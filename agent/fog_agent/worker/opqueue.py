@@ -1,4 +1,4 @@
-"""Ops between the worker's owner, which adds and withdraws them, and the thread that runs them."""
+"""Ops between the worker's core, which adds and withdraws them, and the thread that runs them."""
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
     {state}/jobs/{job}/blobs/{digest}
     {state}/jobs/{job}/saves/{task}/{label}.save       (replicas of other nodes' tasks: saves/{task}/{label}.replica)
 
-A Save is fsynced once: its blobs and its record are written, then fsynced together, then the record is renamed into place. A torn
+The blobs of a Save are written first, then its record (fog_agent.worker.folder), each with an fsync of its folder. A torn
 file is never read, because a record counts only under its final name and if all its blobs are there with their size.
 
 Names of files come from other nodes. They are made of checked values only: the hash of a blob, the id of a task, a whole number.
@@ -16,6 +16,7 @@ import mmap
 import os
 import re
 import shutil
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -25,6 +26,7 @@ from typing import Final
 
 from blake3 import blake3
 
+from fog_agent.worker.folder import DurableFolder
 from fog_common.errors import WireError
 from fog_common.runtime import saves
 from fog_common.runtime.machine import Blob
@@ -34,7 +36,7 @@ from fog_common.runtime.shelf import Shelf, kept
 OWN_BYTES: Final = 256 << 20
 """Room on the disk that copies for other nodes leave free; on small disks a twentieth."""
 _BLOB: Final = re.compile(r"[0-9a-f]{64}")
-_LABEL: Final = re.compile(r"-1|[0-9]+")
+_RECORD: Final = re.compile(r"(-1|[0-9]+)\.(?:save|replica)")
 _TASK: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,95}")
 
 
@@ -45,17 +47,21 @@ class JobStore:
         self.folder = Path(state_dir) / "jobs" / job
         self._blobs = self.folder / "blobs"
         self._saves = self.folder / "saves"
-        self._blobs.mkdir(parents=True, exist_ok=True)
+        self._blob_files = DurableFolder(self._blobs)
+        self._record_files: dict[str, DurableFolder] = {}  # by task
         self._saves.mkdir(parents=True, exist_ok=True)
-        self._on_disk: dict[Path, set[str]] = {}  # record file -> digests of its blobs; used by the disk thread after load()
+        self._on_disk: dict[tuple[str, str], set[str]] = {}  # (task, record file) -> digests of its blobs; used by the disk thread after load()
         self._right: set[str] = set()  # blobs whose bytes this process has written or compared with their name
+        self._mapped: set[str] = set()  # blobs that were read: their files are never written again
+        self._mapping = threading.Lock()
 
     def read(self, digest: str) -> memoryview | None:
         """The bytes of a durable blob, mapped; None without them."""
         if not _BLOB.fullmatch(digest):
             return None
         try:
-            with open(self._blobs / digest, "rb") as file:
+            with self._mapping, open(f"{self._blobs}/{digest}", "rb") as file:
+                self._mapped.add(digest)
                 size = os.fstat(file.fileno()).st_size
                 return memoryview(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)) if size else memoryview(b"")
         except (FileNotFoundError, OSError):
@@ -73,7 +79,7 @@ class JobStore:
                 records.append((record.label, path.suffix == ".save", path, record))
         for _, own, path, record in sorted(records, key=lambda item: item[:2]):
             shelf.add(record, replica=not own)
-            self._on_disk[path] = record.digests()
+            self._on_disk[record.task, path.name] = record.digests()
         self._collect()
         return shelf
 
@@ -102,41 +108,32 @@ class JobStore:
         saves.check_names(record)
         if not _TASK.fullmatch(record.task) or record.label < -1:
             raise WireError(f"save {record.label} of {record.task[:100]!r} cannot name a file")
-        folder = self._saves / record.task
-        folder.mkdir(exist_ok=True)
-        final = folder / f"{record.label}{'.replica' if replica else '.save'}"
-        written: list[tuple[int, Path, Path]] = []
-        missing = [blob for blob in record.blobs if not self._has(blob, replica)]
-        if replica:
-            self._check_room(sum(blob.size for blob in missing))
+        if record.task not in self._record_files:
+            self._record_files[record.task] = DurableFolder(self._saves / record.task)
+        records, final = self._record_files[record.task], f"{record.label}{'.replica' if replica else '.save'}"
+        missing = {blob.digest: _bytes_of(record, blob, content) for blob in record.blobs if not self._has(blob, replica)}
         try:
-            for blob in missing:
-                bytes_ = content(blob.digest)
-                if bytes_ is None or len(bytes_) != blob.size:
-                    have = "is not in memory" if bytes_ is None else f"has {len(bytes_)} B instead of {blob.size}"
-                    raise WireError(f"blob {blob.digest[:12]} of {record.task}'s save {record.label} {have}", "missing_blob")
-                written.append(_begin(self._blobs / blob.digest, bytes_))
-            written.append(_begin(final, saves.encode(record)))
-            for fd, temporary, target in written:
-                os.fdatasync(fd)
-                os.rename(temporary, target)
-        finally:
-            for fd, temporary, _ in written:
-                os.close(fd)
-                temporary.unlink(missing_ok=True)
-        _sync_folder(folder)
-        if len(written) > 1:
-            _sync_folder(self._blobs)
-        self._on_disk[final] = record.digests()
+            if replica:
+                self._check_room(sum(map(len, missing.values())))
+            for digest, bytes_ in missing.items():
+                self._blob_files.write(digest, bytes_)
+            if missing:
+                self._blob_files.sync()
+            records.write(final, saves.encode(record))
+        except OSError:
+            self._collect()
+            for folder in (self._blob_files, *self._record_files.values()):
+                folder.drop_spares()
+            raise
+        self._on_disk[record.task, final] = record.digests()
+        records.sync()
         self._right |= record.digests()
-        there = [path for path in folder.iterdir() if path.suffix in {".save", ".replica"} and _LABEL.fullmatch(path.stem)]
-        stay = kept((int(path.stem) for path in there), record.label, record.covered)
-        for path in there:
-            label = int(path.stem)
-            if path == final or (label in stay and label != record.label):
-                continue
-            path.unlink(missing_ok=True)
-            self._on_disk.pop(path, None)
+        labels = {name: int(match[1]) for name in records.names() if (match := _RECORD.fullmatch(name))}
+        stay = kept(labels.values(), record.label, record.covered)
+        for name, label in labels.items():
+            if name != final and (label not in stay or label == record.label):
+                records.retire(name)
+                self._on_disk.pop((record.task, name), None)
         self._collect()
 
     def _check_room(self, size_bytes: int) -> None:
@@ -147,9 +144,9 @@ class JobStore:
 
     def _has(self, blob: Blob, replica: bool) -> bool:
         """Whether the blob is on the disk as its name says. The bytes are read for copies only, and once."""
-        path = self._blobs / blob.digest
+        path = f"{self._blobs}/{blob.digest}"
         try:
-            if not path.is_file() or path.stat().st_size != blob.size:
+            if not os.path.isfile(path) or os.path.getsize(path) != blob.size:
                 return False
         except FileNotFoundError:
             return False
@@ -161,13 +158,18 @@ class JobStore:
     def _collect(self) -> None:
         """Remove blobs that no Save names."""
         needed = {digest for digests in self._on_disk.values() for digest in digests}
-        for path in self._blobs.iterdir():
-            if path.name not in needed:
-                path.unlink(missing_ok=True)
-                self._right.discard(path.name)
+        for name in self._blob_files.names():
+            if name not in needed:
+                with self._mapping:
+                    if name in self._right and name not in self._mapped:
+                        self._blob_files.retire(name)
+                    else:
+                        self._blob_files.remove(name)
+                    self._mapped.discard(name)
+                self._right.discard(name)
 
 
-def save_seconds(folder: Path, tries: int = 3) -> float | None:
+def save_seconds(folder: Path, tries: int = 6) -> float | None:
     """Fixed cost of a durable Save on the disk of this folder: the fastest of a few with one small blob. None if the disk refuses them."""
     times = []
     with suppress(OSError), TemporaryDirectory(dir=folder) as scratch:
@@ -180,23 +182,9 @@ def save_seconds(folder: Path, tries: int = 3) -> float | None:
     return min(times, default=None)
 
 
-def _begin(target: Path, content: bytes | memoryview) -> tuple[int, Path, Path]:
-    temporary = target.with_name(target.name + ".part")
-    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    view = memoryview(content)
-    try:
-        while view.nbytes:
-            view = view[os.write(fd, view) :]
-    except OSError:
-        os.close(fd)
-        temporary.unlink(missing_ok=True)
-        raise
-    return fd, temporary, target
-
-
-def _sync_folder(folder: Path) -> None:
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
+def _bytes_of(record: Record, blob: Blob, content: Callable[[str], memoryview | None]) -> memoryview:
+    bytes_ = content(blob.digest)
+    if bytes_ is None or len(bytes_) != blob.size:
+        have = "is not in memory" if bytes_ is None else f"has {len(bytes_)} B instead of {blob.size}"
+        raise WireError(f"blob {blob.digest[:12]} of {record.task}'s save {record.label} {have}", "missing_blob")
+    return bytes_

@@ -2,8 +2,8 @@
 
     python -m fog_agent.worker --fd N        (N: socket to the daemon; the worker ends when it closes)
 
-Beside the bus's thread there are the owner (the loop of this file; only it touches the core), one thread for ops, one for the disk
-and one for frames of the daemon. All put their events into one inbox.
+There is one thread each for the bus, for ops, for the disk and for frames of the daemon. The first three pass their events to the core
+themselves, one at a time, and perform its effects (ADR 26). The main thread does so for timers and for the frames of the daemon.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ MEMORY_S: Final = 1.0
 """Seconds between two reads of the resident memory: reports of short rounds are frequent, and the read is their most expensive part."""
 
 
-# -- items of the inbox beside bus events, frames of the daemon, and ends of Saves ------------
+# -- events beside those of the bus, frames of the daemon, and ends of Saves ------------------
 
 
 class OpDone(Struct, frozen=True):
@@ -86,6 +86,11 @@ class Worker:
         self._sock = sock
         self._setup = setup
         self._inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        """For the main thread: frames of the daemon, errors of other threads, and None when the timer is due earlier."""
+        self._turn = threading.Lock()
+        """Held by the thread that works on the core."""
+        self._wakes_at = 0.0
+        """Time until which the main thread sleeps."""
         self._ops = OpQueue()
         self._memory = (0.0, -inf)
         """(resident bytes, time of the read)."""
@@ -107,22 +112,38 @@ class Worker:
             return 3
         with lock:
             while not isinstance(item := self._next(), DaemonGone | Stop):
+                if isinstance(item, Exception):
+                    raise item
                 self.handle(item)
-            if isinstance(item, Stop):
-                self.core.on_stop(time.monotonic())
-                self._perform()
+            with self._turn:
+                self._ended.set()
+                if isinstance(item, Stop):
+                    self.core.on_stop(time.monotonic())
+                    self._perform()
             self._end()
         return 0
 
     def _next(self) -> Any:
         """The next item of the inbox; None when the core's timer is due."""
+        with self._turn:
+            self._wakes_at = self.core.next_timer()
         try:
-            return self._inbox.get(timeout=max(0.0, self.core.next_timer() - time.monotonic()))
+            return self._inbox.get(timeout=max(0.0, self._wakes_at - time.monotonic()))
         except queue.Empty:
             return None
 
     def handle(self, item: Any) -> None:
-        """Pass an item (None: only time has passed) to the core, then perform its effects."""
+        """Pass an item (None: only time has passed) to the core, then perform its effects. For any thread; an error ends the worker."""
+        with self._turn:
+            if self._ended.is_set():
+                return
+            try:
+                self._step(item)
+            except Exception as error:
+                self._ended.set()
+                self._inbox.put(error)
+
+    def _step(self, item: Any) -> None:
         now, core = time.monotonic(), self.core
         match item:
             case Received() | Connected() | Denied() | Disconnected():
@@ -140,12 +161,15 @@ class Worker:
             case SaveUnfit(persist, why):
                 core.on_save_unfit(now, persist, why)
         self._perform()
-        if core.next_timer() <= (now := time.monotonic()):
+        if (due := core.next_timer()) <= (now := time.monotonic()):
             core.on_timer(now)
             self._perform()
+            due = core.next_timer()
+        if due < self._wakes_at:
+            self._wakes_at = due
+            self._inbox.put(None)
 
     def _end(self) -> None:
-        self._ended.set()
         self._ops.close()
         if self._disk is not None:
             self._disk.close()
@@ -155,12 +179,14 @@ class Worker:
     # -- effects ---------------------------------------------------------------------------
 
     def _perform(self) -> None:
+        published = False
         while effects := self.core.take():
             for effect in effects:
                 match effect:
                     case PublishFrame(topic, payload, _):
-                        with contextlib.suppress(TooLarge):  # the broker takes less since it is back: its `Connected` waits in the inbox
-                            self._connection.publish(topic, payload)
+                        with contextlib.suppress(TooLarge):  # the broker takes less since it is back: its `Connected` follows
+                            self._connection.queue(topic, payload)
+                        published = True
                     case Compute():
                         self._ops.put(effect)
                     case Withdraw(serial):
@@ -188,6 +214,8 @@ class Worker:
                         self._prepare(desired)
                     case Connect(filters):
                         self._connect(filters)
+        if published:
+            self._connection.flush()
 
     @property
     def _connection(self) -> MqttBus:
@@ -249,9 +277,9 @@ class Worker:
         setup, host = self._setup, self.core.host
         assert host is not None
         threading.Thread(target=self._run_ops, name="ops", daemon=True).start()
-        self._disk = DiskThread(self._store, host.refs.blobs.get, self._inbox.put)
+        self._disk = DiskThread(self._store, host.refs.blobs.get, self.handle)
         self._disk.start()
-        self._bus = MqttBus(setup.broker, f"{setup.node}-{setup.job}-{setup.incarnation}", self._inbox.put)
+        self._bus = MqttBus(setup.broker, f"{setup.node}-{setup.job}-{setup.incarnation}", self.handle)
         self._bus.subscribe(*filters)
         self._bus.start()
 
@@ -285,7 +313,7 @@ class Worker:
                 frame = None
             if frame is None:
                 self._inbox.put(DaemonGone())
-                threading.Timer(2.0, os._exit, (1,)).start()  # an op may block the owner, but the worker must not outlive its daemon
+                threading.Timer(2.0, os._exit, (1,)).start()  # an op may block the main thread, but the worker must not outlive its daemon
                 return
             self._inbox.put(frame)
 
@@ -299,12 +327,12 @@ class Worker:
                 outputs, numbers = hosting.run(host, prepared.job, prepared.backend, compute)
             except OpError as error:
                 log.exception("op failed op=%s task=%s", compute.op, compute.task)
-                self._inbox.put(OpFailed(compute, str(error)))
+                self.handle(OpFailed(compute, str(error)))
             else:
                 busy, duty = clock() - began, self._setup.duty
                 if duty < 1.0:
                     self._ended.wait(busy * (1.0 / duty - 1.0))
-                self._inbox.put(OpDone(compute, outputs, numbers, busy / duty))
+                self.handle(OpDone(compute, outputs, numbers, busy / duty))
 
 
 def _log(note: Note) -> None:

@@ -53,7 +53,7 @@ class Will:
 
 
 class Bus(Protocol):
-    """One connection, which reconnects by itself for ever, after a random wait. `on_event` runs on the bus's thread and only enqueues."""
+    """One connection, which reconnects by itself for ever, after a random wait. `on_event` runs on the bus's thread and must not wait long."""
 
     def start(self) -> None: ...
 

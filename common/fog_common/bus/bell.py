@@ -26,8 +26,7 @@ class Bell:
     def answer(self) -> None:
         """Empty the socket, then allow the next ring. The thread looks for work only after this, so that no ring in between is lost."""
         with contextlib.suppress(BlockingIOError):
-            while self._hear.recv(64):
-                pass
+            self._hear.recv(4096)
         self._rung = False
 
     def close(self) -> None:

@@ -1,37 +1,109 @@
-"""paho's client with what it does not tell or do by itself: who ended the connection, and the options of its socket."""
+"""paho's client with what it does not tell or do by itself: who ended the connection, bulk without copies, and the options of its socket."""
 
 from __future__ import annotations
 
+import io
 import logging
 import socket
+import ssl
 import time
+from collections.abc import Callable
 from typing import Any, Final
 
 import paho.mqtt.client as paho
+from paho.mqtt.enums import MQTTErrorCode
+
+from fog_common.bus.base import Received
+from fog_common.bus.packets import PacketReader, publish_head
+from fog_common.errors import WireError
 
 log = logging.getLogger(__name__)
 
 UNSENT_BYTES: Final = 256 * 1024
 """Bytes that the kernel may hold unsent (TCP_NOTSENT_LOWAT), so that a ping never waits long behind bulk."""
+READ_BYTES: Final = 64 * 1024
+"""Bytes that one read takes beyond the end of the begun packet."""
+LONGEST_READ: Final = 1 << 20
+GATHERED: Final = 512
+"""Buffers in one write; Linux takes 1 024."""
 _TCP_NOTSENT_LOWAT: Final[int | None] = getattr(socket, "TCP_NOTSENT_LOWAT", None)
 
 
 class PahoClient(paho.Client):
-    """paho reports only that a connection is lost; this subclass knows whether the broker closed it."""
+    """paho keeps the session; messages with QoS 0 pass it by (fog_common.bus.packets). Call `read` instead of `loop_read`."""
 
     hung_up = False
-    fault: OSError | None = None
+    """The broker closed the connection; paho reports only that it is lost."""
+    fault: OSError | WireError | None = None
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._v5 = self.protocol == paho.MQTTv5
+        self._reader = PacketReader(self._v5)
+        self._for_paho = io.BytesIO()
+        self._unsent: list[bytes | memoryview] = []
+        """Heads and payloads; they are older than all packets that wait in paho."""
+
+    def read(self, on_received: Callable[[Received], None]) -> bool:
+        """Read from the socket once, and handle the complete packets. True if more bytes may wait."""
+        wanted = min(self._reader.missing + READ_BYTES, LONGEST_READ)
+        try:
+            data = super()._sock_recv(wanted)
+            packets = self._reader.feed(data)
+        except BlockingIOError:
+            return False
+        except (OSError, WireError) as error:
+            self._lose(error)
+            return False
+        if not data:
+            self.hung_up = True
+            self._lose(None)
+        self._last_bytes_received = self._last_msg_in = time.monotonic()  # for the keepalive, as paho 2.2 and 2.1 name it
+        for packet in packets:
+            if isinstance(packet, Received):
+                on_received(packet)
+                continue
+            self._for_paho = io.BytesIO(packet)
+            self.loop_read()
+            if self.socket() is None:
+                return False
+        return len(data) == wanted
+
+    def publish_once(self, topic: str, payload: bytes, retain: bool) -> None:
+        """Queue a message with QoS 0, behind all packets that wait."""
+        if super().want_write():
+            self.publish(topic, payload, 0, retain)
+        elif isinstance(self.socket(), ssl.SSLSocket):  # it writes one buffer at a time
+            self._unsent.append(publish_head(topic, len(payload), retain, self._v5) + payload)
+        else:
+            self._unsent += publish_head(topic, len(payload), retain, self._v5), payload
+
+    def want_write(self) -> bool:
+        return bool(self._unsent) or super().want_write()
+
+    def loop_write(self) -> MQTTErrorCode:
+        unsent, sock = self._unsent, self.socket()
+        while unsent and sock is not None:
+            try:
+                sent = sock.sendmsg(unsent[:GATHERED]) if type(sock) is socket.socket else sock.send(unsent[0])  # type: ignore[arg-type]
+            except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
+                return MQTTErrorCode.MQTT_ERR_SUCCESS
+            except OSError as error:
+                return self._lose(error)
+            while unsent and sent >= len(unsent[0]):
+                sent -= len(unsent.pop(0))
+            if sent:
+                unsent[0] = memoryview(unsent[0])[sent:]
+        return super().loop_write() if super().want_write() else MQTTErrorCode.MQTT_ERR_SUCCESS
 
     def _sock_recv(self, bufsize: int) -> bytes:
-        try:
-            received = super()._sock_recv(bufsize)
-        except BlockingIOError:
-            raise
-        except OSError as error:
-            self.fault = error
-            raise
-        self.hung_up = self.hung_up or not received
-        return received
+        if data := self._for_paho.read(bufsize):
+            return data
+        raise BlockingIOError
+
+    def _lose(self, fault: OSError | WireError | None) -> MQTTErrorCode:
+        self.fault = fault
+        return self._loop_rc_handle(MQTTErrorCode.MQTT_ERR_CONN_LOST)
 
 
 def opened(client: paho.Client, userdata: Any, sock: Any) -> None:

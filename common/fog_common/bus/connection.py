@@ -1,7 +1,7 @@
 """One MQTT connection. Only this module and `client` know paho.
 
-Reading: a complete message is handed to the line, and the next is not read before that returns. While a handler blocks, the broker holds or drops
-later messages, and this side keeps one message.
+Reading: a complete message is handed to the line, and nothing more is read before that returns. While a handler blocks, the broker holds or drops
+later messages, and this side keeps one read.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ WINDOW: Final = 32
 FILTERS_PER_PACKET: Final = 8
 AHEAD_BYTES: Final = 512 * 1024
 """Bytes given to paho at a time. The rest stays in our queue, so that a ping never waits long behind bulk."""
-READ_BATCH: Final = 64
+READ_BATCH: Final = 8
+"""Reads between two looks at the messages that wait to be sent."""
 TICK_MS: Final = 1000
 """Longest wait between two checks of the keepalive."""
 CONNECT_S: Final = 10.0  # timeout of TCP, TLS and CONNACK, each
@@ -103,7 +104,6 @@ class MqttConnection:
         self._window = WINDOW
         self._subscriptions = Subscriptions()
         self._unacknowledged: deque[tuple[paho.MQTTMessageInfo, Queued]] = deque()
-        self._arrived = 0
         self._close_by = 0.0
         self._where = f"{options.config.host}:{options.config.port}"
         self._client = self._make()
@@ -195,9 +195,7 @@ class MqttConnection:
 
     def _read(self) -> None:
         for _ in range(READ_BATCH):
-            before = self._arrived
-            self._client.loop_read()
-            if self._arrived == before or self._client.socket() is None:
+            if not self._client.read(self._on_received):
                 break
         while self._unacknowledged and self._unacknowledged[0][0].rc == 0 and self._unacknowledged[0][0].is_published():
             _, letter = self._unacknowledged.popleft()
@@ -248,12 +246,14 @@ class MqttConnection:
             if len(letter.payload) > line.max_payload:  # queued before the broker announced its limit
                 line.forget(letter, f"over the broker's limit of {line.max_payload} B")
                 continue
+            ahead += len(letter.payload) + 64
+            if not letter.qos:
+                client.publish_once(letter.topic, letter.payload, letter.retain)
+                continue
             info = client.publish(letter.topic, letter.payload, letter.qos, letter.retain)
             while info.rc == MQTTErrorCode.MQTT_ERR_QUEUE_SIZE:  # the next packet id is still in use
                 info = client.publish(letter.topic, letter.payload, letter.qos, letter.retain)
-            if letter.qos:
-                self._unacknowledged.append((info, letter))
-            ahead += len(letter.payload) + 64
+            self._unacknowledged.append((info, letter))
         if ahead:
             client.loop_write()
         return not client.want_write() and line.more(self._window - len(self._unacknowledged))
@@ -302,23 +302,25 @@ class MqttConnection:
             log.error("the broker refuses user %r the subscription %s; check its access list", self._options.config.username, name)
         if refused and self.up_at:  # before that, Connected carries the refused filters
             self._line.emit(Denied(tuple(refused)))
+        self._renew()  # Connected precedes the retained messages of the same read
 
     def _on_message(self, client: paho.Client, userdata: Any, message: paho.MQTTMessage) -> None:
-        self._arrived += 1
         try:
             topic = message.topic
         except UnicodeDecodeError:
             log.warning("message dropped: its topic is not UTF-8")
             return
-        if (seat := self._options.seat) is not None and topic == seat.topic:
-            if seat.lost_to(bytes(message.payload)):
+        self._on_received(Received(topic, bytes(message.payload), message.retain))
+
+    def _on_received(self, message: Received) -> None:
+        if (seat := self._options.seat) is not None and message.topic == seat.topic:
+            if seat.lost_to(message.payload):
                 twin = f"another {self._options.name!r} has connected, and the newer one stays; give each machine a name of its own"
                 self._ended(ConnectionEnd("taken_over", f"{self._where}: {twin}"))
             return
-        self._line.emit(Received(topic, bytes(message.payload), message.retain))
+        self._line.emit(message)
 
     def _on_publish(self, client: paho.Client, userdata: Any, mid: int, reason: ReasonCode, properties: Any) -> None:
-        self._arrived += 1
         if reason.is_failure:
             topic = next((letter.topic for info, letter in self._unacknowledged if info.mid == mid), "?")
             log.error("the broker refuses the message on %s: %s; check its access list", topic, reason)

@@ -45,7 +45,7 @@ class BusLine:
         self.bell.ring()
 
     def publish(self, topic: str, payload: bytes | bytearray | memoryview, qos: int, retain: bool) -> None:
-        """Queue a message. TooLarge, or ValueError if the topic cannot be published on; nothing is queued then."""
+        """Queue a message; the caller rings. TooLarge, or ValueError if the topic cannot be published on; nothing is queued then."""
         if not topic or "+" in topic or "#" in topic or len(topic) > MAX_TOPIC:
             raise ValueError(f"not a topic to publish on: {topic[:80]!r}")
         size = payload.nbytes if isinstance(payload, memoryview) else len(payload)
@@ -54,7 +54,6 @@ class BusLine:
         letter = Queued(topic, bytes(payload), qos, retain)
         with self._lock:
             self._queue.put(letter, self._up)
-        self.bell.ring()
 
     @property
     def queued_bytes(self) -> int:

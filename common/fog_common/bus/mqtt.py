@@ -90,6 +90,15 @@ class MqttBus:
     def publish(self, topic: str, payload: bytes | bytearray | memoryview, qos: int = 0, retain: bool = False) -> None:
         """See Bus.publish. ValueError also for a topic over 512 characters."""
         self.line.publish(topic, payload, qos, retain)
+        self.flush()
+
+    def queue(self, topic: str, payload: bytes | bytearray) -> None:
+        """As `publish` with QoS 0, but the message may wait for `flush`: several of them wake the bus's thread once."""
+        self.line.publish(topic, payload, 0, False)
+
+    def flush(self) -> None:
+        if threading.get_ident() != self._thread.ident:  # that thread looks at the queue after each handler
+            self.line.bell.ring()
 
     def close(self, farewell: Will | None = None) -> None:
         with self._closing_lock:

@@ -15,7 +15,6 @@ head, so that the sender reads the content once for all receivers.
 from __future__ import annotations
 
 import struct
-import zlib
 from collections.abc import Iterable
 from typing import Annotated, Final, NamedTuple
 
@@ -24,6 +23,7 @@ from blake3 import blake3
 from msgspec import Meta, Struct
 
 from fog_common.errors import TooLarge, WireError
+from fog_common.transfer.crc import crc32
 from fog_common.transfer.letters import LEAST_CHUNK, ONE_TIME, REST, TransferLimits
 from fog_common.wire.types import Digest, Label, Whole, Word
 
@@ -181,7 +181,7 @@ _EMPTY_HEAD = bytes(_MESSAGE_HEAD.size)
 def encode(message: Message) -> bytearray:
     frame = bytearray(_EMPTY_HEAD)
     _encoder.encode_into(message, frame, len(_EMPTY_HEAD))
-    _MESSAGE_HEAD.pack_into(frame, 0, MESSAGE_MAGIC, VERSION, 0, zlib.crc32(memoryview(frame)[_MESSAGE_HEAD.size :]))
+    _MESSAGE_HEAD.pack_into(frame, 0, MESSAGE_MAGIC, VERSION, 0, crc32(memoryview(frame)[_MESSAGE_HEAD.size :]))
     return frame
 
 
@@ -195,7 +195,7 @@ def decode(payload: Payload, limit_bytes: int) -> Message:
     if version != VERSION:
         raise WireError(f"frame version {version}, this program speaks {VERSION}; update the older one", "unknown_version")
     content = memoryview(payload)[_MESSAGE_HEAD.size :]
-    if zlib.crc32(content) != crc:
+    if crc32(content) != crc:
         raise WireError("frame does not match its crc", "wrong_crc")
     try:
         return _decoder.decode(content)
@@ -282,7 +282,7 @@ def is_hash(digest: str) -> bool:
 def encode_chunk(chunk: Chunk, content: memoryview, crc: int) -> bytes:
     """The frame of one chunk, the only copy of its bytes on the way out. crc: crc32 of the content."""
     head = _CHUNK_HEAD.pack(CHUNK_MAGIC, VERSION, *chunk)
-    return b"".join((head, _CRC.pack(zlib.crc32(head, crc)), content))
+    return b"".join((head, _CRC.pack(crc32(head, crc)), content))
 
 
 def decode_chunk(payload: Payload) -> Chunk:
@@ -299,6 +299,6 @@ def chunk_content(payload: Payload) -> memoryview:
     """The bytes of a chunk frame. WireError if the crc does not match."""
     view = memoryview(payload)
     content = view[CHUNK_HEAD_BYTES:]
-    if zlib.crc32(view[:_CRC_AT], zlib.crc32(content)) != _CRC.unpack_from(payload, _CRC_AT)[0]:
+    if crc32(view[:_CRC_AT], crc32(content)) != _CRC.unpack_from(payload, _CRC_AT)[0]:
         raise WireError("chunk does not match its crc", "wrong_crc")
     return content

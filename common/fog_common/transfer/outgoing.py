@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-import zlib
 from collections import deque
 from collections.abc import Hashable, Iterator
 from typing import Final, Protocol
 
+from fog_common.transfer.crc import crc32
 from fog_common.transfer.frames import CHUNK_HEAD_BYTES, BlobPart, Chunk, encode_chunk
 from fog_common.transfer.letters import Address, Content
 from fog_common.transfer.window import bits
@@ -65,7 +65,7 @@ class Parcel:
             content = self.content[at : at + self.chunk]
             crc = self._crcs.get(index)
             if crc is None:
-                crc = self._crcs[index] = zlib.crc32(content)
+                crc = self._crcs[index] = crc32(content)
             self._index, self._frame = index, encode_chunk(head, content, crc)
         return self._frame
 

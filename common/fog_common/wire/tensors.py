@@ -82,16 +82,7 @@ def pack(entries: Iterable[tuple[str, str, Iterable[int], Buffer]], metadata: di
         end += len(view)
     text = msgspec.json.encode(header)
     text += b" " * (-len(text) % _ALIGN)
-    blob = bytearray(_LENGTH.size + len(text) + end)
-    _LENGTH.pack_into(blob, 0, len(text))
-    at = _LENGTH.size
-    blob[at : at + len(text)] = text
-    at += len(text)
-    whole = memoryview(blob)
-    for view in buffers:
-        whole[at : at + len(view)] = view
-        at += len(view)
-    return blob
+    return bytearray().join((_LENGTH.pack(len(text)), text, *buffers))
 
 
 def unpack(buffer: Buffer, limits: TensorLimits = TensorLimits()) -> list[Tensor]:

@@ -1,9 +1,11 @@
-"""The time that the ops of a worker take."""
+"""The threads of a worker, and the time that its ops take."""
 
 from __future__ import annotations
 
 import socket
+import threading
 import time
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
 
@@ -12,7 +14,7 @@ import pytest
 from fog_agent.worker import hosting
 from fog_agent.worker.frames import WorkerSetup
 from fog_agent.worker.threads import OpDone, Worker
-from fog_common.bus.base import BrokerConfig
+from fog_common.bus.base import BrokerConfig, Denied
 from fog_common.runtime.effects import Compute
 
 WAITS_S: Final = 0.05
@@ -33,7 +35,30 @@ def test_on_a_machine_of_several_agents_an_op_is_not_busy_while_it_waits(shares:
         worker.core = SimpleNamespace(host=worker)  # type: ignore[assignment]
         worker._prepared = SimpleNamespace(job=None, backend=None)  # type: ignore[assignment]
         worker._ops.put(Compute(1, "trainer-0", 0, ("trained",), "train", {}, {}, {}))
+        monkeypatch.setattr(worker, "handle", worker._inbox.put)
         worker._run_ops()
         done = worker._inbox.get_nowait()
     assert isinstance(done, OpDone)
     assert (done.seconds < WAITS_S) == shares
+
+
+def test_another_thread_wakes_the_main_one_only_for_an_earlier_timer(monkeypatch: pytest.MonkeyPatch):
+    one, other = socket.socketpair()
+    with one, other:
+        worker = Worker(one, WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), "", "digits", 1))
+        worker._wakes_at = later = time.monotonic() + 1000
+        for due, wakes in ((later + 1, 0), (later - 1, 1), (later - 1, 1)):
+            monkeypatch.setattr(worker.core, "next_timer", lambda due=due: due)
+            worker.handle(Denied(("a",)))
+            assert worker._inbox.qsize() == wakes
+
+
+def test_an_error_of_the_core_on_another_thread_ends_the_worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    one, other = socket.socketpair()
+    with one, other:
+        worker = Worker(one, WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), str(tmp_path), "digits", 1))
+        monkeypatch.setattr(worker, "_read_pipe", lambda: None)
+        monkeypatch.setattr(worker.core, "on_bus", lambda *_: 1 / 0)
+        threading.Thread(target=worker.handle, args=(Denied(("a",)),)).start()
+        with pytest.raises(ZeroDivisionError):
+            worker.run()

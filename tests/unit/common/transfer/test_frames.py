@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import sys
 import tracemalloc
+import zlib
 from typing import Any
 
 import msgspec
@@ -36,7 +37,7 @@ def offer(**changes: Any) -> Offer:
 def chunk(place: int, body: bytes | None = None, **changes: Any) -> bytes:
     head = Chunk(32, 1, 1, place, 3)._replace(**changes)
     body = MODEL[place * 4000 : place * 4000 + 4000] if body is None else body
-    return frames.encode_chunk(head, memoryview(body), frames.zlib.crc32(body))
+    return frames.encode_chunk(head, memoryview(body), zlib.crc32(body))
 
 
 def bob() -> Site:
@@ -136,11 +137,11 @@ def test_what_is_not_right_is_counted_by_its_reason(payload: bytes, reason: str)
 def test_unknown_tags_and_fields() -> None:
     site = bob()
     body = msgspec.msgpack.encode(["gossip", 1, 2])
-    head = frames._MESSAGE_HEAD.pack(frames.MESSAGE_MAGIC, frames.VERSION, 0, frames.zlib.crc32(body))
+    head = frames._MESSAGE_HEAD.pack(frames.MESSAGE_MAGIC, frames.VERSION, 0, zlib.crc32(body))
     assert feed(site, head + body) == {"unknown_tag": 1}
     longer = [*msgspec.msgpack.decode(frames.encode(offer(parts=(), body=b"new"))[8:]), "a field of a later version"]
     body = msgspec.msgpack.encode(longer)
-    head = frames._MESSAGE_HEAD.pack(frames.MESSAGE_MAGIC, frames.VERSION, 0, frames.zlib.crc32(body))
+    head = frames._MESSAGE_HEAD.pack(frames.MESSAGE_MAGIC, frames.VERSION, 0, zlib.crc32(body))
     assert feed(site, head + body) == {"unknown_tag": 1}
     assert len(site.endpoint.take()) == 1  # the letter arrived
 

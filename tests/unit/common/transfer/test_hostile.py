@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import random
 import tracemalloc
+import zlib
 
 import msgspec
 import pytest
@@ -41,7 +42,7 @@ def offer(number: int, *parts: BlobPart, view: int = 0, stream: str = "", inline
 
 
 def chunk(number: int, place: int, total: int, body: bytes) -> bytes:
-    return frames.encode_chunk(Chunk(2, 1, number, place, total), memoryview(body), frames.zlib.crc32(body))
+    return frames.encode_chunk(Chunk(2, 1, number, place, total), memoryview(body), zlib.crc32(body))
 
 
 def honest_letter_comes_through(net: Net, site: Site) -> None:
@@ -324,11 +325,11 @@ def mutated(dice: random.Random, payload: bytes) -> bytes:
             at = dice.choice(inner)
         at[dice.randrange(len(at))] = copy.deepcopy(dice.choice(VALUES))
     body = msgspec.msgpack.encode(fields)
-    return frames._MESSAGE_HEAD.pack(frames.MESSAGE_MAGIC, frames.VERSION, 0, frames.zlib.crc32(body)) + body
+    return frames._MESSAGE_HEAD.pack(frames.MESSAGE_MAGIC, frames.VERSION, 0, zlib.crc32(body)) + body
 
 
 def chunk_of(head: Chunk, body: bytes) -> bytes:
-    return frames.encode_chunk(head, memoryview(body), frames.zlib.crc32(body))
+    return frames.encode_chunk(head, memoryview(body), zlib.crc32(body))
 
 
 def test_an_endpoint_that_knows_nobody_still_hears_answers():

@@ -1,0 +1,148 @@
+"""Wall and CPU seconds of a round of a real fleet, interleaved with the raw loop on the same broker.
+
+One job runs throughout, and its workers are frozen while the raw loop has its turn. The CPU of a side is that of all its processes and of the
+broker. Saves go to the folder for temporary files, which must be on a disk.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import signal
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from statistics import mean, median
+from typing import Any, Final, NamedTuple
+
+import psutil
+
+from bench import rawloop
+from bench.rounds import JOB, NODES, WARMUP
+from fogctl.client import Client
+from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
+
+TURNS: Final = 5
+TURN_S: Final = 1.0
+"""Least time of a turn of the fleet."""
+PATIENCE_S: Final = 120.0
+
+
+class Size(NamedTuple):
+    """parameters: of the raw loop; the model, with two hidden layers of this width, has up to 1 % more. raw_rounds: in a turn."""
+
+    nodes: int
+    parameters: int
+    width: int
+    raw_rounds: int
+
+
+LARGE: Final = Size(NODES, rawloop.PARAMETERS, 963, 20)
+SMALL: Final = Size(2, 100_000, 281, 100)
+
+
+class Turn(NamedTuple):
+    """Of one round: the median of the wall seconds, the mean of the CPU seconds by kind of process."""
+
+    wall_s: float
+    cpu_s: dict[str, float]
+
+
+class Running:
+    """A job without an end on a fleet."""
+
+    def __init__(self, fleet: LocalFleet, client: Client, size: Size) -> None:
+        assert fleet.broker is not None
+        spec = {**JOB, "model": {"name": "mlp", "hidden": [size.width] * 2}, "train": {**JOB["train"], "rounds": 100_000}}
+        self._fleet, self._client, self._size = fleet, client, size
+        self._job = client.request("job.submit", spec=spec)["job"]
+        self._reach(WARMUP)
+        self.pids = {
+            "server": fleet.workers_of(CLOUD_NODE),
+            "trainers": [pid for node in fleet.agents for pid in fleet.workers_of(node)],
+            "broker": [fleet.broker.pid],
+            "control": [process.pid for process in fleet.processes.values()],
+        }
+
+    def ours(self) -> Turn:
+        first = self._reach(self._saved() + 3)
+        began, before = time.perf_counter(), self._cpu()
+        time.sleep(TURN_S)
+        last = self._reach(first + 10)
+        after, lasted_s = self._cpu(), time.perf_counter() - began
+        seconds = [later - earlier for earlier, later in itertools.pairwise(self._ends(first, last))]
+        return Turn(median(seconds), {kind: (after[kind] - before[kind]) / lasted_s * mean(seconds) for kind in after})
+
+    def raw(self) -> Turn:
+        size = self._size
+        self._signal(signal.SIGSTOP)
+        try:
+            raw = rawloop.measure(self._fleet.broker_config.port, size.nodes, size.raw_rounds, parameters=size.parameters, beside=self.pids["broker"])
+        finally:
+            self._signal(signal.SIGCONT)
+        return Turn(raw["median_s"], {"all": raw["cpu_s"]})
+
+    def _signal(self, number: int) -> None:
+        for pid in (*self.pids["server"], *self.pids["trainers"]):
+            os.kill(pid, number)
+
+    def _cpu(self) -> dict[str, float]:
+        return {kind: rawloop.cpu_seconds(pids) for kind, pids in self.pids.items()}
+
+    def _saved(self) -> int:
+        """The server's newest round by its disk: asking the coordinator would add to the CPU that is measured."""
+        return max((int(path.stem) for path in (self._fleet.folder / CLOUD_NODE / "jobs" / self._job).glob("saves/*/*.save")), default=0)
+
+    def _reach(self, number: int) -> int:
+        return next(saved for _ in self._tries() if (saved := self._saved()) >= number)
+
+    def _ends(self, first: int, last: int) -> list[float]:
+        """Job times at which these rounds were closed."""
+        ends: list[float] = []
+        for _ in self._tries():
+            ends += [record["wall_s"] for record in self._client.request("job.status", job=self._job, after=first - 1 + len(ends))["history"]]
+            if len(ends) > last - first:
+                break
+        return ends[: last - first + 1]
+
+    def _tries(self) -> Iterator[None]:
+        until = time.monotonic() + PATIENCE_S
+        while time.monotonic() < until:
+            yield
+            time.sleep(0.05)
+        raise SystemExit(f"bench: the job stands still: {self._client.request('job.status', job=self._job)['line']}")
+
+
+@contextmanager
+def running(size: Size) -> Iterator[Running]:
+    with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
+        mounts = [part for part in psutil.disk_partitions(all=True) if Path(folder).resolve().is_relative_to(part.mountpoint)]
+        if max(mounts, key=lambda part: len(part.mountpoint)).fstype in ("tmpfs", "ramfs"):
+            raise SystemExit(f"bench: {folder} is in memory, where a Save costs too little; set TMPDIR to a folder on a disk")
+        with LocalFleet(Path(folder), size.nodes, broker="mosquitto") as fleet, fleet.client() as client:
+            fleet.wait_for_nodes(client, size.nodes + 1)
+            yield Running(fleet, client, size)
+
+
+def compare(job: Running, turns: int = TURNS) -> tuple[dict[str, float], dict[str, float]]:
+    """The ratios by wall and by CPU, each with `value` (the median of the turns) and its parts."""
+    pairs = [(job.ours(), job.raw()) for _ in range(turns)]
+    wall = _ratio([(ours.wall_s, raw.wall_s) for ours, raw in pairs])
+    cpu = _ratio([(sum(ours.cpu_s.values()), raw.cpu_s["all"]) for ours, raw in pairs])
+    return wall, cpu | {f"{kind}_ms": 1e3 * median(ours.cpu_s[kind] for ours, _ in pairs) for kind in job.pids}
+
+
+def _ratio(seconds: list[tuple[float, float]]) -> dict[str, float]:
+    ratios = [ours / raw for ours, raw in seconds]
+    ours_s, raw_s = (median(side) for side in zip(*seconds, strict=True))
+    return {"value": median(ratios), "least": min(ratios), "most": max(ratios), "ours_ms": 1e3 * ours_s, "raw_ms": 1e3 * raw_s}
+
+
+def measure() -> dict[str, dict[str, Any]]:
+    results = {}
+    for name, size in (("round", LARGE), ("small", SMALL)):
+        with running(size) as job:
+            results[f"{name}_ratio"], results[f"{name}_cpu_ratio"] = compare(job)
+    return results
