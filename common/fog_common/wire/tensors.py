@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import struct
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -23,6 +24,8 @@ ITEM_BYTES: Final = {"F64": 8, "F32": 4, "F16": 2, "BF16": 2, "I64": 8, "I32": 4
 METADATA: Final = "__metadata__"
 _LENGTH = struct.Struct("<Q")
 _ALIGN = 8
+_REMEMBERED_BYTES = 32 << 10
+"""Longest header whose check is remembered: every update of a model has the same one."""
 
 Buffer = bytes | bytearray | memoryview
 
@@ -89,7 +92,16 @@ def unpack(buffer: Buffer, limits: TensorLimits = TensorLimits()) -> list[Tensor
     """The tensors of a blob, as views into it, ordered by their place in it. WireError (TooLarge) for whatever is not right:
     header length, JSON, dtype, shape times item size against the offsets, gaps, overlaps, names that come twice."""
     view = _bytes(buffer)
-    header, start = _header(view, limits)
+    text = _header_text(view, limits)
+    data = view[_LENGTH.size + len(text) :]
+    places = (_places if len(text) <= _REMEMBERED_BYTES else _places.__wrapped__)(text, len(data), limits)
+    return [Tensor(name, dtype, shape, data[place]) for name, dtype, shape, place in places]
+
+
+@lru_cache(maxsize=16)
+def _places(text: bytes, data_bytes: int, limits: TensorLimits) -> tuple[tuple[str, str, tuple[int, ...], slice], ...]:
+    """(name, dtype, shape, place) of the tensors of a header with so many bytes behind it."""
+    header = _decoded(text, limits)
     entries: list[tuple[int, int, str, _Entry]] = []
     _metadata(header)
     for name, value in header.items():
@@ -99,8 +111,8 @@ def unpack(buffer: Buffer, limits: TensorLimits = TensorLimits()) -> list[Tensor
         if len(entry.shape) > limits.max_dimensions:
             raise TooLarge(len(entry.shape), limits.max_dimensions, f"number of dimensions of tensor {name[:40]!r}", unit="")
         first, last = entry.data_offsets
-        if first < 0 or last < first or last > len(view) - start:
-            raise WireError(f"tensor {name[:40]!r} lies at {first}..{last} of {len(view) - start} B", "offsets")
+        if first < 0 or last < first or last > data_bytes:
+            raise WireError(f"tensor {name[:40]!r} lies at {first}..{last} of {data_bytes} B", "offsets")
         if size_bytes(entry.dtype, entry.shape) != last - first:
             size = size_bytes(entry.dtype, entry.shape)
             raise WireError(f"tensor {name[:40]!r}: {entry.dtype} {entry.shape} is {size} B, its place has {last - first} B", "shape")
@@ -111,9 +123,9 @@ def unpack(buffer: Buffer, limits: TensorLimits = TensorLimits()) -> list[Tensor
         if first != end:
             raise WireError(f"tensor {name[:40]!r} begins at {first}, the one before ends at {end}", "overlap" if first < end else "gap")
         end = last
-    if end != len(view) - start:
-        raise WireError(f"{len(view) - start - end} B behind the last tensor", "gap")
-    return [Tensor(name, entry.dtype, tuple(entry.shape), view[start + first : start + last]) for first, last, name, entry in entries]
+    if end != data_bytes:
+        raise WireError(f"{data_bytes - end} B behind the last tensor", "gap")
+    return tuple((name, entry.dtype, tuple(entry.shape), slice(first, last)) for first, last, name, entry in entries)
 
 
 def layout(tensors: Iterable[tuple[str, str, Iterable[int]]]) -> str:
@@ -133,6 +145,11 @@ def _bytes(buffer: Buffer) -> memoryview:
 
 def _header(view: memoryview, limits: TensorLimits) -> tuple[dict[str, Any], int]:
     """(the decoded header, where the buffers begin)."""
+    text = _header_text(view, limits)
+    return _decoded(text, limits), _LENGTH.size + len(text)
+
+
+def _header_text(view: memoryview, limits: TensorLimits) -> bytes:
     if len(view) > limits.max_bytes:
         raise TooLarge(len(view), limits.max_bytes, "tensor blob")
     if len(view) < _LENGTH.size:
@@ -142,16 +159,19 @@ def _header(view: memoryview, limits: TensorLimits) -> tuple[dict[str, Any], int
         raise TooLarge(length, limits.max_header_bytes, "tensor header")
     if length > len(view) - _LENGTH.size:
         raise WireError(f"tensor header of {length} B in a blob of {len(view)} B", "truncated")
-    text = str(view[_LENGTH.size : _LENGTH.size + length], "utf-8", "replace")
+    return bytes(view[_LENGTH.size : _LENGTH.size + length])
+
+
+def _decoded(text: bytes, limits: TensorLimits) -> dict[str, Any]:
     try:
-        header = json.loads(text, object_pairs_hook=_pairs)
+        header = json.loads(str(text, "utf-8", "replace"), object_pairs_hook=_pairs)
     except (ValueError, RecursionError) as error:
         raise WireError(f"tensor header: {error}") from None
     if not isinstance(header, dict):
         raise WireError("tensor header is not a JSON object")
     if len(header) > limits.max_tensors:
         raise TooLarge(len(header), limits.max_tensors, "number of tensors", unit="")
-    return header, _LENGTH.size + length
+    return header
 
 
 def _pairs(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

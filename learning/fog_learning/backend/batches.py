@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 import numpy as np
@@ -16,6 +17,8 @@ from fog_learning.job.sections import JobFile
 
 ALL: Final = -1
 """In place of a slot: the order is that of all slots."""
+TOGETHER: Final = 1 << 16
+"""Input values of the batches that are scaled in one go, at most."""
 
 
 class Batches:
@@ -23,6 +26,7 @@ class Batches:
 
     def __init__(self, job: JobFile, device: Device, rows: NodeRows) -> None:
         self._job, self._device, self._rows = job, device, rows
+        self._random = stream("batches")
         self._orders: dict[tuple[int, int], dict[int, Index]] = {}
         """(slot, its rows) -> pass -> order of its rows, for the newest pass and the one before."""
 
@@ -34,6 +38,18 @@ class Batches:
         """
         rows = (source or self._rows).train(slot)
         return rows.take(torch.from_numpy(self._chosen(slot, step, len(rows))).to(self._device.place))
+
+    def over(self, slot: int, steps: range, row_values: int, source: RowSource | None = None) -> Iterator[tuple[Tensor, Tensor]]:
+        """The batches of `at` for these steps; small ones are taken together. row_values: input values of one row."""
+        rows = (source or self._rows).train(slot)
+        count, many = len(rows), max(1, TOGETHER // (self._job.train.batch_size * row_values))
+        for first in range(0, len(steps), many):
+            chosen = [self._chosen(slot, step, count) for step in steps[first : first + many]]
+            x, y = rows.take(torch.from_numpy(np.concatenate(chosen)).to(self._device.place))
+            if len(chosen) == 1:
+                yield x, y
+            else:  # copies, because the last bits of a product depend on the alignment of its inputs
+                yield from zip(map(torch.clone, x.chunk(len(chosen))), y.chunk(len(chosen)), strict=True)
 
     def shared(self, slot: int, step: int, ids: Tensor | None = None) -> tuple[Tensor, Tensor, Tensor]:
         """The batch that all slots have at `step`, as this one sees it: x (B, *input_shape), y (B,), there (B,) bool. Where the slot lacks an
@@ -74,5 +90,5 @@ class Batches:
         orders = self._orders.get((slot, count), {})
         if epoch not in orders:
             orders = self._orders[slot, count] = {before: order for before, order in orders.items() if before == epoch - 1}
-            orders[epoch] = stream("batches", self._job.seed, slot, epoch).permutation(count)
+            orders[epoch] = stream("batches", self._job.seed, slot, epoch, reuse=self._random).permutation(count)
         return orders[epoch]

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from fog_common.errors import OpError
+from fog_learning.backend.dense import DenseNetwork
 from fog_learning.backend.device import Device
 from fog_learning.backend.stored import fitted, load_weights
 from fog_learning.data.known import known_shape
@@ -18,6 +20,15 @@ from fog_learning.models.build import build
 from fog_learning.models.layers import Shape
 from fog_learning.models.sources import branch, seen_shape
 from fog_learning.ops.values import Weights
+
+
+class ModuleTensors(NamedTuple):
+    state: dict[str, Tensor]
+    """All of them, detached, in the module's own memory."""
+    trained: dict[str, Tensor]
+    """The parameters that get gradients."""
+    dense: DenseNetwork | None = None
+    """A shorter way to the gradients of the job's loss, if the module has one."""
 
 
 class Models:
@@ -40,6 +51,7 @@ class Models:
         self._files, self._env = dict(files or {}), env or {}
         self._spec: ModelSpec | None = None
         self._modules: dict[tuple[int, int | None], nn.Module] = {}
+        self._tensors: dict[nn.Module, ModuleTensors] = {}
         self._first: Weights | None = None
         self._untrained: frozenset[str] = frozenset()
         self.digest = ""
@@ -105,12 +117,26 @@ class Models:
             self.first_weights()
         return self._untrained
 
+    def tensors(self, module: nn.Module) -> ModuleTensors:
+        """Those of the zoo's modules are looked up once; a user's own module may replace its tensors at any time."""
+        if (tensors := self._tensors.get(module)) is None:
+            tensors = ModuleTensors(module.state_dict(), {name: each for name, each in module.named_parameters() if each.requires_grad})
+            if not self.spec.factory and module in self._modules.values():
+                dense = DenseNetwork.of(module) if self._job.loss == "cross_entropy" else None
+                tensors = self._tensors[module] = tensors._replace(dense=dense)
+        return tensors
+
+    def training(self) -> nn.Module:
+        """The module of the whole model, in training mode."""
+        module = self.module()
+        return module if module.training and not self.spec.factory else module.train()
+
     def load(self, module: nn.Module, *layers_of_weights: Mapping[str, Tensor] | None) -> None:
         """Put weights into a module; of several mappings the last that has a name wins, the first weights where none has.
 
         OpError for a name that the model lacks or a shape that differs: the module is unchanged then.
         """
-        state, chosen = module.state_dict(), {}
+        state, chosen = self.tensors(module).state, {}
         for weights in layers_of_weights:
             for name, tensor in (weights or {}).items():
                 if name not in state:
@@ -125,7 +151,7 @@ class Models:
     def weights_of(self, module: nn.Module) -> Weights:
         """A copy of a module's tensors, in CPU memory, row by row whatever the module's memory format is: ops that add weights up need that."""
         return Weights(
-            {name: tensor.detach().to("cpu", copy=True, memory_format=torch.contiguous_format) for name, tensor in module.state_dict().items()}
+            {name: tensor.to("cpu", copy=True, memory_format=torch.contiguous_format) for name, tensor in self.tensors(module).state.items()}
         )
 
     def seed_draws(self, *name: int | str) -> None:

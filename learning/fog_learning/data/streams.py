@@ -9,8 +9,8 @@ if TYPE_CHECKING:
     import numpy as np
 
 
-def stream(*name: int | str) -> np.random.RandomState:
-    """A generator named by whole numbers and words.
+def stream(*name: int | str, reuse: np.random.RandomState | None = None) -> np.random.RandomState:
+    """A generator named by whole numbers and words. reuse: a generator that becomes this one, which is much cheaper than a new one.
 
     RandomState on purpose: numpy promises never to change its streams, and nodes with different numpy versions must agree
     on partitions, batches and first weights.
@@ -23,4 +23,7 @@ def stream(*name: int | str) -> np.random.RandomState:
             words.append(crc32(part.encode()))
         else:
             words += [part & 0xFFFFFFFF, (part >> 32) & 0xFFFFFFFF]
-    return np.random.RandomState(np.array(words, dtype=np.uint32))
+    if reuse is None:
+        return np.random.RandomState(np.array(words, dtype=np.uint32))
+    reuse.seed(np.array(words, dtype=np.uint32))
+    return reuse

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from math import sqrt
 from typing import Final
 
@@ -34,29 +34,32 @@ def update(parameters: Iterable[tuple[str, Tensor]], gradients: Iterable[Tensor 
     sgd: v = momentum v + g, w -= lr v (as torch.optim.SGD). adam: Kingma and Ba 2015 with the usual betas (as torch.optim.Adam).
     weight_decay is added to the gradient. A gradient that is None leaves its parameter alone.
     """
+    given = [(name, parameter, gradient) for (name, parameter), gradient in zip(parameters, gradients, strict=True) if gradient is not None]
+    if not given:
+        return
+    names, weights, slopes = zip(*given, strict=True)
     with torch.no_grad():
-        for (name, parameter), gradient in zip(parameters, gradients, strict=True):
-            if gradient is None:
-                continue
-            decayed = gradient.add(parameter, alpha=train.weight_decay) if train.weight_decay else gradient
-            if train.optimizer == "adam":
-                _adam(name, parameter, decayed, state, lr, step)
-            else:
-                parameter.add_(_momentum(name, decayed, state, train.momentum), alpha=-lr)
+        if train.weight_decay:
+            slopes = torch._foreach_add(slopes, weights, alpha=train.weight_decay)
+        if train.optimizer == "adam":
+            for name, parameter, gradient in zip(names, weights, slopes, strict=True):
+                _adam(name, parameter, gradient, state, lr, step)
+        else:
+            torch._foreach_add_(weights, _momenta(names, slopes, state, train.momentum) if train.momentum else slopes, alpha=-lr)
 
 
-def _momentum(name: str, gradient: Tensor, state: State, momentum: float) -> Tensor:
-    if not momentum:
-        return gradient
-    key = f"momentum/{name}"
-    if key not in state:
-        state[key] = gradient.clone()
-        return state[key]
-    return state[key].mul_(momentum).add_(gradient)
+def _momenta(names: Sequence[str], gradients: Sequence[Tensor], state: State, momentum: float) -> list[Tensor]:
+    by_key = {f"momentum/{name}": gradient for name, gradient in zip(names, gradients, strict=True)}
+    if known := [key for key in by_key if key in state]:
+        velocities = [state[key] for key in known]
+        torch._foreach_mul_(velocities, momentum)
+        torch._foreach_add_(velocities, [by_key[key] for key in known])
+    state.update({key: gradient.clone() for key, gradient in by_key.items() if key not in state})
+    return [state[key] for key in by_key]
 
 
 def _adam(name: str, parameter: Tensor, gradient: Tensor, state: State, lr: float, step: int) -> None:
-    m, v = (state.setdefault(f"{which}/{name}", torch.zeros_like(parameter)) for which in ("m", "v"))
+    m, v = (state[key] if key in state else state.setdefault(key, torch.zeros_like(parameter)) for key in (f"m/{name}", f"v/{name}"))
     m.lerp_(gradient, 1 - BETA1)
     v.mul_(BETA2).addcmul_(gradient, gradient, value=1 - BETA2)
     size = (v.sqrt() / sqrt(1 - BETA2**step)).add_(EPS)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from math import isfinite
+from math import isfinite, prod
 from typing import Any
 
 import torch
@@ -15,10 +15,11 @@ from fog_learning.backend.rows import RowSource
 from fog_learning.backend.tensors import TensorBackend
 from fog_learning.ops.arrays import TRACE, blocks_of
 from fog_learning.ops.average import on_grid
-from fog_learning.ops.optimise import STEPS, state_of, update
+from fog_learning.ops.optimise import STEPS, update
 from fog_learning.ops.row import Arguments
 from fog_learning.ops.sharing import SharedRows
 from fog_learning.ops.values import Weights, as_arrays, only
+from fog_learning.ops.vetting import is_finite
 
 
 def train(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
@@ -33,15 +34,14 @@ def train(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
     first = int(numbers.get("first_step", (int(numbers.get("round", 1)) - 1) * steps))
     layers, without = blocks_of(numbers.get("layers")), blocks_of(numbers.get("without"))
     lr, correction = float(numbers.get("lr", backend.job.train.lr)), inputs.get("correction")
-    module = backend.models.module().train()
+    module = backend.models.training()
     backend.models.load(module, inputs.get("own"), inputs["weights"])
     source = SharedRows(backend, inputs["shared"]) if "shared" in inputs else None
     batches = _seeded(backend, slot, range(first, first + steps), source)
     loss = descend(backend, module, batches, lr, prox_mu=float(numbers.get("prox_mu", 0.0)), correction=correction)
     weights = backend.models.weights_of(module)
-    on_grid(as_arrays(weights))
-    trained = [name for name, parameter in module.named_parameters() if parameter.requires_grad]
-    if bad := next((name for name in trained if not bool(torch.isfinite(weights[name]).all())), None):
+    arrays, trained = on_grid(as_arrays(weights)), backend.models.tensors(module).trained
+    if bad := next((name for name in trained if not is_finite(arrays[name])), None):
         raise OpError(f"training diverged: {bad} is not finite after {steps} steps; lower train.lr ({backend.job.train.lr:g})")
     if int(numbers.get("tracking", 0)):
         weights.update({TRACE + name: (inputs["weights"][name] - weights[name]) / (steps * lr) for name in trained})
@@ -71,9 +71,9 @@ def track(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
 
 def _seeded(backend: TensorBackend, slot: int, steps: range, source: RowSource | None) -> Iterator[tuple[Tensor, Tensor]]:
     """The slot's batches of these steps."""
-    for step in steps:
+    for step, batch in zip(steps, backend.batches.over(slot, steps, prod(backend.models.spec.input_shape), source), strict=True):
         backend.models.seed_draws("module", slot, step)
-        yield backend.batches.at(slot, step, source)
+        yield batch
 
 
 def descend(
@@ -87,16 +87,20 @@ def descend(
 ) -> float:
     """Train `module` in place, a step for each batch; the mean of their losses, 0 without any. opt: state of the optimiser that goes on, in place;
     None: it begins anew."""
-    named = [(name, parameter) for name, parameter in module.named_parameters() if parameter.requires_grad]
+    _, trained, dense = backend.models.tensors(module)
+    named = trained.items()
     parameters = [parameter for _, parameter in named]
     anchor = [parameter.detach().clone() for parameter in parameters] if prox_mu else []
-    opt, count = state_of(None) if opt is None else opt, 0
-    total = torch.zeros((), dtype=torch.float64, device=backend.device)
+    state, before, count = Weights() if opt is None else opt, 0 if opt is None else int(opt[STEPS]), 0
+    total: Tensor | float = 0.0
     foreign = bool(backend.models.spec.factory)
     for x, y in batches:
         count += 1
-        loss = backend.loss.mean(module(x), y)
-        gradients: list[Tensor | None] = list(torch.autograd.grad(loss, parameters, allow_unused=foreign))
+        if dense is not None:
+            loss, gradients = dense.gradients(x, y)
+        else:
+            loss = backend.loss.mean(module(x), y)
+            gradients = list(torch.autograd.grad(loss, parameters, allow_unused=foreign))
         if prox_mu:
             with torch.no_grad():
                 pairs = zip(gradients, parameters, anchor, strict=True)
@@ -105,9 +109,10 @@ def descend(
             with torch.no_grad():
                 pulls = [correction[name].to(backend.device) for name, _ in named]
                 gradients = [c if g is None else g.add_(c) for g, c in zip(gradients, pulls, strict=True)]
-        opt[STEPS] += 1
-        update(named, gradients, opt, backend.job.train, lr, int(opt[STEPS]))
-        total += loss.detach()
+        update(named, gradients, state, backend.job.train, lr, before + count)
+        total += loss.item() if loss.is_cpu else loss.detach().double()  # reading a number waits for a GPU
+    if opt is not None:
+        opt[STEPS] += count
     mean = float(total) / max(1, count)
     if not isfinite(mean):
         raise OpError(f"training diverged: the mean loss of {count} steps is {mean}; lower train.lr ({lr:g})")

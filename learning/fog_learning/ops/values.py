@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping
-from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fog_common.errors import OpError
-from fog_common.wire import tensors
 from fog_learning.ops.arrays import BFLOAT16, Array, Arrays
 
 DTYPES: dict[str, torch.dtype] = {
@@ -34,7 +31,6 @@ NAMES = {dtype: name for name, dtype in DTYPES.items()}
 with warnings.catch_warnings():
     # torch warns once per process that a received buffer must not be written to; Weights.frozen says so
     warnings.simplefilter("ignore")
-    torch.frombuffer(b"\0", dtype=torch.uint8)
     torch.from_numpy(np.frombuffer(b"\0", np.uint8))
 
 
@@ -59,23 +55,12 @@ class Weights(dict[str, Tensor]):
 
 def encode(value: Weights) -> bytearray:
     """One copy, into the buffer that is returned."""
-    entries: list[tuple[str, str, tuple[int, ...], Any]] = []
-    for name, tensor in value.items():
-        flat = tensor.detach().to("cpu").contiguous().reshape(-1)
-        buffer = memoryview(flat.view(torch.uint8).numpy()) if flat.numel() else memoryview(b"")
-        entries.append((name, NAMES[tensor.dtype], tuple(tensor.shape), buffer))
-    return tensors.pack(entries)
+    return as_arrays(value).encode()
 
 
 def decode(content: bytes | bytearray | memoryview) -> Weights:
     """Tensors that lie in `content` itself: no copy, so frozen. WireError for malformed bytes."""
-    value = Weights(frozen=True)
-    for name, dtype, shape, buffer in tensors.unpack(content):
-        if dtype not in DTYPES:
-            raise OpError(f"tensor {name!r} has dtype {dtype}, which is not one of {', '.join(DTYPES)}")
-        flat = torch.frombuffer(buffer, dtype=DTYPES[dtype]) if len(buffer) else torch.empty(0, dtype=DTYPES[dtype])
-        value[name] = flat.reshape(shape)
-    return value
+    return as_weights(Arrays.decode(content))
 
 
 def only(value: dict[str, Tensor], blocks: set[str], inside: bool = True) -> Weights:

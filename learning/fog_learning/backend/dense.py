@@ -1,0 +1,49 @@
+"""The cross entropy of a network of linear layers and ReLUs, and its gradients, without a graph.
+
+These are the kernels that autograd calls, so that the results are bit-equal; on a small model its bookkeeping costs more than they do.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import torch
+from torch import Tensor, nn
+
+_MEAN: Final = 1
+_IGNORED: Final = -100
+"""`reduction` and `ignore_index` of torch's cross entropy."""
+_nll = torch.ops.aten.nll_loss_forward.default
+_nll_backward = torch.ops.aten.nll_loss_backward.default
+_relu_backward = torch.ops.aten.threshold_backward.default
+
+
+class DenseNetwork:
+    """Linear layers with a ReLU between each two, in the memory of their module."""
+
+    def __init__(self, linears: list[nn.Linear]) -> None:
+        self._layers = [(each.weight.detach(), each.weight.detach().t(), each.bias.detach()) for each in linears]
+        self._one = linears[0].weight.new_ones(())
+
+    @classmethod
+    def of(cls, module: nn.Module) -> DenseNetwork | None:
+        """None if this module of the zoo has other layers."""
+        layers = [each for each in module.modules() if type(each) not in (nn.Sequential, nn.Flatten)]
+        return cls(layers[::2]) if [*map(type, layers)] == [nn.Linear, nn.ReLU] * (len(layers) // 2) + [nn.Linear] else None
+
+    def gradients(self, x: Tensor, y: Tensor) -> tuple[Tensor, list[Tensor | None]]:
+        """(mean loss, its gradients in the order of the module's parameters). x (B, *input_shape), y (B,) int64."""
+        inputs: list[Tensor] = []
+        for _, transposed, bias in self._layers:
+            inputs.append(x.relu_() if inputs else x.flatten(1))
+            x = torch.addmm(bias, inputs[-1], transposed)
+        logs = x.log_softmax(1)
+        loss, rows = _nll(logs, y, None, _MEAN, _IGNORED)
+        slope = torch._log_softmax_backward_data(_nll_backward(self._one, logs, y, None, _MEAN, _IGNORED, rows), logs, 1, logs.dtype)
+        gradients: list[Tensor | None] = []
+        for weight, _, _ in reversed(self._layers):
+            x = inputs.pop()
+            gradients += slope.sum(0), slope.t().mm(x)
+            if inputs:
+                slope = _relu_backward(slope.mm(weight), x, 0)
+        return loss, gradients[::-1]
