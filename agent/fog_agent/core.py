@@ -17,6 +17,7 @@ from fog_agent.link import LinkProbe
 from fog_agent.presence import COALESCE_S, Herald, earliest
 from fog_agent.supervised import Slot
 from fog_agent.supervisor import AgentLimits, Supervisor
+from fog_common.errors import WireError
 from fog_common.ids import COORDINATOR, is_id
 from fog_common.telemetry.speed import SPEED_GAUGES, speed_facts
 from fog_common.wire.contents import Contents
@@ -35,6 +36,8 @@ from fog_common.wire.messages import (
     WorkerState,
     dropping,
 )
+from fog_common.wire.table_delta import expanded
+from fog_common.wire.text import printable
 from fog_common.wire.types import LARGEST
 
 HIGHEST: Final = LARGEST // 2
@@ -244,8 +247,14 @@ class AgentCore:
             if self._coordinator:
                 self._superseded = (*self._superseded[-7:], self._coordinator)
             self._coordinator = desired.nonce
-        untouched = {name: slot.desired for name in desired.untouched if (slot := self.slots.get(name)) is not None and slot.desired is not None}
-        wanted = untouched | {job.job: job for job in desired.jobs if self._sound(job)}
+        known = {name: slot.desired for name, slot in self.slots.items() if slot.desired is not None}
+        wanted = {name: known[name] for name in desired.untouched if name in known}
+        for job in filter(self._sound, desired.jobs):
+            try:
+                wanted[job.job] = expanded(job, known.get(job.job))
+            except WireError as error:  # a Desired that is not confirmed comes again, with whole tables
+                self._effects.append(Say(f"a table is asked for again job={job.job} why={printable(str(error), 200)!r}", warning=True))
+                return
         news = desired.number != self._desired
         self._desired = desired.number
         if self.draining and (desired.release or not wanted):

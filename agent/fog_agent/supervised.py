@@ -60,7 +60,7 @@ def worker_state(slot: Slot, now: float) -> WorkerState:
     """State of one job in the heartbeat: the worker's own report while it runs, otherwise the agent's. Problems are cut: a job's own module may
     raise an error of any length, and no broker takes a heartbeat with a thousand of them."""
     submitted_at = slot.submitted_at if slot.running or slot.desired is None else slot.desired.submitted_at
-    state = replace(_state(slot, now), submitted_at=submitted_at)
+    state = replace(_state(slot, now), submitted_at=submitted_at, partial=slot.desired is not None and slot.desired.placement.partial)
     if all(len(problem) <= PROBLEM and problem.isprintable() for problem in state.problems[:PROBLEMS]) and len(state.problems) <= PROBLEMS:
         return state
     more = (f"and {len(state.problems) - PROBLEMS} more",) if len(state.problems) > PROBLEMS else ()

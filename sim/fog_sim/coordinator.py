@@ -15,6 +15,7 @@ from fog_coordinator.core import Core
 from fog_coordinator.exchange import Accept, Exchange, Store, Turned, Unsent, filters
 from fog_coordinator.reading import verbs
 from fog_coordinator.state.effects import Answer, Erase, JournalRecord, Row, SendResult, Tell
+from fog_coordinator.state.rules import Rules
 from fog_sim.kernel import Kernel, Wakeup
 from fog_sim.lane import Port
 from fog_sim.links import WIRED
@@ -36,8 +37,9 @@ class Surroundings(Protocol):
 class SimCoordinator:
     """Rows and results survive kill()."""
 
-    def __init__(self, world: Surroundings) -> None:
+    def __init__(self, world: Surroundings, rules: Rules = Rules()) -> None:
         self.world = world
+        self.rules = rules
         self.port = Port(WIRED)
         self.rows: dict[str, dict[tuple[str | int, ...], bytes]] = {}
         self.results: dict[str, bytes] = {}
@@ -57,7 +59,7 @@ class SimCoordinator:
         self.alive = True
         tables = {table: sorted(rows.items()) for table, rows in self.rows.items()}
         connection = self.connection = Connection(self.world.broker, self.port, self._bus_event)
-        core = self.core = Core(f"coordinator-{self._boots}", tables)
+        core = self.core = Core(f"coordinator-{self._boots}", tables, self.rules)
         self._exchange = Exchange(self.world.fleet, core, self._boots, connection.publish)
         connection.subscribe(*filters(self.world.fleet))
         connection.start()

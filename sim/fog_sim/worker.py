@@ -20,8 +20,10 @@ from fog_common.runtime.effects import Compute, Persist, Withdraw
 from fog_common.runtime.saves import Record
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire.messages import DesiredJob, Profile, WorkerState
+from fog_coordinator.placement.simple import data_task
 from fog_learning.backend.base import Backend
 from fog_learning.job.sections import JobFile
+from fog_learning.methods import method_of
 from fog_sim.costs import Costs
 from fog_sim.disk import SimDisk
 from fog_sim.kernel import Kernel, Wakeup
@@ -32,6 +34,12 @@ from fog_sim.network import Connection, SimBroker
 WORKER_START_S: Final = 0.5
 """Virtual seconds from the start of a process to its preflight, on a node of slowness 1."""
 FULL: Final = "[Errno 28] No space left on device"
+
+
+def all_slots(job: JobFile, desired: DesiredJob) -> tuple[dict[str, int], int]:
+    """(task -> slot of the data tasks of all nodes, number of slots), of which one node's table may name only a few."""
+    slots = desired.placement.slots
+    return {data_task(role.name, slot): slot for slot in range(slots) for role in method_of(job).roles if role.bound == "slot"}, slots
 
 
 class SharedBackend:
@@ -49,7 +57,7 @@ class SharedBackend:
         """Take over the slots and inputs of a newer view, once for all workers."""
         if desired.placement.view > self._view:
             self._view = desired.placement.view
-            self.backend.assign(*hosting.slots_of(desired), desired.inputs)
+            self.backend.assign(*all_slots(self.job, desired), desired.inputs)
 
 
 class World(Protocol):

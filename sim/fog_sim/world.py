@@ -13,7 +13,6 @@ import msgspec
 from msgspec.structs import asdict
 
 from fog_agent.supervisor import AgentLimits
-from fog_agent.worker import hosting
 from fog_common.errors import ConfigError
 from fog_common.ids import CLOUD_SITE
 from fog_common.runtime.saves import Record
@@ -22,6 +21,7 @@ from fog_common.wire.api.states import ENDED
 from fog_common.wire.api.verbs import ListJobs, ReadJob
 from fog_common.wire.messages import DesiredJob, Profile
 from fog_coordinator.reading.status import shown_state
+from fog_coordinator.state.rules import Rules
 from fog_learning.job.reading import job_from
 from fog_sim.cell import Cell
 from fog_sim.coordinator import SimCoordinator
@@ -34,7 +34,7 @@ from fog_sim.links import WIRED, CellModel, Fleet, LinkModel, NodeModel, Station
 from fog_sim.network import SimBroker
 from fog_sim.node import SimNode
 from fog_sim.shape import NodePlace, uniform
-from fog_sim.worker import SharedBackend
+from fog_sim.worker import SharedBackend, all_slots
 
 NO_NODE: Final = {"kill_coordinator", "restart_broker", "cut_site", "clock_ahead", "clock_behind", "join", "pause"}
 """Kinds of faults without a node of the simulation."""
@@ -55,9 +55,10 @@ class Simulation:
         trace: TextIO | None = None,
         heartbeat_s: float = 5.0,
         tiers: Callable[[int], tuple[str, str]] = lambda index: ("edge", "home"),
+        rules: Rules = Rules(),
     ) -> None:
         """nodes: their number, or the place of each; cloud-1 is always added. backend: opens the op backend of a job. trace: gets the event
-        log as JSON lines. tiers: (tier, site) of each node, if nodes is a number."""
+        log as JSON lines. tiers: (tier, site) of each node, if nodes is a number. rules: of the coordinator."""
         self.kernel = Kernel()
         self.fleet = "sim"
         self.links = fleet
@@ -73,7 +74,7 @@ class Simulation:
         self._backend = backend
         self._prepared: dict[str, SharedBackend] = {}
         self._specs: dict[str, tuple[dict[str, Any], float]] = {}
-        self.coordinator = SimCoordinator(self)
+        self.coordinator = SimCoordinator(self, rules)
         rng = random.Random(f"fleet-{seed}")
         self.nodes: dict[str, SimNode] = {}
         self._limits = AgentLimits(heartbeat_s=heartbeat_s, probe_bytes=16 * 1024)
@@ -118,7 +119,7 @@ class Simulation:
     def prepared(self, desired: DesiredJob) -> SharedBackend:
         if self._specs.get(desired.job) != (desired.spec, desired.submitted_at):  # placement may have chosen another cut
             job = job_from(desired.spec, f"job {desired.job}")
-            self._prepared[desired.job] = SharedBackend(job, *self._backend(job, *hosting.slots_of(desired)))
+            self._prepared[desired.job] = SharedBackend(job, *self._backend(job, *all_slots(job, desired)))
             self._specs[desired.job] = (desired.spec, desired.submitted_at)
         return self._prepared[desired.job]
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from fog_common.errors import WireError
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.shown import shown
 from fog_common.wire.api.verbs import Body, Question
@@ -29,6 +30,7 @@ from fog_common.wire.messages import (
     TaskState,
     WorkerState,
 )
+from fog_common.wire.table_delta import expanded
 from fog_common.wire.types import LARGEST
 from fog_coordinator.core import Core
 from fog_coordinator.reading import verbs
@@ -106,9 +108,13 @@ class StandIn:
             self.coordinator, self.desired = message.nonce, 0
         if message.number < self.desired:
             return []
+        try:
+            told = {job.job: expanded(job, self.jobs.get(job.job)) for job in message.jobs}
+        except WireError:
+            return []
         self.desired = message.number
         self.released = message.release
-        wanted = {name: self.jobs[name] for name in message.untouched if name in self.jobs} | {job.job: job for job in message.jobs}
+        wanted = {name: self.jobs[name] for name in message.untouched if name in self.jobs} | told
         for name in [name for name in self.jobs if name not in wanted]:
             del self.jobs[name]
             self.started.pop(name, None)
@@ -162,7 +168,7 @@ class StandIn:
             if task not in here and labels:
                 replicas.append(ReplicaState(task, tuple(labels[-2:])))
         sent = Planes(up=100 * sum(len(labels) for labels in disk.values()))
-        return WorkerState(name, incarnation, "ready", placement.view, (), tuple(states), tuple(replicas), sent=sent)
+        return WorkerState(name, incarnation, "ready", placement.view, (), tuple(states), tuple(replicas), sent=sent, partial=placement.partial)
 
 
 class World:

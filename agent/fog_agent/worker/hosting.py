@@ -77,7 +77,7 @@ def open_host(
     name = desired.job
     me = Address(node, site, tier, f"{topics.BULK}~{name}")
     blobs = BlobTable(disk)
-    peers = max(1, len(desired.placement.tasks))
+    peers = max(desired.placement.slots + 1, len(desired.placement.tasks))
     limits = TransferLimits(chunk_bytes=chunk_bytes, window_chunks=max(2, min(32, 900 // peers)))
     if memory_bytes:
         limits = replace(limits, peer_bytes=min(limits.peer_bytes, memory_bytes // 2))
@@ -123,10 +123,10 @@ def blame(host: Host, node: str, why: str) -> list[Note]:
     return [Note(f"frames are refused node={printable(node, 80)} last={why} so_far={count}", warning=True)]
 
 
-def slots_of(desired: DesiredJob, node: str | None = None) -> tuple[dict[str, int], int]:
-    """(task -> slot of the node's data tasks, number of slots in the job's roster). None: the tasks of all nodes, which share a simulated backend."""
+def slots_of(desired: DesiredJob, node: str) -> tuple[dict[str, int], int]:
+    """(task -> slot of the node's data tasks, number of slots in the job's roster)."""
     owners = [peer for peer in desired.placement.tasks if peer.slot >= 0]
-    return {peer.task: peer.slot for peer in owners if node in (None, peer.node)}, len({peer.slot for peer in owners})
+    return {peer.task: peer.slot for peer in owners if peer.node == node}, desired.placement.slots or len({peer.slot for peer in owners})
 
 
 def disclosed(examples: ExampleSet | None, setup: WorkerSetup, desired: DesiredJob | None) -> ExampleSet | None:

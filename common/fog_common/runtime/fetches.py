@@ -40,7 +40,7 @@ class Fetches:
         address = table.address_of(source)
         key = self._mail.to_host(now, address, Fetch(task, after)) if address is not None else None
         others = tuple(node for node in silent if node != source)
-        self._asked[task] = _Asked(named, source, key, {source: table.view, **tried}, others)
+        self._asked[task] = _Asked(named, source, key, {source: table.view_of(source), **tried}, others)
         self.patience.wait(now, task, source)
 
     def is_answer(self, letter: Letter, task: str) -> bool:
@@ -94,6 +94,6 @@ class _Asked(Struct, frozen=True):
     """The one that was asked last."""
     key: Key | None
     tried: dict[str, int]
-    """Node -> view in which it was asked first."""
+    """Node -> view of its table when it was asked first."""
     silent: tuple[str, ...]
     """Those that have not answered, oldest first."""

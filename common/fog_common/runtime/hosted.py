@@ -160,7 +160,7 @@ class Hosted:
 
     def stamp(self, now: float) -> None:
         """Letters carry the view and the root's safe Save from now on."""
-        self.endpoint.stamp(now, self.table.view, self.root_saved, self.rewinds)
+        self.endpoint.stamp(now, self.table.view, self.root_saved, self.rewinds, self.table.lag_of)
 
     def next_epoch(self) -> int:
         self._epochs += 1

@@ -2,11 +2,11 @@
 
 Nothing of a letter but its view counts before the table says that its sender (the node that the broker has authenticated) may say it:
 
-- a letter of a newer view waits for the table, within the room of its node (fog_common.runtime.parked), and is then looked at anew;
-- refused are letters of a dead incarnation (`dead_incarnation`), of an older view (`stale_view`), from a task that the table does not have
-  there (`not_placed`), from a role that does not speak to the receiver's (`wrong_role`), from a node whose messages raised errors here again
-  and again (`faulty`), to no task of this node (`no_such_task`), letters that cannot be read or name bytes that did not come with them
-  (`malformed`), and rows of a node that may not move here (`no_consent`);
+- a letter that needs a newer table here waits for it, within the room of its node (fog_common.runtime.parked), and is then looked at anew;
+- refused are letters of a dead incarnation (`dead_incarnation`), of an older view than its node is told (`stale_view`), from a task that the table
+  does not have there (`not_placed`), from a role that does not speak to the receiver's (`wrong_role`), from a node whose messages raised
+  errors here again and again (`faulty`), to no task of this node (`no_such_task`), letters that cannot be read or name bytes that did not come
+  with them (`malformed`), and rows of a node that may not move here (`no_consent`);
 - what a letter says of the root's Saves counts from the root's node, and from those of the tasks above this node's (`Table.above`).
 
 Letters between hosts carry Saves. A copy comes from the node of the task, if this node keeps its copies; a Fetch from the node that has the
@@ -53,19 +53,20 @@ class Inbound:
             else:
                 hosted.refuse(letter, "not_placed")
             return
-        if letter.view > table.view:
+        if letter.view - letter.lag > table.view:
             self._park(letter)
             return
         if table.incarnation(letter.node) > letter.incarnation:
             hosted.refuse(letter, "dead_incarnation")
             return
         newer = (letter.rewinds, letter.root_saved) > (hosted.rewinds, hosted.root_saved)
-        if newer and letter.view == table.view and table.above.get(letter.node) == letter.incarnation:
+        stale = letter.view < table.view_of(letter.node)
+        if newer and not stale and table.above.get(letter.node) == letter.incarnation:
             self._barrier.heard(now, letter.root_saved, letter.rewinds)
         if content.to == HOST:
             self._host_letter(now, letter)
             return
-        if letter.view < table.view:
+        if stale:
             hosted.refuse(letter, "stale_view")
             return
         sender = table.peers.get(content.sender)
@@ -183,7 +184,7 @@ class Inbound:
         hosted, peer = self._hosted, self._hosted.table.peers.get(name)
         if not isinstance(message, Fetch) and hosted.fetches.is_answer(letter, name):
             return None
-        if letter.view < hosted.table.view:
+        if letter.view < hosted.table.view_of(letter.node):
             return "stale_view"
         if isinstance(message, Missing) or peer is None or peer.node != letter.node or peer.incarnation not in (0, letter.incarnation):
             return "not_placed"

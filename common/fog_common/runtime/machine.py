@@ -134,7 +134,7 @@ class Peer(Struct, frozen=True, gc=False):
     layer: Whole = 0
     """Layer of an inner task of the tree, counted from the data: 1 aggregates tasks with data; 0 for all other tasks."""
     link: NodeLink = NodeLink()
-    """Link of its node, measured when this instance went live."""
+    """Link of its node, measured when this instance went live. Tasks with data can count on it only in a job whose rows move."""
     examples: Whole = 0
     """Training rows of its slot, as its node told before the job began; 0: unknown."""
 
@@ -161,7 +161,7 @@ OpNumbers = Annotated[dict[Word, AnyFloat | Integer | Text], Meta(max_length=FEW
 
 
 class Started(Struct, frozen=True, tag="Started"):
-    """The first event of a new task. roster: all live tasks of the job, including this one."""
+    """The first event of a new task. roster: the live tasks of its node's table: this one, the root, those that it talks to, perhaps others."""
 
     roster: tuple[Peer, ...] = ()
 

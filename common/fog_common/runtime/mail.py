@@ -213,10 +213,11 @@ class Mail:
             if key in self._sent:  # otherwise a letter that was tried before it has outdated it
                 yield (key, *self._sent[key], list(nodes))
 
-    def retried(self, key: Key) -> None:
-        """The letter left under another key. A cast goes on towards its other members."""
-        task_and_command = self._sent.get(key)
-        if task_and_command is not None and isinstance(task_and_command[1], Send):
+    def retried(self, key: Key, nodes: list[str]) -> None:
+        """The letter left for these nodes under another key. A cast goes on towards its other members."""
+        left = self._unacked.get(key, set())
+        left.difference_update(nodes)
+        if not left:
             self._forget(key)
 
     def carries(self, node: str, digests: set[str]) -> bool:

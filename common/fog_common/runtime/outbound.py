@@ -168,4 +168,4 @@ class Outbound:
                 if command.to == peer.task if isinstance(command, Send) else command.role == peer.role:
                     again = command if isinstance(command, Send) else Send(peer.task, command.message, latest=command.latest)
                     self.perform(now, hosted.tasks[name], again)
-            hosted.mail.retried(key)
+            hosted.mail.retried(key, nodes)

@@ -22,7 +22,7 @@ class Table:
         """me, incarnation: address and incarnation of this node's worker of the job."""
         self.placement = placement if placement is not None else Placement("", 0, "", ())
         self.peers = {peer.task: peer for peer in self.placement.tasks}
-        """All tasks of the job by name, including those whose node is gone."""
+        """The tasks that this node is told of by name, including those whose node is gone."""
         self._me = me
         self._incarnation = incarnation
         self._nodes = {peer.node: peer for peer in reversed(self.placement.tasks)}
@@ -31,6 +31,15 @@ class Table:
     @property
     def view(self) -> int:
         return self.placement.view
+
+    def view_of(self, node: str) -> int:
+        """View from which that node's table agrees with this one on the rows that both have; '': the view that all nodes are told."""
+        table = self.placement
+        return table.views.get(node, table.view if table.base_view is None else table.base_view)
+
+    def lag_of(self, node: str) -> int:
+        """Views by which that node's table may be older than this one."""
+        return max(0, self.view - self.view_of(node))
 
     @property
     def root(self) -> str:

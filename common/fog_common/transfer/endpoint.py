@@ -23,6 +23,7 @@ from fog_common.transfer.blobs import Blobs
 from fog_common.transfer.frames import Ack, Offer
 from fog_common.transfer.guests import Guests
 from fog_common.transfer.letters import Acked, Address, Arrived, BlobMeta, Content, Letter, LetterRefused, Output, PublishFrame, TransferLimits
+from fog_common.transfer.outbox import no_lag
 from fog_common.transfer.receiver import Receiver
 from fog_common.transfer.sender import Sender
 from fog_common.wire import topics
@@ -75,9 +76,13 @@ class Endpoint:
 
     # -- sending ---------------------------------------------------------------------------
 
-    def stamp(self, now: float, view: int, root_saved: int, rewinds: int = 0) -> None:
-        """Set view, root_saved and rewinds of all offers from now on. Letters refused as stale are offered again under a newer view."""
+    def stamp(self, now: float, view: int, root_saved: int, rewinds: int = 0, lag_of: Callable[[str], int] = no_lag) -> None:
+        """Set view, root_saved and rewinds of all offers from now on. Letters refused as stale are offered again under a newer view.
+
+        lag_of: receiver's node, '' for a cast -> Offer.lag.
+        """
         self._now = now
+        self._sender.outbox.lag_of = lag_of
         self._sender.stamp(view, root_saved, rewinds)
 
     def send(self, now: float, to: Address, content: Content, key: Hashable, defer_s: float = 0.0) -> None:

@@ -88,6 +88,8 @@ class Offer(Struct, frozen=True, array_like=True, tag="offer"):
     window: Small = 32
     rewinds: Whole = 0
     """Times that the root has gone back; see Letter."""
+    lag: Whole = 0
+    """Views by which the receiver's table may be older than `view`, because they changed none of its rows."""
 
 
 class Rest(Struct, frozen=True, array_like=True):

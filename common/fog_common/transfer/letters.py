@@ -102,6 +102,8 @@ class Letter(Struct, frozen=True):
     """(kind of the sender's inbox, stream, number in the stream): with node and incarnation the letter's name."""
     cast: bool = False
     rewinds: int = 0
+    lag: int = 0
+    """As in Offer."""
 
 
 class PublishFrame(Struct, frozen=True):

@@ -22,6 +22,10 @@ LEAST_PARTS: Final = 4
 """Entries that a manifest has room for in the smallest frame."""
 
 
+def no_lag(node: str) -> int:
+    return 0
+
+
 class Outbox:
     def __init__(
         self, blobs: Blobs, limits: TransferLimits, counters: dict[str, int], incarnation: int, way: Callable[[Address], tuple[str, str]]
@@ -29,6 +33,7 @@ class Outbox:
         self._blobs, self.limits, self.counters, self.incarnation, self._way = blobs, limits, counters, incarnation, way
         self.outputs: list[Output] = []
         self.view = 0
+        self.lag_of: Callable[[str], int] = no_lag
         self.root_saved = -1
         self.rewinds = 0
         self.lines: dict[str, PeerLine] = {}

@@ -256,7 +256,7 @@ class Sender:
         line.unanswered[sending.id] = line.serial
         self._offered(now, sending)
         ask = any(flow.hint for flow in sending.flows)
-        frame = self._frame(sending.content, sending.id, sending.stream.base, sending.parcels, sending.inline, sending.long, ask)
+        frame = self._frame(sending.content, sending.id, sending.stream.base, sending.parcels, sending.inline, sending.long, ask, line.to.node)
         self.outbox.outputs.append(PublishFrame(line.topic, frame, line.plane))
 
     def _offered(self, now: float, sending: Sending) -> None:
@@ -283,7 +283,7 @@ class Sender:
         self.outbox.outputs.append(PublishFrame(cast.topic, frame, "cast"))
 
     def _frame(
-        self, content: Content, name: tuple[str, int], base: int, parcels: tuple[Parcel, ...], inline: bool, long: bool, ask: bool
+        self, content: Content, name: tuple[str, int], base: int, parcels: tuple[Parcel, ...], inline: bool, long: bool, ask: bool, node: str = ""
     ) -> bytearray:
         outbox = self.outbox
         bare = [inline or not parcel.size for parcel in parcels]
@@ -303,5 +303,6 @@ class Sender:
             ask=ask,
             window=outbox.limits.window_chunks,
             rewinds=outbox.rewinds,
+            lag=outbox.lag_of(node),
         )
         return frames.encode(offer)

@@ -204,6 +204,8 @@ class WorkerState(Struct, frozen=True):
     """refused: its workers ended too often without lasting work, and the agent starts none any more."""
     submitted_at: Amount = 0.0
     """Of its job, as in DesiredJob; 0 = unknown."""
+    partial: bool = False
+    """Of its agent's table, as in Placement."""
 
 
 class Heartbeat(Struct, frozen=True, tag="Heartbeat"):
@@ -234,7 +236,7 @@ class Goodbye(Struct, frozen=True, tag="Goodbye"):
 
 
 class Placement(Struct, frozen=True):
-    """The table of a job's tasks under one view. root: task id whose Saves free the spools."""
+    """The table of a job's tasks under one view, or the part of it that a node needs (ADR 23). root: task id whose Saves free the spools."""
 
     job: Id
     view: Whole
@@ -252,6 +254,14 @@ class Placement(Struct, frozen=True):
     """Peer that has no task in the table -> roles whose tasks it may ask. A peer is named by its user at the broker; tasks answer to that name."""
     terms: Annotated[dict[Word, RowTerms], Meta(max_length=MANY)] = {}
     """Node -> on what terms rows move from and to it, where not on any; for a job whose rows move between its nodes with data."""
+    partial: bool = False
+    """The job may have tasks that this table leaves out."""
+    slots: Whole = 0
+    """Data slots of the whole job; 0: those of `tasks`."""
+    base_view: Whole | None = None
+    """Newest view that all nodes of the job are told; None: `view`."""
+    views: Annotated[dict[Word, Whole], Meta(max_length=MANY)] = {}
+    """Node -> view of its table, where that is newer than `base_view`."""
 
     def __post_init__(self) -> None:
         names = {name for peer in self.tasks for name in (peer.task, peer.role, peer.node, peer.site, peer.tier, peer.parent)}
@@ -284,6 +294,10 @@ class DesiredJob(Struct, frozen=True):
     """Longest message that the brokers of the job's nodes pass on; 0 = of any length, as far as is known."""
     user: Word = ""
     """Who submitted the job, as the coordinator says; a node's policy may ask for it."""
+    delta: Annotated[bytes, Meta(max_length=16 * MAX_CONTROL_BYTES)] = b""
+    """Not empty: `placement` has the node's own rows only, and the agent makes the table out of this (fog_common.wire.table_delta)."""
+    base: HashOrNone = ""
+    """Seal of the table that `delta` changes; '' = it has all rows."""
 
 
 class Desired(Struct, frozen=True, tag="Desired"):

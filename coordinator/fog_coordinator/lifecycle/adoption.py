@@ -2,6 +2,9 @@
 
 Such a job goes on as it is (`Desired.untouched`). The coordinator asks a node for the job's table, and takes it over once every node with a
 live task was heard of, so that no task seems lost; nodes that are away hold this up no longer than `silent_s` after the start.
+
+Few nodes have the whole table (ADR 23). If none of them shows it within SHOW_S, the part that another node shows replaces those rows of the older
+table that is here; a job that is unknown here waits for one of them.
 """
 
 from __future__ import annotations
@@ -9,10 +12,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final, TypeVar
 
+from msgspec.structs import replace
+
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Peer
 from fog_common.wire.api.states import ENDED, PREPARING, RUNNING
-from fog_common.wire.messages import DesiredJob, Identify
+from fog_common.wire.messages import DesiredJob, Identify, Placement
 from fog_coordinator.accounts.reports import note_saves
 from fog_coordinator.lifecycle.admission import mark_heirs
 from fog_coordinator.lifecycle.alike import agree
@@ -39,8 +44,10 @@ V = TypeVar("V")
 class Adoption:
     def __init__(self, docket: Docket) -> None:
         self._docket = docket
-        self._asked: dict[str, float] = {}
-        """Job -> time of the last question for its table."""
+        self._asked: dict[tuple[str, bool], float] = {}
+        """(job, whether the node has only a part of its table) -> time of the last question for that."""
+        self._part_since: dict[str, float] = {}
+        """Job -> time since which nodes show parts of a newer table, and none the whole."""
         self._since: dict[tuple[str, str], float] = {}
         """(node, job) -> time of the first question for it, or of the last time that the node showed it."""
         self.strange: dict[str, str] = {}
@@ -52,9 +59,13 @@ class Adoption:
         for worker in node.workers.values():
             if worker.phase == READY and (entry := book.get(worker.job)) is not None and 0 < worker.view <= entry.job.view:
                 entry.abreast.add(node.node)
-        jobs = [job for job in self._docket.desk.untouched(node) if now - self._asked.get(job, float("-inf")) >= rules.resend_s]
-        for job in jobs:
-            _note(self._asked, job, now)
+        jobs = []
+        for job in self._docket.desk.untouched(node):
+            question = (job, node.workers[job].partial)
+            if now - self._asked.get(question, float("-inf")) < rules.resend_s:
+                continue
+            jobs.append(job)
+            _note(self._asked, question, now)
             if (entry := book.get(job)) is None:
                 continue
             if (since := self._since.get((node.node, job))) is None:
@@ -94,8 +105,24 @@ class Adoption:
                     entry.doubted.add(node.node)
             elif entry is not None and table.placement.view <= entry.job.view:  # an old table: what the node says of its view is not true
                 entry.doubted.add(node.node)
+            elif table.placement.partial:
+                self._take_part(now, node, table, patient)
             elif not patient or self._all_heard(table):
                 self._adopt(now, node, table)
+
+    def _take_part(self, now: float, node: Node, table: DesiredJob, patient: bool) -> None:
+        """A node has shown a part of a newer table: it counts once the whole does not come."""
+        docket, part = self._docket, table.placement
+        _note(self._part_since, table.job, self._part_since.get(table.job, now))
+        if patient or now - self._part_since[table.job] <= SHOW_S:
+            return
+        if (entry := docket.book.get(table.job)) is not None and entry.job.seats:
+            self._adopt(now, node, replace(table, placement=_merged(docket.desk.placement(entry.job), part)))
+            return
+        keepers = [*(peer.node for peer in part.tasks if peer.task == part.root), *filter(None, [part.buddies.get(part.root)])]
+        _note(self.strange, table.job, f"it is taken over when {' or '.join(keepers)} is back with its table and its model")
+        if entry is not None:
+            entry.doubted.add(node.node)
 
     def unknown(self, node: Node) -> list[str]:
         """Jobs that the coordinator does not know and a node runs, one line each, for a person."""
@@ -119,6 +146,7 @@ class Adoption:
             _note(self.strange, name, f"this version cannot read its job file: {error}")
             return
         self.strange.pop(name, None)
+        self._part_since.pop(name, None)
         entry = docket.book.get(name)
         if entry is None:
             entry = docket.book.add(new_job(now, table, file, method))
@@ -134,6 +162,7 @@ class Adoption:
             if other.online and name in other.workers:
                 note_saves(entry, other.node, None, other.workers[name])
         agree(job, docket.registry)
+        docket.desk.forget_tables(job)
         docket.index(job)
         docket.write(job)
         docket.touch(now, job)
@@ -147,6 +176,12 @@ def _note(known: dict[K, V], key: K, value: V) -> None:
     known[key] = value
     if len(known) > MOST:
         del known[next(iter(known))]
+
+
+def _merged(old: Placement, part: Placement) -> Placement:
+    """A whole table out of an older one and a part of a newer one, under a view of its own."""
+    rows = {peer.task: peer for peer in (*old.tasks, *part.tasks)}
+    return replace(part, view=part.view + 1, tasks=tuple(rows.values()), buddies=old.buddies | part.buddies, partial=False)
 
 
 def new_job(now: float, table: DesiredJob, file: JobFile, method: Method) -> Job:

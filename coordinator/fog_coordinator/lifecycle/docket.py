@@ -40,7 +40,7 @@ class Docket:
         self.registry = Registry(rules.silent_s, [body for _, body in tables.get("nodes", [])], records)
         self.book = Book(check, tables)
         self.out = EffectQueue()
-        self.desk = Desk(nonce, self.registry, self.book, rules.resend_s, Seal(secret))
+        self.desk = Desk(nonce, self.registry, self.book, rules, Seal(secret))
         self.ending = Ending(rules.closing_s)
         self.admit_at: float | None = None
         """Time of the next admission; None: no change could let a waiting job start."""

@@ -1,6 +1,7 @@
 """The `Desired` messages, which tell each node the jobs to run; level-triggered. Pure.
 
-A Desired is sent when its content changes, and again (at most every resend_s) until the node's heartbeat confirms it.
+A Desired is sent when its content changes, and again (at most every resend_s) until the node's heartbeat confirms it. It has the node's part of
+each table (fog_coordinator.moves.excerpts); a long one as its difference from the one that the node has confirmed.
 """
 
 from __future__ import annotations
@@ -11,26 +12,30 @@ from fog_common.ids import CLOUD_SITE
 from fog_common.wire.api.states import ENDED
 from fog_common.wire.messages import Desired, DesiredJob, Placement, WorkerState
 from fog_common.wire.parts import smallest
+from fog_common.wire.table_delta import header
 from fog_common.wire.types import LARGEST
+from fog_coordinator.moves.contacts import Contacts
+from fog_coordinator.moves.excerpts import Excerpt, Excerpts
 from fog_coordinator.state.book import Book, Entry
 from fog_coordinator.state.effects import Tell
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node, Registry
-from fog_coordinator.state.rules import READY
+from fog_coordinator.state.rules import READY, Rules
 from fog_coordinator.state.seal import Seal
 
 
 class Desk:
-    def __init__(self, nonce: str, registry: Registry, book: Book, resend_s: float, seal: Seal) -> None:
+    def __init__(self, nonce: str, registry: Registry, book: Book, rules: Rules, seal: Seal) -> None:
         self._nonce = nonce
         self.seal = seal
         self._registry = registry
         self._book = book
-        self._resend_s = resend_s
+        self._rules = rules
         self._number = 0
         self._wanted: dict[str, list[str]] = {}  # node -> its jobs, in the order in which they were placed there
-        self._placements: dict[str, Placement] = {}
-        self._seals: dict[str, str] = {}  # job -> of its placement
+        self._tables: dict[str, Excerpts] = {}  # by job
+        self._indexed: set[str] = set()  # jobs whose tables may be out of date
+        self._sent: dict[str, dict[str, Excerpt]] = {}  # node -> job -> table of the node's last Desired
         self._lengths: dict[str, int] = {}  # job -> longest message that passes all brokers on its way
         self._ahead: dict[str, set[str]] = {}  # job -> nodes whose last heartbeat showed more of it than is known here
         self._paused: dict[str, set[str]] = {}  # job -> nodes that keep its Saves
@@ -52,12 +57,17 @@ class Desk:
         if job.under_way and job.paused_at is not None:
             self._paused[job.id] = job.visited()
             self._stale |= self._paused[job.id]
-        self._placements.pop(job.id, None)
-        self._seals.pop(job.id, None)
         if nodes:
             self._lengths[job.id] = self._longest(job)
+            self._indexed.add(job.id)
         else:
             self._lengths.pop(job.id, None)
+            self.forget_tables(job)
+
+    def forget_tables(self, job: Job) -> None:
+        """It is unknown which tables the job's nodes have: each is told the next one."""
+        self._tables.pop(job.id, None)
+        self._indexed.discard(job.id)
 
     def changed(self, node: str, renew: bool = False) -> None:
         """Mark a node whose Desired may have changed. renew: it has changed beside its tables (an acknowledgement of rounds)."""
@@ -117,22 +127,27 @@ class Desk:
         return smallest(*(node.profile.payload_bytes for node in self._registry if node.profile.site == CLOUD_SITE or node.node in nodes))
 
     def placement(self, job: Job) -> Placement:
-        """The job's table for its nodes, the same until the next `index`."""
-        table = self._placements.get(job.id)
-        if table is None:
-            places = {node.node: (node.profile.site, node.profile.tier) for node in self._registry}
-            table = self._placements[job.id] = job.placement(places)
-        return table
+        """The job's whole table."""
+        named = {*job.buddies.values(), *job.ingress_told, *(seat.fetch for seat in job.seats)}
+        return job.placement({name: (node.profile.site, node.profile.tier) for name in named if (node := self._registry.get(name)) is not None})
+
+    def _excerpts(self, job: Job) -> Excerpts:
+        """The tables of the job's nodes, made once for a view."""
+        tables = self._tables.get(job.id)
+        if tables is None or job.id in self._indexed:
+            self._indexed.discard(job.id)
+            common = (job.told_spec, job.submitted_at, job.inputs, job.user)
+            if tables is None or not job.view or (tables.whole.view, tables.common) != (job.view, common):
+                entry, whole = self._book[job.id], self.placement(job)
+                tables = self._tables[job.id] = Excerpts(whole, Contacts(whole, entry.file, entry.method, self._rules.witnesses), common, tables)
+        return tables
 
     def lags(self, node: Node) -> bool:
         """Whether the node has not applied its last Desired yet."""
         if node.desired_heard != node.number:
             return True
-        for worker in node.workers.values():
-            entry = self._book.get(worker.job)
-            if entry is not None and worker.phase == READY and worker.view < entry.job.view and worker.job in self._wanted.get(node.node, ()):
-                return True
-        return False
+        sent = self._sent.get(node.node, {})
+        return any(worker.phase == READY and worker.job in sent and worker.view < sent[worker.job].placement.view for worker in node.workers.values())
 
     def due(self, now: float) -> list[Tell]:
         """Desired messages that changed since the last call."""
@@ -154,31 +169,41 @@ class Desk:
         jobs = [self._book[name].job for name in self._wanted.get(node.node, ()) if name not in untouched]
         release = node.leaving and not jobs and not untouched
         paused = tuple(sorted(name for name, nodes in self._paused.items() if node.node in nodes))
-        content = tuple((job.id, job.view) for job in jobs), release, untouched, paused
-        if content == node.told and node.node not in self._renew and (not self.lags(node) or now - node.told_at < self._resend_s):
+        excerpts = {job.id: self._excerpts(job).of(node.node) for job in jobs}
+        content = tuple((name, excerpt.placement.view) for name, excerpt in excerpts.items()), release, untouched, paused
+        if content == node.told and node.node not in self._renew and (not self.lags(node) or now - node.told_at < self._rules.resend_s):
             return None
+        sent = self._sent.pop(node.node, {})
+        confirmed = sent if node.told is not None and node.desired_heard == node.number else {}
+        if excerpts:
+            self._sent[node.node] = excerpts
         if content != node.told or node.node in self._renew:
             self._number += 1
             node.number, node.unsent = self._number, ""
         self._renew.discard(node.node)
         node.told, node.told_at = content, now
-        tables = tuple(self._job(now, job, node.node) for job in jobs)
+        tables = tuple(self._job(now, job, node.node, confirmed.get(job.id)) for job in jobs)
         return Tell(node.node, node.profile.site, Desired(node.number, self._nonce, tables, release, untouched, paused, node.removed))
 
-    def _job(self, now: float, job: Job, node: str) -> DesiredJob:
-        if job.id not in self._seals:
-            self._seals[job.id] = self.seal.of(job.told_spec, job.submitted_at, self.placement(job), job.inputs, job.user)
+    def _job(self, now: float, job: Job, node: str, base: Excerpt | None) -> DesiredJob:
+        """base: the table of the job that the node is known to have."""
+        tables = self._excerpts(job)
+        excerpt = tables.of(node)
+        excerpt.seal = excerpt.seal or self.seal.of(job.told_spec, job.submitted_at, excerpt.placement, job.inputs, job.user)
+        packed = len(excerpt.placement.tasks) > self._rules.inline_rows
         return DesiredJob(
             job=job.id,
             spec=job.told_spec,
-            placement=self.placement(job),
+            placement=header(excerpt.placement, tables.own(node)) if packed else excerpt.placement,
+            delta=excerpt.delta_from(base) if packed else b"",
+            base=base.seal if packed and base is not None else "",
             floor=min(job.tops.get(node, 0) + 1, LARGEST),
             stale=job.stale.get(node, 0),
             history_seen=self._book[job.id].history.seen,
             age_s=job.age_s(now),
             inputs=job.inputs,
             submitted_at=job.submitted_at,
-            seal=self._seals[job.id],
+            seal=excerpt.seal,
             payload_bytes=self._lengths[job.id],
             user=job.user,
         )

@@ -94,10 +94,15 @@ def seats(method: Method, tasks: Sequence[FreeTask], nodes: list[str], profiles:
     return sorted(result, key=lambda seat: (seat.slot, seat.role, seat.index))
 
 
+def data_task(role: str, slot: int) -> str:
+    """Id of the task of a role that is bound to slots."""
+    return f"{role}-{slot}"
+
+
 def data_seat(role: str, slot: int, node: str, known: Node | None, stateful: bool, parent: str) -> Seat:
     """A node that was never seen gets the first tier and site that it announces."""
     site, tier = (known.profile.site, known.profile.tier) if known else ("home", "edge")
-    return Seat(f"{role}-{slot}", role, slot, node, site, tier, stateful=stateful, parent=parent)
+    return Seat(data_task(role, slot), role, slot, node, site, tier, stateful=stateful, parent=parent)
 
 
 def buddies(

@@ -46,6 +46,10 @@ class Rules(Struct, frozen=True):
     """Workers of a node at a time; further jobs wait in the queue."""
     keep_jobs: int = 200
     """Number of ended jobs that are remembered."""
+    witnesses: int = 2
+    """Nodes of a job beside the root's that are told its whole table, for a coordinator that has lost its state."""
+    inline_rows: int = 16
+    """A table with more rows travels as a compressed delta."""
 
     @property
     def silent_s(self) -> float:

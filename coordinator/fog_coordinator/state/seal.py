@@ -12,7 +12,7 @@ from fog_common.wire.inputs import Inputs
 from fog_common.wire.messages import DesiredJob, Placement
 
 CONTEXT: Final = "foglearn: tables of a coordinator"
-_encoder = msgspec.msgpack.Encoder()
+_encoder = msgspec.msgpack.Encoder(order="deterministic")
 
 
 class Seal:

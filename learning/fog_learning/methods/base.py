@@ -65,7 +65,9 @@ class Role(Struct, frozen=True):
     count: int | Callable[[JobFile, Struct], int] = 1
     """free: number of tasks, from the job and its plan. A single task has the role's name as id, several have name-0, name-1 …"""
     talks_to: tuple[str, ...] = ()
-    """Roles to which the role's tasks send; a host refuses what another role says."""
+    """Roles to which the role's tasks send; a host refuses what another role says. A task is told of these roles, and of those that send to it."""
+    clustered: bool = False
+    """Of the tasks of clustered roles, a task talks only to its parent, its siblings and its children, and need not be told of others."""
     casts_to: tuple[str, ...] = ()
     """Those of them that hear its casts, published once for all. A cast to any other role goes to each of its tasks alone."""
     stateful: bool = False

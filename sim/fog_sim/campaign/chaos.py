@@ -36,6 +36,7 @@ from fog_common.config import read
 from fog_common.runtime.saves import Record
 from fog_common.wire.consent import Circle, RowPolicies
 from fog_common.wire.messages import Placement
+from fog_coordinator.state.rules import Rules
 from fog_learning.backend.base import Backend
 from fog_learning.job.reading import job_from
 from fog_learning.job.sections import JobFile
@@ -57,6 +58,8 @@ JOINED_JOB: Final[dict[str, Any]] = read(JOBS / "joined.yaml").root
 MOVING_JOB: Final[dict[str, Any]] = read(JOBS / "moving.yaml").root
 MOVING_UP_JOB: Final[dict[str, Any]] = read(JOBS / "moving-up.yaml").root
 SHARED_JOB: Final[dict[str, Any]] = read(JOBS / "shared.yaml").root
+LARGE_FLEET: Final = Rules(witnesses=0, inline_rows=2)
+"""Makes a few nodes fare like thousands: hardly any knows the whole table, and tables travel as deltas."""
 LIMIT_S: Final = 900.0
 SLOW = Fleet(link=LinkModel(up_bytes_s=1e5, down_bytes_s=1e5, latency_s=0.2), node=NodeModel(op_overhead_s=0.7))
 """A round takes about a second, so that faults hit every part of it."""
@@ -227,7 +230,7 @@ def play(seed: int, schedule: Schedule, scenario: Scenario = STAR, reference: by
         books.append(scenario.book(file, slots, roster_size))
         return books[-1], nominal_costs(file, 256)
 
-    world = Simulation(scenario.nodes, scenario.fleet, backend, seed=seed)
+    world = Simulation(scenario.nodes, scenario.fleet, backend, seed=seed, rules=LARGE_FLEET if seed % 4 else Rules())
     for node, policies in scenario.rows.items():
         world.nodes[node].profile = replace(world.nodes[node].profile, rows=policies)
     name = world.submit(scenario.job)

@@ -14,7 +14,7 @@ from support.stand_ins import StandIn, World
 
 pytestmark = pytest.mark.thorough
 
-RULES = Rules(heartbeat_s=1.0, grace_s=2.0, move_after_s=2.0, orphan_after_s=6.0)
+RULES = Rules(heartbeat_s=1.0, grace_s=2.0, move_after_s=2.0, orphan_after_s=6.0, witnesses=1)
 SEEDS = range(60)
 
 
@@ -55,23 +55,24 @@ def check_state(world: World) -> None:
 
 
 def check_tables(world: World) -> None:
-    tables: dict[tuple[str, int], object] = {}
+    rows: dict[tuple[str, int, str], object] = {}
     instances: dict[tuple[str, str, int], tuple[str, int]] = {}
     newest: dict[str, int] = {}
     heard: dict[tuple[str, str], int] = {}
     for node, placement in world.told:
-        key = (placement.job, placement.view)
-        assert tables.setdefault(key, placement.tasks) == placement.tasks, f"two tables of view {key}"
         tasks = [peer.task for peer in placement.tasks]
         assert len(tasks) == len(set(tasks))
         assert sum(peer.task == placement.root for peer in placement.tasks) == 1
         for peer in placement.tasks:
+            key = (placement.job, placement.view, peer.task)
+            assert rows.setdefault(key, peer) == peer, f"two rows of {key}"
             assert peer.since <= placement.view
             if peer.live:
                 where = (peer.node, peer.incarnation)
                 assert instances.setdefault((placement.job, peer.task, peer.since), where) == where, "one instance, two places"
-        assert placement.view >= newest.get(placement.job, 0), "a view went back"
-        newest[placement.job] = placement.view
+        if not placement.partial:
+            assert placement.view >= newest.get(placement.job, 0), "a view went back"
+        newest[placement.job] = max(placement.view, newest.get(placement.job, 0))
         assert placement.view >= heard.get((node, placement.job), 0)
         heard[node, placement.job] = placement.view
 

@@ -164,8 +164,10 @@ METHOD = Method(
     plan=Plan,
     roles=(
         Role("server", Root, bound="free", stateful=True, copies=7, talks_to=("aggregator", "trainer")),
-        Role("aggregator", Aggregator, bound="tree", stateful=True, copies=7, talks_to=("server", "aggregator", "trainer")),
-        Role("trainer", Leaf, bound="slot", heritable=True, copies=4, talks_to=("server", "aggregator", "trainer", "planner", "keeper")),
+        Role("aggregator", Aggregator, bound="tree", clustered=True, stateful=True, copies=7, talks_to=("server", "aggregator", "trainer")),
+        Role(
+            "trainer", Leaf, bound="slot", clustered=True, heritable=True, copies=4, talks_to=("server", "aggregator", "trainer", "planner", "keeper")
+        ),
         Role("planner", FlowPlanner, bound="free", count=planners, talks_to=("trainer",)),
         sharing.ROLE,
     ),
