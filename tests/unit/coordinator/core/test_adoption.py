@@ -10,7 +10,7 @@ import pytest
 from fog_coordinator.core import Core
 from fog_coordinator.state.rules import Rules
 from support.running_jobs import fleet, trained
-from support.stand_ins import World
+from support.stand_ins import StandIn, World
 
 
 def forget(world: World, secret: str = "") -> None:
@@ -140,3 +140,43 @@ def test_a_job_that_is_ended_while_its_newer_table_is_on_the_way_ends(verb: str,
     world.run(3.0)
     assert any("taken over from" in event["text"] for event in world.body("job.logs", job="digits")["events"])
     assert world.nodes["cloud-1"].jobs["digits"].placement.stop, "the root is asked for its model"
+
+
+def crowd() -> World:
+    """A job of which pi-3 and pi-4 know only their own rows."""
+    world = World(StandIn("cloud-1", "cloud", "cloud"), *(StandIn(f"pi-{n}") for n in range(1, 5)), rules=Rules(inline_rows=1))
+    world.run(1.0)
+    world.submit()
+    world.run(3.0)
+    world.train()
+    world.run(2.0)
+    assert [name for name, node in world.nodes.items() if node.jobs["digits"].placement.partial] == ["pi-3", "pi-4"]
+    return world
+
+
+def test_an_unknown_job_waits_for_a_node_with_the_whole_table_and_says_so():
+    world = crowd()
+    for name in ("cloud-1", "pi-1", "pi-2"):
+        world.kill(name)
+    forget(world)
+    world.run(30.0)
+    assert "it is taken over when cloud-1 or pi-1 is back" in str(world.body("node.list"))
+    world.nodes["pi-2"].up = True
+    world.run(5.0)
+    assert len(world.status()["tasks"]) == 5
+
+
+def test_a_part_of_a_newer_table_counts_when_the_whole_does_not_come():
+    world = crowd()
+    rows = copy.deepcopy(world.rows)
+    world.nodes["pi-4"].restart_worker(world.now, "digits")
+    world.run(2.0)
+    view, running = world.status()["view"], workers(world)["pi-4"]
+    world.kill_core()
+    for name in ("cloud-1", "pi-1", "pi-2"):
+        world.kill(name)
+    world.rows = rows
+    world.start_core()
+    world.run(40.0)
+    assert world.nodes["pi-4"].jobs["digits"].placement.view > view
+    assert (world.live()["trainer-3"], workers(world)["pi-4"]) == ("pi-4", running)

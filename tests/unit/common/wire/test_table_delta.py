@@ -1,0 +1,72 @@
+"""A table as its difference from another."""
+
+from __future__ import annotations
+
+import zlib
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from fog_common.errors import WireError
+from fog_common.facts import NodeLink
+from fog_common.runtime.machine import Peer
+from fog_common.wire.consent import RowTerms
+from fog_common.wire.messages import DesiredJob, Placement
+from fog_common.wire.table_delta import MAX_UNPACKED_BYTES, delta, expanded, header
+
+OLD, NEW = "a" * 64, "b" * 64
+
+
+def row(slot: int, incarnation: int = 1) -> Peer:
+    return Peer(f"trainer-{slot}", "trainer", slot, f"pi-{slot}", "home", "edge", incarnation, link=NodeLink(rtt_s=0.1))
+
+
+def told(old: Placement | None, new: Placement) -> DesiredJob:
+    return DesiredJob("j", {}, header(new, ()), seal=NEW, delta=delta(old, new), base=OLD if old else "")
+
+
+TABLE = Placement("j", 1, "", (row(0), row(1)))
+names = st.sampled_from("abc")
+tables = st.builds(
+    replace,
+    st.just(TABLE),
+    tasks=st.lists(st.builds(row, st.integers(0, 6), st.integers(0, 1)), unique_by=lambda peer: peer.task).map(tuple),
+    buddies=st.dictionaries(names, names),
+    places=st.dictionaries(names, st.tuples(names, names)),
+    terms=st.dictionaries(names, st.just(RowTerms())),
+    views=st.dictionaries(names, st.integers(0, 2)),
+)
+
+
+@given(st.none() | tables, tables)
+def test_any_table_is_made_out_of_any_other_also_if_the_message_comes_twice(old: Placement | None, new: Placement):
+    once = expanded(told(old, new), old and DesiredJob("j", {}, old, seal=OLD))
+    assert once == DesiredJob("j", {}, new, seal=NEW)
+    assert expanded(told(old, new), once) == once
+
+
+@pytest.mark.parametrize("known", [None, DesiredJob("j", {}, TABLE, seal="c" * 64)])
+def test_a_change_of_another_table_is_refused(known: DesiredJob | None):
+    with pytest.raises(WireError, match="not here"):
+        expanded(told(TABLE, TABLE), known)
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        [[[0, 3]], {}, {}],
+        [[[0, 2], [0, 2]], {}, {}],
+        [[], {"task": ["a"], "role": []}, {}],
+        [[[2, 3]], {name: [value] for name, value in msgspec.to_builtins(replace(row(2), node="../x")).items()}, {}],
+        [[], {}, {"views": {"pi-1": -1}}],
+        "too long",
+    ],
+)
+def test_a_malformed_delta_is_refused(content: object):
+    content = [[], {}, {"unknown": {"filler": bytes(MAX_UNPACKED_BYTES)}}] if content == "too long" else content
+    job = replace(told(TABLE, TABLE), delta=zlib.compress(msgspec.msgpack.encode(content), 1))
+    with pytest.raises(WireError, match="malformed"):
+        expanded(job, DesiredJob("j", {}, TABLE, seal=OLD))

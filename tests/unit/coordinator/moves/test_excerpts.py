@@ -1,0 +1,146 @@
+"""What each node is told of a job's table, and what a change costs."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from fog_common.runtime.machine import Peer
+from fog_common.runtime.table import Table
+from fog_common.transfer.endpoint import Address
+from fog_common.wire.messages import Desired, Placement, encode
+from fog_coordinator.moves.contacts import Contacts
+from fog_coordinator.moves.excerpts import Excerpts
+from fog_coordinator.state.effects import Tell
+from fog_learning.job.reading import job_from
+from fog_learning.methods import method_of
+from support.stand_ins import SPEC, StandIn, World
+
+
+def row(task: str, node: str, slot: int = -1, parent: str = "", layer: int = 0) -> Peer:
+    return Peer(task, task.split("-", maxsplit=1)[0], slot, node, "home", "edge", 1, 1, parent, layer)
+
+
+STAR = Placement("j", 1, "server", (row("server", "cloud"), *(row(f"trainer-{n}", f"pi-{n}", n, "server") for n in range(6))), {"server": "pi-0"})
+HEADS = tuple(row(f"aggregator-{n}", f"gw-{n}", parent="server", layer=1) for n in range(3))
+TREE = replace(STAR, tasks=(STAR.tasks[0], *HEADS, *(replace(peer, parent=f"aggregator-{peer.slot // 2}") for peer in STAR.tasks[1:])))
+RING = Placement("j", 1, "observer", (row("observer", "cloud"), *(row(f"peer-{n}", f"pi-{n}", n) for n in range(6))))
+
+
+def cut(table: Placement, method: str, before: Excerpts | None = None, **sections: Any) -> Excerpts:
+    file = job_from({**SPEC, "method": {"name": method}, **sections}, "test")
+    return Excerpts(table, Contacts(table, file, method_of(file), witnesses=0), None, before)
+
+
+def known(tables: Excerpts, node: str) -> set[str]:
+    return {peer.task for peer in tables.of(node).placement.tasks}
+
+
+def test_a_trainer_knows_itself_the_server_and_the_number_of_slots():
+    tables = cut(STAR, "fedavg")
+    assert known(tables, "pi-3") == {"server", "trainer-3"}
+    assert tables.of("pi-3").placement.slots == 6
+    assert tables.of("cloud").placement.tasks == tables.of("pi-0").placement.tasks == STAR.tasks, "the root and its buddy"
+    assert known(tables, "a-successor") == {"server"}
+
+
+def test_a_task_of_a_tree_knows_its_clusters_and_its_buddy():
+    tables = cut(replace(TREE, buddies={"aggregator-1": "pi-5"}), "fog")
+    assert known(tables, "pi-2") == {"server", "aggregator-1", "trainer-2", "trainer-3"}
+    assert known(tables, "gw-1") == {"server", *(head.task for head in HEADS), "trainer-2", "trainer-3", "trainer-5"}
+    assert "aggregator-1" in known(tables, "pi-5")
+
+
+def test_a_node_knows_all_who_may_get_its_rows():
+    tables = cut(replace(TREE, buddies={"aggregator-2": "pi-5"}), "fog", privacy={"share_samples": True})
+    assert known(tables, "pi-2") >= {head.task for head in HEADS}
+    assert "pi-5" in tables.of("pi-2").placement.places
+    assert not tables.of("pi-5").placement.partial, "it checks whose rows it may keep"
+
+
+def test_peers_that_all_talk_to_each_other_share_one_table():
+    tables = cut(RING, "gossip")
+    assert tables.of("pi-1") is tables.of("pi-4")
+    assert tables.of("pi-1").placement.tasks == RING.tasks
+
+
+def test_a_view_without_a_changed_row_is_told_to_all():
+    tables = cut(replace(STAR, view=2), "fedavg", cut(STAR, "fedavg"))
+    assert {tables.of(peer.node).placement.view for peer in STAR.tasks} == {2}
+
+
+def changed(table: Placement, nodes: list[str], dice: random.Random) -> Placement:
+    """The next view: a task has left, come back, moved or got another buddy."""
+    peer, view = dice.choice(table.tasks), table.view + 1
+    table = replace(table, view=view, fetch={})
+    match dice.randrange(6):
+        case 0:
+            return replace(table, buddies=table.buddies | {peer.task: dice.choice(table.tasks).node})
+        case 1:
+            new, table = replace(peer, node=dice.choice(nodes), since=view), replace(table, fetch={peer.task: peer.node})
+        case _:
+            new = replace(peer, incarnation=0) if peer.live else replace(peer, incarnation=view, since=view)
+    return replace(table, tasks=tuple(new if other is peer else other for other in table.tasks))
+
+
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize(("table", "method"), [(STAR, "fedavg"), (TREE, "fog"), (RING, "gossip")], ids=["star", "tree", "ring"])
+def test_hosts_that_accept_each_others_views_agree_on_the_rows_that_both_have(table: Placement, method: str, seed: int):
+    """However late their tables come; and with their newest tables, all accept each other."""
+    dice, nodes, tables = random.Random(seed), [peer.node for peer in table.tasks], None
+    told: dict[tuple[str, int], Table] = {}
+    for _ in range(25):
+        tables = cut(table, method, tables)
+        newest = {node: Table(Address(node, "home", "edge", "bulk"), 1, tables.of(node).placement) for node in nodes}
+        for node, own in newest.items():
+            assert own.placement.tasks == cut(table, method).of(node).placement.tasks
+            assert all(own.view_of(other) <= min(own.view, newest[other].view) for other in nodes)
+            told[node, own.view] = own
+        table = changed(table, nodes, dice)
+    for ((a, _), of_a), ((b, _), of_b) in itertools.combinations(told.items(), 2):
+        if of_a.has_task(b) and of_b.has_task(a) and of_a.view >= of_b.view_of(a) and of_b.view >= of_a.view_of(b):
+            assert all(of_a.peers[task] == of_b.peers[task] for task in of_a.peers.keys() & of_b.peers.keys())
+
+
+def running(nodes: int) -> World:
+    world = World(StandIn("cloud-1", "cloud", "cloud"), *(StandIn(f"pi-{n:03}") for n in range(nodes)))
+    world.run(1.0)
+    world.effects.clear()
+    world.submit()
+    world.run(3.0)
+    assert len(world.live()) == nodes + 1
+    return world
+
+
+def sent(world: World) -> list[int]:
+    """Bytes of each Desired since the last call."""
+    effects, world.effects = world.effects, []
+    return [len(encode(effect.message)) for effect in effects if isinstance(effect, Tell) and isinstance(effect.message, Desired)]
+
+
+def test_a_submit_costs_the_same_for_each_node_and_a_change_the_same_in_any_fleet():
+    submit, change = {}, {}
+    for nodes in (25, 150):
+        world = running(nodes)
+        submit[nodes] = sum(sent(world)) / nodes
+        world.nodes["pi-020"].restart_worker(world.now, "digits")
+        world.run(3.0)
+        change[nodes] = sent(world)
+        assert world.nodes["cloud-1"].jobs["digits"].placement.tasks[21].incarnation == 2
+    assert submit[150] <= 1.05 * submit[25]
+    assert len(change[150]) == len(change[25]) == 4, "the node, the root and two witnesses"
+    assert sum(change[150]) <= 1.02 * sum(change[25])
+
+
+def test_a_node_that_missed_a_change_gets_the_whole_table():
+    world = running(25)
+    root = world.nodes["cloud-1"]
+    for name, hears in (("pi-020", False), ("pi-021", True)):
+        root.up = hears
+        world.nodes[name].restart_worker(world.now, "digits")
+        world.run(3.0)
+    assert [peer.node for peer in root.jobs["digits"].placement.tasks if peer.incarnation == 2] == ["pi-020", "pi-021"]
