@@ -206,6 +206,10 @@ class Puppets:
                                 self.carried.append((route, bytes(payload)))
                             elif route.target in self.hosts and not self.deaf & {route.target, node} and route.kind == "bulk~j":
                                 self.hosts[route.target].on_frame(self.now, route, bytes(payload))
+                            elif route.plane == "cast" and node not in self.deaf:
+                                for other in sorted({each.node for each in self.peers if route.target == f"j~{each.role}"} - self.deaf - {node}):
+                                    if other in self.hosts:
+                                        self.hosts[other].on_frame(self.now, route, bytes(payload))
                             elif route.target in self.askers:
                                 self.askers[route.target].endpoint.on_frame(self.now, route, bytes(payload))
                         case _:
