@@ -3,7 +3,7 @@
     {state}/jobs/{job}/blobs/{digest}
     {state}/jobs/{job}/saves/{task}/{label}.save       (replicas of other nodes' tasks: saves/{task}/{label}.replica)
 
-The blobs of a Save are written first, then its record (fog_agent.worker.folder), each with an fsync of its folder. A torn
+The blobs of a Save are written first, then its record (fog_agent.worker.folder); then both folders are fsynced. A torn
 file is never read, because a record counts only under its final name and if all its blobs are there with their size.
 
 Names of files come from other nodes. They are made of checked values only: the hash of a blob, the id of a task, a whole number.
@@ -117,8 +117,6 @@ class JobStore:
                 self._check_room(sum(map(len, missing.values())))
             for digest, bytes_ in missing.items():
                 self._blob_files.write(digest, bytes_)
-            if missing:
-                self._blob_files.sync()
             records.write(final, saves.encode(record))
         except OSError:
             self._collect()
@@ -126,6 +124,8 @@ class JobStore:
                 folder.drop_spares()
             raise
         self._on_disk[record.task, final] = record.digests()
+        if missing:
+            self._blob_files.sync()
         records.sync()
         self._right |= record.digests()
         labels = {name: int(match[1]) for name in records.names() if (match := _RECORD.fullmatch(name))}

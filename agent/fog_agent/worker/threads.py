@@ -33,6 +33,7 @@ from fog_agent.worker.diary import Diary
 from fog_agent.worker.disk import DiskThread, Saved, SaveRefused, SaveUnfit
 from fog_agent.worker.effects import Connect, Note, Prepare, Reslot, Subscribe, Trace, Unsubscribe
 from fog_agent.worker.frames import Assign, State, Stop, WorkerSetup
+from fog_agent.worker.heap import keep_freed_memory
 from fog_agent.worker.hosting import Prepared
 from fog_agent.worker.opqueue import OpQueue
 from fog_agent.worker.rally import message_seconds
@@ -358,4 +359,5 @@ def main(fd: int) -> int:
     if isinstance(sys.stdout, io.TextIOWrapper):  # a model's own prints reach the log at once
         sys.stdout.reconfigure(line_buffering=True)
     log_to_stderr(setup.log_level, f"worker {setup.node}/{setup.job}")
+    keep_freed_memory()
     return Worker(sock, setup).run()

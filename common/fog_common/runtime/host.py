@@ -6,7 +6,7 @@ A shell (the live worker, the simulator) calls the handlers with `now` (its own 
 - `PublishFrame(topic, payload, plane)` (from the endpoint): publish the frame on the bus;
 - `Compute(...)`: run an op after all earlier ones, store outputs named in `into` with `refs.store` at once, then `on_ran` or `on_failed`;
 - `Withdraw(serial)`: do not run that op if it has not begun, then `on_withdrawn`;
-- `Persist(record)`: write the record and its blobs, one fsync, keep the labels of `shelf.kept`, then `on_persisted`, or `on_unfit`;
+- `Persist(record)`: write the record and its blobs durably, keep the labels of `shelf.kept`, then `on_persisted`, or `on_unfit`;
 - `Listen(casts)`: subscribe to the casts to these roles by these nodes, and no others;
 - `Raised(where, error)`: log the error of this program;
 - `Changed(urgent)`: the worker's report changed (see `task_states`).
@@ -41,6 +41,7 @@ from fog_common.runtime.sweep import sweep
 from fog_common.runtime.table import Table
 from fog_common.runtime.walk import refs_in
 from fog_common.transfer.endpoint import Acked, Address, Arrived, Endpoint, LetterRefused, PublishFrame
+from fog_common.transfer.letters import Output
 from fog_common.wire import topics
 from fog_common.wire.messages import DesiredJob, ReplicaState, TaskState
 from fog_common.wire.text import printable
@@ -325,7 +326,9 @@ class Host:
         """Handle letters and events until none is left."""
         hosted = self._hosted
         while True:
-            if self._take_letters(now):
+            if arrivals := self.endpoint.arrivals():
+                self._take_letters(now, arrivals)
+            if self._take_letters(now, self.endpoint.take()):
                 self._outbound.retry_refused(now)
                 continue
             if not hosted.queue:
@@ -341,10 +344,10 @@ class Host:
         if self.refs.grown:
             sweep(hosted)
 
-    def _take_letters(self, now: float) -> bool:
+    def _take_letters(self, now: float, outputs: list[Output]) -> bool:
         """Take the outputs of the endpoint; returns whether a refused letter is to be tried again."""
         hosted, retry = self._hosted, False
-        for output in self.endpoint.take():
+        for output in outputs:
             match output:
                 case PublishFrame():
                     hosted.emit(output)

@@ -206,6 +206,11 @@ class Endpoint:
         at = min(self._sender.next_timer(), self._receiver.next_timer())
         return at if at < math.inf else None
 
+    def arrivals(self) -> list[Output]:
+        """The letters among the outputs. If the host decides on them before `take`, one Ack tells of a letter's bytes and of the decision."""
+        outputs, self._receiver.outputs = self._receiver.outputs, []
+        return outputs
+
     def take(self) -> list[Output]:
         """Outputs since the last call, in order."""
         if self._online:
