@@ -43,7 +43,7 @@ def accumulate(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers
         raise OpError(f"an update of {float(numbers.get('n', n)):g} examples cannot be averaged")
     first = total is None
     if total is None:
-        total = Arrays({name: np.empty(tensor.shape) for name, tensor in add.items() if name != COUNT})
+        total = Arrays({name: _aligned(tensor.size).reshape(tensor.shape) for name, tensor in add.items() if name != COUNT})
         total[COUNT] = np.zeros(())
     _same(total, add)
     total = total.own()
@@ -56,8 +56,8 @@ def accumulate(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers
 
 def add_multiple(total: Array, tensor: Array, n: float, first: bool = False) -> None:
     """total += n · tensor; first: total = n · tensor. total: contiguous float64. A fractional n leaves the grid: its products are put back on it."""
-    scratch = np.empty(min(BLOCK, total.size))
-    for sums, part in zip(_blocks(total), _blocks(tensor), strict=True):
+    scratch = _aligned(min(BLOCK, total.size))
+    for sums, part in zip(_blocks(total)[::-1], _blocks(tensor)[::-1], strict=True):  # the check has left the end in the cache
         product = sums if first else scratch[: len(part)]
         product[:] = part
         if n == int(n):
@@ -84,6 +84,14 @@ def on_grid(weights: Arrays) -> Arrays:
 def _to_grid(steps: Array) -> Array:
     """Numbers of grid steps become the nearest values of the grid, in place."""
     return np.multiply(np.rint(steps, out=steps), 1.0 / GRID, out=steps)
+
+
+def _aligned(size: int) -> Array:
+    """Memory for so many float64; a large one begins at a cache line, so that no vector lies across two."""
+    if size < BLOCK:
+        return np.empty(size)
+    memory = np.empty(size + 8)
+    return memory[-memory.ctypes.data % 64 // 8 :][:size]
 
 
 def _blocks(tensor: Array) -> list[Array]:

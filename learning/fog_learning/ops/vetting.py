@@ -41,6 +41,8 @@ def _form(tensor: Array) -> str:
 def is_finite(tensor: Array) -> bool:
     """Whether an array holds neither NaN nor infinity.
 
-    A sum of squares is finite only if every value is. It takes one pass and no memory; `isfinite` is asked only if the sum is too large.
+    A sum of products is finite only if every factor is. With a value of one half times one of the other, each is read once, without
+    memory for a result; `isfinite` is asked only if the sum is too large.
     """
-    return (tensor.dtype == np.float32 and isfinite(np.vdot(tensor, tensor))) or bool(np.isfinite(tensor).all())
+    flat, half = tensor.reshape(-1), (tensor.size + 1) // 2
+    return (flat.dtype == np.float32 and isfinite(np.vdot(flat[:half], flat[len(flat) - half :]))) or bool(np.isfinite(flat).all())
