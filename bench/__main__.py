@@ -1,6 +1,6 @@
 """All figures, side by side in one run: a table here, bench/results/latest.json for machines.
 
-python -m bench [--rounds N] [--only rounds|fleet|averaging|split|simulation|observability|movement]
+python -m bench [--rounds N] [--only rounds|fleet|workers|averaging|split|simulation|observability|movement]
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from bench import observability
+from bench import observability, workers
 from bench.movement import scale
 from fog_common.errors import FogError
 
@@ -33,6 +33,7 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
     "sim_events": ("", 0.0, "simulator: events per CPU second, 100 nodes"),
     "sim_thousand_s": ("at most", 300.0, "simulator: CPU seconds for 1 000 nodes, 20 rounds"),
     "split_ratio": ("at least", 0.3, "steps/s of live fcddt, 4 nodes / one process, union batch"),
+    **workers.BARS,
     **observability.BARS,
     **scale.BARS,
 }
@@ -43,9 +44,9 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=40)
     parser.add_argument(
         "--only",
-        choices=("rounds", "fleet", "averaging", "split", "simulation", "observability", "movement"),
+        choices=("rounds", "fleet", "workers", "averaging", "split", "simulation", "observability", "movement"),
         default=None,
-        help="a part: round time, bytes and memory, the op, split training, the simulator, what it costs to be seen, planning of data movement",
+        help="a part: round time, bytes and memory, workers, the op, split training, the simulator, what it costs to be seen, planning of data movement",
     )
     options = parser.parse_args()
     results: dict[str, Any] = {}
@@ -57,6 +58,8 @@ def main() -> int:
         from bench import rounds
 
         results |= rounds.measure(options.rounds)
+    if options.only in (None, "workers"):
+        results |= workers.measure()
     if options.only in (None, "averaging"):
         from bench import averaging
 

@@ -92,8 +92,11 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
 
     backend: Literal["torch", "standin"] = "torch"
     """standin does not learn, and serves tests without torch."""
+    warm_spawner: bool = False
+    """Keep a process that has imported torch, and fork from it the workers that need torch: they start sooner and share its memory, which stays
+    in use between jobs. Excludes `spawner` and `worker_command`."""
     spawner: str = ""
-    """Unix socket of a `fog_agent.process.spawner` that forks workers; '' = the agent starts each worker itself."""
+    """Unix socket of such a process (`fog_agent.process.spawner`) that several agents of one machine share; '' = none."""
     worker_command: tuple[str, ...] = ()
     """Command instead of `python -m fog_agent.worker`, e.g. with nice; `--fd N` is appended. Excludes `spawner`."""
     energy: EnergyConfig = EnergyConfig()
@@ -113,6 +116,8 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
             raise ValueError("policy.day.joules: energy is not measured with `metrics: off`; leave one of them out")
         if self.spawner and self.worker_command:
             raise ValueError("worker_command: cannot be combined with `spawner`, which forks its own workers")
+        if self.warm_spawner and (self.spawner or self.worker_command):
+            raise ValueError("warm_spawner: cannot be combined with `spawner` or `worker_command`; leave one of them out")
         check_reader(self.energy.reader)
 
 

@@ -167,9 +167,9 @@ class Daemon:
                         if why := self._save_incarnations(effect):
                             unsaved.add(job)
                             self._core.on_worker_exited(job, incarnation, CANNOT_START, now, why)
-                    case do.StartWorker(job, incarnation):
+                    case do.StartWorker(job, incarnation, light):
                         if job not in unsaved:
-                            self._workers.start(job, incarnation)
+                            self._workers.start(job, incarnation, light)
                     case do.AssignWorker(job, desired):
                         self._workers.assign(job, desired)
                     case do.StopWorker(job):

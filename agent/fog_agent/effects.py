@@ -21,6 +21,8 @@ class StartWorker(Struct, frozen=True, tag=True):
 
     job: str
     incarnation: int
+    light: bool = False
+    """It needs no torch."""
 
 
 class AssignWorker(Struct, frozen=True, tag=True):

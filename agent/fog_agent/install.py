@@ -44,7 +44,7 @@ def planned(config: AgentConfig, config_path: Path, prefix: Path = Path("/")) ->
     if config.state_dir:
         raise ConfigError(f"{config_path}: state_dir: leave it out for a service, systemd gives it /var/lib/foglearn-agent")
     if config.spawner:
-        raise ConfigError(f"{config_path}: spawner: a service starts its own workers, leave it out")
+        raise ConfigError(f"{config_path}: spawner: a service starts its own workers; leave it out, or say `warm_spawner: true`")
     program = _program()
     drop_ins = SYSTEMD / f"{UNIT}.d"
     files = {SYSTEMD / UNIT: _template(UNIT).replace("/opt/foglearn/bin/fog-agent", str(program)), ETC / "agent.yaml": _text(config_path)}

@@ -321,7 +321,7 @@ class Supervisor:
         slot.reason, slot.refused, slot.killed, slot.retry_at = "", False, False, 0.0
         self._effects += [
             Say(f"worker starts job={slot.job}"),
-            StartWorker(slot.job, slot.incarnation),
+            StartWorker(slot.job, slot.incarnation, desired.light),
             AssignWorker(slot.job, desired),
         ]
         self._changed(now)

@@ -55,8 +55,8 @@ class NodeFacts(NodeLink, frozen=True, gc=True):
     cores: Whole = 1
     memory_bytes: Whole = 0
     memory_free_bytes: Whole = 0
-    torch: bool = False
-    """A torch worker can run here."""
+    torch: bool = True
+    """False: torch is not installed, so the node takes light tasks only."""
     flops: Amount | None = None
     """FLOP/s on the standard op."""
     op_s: Amount | None = None

@@ -15,7 +15,7 @@ import msgspec
 from fog_agent.config import AgentConfig
 from fog_common.energy.battery import battery_folder
 from fog_common.program.version import version
-from fog_common.telemetry.speed import Speed
+from fog_common.telemetry.speed import Speed, speed_facts
 from fog_common.wire.messages import Profile
 
 SPEED_FILE: Final = "speed.json"
@@ -71,7 +71,8 @@ def saved_speed(folder: Path) -> Speed | None:
 
 
 def save_speed(folder: Path, speed: Speed) -> None:
-    """Keep the speed for the next start of the agent, without an fsync. OSError if the disk is full."""
+    """Keep the speed for the next start of the agent, without an fsync; figures that it lacks stay. OSError if the disk is full."""
+    speed = msgspec.structs.replace(saved_speed(folder) or speed, **speed_facts(speed.gauges()))
     fresh = folder / f"{SPEED_FILE}.{os.getpid()}"
     fresh.write_bytes(msgspec.json.encode(speed))
     os.replace(fresh, folder / SPEED_FILE)
@@ -87,7 +88,7 @@ def cpu_quota(root: Path = Path("/")) -> float | None:
 
 
 def can_train(config: AgentConfig) -> bool:
-    """Whether a worker can run here. torch is looked for, not imported."""
+    """Whether a worker can train and rate here. torch is looked for, not imported."""
     return config.backend == "standin" or importlib.util.find_spec("torch") is not None
 
 

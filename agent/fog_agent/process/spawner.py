@@ -2,7 +2,7 @@
 
     python -m fog_agent.process.spawner --socket PATH        (prints `ready`; ends, with its workers, when its standard input closes)
 
-A spawner serves several agents on one machine, as in a demo; their configuration names it (`spawner:`). It stays single-threaded,
+A spawner serves one agent (`warm_spawner: true`), or several on one machine, as in a demo (`spawner: PATH`). It stays single-threaded,
 because a fork inherits the locks of other threads for ever. The protocol is in fog_agent.process.forked.
 """
 
@@ -177,7 +177,8 @@ def warm_up() -> None:
         import torch
 
         torch.set_num_threads(1)
-        importlib.import_module("fog_learning.backend.torch")
+        for module in ("backend.torch", "backend.speed", "ops.train", "ops.evaluate"):
+            importlib.import_module(f"fog_learning.{module}")
         importlib.import_module("fog_learning.methods").METHODS.load()
     gc.collect()
     gc.freeze()  # otherwise the collector touches, and so copies, every shared page

@@ -27,6 +27,7 @@ from fog_agent.config import AgentConfig
 from fog_agent.node.logfile import LINE_BYTES, LogFile
 from fog_agent.node.probes import memory_bytes
 from fog_agent.process.forked import Forked
+from fog_agent.process.warm import WarmSpawner
 from fog_agent.supervised import exit_reason
 from fog_agent.supervisor import CANNOT_START
 from fog_agent.worker import pipe
@@ -85,8 +86,10 @@ class Workers:
         self._config, self._folder, self._datasets, self._on_event = config, folder, datasets, on_event
         self._running: dict[str, _Worker] = {}
         (folder / "logs").mkdir(parents=True, exist_ok=True)
+        self._warm = WarmSpawner(folder / "spawner.sock") if config.warm_spawner else None
 
-    def start(self, job: str, incarnation: int) -> None:
+    def start(self, job: str, incarnation: int, light: bool = False) -> None:
+        """light: the worker needs no torch, so it is not forked from a spawner, whose memory it would keep."""
         config = self._config
         setup = WorkerSetup(
             node=config.node,
@@ -113,7 +116,7 @@ class Workers:
             log_level=config.log_level,
         )
         try:
-            worker = _Worker(setup, self._launch(), LogFile(self._folder, job), self._on_event)
+            worker = _Worker(setup, self._launch(light), LogFile(self._folder, job), self._on_event)
         except OSError as error:  # no file is left for its socket
             self._on_event(Ended(job, incarnation, CANNOT_START, f"cannot start: {error}"))
             return
@@ -148,9 +151,10 @@ class Workers:
         for worker in self._running.values():
             worker.kill()
 
-    def _launch(self) -> Launch:
-        if self._config.spawner:
-            return lambda sock, log_fd: Forked(self._config.spawner, sock, log_fd)
+    def _launch(self, light: bool) -> Launch:
+        spawner = self._config.spawner if self._warm is None else self._warm.socket
+        if spawner and not light:
+            return lambda sock, log_fd: Forked(spawner, sock, log_fd)
         command = list(self._config.worker_command) or [sys.executable, "-m", "fog_agent.worker"]
         return lambda sock, log_fd: _subprocess(command, sock, log_fd)
 

@@ -17,11 +17,15 @@ class Diary:
         """Task -> (its state, the time) at its last line."""
         self._problems: tuple[str, ...] = ()
         self._problems_at = -QUIET_S
+        self._started = False
 
     def notes(self, now: float, state: WorkerState) -> list[Note]:
         """The news of a report."""
         tasks = {task.task: task for task in state.tasks if task.since}
         notes = [Note(f"{name} no longer runs here") for name in self._tasks if name not in tasks]
+        if not self._started and state.phase == "ready" and "cpu_seconds" in state.counters:
+            self._started = True
+            notes.append(Note(f"started cpu_s={state.counters['cpu_seconds']:.3f}"))
         self._tasks = {name: last for name, last in self._tasks.items() if name in tasks}
         for name, task in tasks.items():
             old, at = self._tasks.get(name, (None, now))

@@ -1,4 +1,4 @@
-"""The worker's live shell: owns torch, a connection to the broker, and the threads around the core.
+"""The worker's live shell: owns the backend, a connection to the broker, and the threads around the core.
 
     python -m fog_agent.worker --fd N        (N: socket to the daemon; the worker ends when it closes)
 
@@ -28,6 +28,7 @@ from msgspec.structs import replace
 
 from fog_agent.node import probes
 from fog_agent.worker import hosting, pipe
+from fog_agent.worker.backends import first_backend
 from fog_agent.worker.core import WorkerCore
 from fog_agent.worker.diary import Diary
 from fog_agent.worker.disk import DiskThread, Saved, SaveRefused, SaveUnfit
@@ -47,7 +48,7 @@ from fog_common.runtime.effects import Compute, Persist, Withdraw
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.messages import DesiredJob
-from fog_learning.backend.base import Backend, open_backend
+from fog_learning.backend.base import Backend
 
 log = logging.getLogger(__name__)
 
@@ -244,14 +245,7 @@ class Worker:
 
         METHODS.allow(self._setup.methods)
         setup, job = self._setup, job_from(desired.spec, f"job {desired.job}")
-        backend = open_backend(
-            setup.backend,
-            job,
-            *hosting.slots_of(desired, setup.node),
-            paths=setup.datasets,
-            weights=setup.weights,
-            allow_models=setup.allow_models,
-        )
+        backend = first_backend(setup, job, desired)
         if problems := backend.preflight():
             return problems
         self._prepared = Prepared(job, backend, disk=self._store, shelf=self._store.load(), speed=self._speed_of(backend))
@@ -352,6 +346,7 @@ def _lock(path: Path) -> Any:
 
 def main(fd: int) -> int:
     """Run the worker on the socket `fd`; returns the exit code."""
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # otherwise numpy takes threads that the job was not given
     sock = socket.socket(fileno=fd)
     setup = pipe.receive(sock)
     if not isinstance(setup, WorkerSetup):

@@ -20,8 +20,8 @@ SPEED_GAUGES: Final = {
 class Speed(Struct, frozen=True):
     """Measurements of a preflight, for placement; fog_common.facts.NodeFacts describes the fields. None: not measured."""
 
-    flops: float
-    op_s: float
+    flops: float | None = None
+    op_s: float | None = None
     forward_flops: float | None = None
     message_s: float | None = None
     save_s: float | None = None
@@ -31,7 +31,13 @@ class Speed(Struct, frozen=True):
 
     def slowed(self, share: float) -> Speed:
         """The speed of a node whose ops get this share of a core."""
-        return Speed(self.flops * share, self.op_s / share, self.forward_flops and self.forward_flops * share, self.message_s, self.save_s)
+        return Speed(
+            self.flops and self.flops * share,
+            self.op_s and self.op_s / share,
+            self.forward_flops and self.forward_flops * share,
+            self.message_s,
+            self.save_s,
+        )
 
 
 def speed_facts(gauges: Mapping[str, float]) -> dict[str, Any]:

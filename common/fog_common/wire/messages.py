@@ -290,6 +290,8 @@ class DesiredJob(Struct, frozen=True):
     """Seconds of the coordinator's clock. It tells apart jobs that had the same name one after the other."""
     seal: HashOrNone = ""
     """By which the coordinator knows that spec, submitted_at, placement and user are its own, should it have to ask for them."""
+    light: bool = False
+    """The tasks for which the node's worker starts need no torch."""
     payload_bytes: Whole = 0
     """Longest message that the brokers of the job's nodes pass on; 0 = of any length, as far as is known."""
     user: Word = ""

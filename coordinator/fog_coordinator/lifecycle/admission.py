@@ -19,6 +19,7 @@ from fog_coordinator.placement.eligible import (
     short,
     short_of_memory,
     slot_task,
+    unable,
     where_of,
 )
 from fog_coordinator.placement.free import FreeTask, free_tasks, worker_bytes
@@ -70,6 +71,7 @@ def admit(now: float, book: Book, registry: Registry, rules: Rules) -> Iterator[
 
 def chosen_slots(job: Job, file: JobFile, method: Method, registry: Registry, taken: Mapping[str, str]) -> bool:
     """Give the job its slots; False: `job.why` names the lack. A method without data tasks needs none."""
+    job.heed(file, method)
     job.roster, job.why = roster(job, file, method, registry, taken)
     return bool(job.roster) or not job.why
 
@@ -84,7 +86,7 @@ def roster(job: Job, file: JobFile, method: Method, registry: Registry, taken: M
     if nodes:
         return nodes, why
     full = [name for name, reasons in against.items() if reasons and all(reason.kind == "memory" for reason in reasons)]
-    shut = merged((name, reason.text) for name, reasons in against.items() for reason in reasons if reason.kind == "record")
+    shut = merged((name, reason.text) for name, reasons in against.items() for reason in reasons if reason.kind in ("record", "torch"))
     return nodes, short_of_memory(task, job, registry, full) or "; ".join([why, *shut])
 
 
@@ -133,10 +135,20 @@ def place(job: Job, file: JobFile, method: Method, registry: Registry, taken: Ma
     if blocked:
         return QUEUED, _busy(blocked, taken)
     free = [task.role.name for task in tasks]
-    may = [known[name] for name in (named, *job.roster) if name in known and not any(barred(known[name], role, "free", job) for role in free)]
+    may = [
+        known[name]
+        for name in (named, *job.roster)
+        if name in known and not any(barred(known[name], role, "free", job) or unable(known[name], role, job) for role in free)
+    ]
     last_resort = next(iter(may), None)
     if (tasks or layers) and last_resort is None and not all(open_to.values()):
-        bars = merged((node.node, bar.text) for node in registry for role in free[:1] if (bar := barred(node, role, "free", job)) is not None)
+        free = [task.role.name for task in tasks if not open_to[task.task]]
+        bars = merged(
+            (node.node, bar.text)
+            for node in registry
+            for role in free[:1]
+            if (bar := barred(node, role, "free", job) or unable(node, role, job)) is not None
+        )
         return WAITING, "; ".join([f"no node is online that could run {free[0] if free else layers[0].name}", *bars])
     chosen = choice.choose(file, method, tasks, job.roster, known, open_to, needs, last_resort)
     if chosen.why:

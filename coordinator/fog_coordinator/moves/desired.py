@@ -204,6 +204,7 @@ class Desk:
             inputs=job.inputs,
             submitted_at=job.submitted_at,
             seal=excerpt.seal,
+            light=job.is_light(node, [peer.role for peer in tables.own(node)]),
             payload_bytes=self._lengths[job.id],
             user=job.user,
         )

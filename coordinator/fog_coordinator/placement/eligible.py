@@ -27,12 +27,12 @@ from fog_coordinator.state.nodes import Node, Registry
 from fog_coordinator.state.rules import READY, REFUSED, Rules
 from fog_coordinator.state.seats import Seat
 from fog_coordinator.state.troubles import cut
-from fog_learning.costs.demands import WORKER_BYTES
+from fog_learning.costs.demands import LIGHT_BYTES, WORKER_BYTES
 from fog_learning.costs.place import Place
-from fog_learning.job.sections import JobFile, Placing, Where
+from fog_learning.job.sections import RATER, JobFile, Placing, Where
 from fog_learning.methods.base import Method
 
-Kind = Literal["unseen", "offline", "leaving", "unheard", "busy", "record", "constraint", "memory", "refused", "data"]
+Kind = Literal["unseen", "offline", "leaving", "unheard", "busy", "record", "torch", "constraint", "memory", "refused", "data"]
 Bound = Literal["slot", "free", "tree"]
 
 
@@ -113,6 +113,7 @@ def _reasons(node: Node, task: TaskNeeds, job: Job, busy: Mapping[str, str]) -> 
     if node.node in busy:
         yield Refusal("busy", f"busy with {busy[node.node]}", job=busy[node.node])
     yield barred(node, task.role, task.bound, job)
+    yield unable(node, task.role, job)
     if task.where is not None and not admits(task.where, node):
         yield Refusal("constraint", f"not {described(task.where)} (placement)")
     yield short(node, task, job)
@@ -126,6 +127,13 @@ def barred(node: Node, role: str, bound: Bound, job: Job) -> Refusal | None:
     wanted: list[Right] = [] if bound == "slot" else ["head" if bound == "tree" else "aggregate"]
     lacking = node.lacks([*wanted, *_insight(job, role)])
     return Refusal("record", f"has no right to {' and '.join(lacking)} (`fogctl node set`)") if lacking else None
+
+
+def unable(node: Node, role: str, job: Job) -> Refusal | None:
+    """The node lacks torch or the data, and a task of this role needs it."""
+    if not node.profile.torch and role not in job.light:
+        return Refusal("torch", f"has no torch, which {role} needs")
+    return Refusal("constraint", "has no data of the job") if role == RATER and node.node not in job.roster else None
 
 
 def keeps_copies(node: Node | None, role: str, job: Job) -> bool:
@@ -161,7 +169,9 @@ def short(node: Node, task: TaskNeeds, job: Job) -> Refusal | None:
         for seat in job.seating.naming(node.node)
         if seat.task != task.task and (seat.successor == node.node or (seat.node == node.node and not seat.incarnation))
     ]
-    there = WORKER_BYTES if worker_of(job, node) is not None else 0
+    there = 0
+    if worker_of(job, node) is not None:
+        there = LIGHT_BYTES if job.is_light(node.node, [seat.role for seat in job.seats if seat.node == node.node]) else WORKER_BYTES
     need = worker_bytes([*coming, task.need, *([there] if there else [])]) - there
     return Refusal("memory", f"{need / 1e6:.0f} MB needed, {free / 1e6:.0f} MB free", need=need, free=free) if need > free else None
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_learning.costs.demands import WORKER_BYTES
+from fog_learning.costs.demands import WORKER_BYTES, interpreter_bytes
 from fog_learning.job.sections import JobFile
 from fog_learning.methods import plan_of
 from fog_learning.methods.base import Method, Role
@@ -44,4 +44,5 @@ def worker_bytes(needs: Iterable[int]) -> int:
     if not any(each):
         return 0
     full = [need or WORKER_BYTES for need in each]
-    return max(*full, sum(full) - WORKER_BYTES * (len(full) - 1))
+    shared = [interpreter_bytes(need) for need in full]
+    return sum(full) - sum(shared) + max(shared)

@@ -124,7 +124,12 @@ def memory_of(file: JobFile, method: Method) -> dict[str, int]:
         spec = model_of(file)
     except ConfigError:
         return {}
-    return {role.name: role_bytes(file, spec, role.copies, trains=role.bound == "slot") for role in method.roles if role.copies and spec.blocks}
+    light = method.light_roles(file)
+    return {
+        role.name: role_bytes(file, spec, role.copies, role.bound == "slot", role.name in light)
+        for role in method.roles
+        if role.copies and spec.blocks
+    }
 
 
 def model_of(file: JobFile, told: Told = ()) -> ModelSpec:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from functools import cached_property
 from typing import Annotated, Any
 
@@ -145,6 +146,8 @@ class Job(Struct, dict=True):
     """node -> refusal of its worker, after training has begun."""
     insight: Annotated[list[Word], Meta(max_length=FEW)] = []
     """Roles whose tasks get samples of other nodes, see Role.insight."""
+    light: Annotated[list[Word], Meta(max_length=FEW)] = []
+    """Roles whose tasks need no torch."""
     moving: IdOrNone = ""
     """Data set whose rows move between nodes of the job, see Data.moves; '' = none."""
     terms: Annotated[dict[Id, RowTerms], Meta(max_length=MANY)] = {}
@@ -205,9 +208,14 @@ class Job(Struct, dict=True):
     steady: Steady = field(default_factory=Steady)
 
     def heed(self, file: JobFile, method: Method) -> None:
-        """Note which rows of others its nodes will see."""
+        """Note which rows of others its nodes will see, and which tasks need no torch."""
+        self.light = method.light_roles(file)
         self.insight = [role.name for role in method.roles if role.insight]
         self.moving = file.data.name if file.data.moves else ""
+
+    def is_light(self, node: str, roles: Collection[str]) -> bool:
+        """Whether the node's worker needs no torch. roles: of its tasks; without any, those count for which the node is prepared."""
+        return all(role in self.light for role in roles or (seat.role for seat in self.seats if seat.successor == node))
 
     def is_stale(self, node: str, incarnation: int) -> bool:
         """Whether the worker of a node is to be replaced."""

@@ -209,7 +209,8 @@ class LocalFleet:
         """Start the process that has imported torch and forks the workers."""
         self.spawn("spawner", [sys.executable, "-m", "fog_agent.process.spawner", "--socket", str(self._spawner_socket)], stdin=subprocess.PIPE)
 
-    def start_agent(self, node: str) -> None:
+    def start_agent(self, node: str, **options: Any) -> None:
+        """options: keys of this agent's configuration alone."""
         config: dict[str, Any] = {
             "node": node,
             "tier": self.tier_of(node),
@@ -226,7 +227,7 @@ class LocalFleet:
         }
         if self._backend == "torch":
             config["spawner"] = str(self._spawner_socket)
-        config |= self._options
+        config |= self._options | options
         self.spawn(node, [sys.executable, "-m", "fog_agent.app", "run", "--config", str(self._write(node, config))])
 
     @property

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -81,6 +82,41 @@ def show(
         ],
     }
     session.out.table(data, ("block", "output", "parameters", "bytes", "FLOPs forward", "activation"), rows, "no blocks")
+
+
+@command(app, "init", connects=False)
+def init(
+    session: Session,
+    file: Annotated[Path, typer.Argument(metavar="JOB.yaml", help="The job file.")],
+    to: Annotated[Path, typer.Argument(metavar="FILE", help="A new file, NAME.safetensors.")],
+    allow_model: Annotated[list[str] | None, typer.Option(metavar="MODULE", help="Python module of your own that the job may run here.")] = None,
+) -> None:
+    """Write the first weights of a job. Named in model.weights, they let a node without torch average a module of your own."""
+    import sys
+
+    from fog_common.errors import ConfigError
+    from fog_learning.job.reading import load_job
+    from fog_learning.models import is_allowed
+
+    job = load_job(file)
+    if "import" in job.model and not is_allowed(job.model["import"], allow_model or ()):
+        raise ConfigError(f"the job runs the code of {job.model['import']}; if you trust it, say --allow-model {job.model['import']}")
+    if "" not in sys.path:
+        sys.path.append("")  # last, so that a torch.py there is not taken for torch
+    try:
+        from fog_learning.backend.stored import whole_file
+        from fog_learning.backend.torch import TorchBackend
+    except ImportError as error:
+        raise ConfigError(f"making the first weights needs torch here: {error}") from None
+    backend = TorchBackend(job, {}, 1, allow_models=allow_model or (), device="cpu")
+    content = whole_file(backend.first_arrays(), backend.untrained)
+    try:
+        with to.expanduser().open("xb") as new:
+            new.write(content)
+    except OSError as error:
+        raise ConfigError(f"cannot write {to}: {error.strerror}") from None
+    line = f"wrote {to} ({size(len(content))}); put it on every node of the job, and name it in model.weights"
+    session.out.result({"file": str(to), "size_bytes": len(content)}, [line])
 
 
 def _own_facts(spec: ModelSpec) -> tuple[tuple[BlockFacts, ...], dict[str, str]]:

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from importlib import import_module
 from typing import Any, Final, Protocol
 
+from fog_common.errors import ConfigError
 from fog_common.telemetry.speed import Speed
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import ExampleSet, Inputs
@@ -24,6 +25,7 @@ OpResult = tuple[dict[str, Any], dict[str, float]]
 
 BACKENDS: Final = {
     "torch": ("fog_learning.backend.torch", "TorchBackend"),
+    "plain": ("fog_learning.backend.plain", "PlainBackend"),
     "standin": ("fog_learning.backend.standin", "StandinBackend"),
     "shares": ("fog_learning.backend.shares", "SharesBackend"),
 }
@@ -84,7 +86,10 @@ class Backend(Protocol):
 
 
 def open_backend(name: str, job: JobFile, slots: Mapping[str, int], roster_size: int, **options: Any) -> Backend:
-    """The backend of that name (BACKENDS). options: as its class takes them. KeyError for an unknown name."""
+    """The backend of that name (BACKENDS). options: as its class takes them. KeyError for an unknown name, ConfigError without its library."""
     module, kind = BACKENDS[name]
-    backend: Backend = getattr(import_module(module), kind)(job, slots, roster_size, **options)
+    try:
+        backend: Backend = getattr(import_module(module), kind)(job, slots, roster_size, **options)
+    except ModuleNotFoundError as error:
+        raise ConfigError(f"{error.name} is not installed on this node, and its tasks need it; install it, or choose other nodes") from None
     return backend

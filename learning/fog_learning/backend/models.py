@@ -11,15 +11,15 @@ from torch import Tensor, nn
 from fog_common.errors import OpError
 from fog_learning.backend.dense import DenseNetwork
 from fog_learning.backend.device import Device
+from fog_learning.backend.outline import model_spec
 from fog_learning.backend.stored import fitted, load_weights
-from fog_learning.data.known import known_shape
 from fog_learning.data.streams import stream
 from fog_learning.job.sections import JobFile
-from fog_learning.models import ModelSpec, resolve_model
+from fog_learning.models import ModelSpec
 from fog_learning.models.build import build
 from fog_learning.models.layers import Shape
 from fog_learning.models.sources import branch, seen_shape
-from fog_learning.ops.values import Weights
+from fog_learning.ops.values import Weights, as_arrays, as_weights
 
 
 class ModuleTensors(NamedTuple):
@@ -61,7 +61,7 @@ class Models:
     def spec(self) -> ModelSpec:
         """Of the job's model on the job's data, as its first plain view has it. ConfigError or Refused."""
         if self._spec is None:
-            self._spec = resolve_model(self._job.model, *self._known(), self._allow)
+            self._spec = model_spec(self._job, self._shape, self._allow)
         return self._spec
 
     def branch(self, slot: int, first: int) -> ModelSpec:
@@ -69,14 +69,6 @@ class Models:
         the shape of its examples, and this node does not have it."""
         shape = seen_shape(self._job, self.spec, slot)
         return branch(self._job.data.view(slot), self._job.model, self.spec, shape or self._shape(slot)[0], first)
-
-    def _known(self) -> tuple[Shape | None, int | None]:
-        """(input shape, classes) of the data, as the job's model sees it; (None, None) where the job says both."""
-        if (known := known_shape(self._job.data.name, self._job.regression, self._job.data.view(self._job.data.plain))) is not None:
-            return known
-        if self._job.shape_said:
-            return None, 1 if self._job.regression else None
-        return self._shape(self._job.data.plain)
 
     @property
     def block_names(self) -> tuple[str, ...]:
@@ -104,8 +96,8 @@ class Models:
             state = module.state_dict()
             self._untrained = frozenset(state) - {key for key, each in module.named_parameters(remove_duplicate=False) if each.requires_grad}
             if name := self._job.model.get("weights"):
-                given, self.digest = load_weights(name, self._files, self._env)
-                self._first = fitted(name, given, state, self.spec.name, self._untrained)
+                stored = load_weights(name, self._files, self._env)
+                self._first, self.digest = as_weights(fitted(name, stored, as_arrays(state), self.spec.name, self._untrained)), stored.digest
             else:
                 self._first = Weights({name: tensor.detach() for name, tensor in state.items()}, frozen=True)
         return self._first

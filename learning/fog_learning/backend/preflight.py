@@ -6,7 +6,6 @@ import hashlib
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from dataclasses import replace as replaced
-from importlib import import_module
 from itertools import pairwise
 from typing import Final
 
@@ -18,6 +17,7 @@ from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import MOST_COUNTED, ExampleSet
 from fog_common.wire.tensors import layout
 from fog_learning.backend.device import Device
+from fog_learning.backend.outline import SAY_SHAPE, method_problems, shared_layout
 from fog_learning.backend.rows import FileRows
 from fog_learning.backend.tensors import TensorBackend
 from fog_learning.backend.trial import step_on_rows, step_on_zeros
@@ -26,8 +26,8 @@ from fog_learning.job.reading import shape_unsaid
 from fog_learning.job.sections import Data, GivenScale, JobFile
 from fog_learning.job.views import unequal
 from fog_learning.methods import method_of, plan_of
-from fog_learning.methods.base import ModelFacts
 from fog_learning.models.own import takes_whole
+from fog_learning.ops.row import function_of
 from fog_learning.ops.values import NAMES
 
 SHOWN: Final = 20
@@ -88,7 +88,7 @@ def _model(backend: TensorBackend, found: Findings, alone: bool, idle: bool) -> 
     except NoData as error:
         if not idle:
             raise
-        raise NoData(f"{error}; or say model.input_shape and model.classes, which a node without the data cannot know") from None
+        raise NoData(f"{error}; {SAY_SHAPE}") from None
     if not spec.factory:
         shapes = spec.parameter_shapes()
         found.layout = _layout(backend, {name: (NAMES[backend.dtype], shape) for name, shape in shapes.items()})
@@ -111,12 +111,9 @@ def _model(backend: TensorBackend, found: Findings, alone: bool, idle: bool) -> 
 
 def _layout(backend: TensorBackend, tensors: Mapping[str, tuple[str, Iterable[int]]]) -> str:
     """tensors: name -> (type, shape) of the whole model, of which the job's result may have some blocks only, or other tensors."""
-    method, plan = plan_of(backend.job)
-    if result := next((op.result for op in method.ops if op.result), ""):
-        module, _, function = result.partition(":")
-        return layout((name, NAMES[backend.dtype], shape) for name, shape in getattr(import_module(module), function)(backend).items())
-    shared = set(method.shared(plan))
-    return layout((name, *form) for name, form in tensors.items() if not shared or name.split(".")[0] in shared)
+    if result := next((op.result for op in method_of(backend.job).ops if op.result), ""):
+        return layout((name, NAMES[backend.dtype], shape) for name, shape in function_of(result)(backend).items())
+    return shared_layout(backend.job, tensors)
 
 
 # -- what a method needs of the model ----------------------------------------------------------
@@ -139,11 +136,7 @@ def _cut(backend: TensorBackend) -> None:
 
 
 def _method(backend: TensorBackend, tensors: list[str]) -> list[str]:
-    """tensors: names of the model's tensors. ConfigError or sentences if the job's method cannot train such a model."""
-    method, plan = plan_of(backend.job)
-    weighted = tuple(dict.fromkeys(tensor.split(".")[0] for tensor in tensors))
-    blocks = backend.models.block_names if method.segments is not None else ()
-    return method.preflight(ModelFacts(backend.models.spec.name, weighted, blocks), plan)
+    return method_problems(backend.job, backend.models.spec.name, tensors, backend.models.block_names if _cuts(backend) else ())
 
 
 # -- weights and data --------------------------------------------------------------------------
@@ -157,7 +150,7 @@ def _weights(backend: TensorBackend) -> list[str]:
 
 def _rates(backend: TensorBackend, slots: set[int], evaluates: bool | None) -> bool:
     """Whether the job's central evaluation happens here."""
-    return backend.job.evaluation.where == "central" and (not slots if evaluates is None else evaluates)
+    return backend.job.evaluation.where == "central" and (not slots and backend.job.evaluation.by == "root" if evaluates is None else evaluates)
 
 
 def _data(backend: TensorBackend, found: Findings, slots: set[int], evaluates: bool | None) -> list[str]:
@@ -193,7 +186,7 @@ def _data_set(backend: TensorBackend, found: Findings, name: str, rows: FileRows
         )
     if not job.regression and top >= spec.classes:
         problems.append(f"data set {dataset.name} has labels up to {top}, the model has {spec.classes} outputs; say model.classes: {top + 1} or more")
-    if rates and not len(dataset.test_y):
+    if (rates or job.evaluation.by == "trainer") and not len(dataset.test_y):
         problems.append(f"data set {dataset.name} has no test part on this node, which evaluates; say evaluation.where: federated")
     if isinstance(job.data.scale, GivenScale) and {len(job.data.scale.shift), len(job.data.scale.divide)} - {1, dataset.input_shape[0]}:
         width = dataset.input_shape[0]

@@ -6,13 +6,30 @@ import hashlib
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
-import torch
-from torch import Tensor
+import msgspec
+import numpy as np
+from msgspec import Struct
 
 from fog_common.errors import ConfigError, FogError
-from fog_learning.ops.values import Weights, decode
+from fog_common.wire import tensors
+from fog_learning.ops.arrays import Arrays, narrowed, widened
 
 SUFFIX = ".safetensors"
+UNTRAINED = "foglearn.untrained"
+"""Key of the metadata of a file that has all tensors of a model: names of those that are not trained, as JSON."""
+
+
+class StoredWeights(Struct, frozen=True):
+    arrays: Arrays
+    digest: str
+    """Of the file."""
+    untrained: frozenset[str] | None
+    """Names of the tensors that are not trained; None unless the file says that it has the whole model."""
+
+
+def whole_file(arrays: Arrays, untrained: Collection[str]) -> bytearray:
+    """Content of a file with all that a node without torch must know of a model."""
+    return arrays.encode({UNTRAINED: msgspec.json.encode(sorted(untrained)).decode()})
 
 
 def places(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> list[Path]:
@@ -22,8 +39,8 @@ def places(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> list[
     return [Path(env["FOGLEARN_DATA"]).expanduser() / f"{name}{SUFFIX}"] if env.get("FOGLEARN_DATA") else []
 
 
-def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> tuple[Weights, str]:
-    """(tensors by parameter name, digest of the file). paths: the agent's `weights:`; env: for FOGLEARN_DATA.
+def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> StoredWeights:
+    """The file of that name. paths: the agent's `weights:`; env: for FOGLEARN_DATA.
 
     ConfigError: the file is missing or malformed.
     """
@@ -38,25 +55,29 @@ def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) ->
         raise ConfigError(f"model.weights {name} {where}; put the same file on every node of the job")
     try:
         content = file.read_bytes()
-        return decode(content), hashlib.sha256(content).hexdigest()[:16]
-    except (OSError, FogError) as error:
+        untrained = msgspec.json.decode(tensors.metadata(content).get(UNTRAINED, "null"), type=frozenset[str] | None)
+        return StoredWeights(Arrays.decode(content), hashlib.sha256(content).hexdigest()[:16], untrained)
+    except (OSError, FogError, msgspec.DecodeError) as error:
         raise ConfigError(f"model.weights {name}: {file} cannot be read as safetensors: {error}") from None
 
 
-def fitted(name: str, given: Weights, state: Mapping[str, Tensor], model: str, untrained: Collection[str] = ()) -> Weights:
+def fitted(name: str, stored: StoredWeights, state: Arrays, model: str, untrained: Collection[str] = ()) -> Arrays:
     """All tensors of a model's `state`: the given ones, in its dtypes, and of blocks that the file does not have, its own.
 
-    ConfigError: a name that the model lacks, another shape, a value that is trained and not finite, no tensor at all.
+    ConfigError: a name that the model lacks, another shape, a value that is trained and not finite, no tensor at all, the whole of another model.
     """
+    given = stored.arrays
     if not given:
         raise ConfigError(f"model.weights {name} holds no tensor")
-    chosen = {key: tensor.detach() for key, tensor in state.items()}
+    chosen = dict(state)
     for key, tensor in given.items():
         if key not in state:
             raise ConfigError(f"model.weights {name} holds {key!r}, which model {model} does not have (it has {', '.join(list(state)[:4])} …)")
         if tensor.shape != state[key].shape:
             raise ConfigError(f"model.weights {name}: {key!r} has shape {tuple(tensor.shape)}, model {model} needs {tuple(state[key].shape)}")
-        if key not in untrained and tensor.is_floating_point() and not bool(torch.isfinite(tensor).all()):
+        chosen[key] = tensor if tensor.dtype == state[key].dtype else narrowed(widened(tensor), state[key].dtype)
+        if key not in untrained and not np.isfinite(chosen[key]).all():
             raise ConfigError(f"model.weights {name}: {key!r} holds values that are not finite")
-        chosen[key] = tensor.to(state[key].dtype)
-    return Weights(chosen, frozen=True)
+    if stored.untrained is not None and (given.keys() != state.keys() or stored.untrained != set(untrained)):
+        raise ConfigError(f"model.weights {name} is of another version of model {model}; write it anew with `fogctl models init`")
+    return Arrays(chosen, frozen=True)

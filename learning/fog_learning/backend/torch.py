@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -20,11 +21,12 @@ from fog_learning.backend.base import OpResult
 from fog_learning.backend.batches import Batches
 from fog_learning.backend.device import Device
 from fog_learning.backend.models import Models
+from fog_learning.backend.outline import ReadDataset, job_dataset
 from fog_learning.backend.preflight import Findings, inspect
 from fog_learning.backend.sets import NodeRows
 from fog_learning.backend.tensors import TensorBackend
-from fog_learning.data import Columns, Dataset, load_dataset
-from fog_learning.job.sections import Data, JobFile
+from fog_learning.data import load_dataset
+from fog_learning.job.sections import JobFile
 from fog_learning.methods import method_of
 from fog_learning.ops.arrays import ARRAY_TYPES, Arrays
 from fog_learning.ops.losses import LOSSES
@@ -54,7 +56,7 @@ class TorchBackend:
         threads: int | None = None,
         env: Mapping[str, str] | None = None,
         evaluates: bool | None = None,
-        read: Callable[[str, Mapping[str, str], Mapping[str, str], Columns], Dataset] = load_dataset,
+        read: ReadDataset = load_dataset,
     ) -> None:
         torch.set_num_threads(threads or job.resources.threads)
         environment = os.environ if env is None else env
@@ -62,12 +64,7 @@ class TorchBackend:
         self.loss = LOSSES[job.loss]
         self._evaluates = evaluates
         self._device = Device(job, device or "")
-
-        def limited(data: Data) -> Dataset:
-            columns = Columns(data.label, tuple(data.features), tuple(data.ignore), job.regression, data.id)
-            dataset = read(data.name, paths or {}, environment, columns)
-            return (dataset if data.local else dataset.numbered()).limited(data.train_limit, data.test_limit, job.seed)
-
+        limited = partial(job_dataset, job, read, paths or {}, environment)
         self.rows = NodeRows(job, roster_size, self._device, limited, withholds=not method_of(job).branches)
         self.batches = Batches(job, self._device, self.rows)
         self.models = Models(job, self._device, self.rows.shape, allow_models, weights, environment)
@@ -115,11 +112,12 @@ class TorchBackend:
         self.rows.assign(self.slots.values(), roster_size)
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-        """An op that the job's method names. A plain one works on the memory of the tensors."""
+        """An op that the job's method names. A plain one works on the memory of the tensors; inputs may be Arrays, too."""
         row = self._method.op(op)
+        inputs = {name: as_weights(value) if isinstance(value, Arrays) else value for name, value in inputs.items()}
         if row.engine != "plain":
             operation: Operation = function_of(row.function)
-            return operation(self, task, dict(inputs), dict(numbers))
+            return operation(self, task, inputs, dict(numbers))
         arrays = {name: as_arrays(value) if isinstance(value, dict) else value for name, value in inputs.items()}
         outputs, measured = run_plain(self, row, task, arrays, numbers)
         return {name: inputs[name] if value is arrays.get(name) else as_weights(value) for name, value in outputs.items()}, measured

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from importlib import import_module
-
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
@@ -13,6 +11,7 @@ from fog_learning.backend.tensors import TensorBackend
 from fog_learning.methods import method_of
 from fog_learning.models.own import takes_whole
 from fog_learning.models.spec import ModelSpec
+from fog_learning.ops.row import function_of
 
 
 def step_on_zeros(module: nn.Module, spec: ModelSpec, dtype: torch.dtype) -> None:
@@ -48,8 +47,7 @@ def step_on_rows(backend: TensorBackend, slot: int) -> str:
     try:
         for op in method_of(backend.job).ops:
             if op.trial:
-                module, _, function = op.trial.partition(":")
-                getattr(import_module(module), function)(small, slot)
+                function_of(op.trial)(small, slot)
         if own is not None:
             with torch.no_grad():
                 if not bool(torch.isfinite(own(x)).all()):

@@ -16,11 +16,13 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from fog_learning.job.sections import JobFile
+from fog_learning.job.sections import RATER, JobFile
 from fog_learning.models import ModelSpec
 
 WORKER_BYTES: Final = 250_000_000
 """Memory of a worker that has imported torch, without a model."""
+LIGHT_BYTES: Final = 60_000_000
+"""The same without torch."""
 UPDATE_FLOPS: Final = 8.0
 """FLOPs per parameter of an operation that touches the weights once (an optimiser step, a mean); bound by memory, hence more than its
 arithmetic."""
@@ -98,15 +100,26 @@ def worker_bytes(job: JobFile, parameters: int, activations: float, copies: floa
     return WORKER_BYTES + int(value_bytes(job) * (parameters * copies + activations))
 
 
-def role_bytes(job: JobFile, spec: ModelSpec, copies: float, trains: bool = False) -> int:
-    """Memory of a worker that holds `copies` of the whole model and, if it trains, what a batch keeps for its backward pass."""
-    return worker_bytes(job, spec.parameters, activations(spec) * job.train.batch_size * 2 if trains else 0, copies)
+def role_bytes(job: JobFile, spec: ModelSpec, copies: float, trains: bool = False, light: bool = False) -> int:
+    """Memory of a worker that holds `copies` of the whole model and, if it trains, what a batch keeps for its backward pass.
+
+    light: it needs no torch. From WORKER_BYTES on torch counts all the same, so that the number tells its interpreter (`interpreter_bytes`).
+    """
+    need = worker_bytes(job, spec.parameters, activations(spec) * job.train.batch_size * 2 if trains else 0, copies)
+    without = need - WORKER_BYTES + LIGHT_BYTES
+    return without if light and not spec.factory and without < WORKER_BYTES else need
+
+
+def interpreter_bytes(need: int) -> int:
+    """The part of a worker's memory that its tasks share."""
+    return WORKER_BYTES if need >= WORKER_BYTES else min(need, LIGHT_BYTES)
 
 
 def evaluation(job: JobFile, spec: ModelSpec, role: str, test_examples: int) -> tuple[Phase, ...]:
     """The phase of a central evaluation, with its average cost per round; () without one."""
     if job.evaluation.where != "central" or not test_examples:
         return ()
+    role = role if job.evaluation.at_root else RATER
     return (Phase(role, float(spec.flops) * test_examples, 1 + test_examples / 512, often=1 / job.evaluation.every, rates=True),)
 
 

@@ -115,6 +115,12 @@ def _check_idle(job: JobFile) -> None:
         refuse_idle(job.train, "train", ("momentum",), "adam has momentum of its own; only optimizer: sgd reads it")
     if evaluation.where != "federated":
         refuse_idle(evaluation, "evaluation", ("holdout",), f"only where: federated reads it, this is {evaluation.where}")
+    if evaluation.where != "central":
+        refuse_idle(evaluation, "evaluation", ("by",), f"only where: central reads it, this is {evaluation.where}")
+    if evaluation.by == "root":
+        refuse_idle(evaluation, "evaluation", ("wait_s",), "only by: trainer reads it")
+    elif job.data.local:
+        raise ConfigError("evaluation.by: with data.local a trainer would rate on its own rows alone; say `evaluation: {where: federated}`")
     if evaluation.where == "none":
         refuse_idle(evaluation, "evaluation", ("every", "keep_best", "keep_every"), "nothing is evaluated with where: none")
     if stragglers.late == "drop":

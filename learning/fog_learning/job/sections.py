@@ -147,6 +147,10 @@ class Stragglers(Struct, frozen=True, forbid_unknown_fields=True):
     """late: accept: an update that is older than this many rounds is dropped; a node's spool holds this many more updates."""
 
 
+RATER: Final = "rater"
+"""Role of the task that rates the model in place of the root."""
+
+
 class Evaluation(Struct, frozen=True, forbid_unknown_fields=True):
     """Evaluation of the model: by one task (central), by each node with data (federated), or none."""
 
@@ -159,6 +163,15 @@ class Evaluation(Struct, frozen=True, forbid_unknown_fields=True):
     """Keep the models of all rounds whose number is a multiple of this, at most MOST_KEPT of them; a multiple of `every`."""
     holdout: Annotated[float, Meta(gt=0, lt=1)] = 0.2
     """federated: fraction of each node's data that is held out."""
+    by: Literal["root", "trainer"] = "root"
+    """central: the job's root rates, or a task `rater` on one of the nodes with data, so that the root needs no torch."""
+    wait_s: Annotated[float, Meta(gt=0, le=86_400)] = 120.0
+    """by: trainer: seconds that the root waits for one rating; then the rounds that wait stay without theirs."""
+
+    @property
+    def at_root(self) -> bool:
+        """Whether the job's root rates the model itself."""
+        return self.where == "central" and self.by == "root"
 
 
 class Layer(Struct, frozen=True, forbid_unknown_fields=True):
@@ -220,8 +233,8 @@ class Placing(Where, frozen=True, forbid_unknown_fields=True):
             raise ValueError(f"objective: expected one of {', '.join(OBJECTIVES)}, got {self.objective!r}")
 
     def of(self, role: str) -> Where:
-        """Conditions for the tasks of a role."""
-        return self.roles.get(role, self)
+        """Conditions for the tasks of a role. Those for all do not hold for the rater, which runs on a node with data."""
+        return self.roles.get(role, Where() if role == RATER else self)
 
 
 class Privacy(Struct, frozen=True, forbid_unknown_fields=True):

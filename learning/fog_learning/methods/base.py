@@ -78,6 +78,8 @@ class Role(Struct, frozen=True):
     """free, tree: its tasks get samples, activations or labels of other nodes: only nodes with the right `see_samples` run them and keep their Saves."""
     heritable: bool = False
     """slot: a node that leaves may hand its task with its Save to a peer of its site, if the job lets samples leave their nodes."""
+    light: bool = False
+    """Its tasks run only ops that need no torch, apart from the root's central evaluation."""
 
 
 def ledger_of(job: JobFile) -> Ledger:
@@ -201,6 +203,13 @@ class Method(Struct, frozen=True):
         """The headline of jobs with one of these losses; without any: of all jobs."""
         rated = [metric for loss in losses or BY_LOSS for metric in BY_LOSS[loss]]
         return tuple(dict.fromkeys(figure for each in self.headline for figure in (rated if each == RATING else [each])))
+
+    def light_roles(self, job: JobFile) -> list[str]:
+        """Roles whose tasks need no torch in this job. Of a user's own module they know only what the file of `model.weights` says."""
+        if "import" in job.model and not job.model.get("weights"):
+            return []
+        rates = "evaluation" in self.sections and job.evaluation.at_root
+        return [role.name for role in self.roles if role.light and not (rates and role.name == self.root)]
 
     def role(self, name: str) -> Role:
         return next(role for role in self.roles if role.name == name)

@@ -25,8 +25,8 @@ COUNT_GRID: Final = 2.0**20
 """Steps per 1, for n: that of a late update is a fraction, and on this grid Σ n is exact in every order."""
 GRID: Final = 2.0**32
 """Steps per 1, for weights."""
-BLOCK: Final = 32_768
-"""Values at a time: a block in float64 stays in the second-level cache between its passes."""
+BLOCK: Final = 131_072
+"""Values at a time: a block in float64 stays in the cache between its passes. Measured with 16 Ki to 256 Ki values."""
 
 
 def accumulate(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:

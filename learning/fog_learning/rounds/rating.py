@@ -48,6 +48,12 @@ def _is_part(part: Numbers) -> bool:
     return shares and errors == targets == variances and not any(value < 0 for name, value in part.items() if name.startswith((ERROR, VARIANCE)))
 
 
+def believed(part: Numbers) -> Numbers:
+    """Another node's rating of the whole test part, without names that no rating has; {} if it is not credible."""
+    known = {name: value for name, value in part.items() if name in ("accuracy", "loss", EXAMPLES) or name.startswith((ERROR, TARGET, VARIANCE))}
+    return known if _is_part({EXAMPLES: 1.0, **known}) and all(map(credible, known.values())) else {}
+
+
 def pooled(parts: Iterable[Numbers]) -> Numbers:
     """The part of all rows of these parts together; {} if they have none. Parts with other names than most have are left out."""
     known = [part for part in parts if _is_part(part)]

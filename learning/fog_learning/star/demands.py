@@ -32,6 +32,6 @@ def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_exampl
             steps=steps,
             chosen=chosen,
             waits_for=job.stragglers.quorum,
-            memory={"trainer": role_bytes(job, spec, 4, trains=True), "server": role_bytes(job, spec, 7 + kept)},
+            memory={"trainer": role_bytes(job, spec, 4, trains=True), "server": role_bytes(job, spec, 7 + kept, light=not job.evaluation.at_root)},
         ),
     )

@@ -37,9 +37,12 @@ from msgspec import Struct
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.job.checks import refuse_idle
-from fog_learning.job.sections import JobFile
+from fog_learning.job.sections import RATER, JobFile
 from fog_learning.methods.base import ModelFacts, Role, ledger_of
 from fog_learning.ops import rows
+from fog_learning.rater import descriptor as rater
+from fog_learning.rater.remote import RemoteRating
+from fog_learning.rater.task import Rater
 from fog_learning.rounds.closing import Closing
 from fog_learning.rounds.conduct import Conduct
 from fog_learning.rounds.sampling import ClientSampler
@@ -49,8 +52,8 @@ from fog_learning.star.settings import StarSettings
 from fog_learning.star.trainer import Trainer
 from fog_learning.star.trainers import Trainers
 
-MESSAGES: Final = (RoundCall, Update, NoUpdate)
-SERVER: Final = Role("server", Server, bound="free", stateful=True, talks_to=("trainer",), casts_to=("trainer",))
+MESSAGES: Final = (RoundCall, Update, NoUpdate, *rater.MESSAGES)
+SERVER: Final = Role("server", Server, bound="free", light=True, stateful=True, talks_to=("trainer", RATER), casts_to=("trainer",))
 OPS: Final = rows("init", "train", "evaluate", "evaluate_local", "accumulate", "vet", "mean", "combine", "server_opt")
 
 
@@ -58,10 +61,18 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     """The machines keep the common settings alone, of whatever type `plan` is."""
     assert isinstance(plan, StarSettings)
     plan = StarSettings(**{name: getattr(plan, name) for name in StarSettings.__struct_fields__})
+    if peer.role == RATER:
+        return Rater()
     if peer.role == "server":
         rules, trainers = job.averaging, Trainers(ClientSampler.of(job))
         return Server(
-            plan=plan, ledger=ledger_of(job), closing=Closing(job.stragglers), rules=rules, conduct=Conduct(rules.strikes), trainers=trainers
+            plan=plan,
+            ledger=ledger_of(job),
+            closing=Closing(job.stragglers),
+            rules=rules,
+            conduct=Conduct(rules.strikes),
+            trainers=trainers,
+            remote=RemoteRating.of(job, peer),
         )
     return Trainer(plan=plan, slot=peer.slot, late=job.stragglers.late, late_rounds=job.stragglers.late_rounds)
 

@@ -36,6 +36,7 @@ from fog_common.runtime.machine import (
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.sections import Stragglers
 from fog_learning.movement.eras import Eras
+from fog_learning.rater.remote import RemoteRating, rated_remotely
 from fog_learning.rounds.closing import Closing, stale_weight
 from fog_learning.rounds.conduct import Conduct
 from fog_learning.rounds.ledger import Ledger
@@ -82,6 +83,7 @@ class Server(Machine):
     stale: int = 0
     """Rounds by which the oldest update in the open round's sum is late."""
     since: float = 0.0
+    remote: RemoteRating | None = None
     eras: Eras | None = None
     """With moving rows."""
 
@@ -93,6 +95,7 @@ class Server(Machine):
     def stragglers(self) -> Stragglers:
         return self.closing.stragglers
 
+    @rated_remotely
     def step(self, event: Event, now: float) -> list[Command]:
         if self.ledger.over:
             return []
@@ -148,7 +151,7 @@ class Server(Machine):
         if self.phase == "idle" or (self.phase == "open" and not self.trainers.live):
             return Waiting("trainers", 0, 1, (), self.since)
         if self.phase != "open":
-            return None
+            return self.remote and self.remote.waiting(self.ledger)
         who = tuple(task for task, slot in self.trainers.called.items() if not self._answered(slot))
         have = len(self.heard[self.round])
         if not have and not who:
@@ -157,7 +160,7 @@ class Server(Machine):
         return Waiting("updates", have, have + len(who), who, self.closing.opened_at, until)
 
     def note(self) -> str:
-        return "; ".join(part for part in (self.conduct.note(), few(self.rules, self.few)) if part)
+        return "; ".join(part for part in (self.conduct.note(), few(self.rules, self.few), self.remote and self.remote.note) if part)
 
     def progress(self) -> int:
         return self.ledger.shown
@@ -357,7 +360,7 @@ class Server(Machine):
         if self.eras is not None:
             self.eras.close(number, self.trainers.owners)
         # federated: the trainers of this round rated the weights of the one before
-        before = [command for command in ledger.rate(number - 1, self._federated()) if isinstance(command, Close)]
+        before = [] if self.remote else [command for command in ledger.rate(number - 1, self._federated()) if isinstance(command, Close)]
         closed = [*before, *ledger.close(record, rate=ledger.rates(number), weights=self.weights)]
         measured = [Measure("loss", record.numbers["loss"]), Measure("staleness_rounds", float(self.stale))]
         saved: list[Command] = [*closed, Save(number), *measured]

@@ -7,6 +7,7 @@ from msgspec import Struct
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import LOSS, RATING, Method, Role
+from fog_learning.rater import descriptor as rater
 from fog_learning.sharing import descriptor as sharing
 from fog_learning.sharing.keeper import RowKeeper
 from fog_learning.star import descriptor as star
@@ -35,7 +36,7 @@ METHOD = Method(
     title="Federated averaging (FedSGD, FedProx, FedOpt)",
     source="McMahan et al. 2017, Algorithm 1",
     plan=StarSettings,
-    roles=(star.SERVER, Role("trainer", Trainer, bound="slot", talks_to=("server", sharing.ROLE.name)), sharing.ROLE),
+    roles=(star.SERVER, Role("trainer", Trainer, bound="slot", talks_to=("server", sharing.ROLE.name)), sharing.ROLE, rater.role("server")),
     messages=(*star.MESSAGES, *sharing.MESSAGES),
     ops=(*star.OPS, *sharing.OPS),
     root="server",

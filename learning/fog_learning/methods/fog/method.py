@@ -49,7 +49,7 @@ from fog_learning.clusters.mixing import Mixing, Share
 from fog_learning.clusters.places import Places
 from fog_learning.clusters.tradeoff import Chooser
 from fog_learning.job.checks import refuse_idle, refuse_rule
-from fog_learning.job.sections import JobFile
+from fog_learning.job.sections import RATER, JobFile
 from fog_learning.methods.base import LOSS, RATING, Method, ModelFacts, Role, ledger_of
 from fog_learning.methods.fog.aggregator import Aggregator
 from fog_learning.methods.fog.plan import Blocks, Plan
@@ -61,6 +61,9 @@ from fog_learning.movement.eras import Eras
 from fog_learning.movement.planner import FlowPlanner
 from fog_learning.movement.settings import check_movement, may_have
 from fog_learning.ops import rows
+from fog_learning.rater import descriptor as rater
+from fog_learning.rater.remote import RemoteRating
+from fog_learning.rater.task import Rater
 from fog_learning.rounds.closing import Closing
 from fog_learning.rounds.conduct import Conduct
 from fog_learning.rounds.sampling import ClientSampler
@@ -82,6 +85,8 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         return plan.rows.planner(plan.local_steps)
     if peer.role == sharing.ROLE.name:
         return RowKeeper()
+    if peer.role == RATER:
+        return Rater()
     if peer.role == "trainer":
         stock = None if plan.rows is None else plan.rows.stock(peer.slot, plan.local_steps, job.train.rounds * plan.in_block(1))
         return Leaf(plan=plan, blocks=blocks, slot=peer.slot, member=member, stock=stock, sharer=sharing.sharer(job, peer.slot))
@@ -101,7 +106,9 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         return Aggregator(plan=plan, blocks=blocks, me=peer.task, head=head, member=member, period=plan.in_block(max(1, peer.layer)))
     if job.participation is not None:
         head.born = (0, 0, 0)  # see Line
-    return Root(plan=plan, blocks=blocks, ledger=ledger_of(job), me=peer.task, head=head, sampler=ClientSampler.of(job))
+    return Root(
+        plan=plan, blocks=blocks, ledger=ledger_of(job), me=peer.task, head=head, sampler=ClientSampler.of(job), remote=RemoteRating.of(job, peer)
+    )
 
 
 def planners(job: JobFile, plan: Struct) -> int:
@@ -163,18 +170,20 @@ METHOD = Method(
     source="Hosseinalipour et al. 2020",
     plan=Plan,
     roles=(
-        Role("server", Root, bound="free", stateful=True, copies=7, talks_to=("aggregator", "trainer")),
-        Role("aggregator", Aggregator, bound="tree", clustered=True, stateful=True, copies=7, talks_to=("server", "aggregator", "trainer")),
+        Role("server", Root, bound="free", light=True, stateful=True, copies=7, talks_to=("aggregator", "trainer", RATER)),
+        Role("aggregator", Aggregator, bound="tree", light=True, clustered=True, stateful=True, copies=7, talks_to=("server", "aggregator", "trainer")),
         Role(
             "trainer", Leaf, bound="slot", clustered=True, heritable=True, copies=4, talks_to=("server", "aggregator", "trainer", "planner", "keeper")
         ),
-        Role("planner", FlowPlanner, bound="free", count=planners, talks_to=("trainer",)),
+        Role("planner", FlowPlanner, bound="free", light=True, count=planners, talks_to=("trainer",)),
         sharing.ROLE,
+        rater.role("server"),
     ),
     messages=(
         *(Call, Lacking, PassOn, Passed, Unserved, Ready, Contribution, NoContribution, Neighbours, Settled, More, Pull, Stuck, Share),
         *movement.MESSAGES,
         *sharing.MESSAGES,
+        *rater.MESSAGES,
     ),
     ops=(
         *rows("init", "train", "evaluate", "accumulate", "vet", "mean", "combine", "pair", "mix", "settle", "join", "sketch", "spread"),

@@ -29,6 +29,7 @@ from fog_learning.clusters.cohort import Cohort
 from fog_learning.clusters.head import ClusterHead
 from fog_learning.clusters.messages import Contribution, Lacking, NoContribution, Ready, Settled, Stuck, Unserved
 from fog_learning.methods.fog.plan import Blocks, Plan
+from fog_learning.rater.remote import RemoteRating, rated_remotely
 from fog_learning.rounds.alarm import Alarm
 from fog_learning.rounds.ledger import Ledger
 from fog_learning.rounds.rating import rated_numbers
@@ -48,7 +49,9 @@ class Root(Alarm, kw_only=True):
     base: Ref | None = None
     """deep: the newest whole model; `weights` after a round that averaged all blocks."""
     since: float = 0.0
+    remote: RemoteRating | None = None
 
+    @rated_remotely
     def react(self, event: Event, now: float) -> list[Command]:
         if self.ledger.over:
             return []
@@ -95,12 +98,12 @@ class Root(Alarm, kw_only=True):
         return (self.head.wakes_at(),) if self.phase == "running" else ()
 
     def note(self) -> str:
-        return self.head.note()
+        return "; ".join(part for part in (self.head.note(), self.remote and self.remote.note) if part)
 
     def waiting(self, now: float) -> Waiting | None:
         if self.phase == "idle":
             return Waiting("nodes", 0, 1, (), self.since)
-        return self.head.waiting() if self.phase == "running" else None
+        return self.head.waiting() if self.phase == "running" else self.remote and self.remote.waiting(self.ledger)
 
     def progress(self) -> int:
         return self.ledger.round

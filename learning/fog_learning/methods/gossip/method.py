@@ -40,18 +40,23 @@ from fog_common.runtime.machine import Machine, Peer
 from fog_learning.clusters.messages import Consensus
 from fog_learning.clusters.mixing import Mixing, Share
 from fog_learning.job.checks import refuse_rule
-from fog_learning.job.sections import JobFile
+from fog_learning.job.sections import RATER, JobFile
 from fog_learning.methods.base import LOSS, RATING, Method, Role, ledger_of
 from fog_learning.methods.gossip.messages import AskModel, Halted, Here, Model, Plan, Report, Silent, Told
 from fog_learning.methods.gossip.observer import Observer
 from fog_learning.methods.gossip.peer import GossipPeer
 from fog_learning.ops import rows
+from fog_learning.rater import descriptor as rater
+from fog_learning.rater.remote import RemoteRating
+from fog_learning.rater.task import Rater
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     assert isinstance(plan, Plan)
+    if peer.role == RATER:
+        return Rater()
     if peer.role == "observer":
-        return Observer(ledger=ledger_of(job), seed=job.seed)
+        return Observer(ledger=ledger_of(job), seed=job.seed, remote=RemoteRating.of(job, peer))
     mixing = Mixing(clip=job.averaging.clip or 0.0)
     return GossipPeer(plan=plan, me=peer.task, slot=peer.slot, seed=job.seed, rounds=job.train.rounds, mixing=mixing)
 
@@ -75,10 +80,11 @@ METHOD = Method(
     source="Lian et al. 2017, Algorithm 1; tracking: Liu et al. 2023, Algorithm 1",
     plan=Plan,
     roles=(
-        Role("observer", Observer, bound="free", stateful=True, copies=2, talks_to=("peer",)),
+        Role("observer", Observer, bound="free", light=True, stateful=True, copies=2, talks_to=("peer", RATER)),
         Role("peer", GossipPeer, bound="slot", heritable=True, copies=6, talks_to=("peer", "observer"), casts_to=("peer",)),
+        rater.role("observer"),
     ),
-    messages=(Here, Silent, Model, Share, Report, Halted, AskModel, Told),
+    messages=(Here, Silent, Model, Share, Report, Halted, AskModel, Told, *rater.MESSAGES),
     ops=rows("init", "train", "track", "evaluate", "pair", "mix", "settle", "sketch", "spread"),
     root="observer",
     build=build,

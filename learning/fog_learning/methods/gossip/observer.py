@@ -31,6 +31,7 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_learning.methods.gossip.messages import AskModel, Halted, Report, Told
+from fog_learning.rater.remote import RemoteRating, rated_remotely
 from fog_learning.rounds.ledger import Ledger
 from fog_learning.rounds.rating import credible, rated_numbers
 
@@ -57,6 +58,7 @@ class Observer(Machine):
     """round -> the peer whose model is rated; '' if there was no peer to ask."""
     result: Ref | None = None
     since: float = 0.0
+    remote: RemoteRating | None = None
 
     @property
     def round(self) -> int:
@@ -68,9 +70,13 @@ class Observer(Machine):
         self._know(roster)
         if not self.round or not self.peers:
             return [Finish(why=f"{why}; there was no model yet")]
+        if self.remote is not None:
+            self.remote.meet(roster)
+            self.remote.requests = []
         self.ledger.rounds, self.asked = self.round, {}
         return [*self.ledger.reopen(self.round, now), *self._ask(self.round)]
 
+    @rated_remotely
     def step(self, event: Event, now: float) -> list[Command]:
         if self.ledger.over:
             return []
@@ -122,10 +128,15 @@ class Observer(Machine):
         return []
 
     def waiting(self, now: float) -> Waiting | None:
+        if self.remote is not None and (rating := self.remote.waiting(self.ledger)) is not None:
+            return rating
         if not self.peers:
             return Waiting("peers", 0, 1, (), self.since)
         behind = tuple(name for name, number in self.peers.items() if number <= self.round)
         return Waiting(f"round {self.round + 1} of all peers", len(self.peers) - len(behind), len(self.peers), behind, self.since)
+
+    def note(self) -> str:
+        return "" if self.remote is None else self.remote.note
 
     def progress(self) -> int:
         return self.round

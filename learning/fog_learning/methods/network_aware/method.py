@@ -15,6 +15,7 @@ from fog_learning.movement.descriptor import COST, MESSAGES, OPS
 from fog_learning.movement.eras import Eras
 from fog_learning.movement.planner import FlowPlanner
 from fog_learning.movement.settings import Movement, RowPlan, check_movement, may_have
+from fog_learning.rater import descriptor as rater
 from fog_learning.star import descriptor as star
 from fog_learning.star.server import Server
 from fog_learning.star.settings import StarSettings
@@ -64,7 +65,8 @@ METHOD = Method(
     roles=(
         star.SERVER,
         Role("trainer", Trainer, bound="slot", talks_to=("server", "trainer", "planner")),
-        Role("planner", FlowPlanner, bound="free", count=planners, talks_to=("trainer",)),
+        Role("planner", FlowPlanner, bound="free", light=True, count=planners, talks_to=("trainer",)),
+        rater.role("server"),
     ),
     messages=(*star.MESSAGES, *MESSAGES),
     ops=(*star.OPS, *OPS),

@@ -1,0 +1,48 @@
+"""The backend with which a live worker begins: the plain one if its tasks need no torch."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import os
+from importlib.util import find_spec
+from typing import Any, Final
+
+from fog_agent.worker.frames import WorkerSetup
+from fog_agent.worker.hosting import slots_of
+from fog_common.wire.messages import DesiredJob
+from fog_learning.backend.base import Backend, open_backend
+from fog_learning.job.sections import JobFile
+
+log = logging.getLogger(__name__)
+
+UNFIT: Final = 4
+"""Exit code of a light worker that cannot run a task which came later."""
+
+
+def first_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
+    """Before its preflight. ConfigError without a library or a file that it needs."""
+    gc.disable()  # imports make many objects, and all of them stay
+    try:
+        return _chosen(setup, job, desired)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
+    slots = slots_of(desired, setup.node)
+    options: dict[str, Any] = {"paths": setup.datasets, "weights": setup.weights, "allow_models": setup.allow_models}
+    if desired.light and setup.backend == "torch" and find_spec("numpy") is not None:
+        from fog_learning.backend.plain import PlainBackend
+
+        plain = PlainBackend(job, *slots, on_unfit=_end, **options)
+        if plain.knows_model or find_spec("torch") is None:
+            return plain
+    return open_backend(setup.backend, job, *slots, **options)
+
+
+def _end(why: str) -> None:
+    """End the worker, since a failed op would end the job. The next one refuses in its preflight, and the coordinator moves the task on."""
+    log.error("cannot run a task that moved here: %s", why)
+    os._exit(UNFIT)

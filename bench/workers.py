@@ -1,0 +1,64 @@
+"""What a worker costs: processor time from the start of its process until it is ready, and the memory of a server that only averages.
+
+The job is that of bench/rounds.py. In the cold fleet each agent starts its own worker, as on real machines; in the warm one a spawner forks
+those that need torch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import statistics
+import tempfile
+import time
+from pathlib import Path
+from typing import Any, Final
+
+from bench.rounds import JOB, NODES
+from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
+
+BARS: Final[dict[str, tuple[str, float, str]]] = {
+    "server_rss_mb": ("at most", 90.0, "peak memory of FedAvg's server worker without central rating, MB"),
+    "torch_start_s": ("at most", 2.5, "CPU seconds from start to ready of a worker that needs torch"),
+    "light_start_s": ("at most", 0.5, "CPU seconds from start to ready of a worker that does not"),
+    "first_round_s": ("", 0.0, "seconds from submit to the first closed round, 5 workers on this machine"),
+}
+ROUNDS: Final = 60
+LIMIT_S: Final = 300.0
+
+
+def measure() -> dict[str, dict[str, Any]]:
+    """The figures of BARS, each with `value` and its parts."""
+    cold, warm = _run({"spawner": ""}), _run({})
+    light = [cold["light_s"], warm["light_s"]]
+    return {
+        "server_rss_mb": {"value": max(cold["VmHWM"] + warm["VmHWM"]), "median": statistics.median(cold["VmRSS"] + warm["VmRSS"])},
+        "torch_start_s": {"value": statistics.median(cold["torch_s"]), "max": max(cold["torch_s"]), "warm": statistics.median(warm["torch_s"])},
+        "light_start_s": {"value": statistics.median(light), "max": max(light)},
+        "first_round_s": {"value": cold["first_s"], "warm": warm["first_s"]},
+    }
+
+
+def _run(options: dict[str, Any]) -> dict[str, Any]:
+    """One job on a new fleet. options: of its agents."""
+    with (
+        tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
+        LocalFleet(Path(folder), NODES, broker="mosquitto", log_level="INFO", agent_options=options) as fleet,
+        fleet.client() as client,
+    ):
+        fleet.wait_for_nodes(client, NODES + 1)
+        figures: dict[str, Any] = {"VmHWM": [], "VmRSS": []}
+        began = time.monotonic()
+        job = client.request("job.submit", spec={**JOB, "train": {**JOB["train"], "rounds": ROUNDS}})["job"]
+        while (status := client.request("job.status", job=job))["state"] != "finished":
+            if status["state"] in ("failed", "cancelled") or time.monotonic() > began + LIMIT_S:
+                raise SystemExit(f"bench: the job did not finish: {status['state']}: {status['why'] or status['line']}")
+            if status["history"]:
+                figures.setdefault("first_s", time.monotonic() - began)
+                for pid in fleet.workers_of(CLOUD_NODE):
+                    with contextlib.suppress(OSError):  # it has just ended
+                        for name, kib in re.findall(r"(VmHWM|VmRSS):\s+(\d+)", Path(f"/proc/{pid}/status").read_text()):
+                            figures[name].append(int(kib) * 1024 / 1e6)
+            time.sleep(0.1)
+        light_s, *torch_s = (float(re.findall(r"started cpu_s=(\S+)", fleet.worker_log(node, job))[0]) for node in (CLOUD_NODE, *fleet.agents))
+    return {**figures, "light_s": light_s, "torch_s": torch_s}

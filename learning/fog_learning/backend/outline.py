@@ -1,0 +1,46 @@
+"""The outline of a job's model, which every backend finds out in the same way: its spec on the job's data, the layout of its result. No torch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final
+
+from fog_common.wire.tensors import layout
+from fog_learning.data import Columns, Dataset
+from fog_learning.data.known import known_shape
+from fog_learning.job.sections import Data, JobFile
+from fog_learning.methods import plan_of
+from fog_learning.methods.base import ModelFacts
+from fog_learning.models import ModelSpec, Shape, resolve_model
+
+ReadDataset = Callable[[str, Mapping[str, str], Mapping[str, str], Columns], Dataset]
+"""As fog_learning.data.load_dataset."""
+SAY_SHAPE: Final = "or say model.input_shape and model.classes, which a node without the data cannot know"
+
+
+def job_dataset(job: JobFile, read: ReadDataset, paths: Mapping[str, str], env: Mapping[str, str], data: Data) -> Dataset:
+    """The data set that a `data` section names, as the job limits it. DataError if this node does not have it."""
+    dataset = read(data.name, paths, env, Columns(data.label, tuple(data.features), tuple(data.ignore), job.regression, data.id))
+    return (dataset if data.local else dataset.numbered()).limited(data.train_limit, data.test_limit, job.seed)
+
+
+def model_spec(job: JobFile, shape: Callable[[int], tuple[Shape, int]], allow: Sequence[str] | None) -> ModelSpec:
+    """The job's model on its first plain view. shape: slot -> (input shape, classes) of the data here, asked only if neither the name of the
+    data set nor the job tells them. allow and errors: as of resolve_model."""
+    known = known_shape(job.data.name, job.regression, job.data.view(job.data.plain))
+    if known is None and job.shape_said:
+        return resolve_model(job.model, None, 1 if job.regression else None, allow)
+    return resolve_model(job.model, *(known or shape(job.data.plain)), allow)
+
+
+def shared_layout(job: JobFile, tensors: Mapping[str, tuple[str, Iterable[int]]]) -> str:
+    """Layout of the blocks that the job's result has. tensors: name -> (type, shape) of the whole model."""
+    method, plan = plan_of(job)
+    shared = set(method.shared(plan))
+    return layout((name, *form) for name, form in tensors.items() if not shared or name.split(".")[0] in shared)
+
+
+def method_problems(job: JobFile, model: str, tensors: Iterable[str], blocks: tuple[str, ...] = ()) -> list[str]:
+    """ConfigError or sentences if the job's method cannot train a model with tensors of these names. blocks: as in ModelFacts."""
+    method, plan = plan_of(job)
+    return method.preflight(ModelFacts(model, tuple(dict.fromkeys(tensor.split(".")[0] for tensor in tensors)), blocks), plan)

@@ -1,0 +1,17 @@
+"""Parts of the descriptor of every method whose root may leave the rating to a node with data (`evaluation.by: trainer`)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from fog_learning.job.sections import RATER
+from fog_learning.methods.base import Role
+from fog_learning.rater.messages import ModelRated, RateModel
+from fog_learning.rater.task import Rater
+
+MESSAGES: Final = (RateModel, ModelRated)
+
+
+def role(root: str) -> Role:
+    """root: the role for which it rates."""
+    return Role(RATER, Rater, bound="free", count=lambda job, plan: int(job.evaluation.by == "trainer"), talks_to=(root,))

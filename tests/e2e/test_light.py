@@ -1,0 +1,91 @@
+"""Light workers on a live fleet: a cloud node on which torch cannot be imported, an agent's warm spawner, a rating root that moves."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+from fog_sim.costs import torch_backend
+from fog_sim.links import PRESETS
+from fog_sim.world import Simulation
+from fogctl.app import run
+from fogctl.client import Client
+from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
+
+JOB: dict[str, Any] = {
+    "name": "light",
+    "method": {"name": "fedavg", "local_steps": 2, "server_optimizer": "adam", "server_lr": 0.01},
+    "model": {"name": "mlp", "hidden": [8]},
+    "data": {"name": "digits"},
+    "train": {"rounds": 3},
+    "evaluation": {"by": "trainer"},
+}
+OWN = "support.odd_modules:BatchNormed"
+TESTS = str(Path(__file__).parents[1])
+
+
+def until(holds: Callable[[], Any]) -> Any:
+    end = time.monotonic() + 120.0
+    while not (value := holds()):
+        assert time.monotonic() < end
+        time.sleep(0.1)
+    return value
+
+
+def after(client: Client, job: str, rounds: float = 1e9) -> dict[str, Any]:
+    """The status once the job has finished, or closed so many rounds."""
+    status = until(
+        lambda: (now := client.request("job.status", job=job)) and (now["state"] in ("finished", "failed") or now["round"] >= rounds) and now
+    )
+    assert status["state"] != "failed", status["why"]
+    return status
+
+
+def test_a_node_without_torch_serves_a_trainer_with_a_warm_spawner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    own, first = {**JOB, "name": "own", "model": {"import": OWN}}, str(tmp_path / "first.safetensors")
+    (tmp_path / "own.yaml").write_text(json.dumps(own))
+    assert run(["models", "init", str(tmp_path / "own.yaml"), first, "--allow-model", OWN]) == 0
+    (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['torch'] = None\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with LocalFleet(tmp_path / "fleet", 1, start_agents=False, agent_options={"weights": {"first": first}}) as fleet, fleet.client() as client:
+        fleet.start_agent(CLOUD_NODE)
+        monkeypatch.setenv("PYTHONPATH", TESTS)
+        fleet.start_agent("agent-1", spawner="", warm_spawner=True, allow_models=[OWN], log_level="INFO")
+        fleet.wait_for_nodes(client, 2)
+        spawner = psutil.Process(int(until(lambda: re.search(r"spawner ready pid=(\d+)", fleet.log("agent-1")))[1]))
+        for simulated, live in ((JOB, JOB), (own, {**own, "model": {"import": OWN, "weights": "first"}})):
+            job = client.request("job.submit", spec=live)["job"]
+            world = Simulation(1, PRESETS["lan"], lambda *job: torch_backend(*job, allow_models=(OWN,)))
+            expected, status = world.run(world.submit({**simulated, "evaluation": {}}), 60.0), after(client, job)
+            assert (status["digest"], status["accuracy"]) == (expected["digest"], expected["accuracy"])
+            assert {task["task"]: task["node"] for task in status["tasks"]}["server"] == CLOUD_NODE
+        until(lambda: spawner.cpu_times().children_user > 0)
+        fleet.kill("agent-1")
+        until(lambda: not os.path.exists(f"/proc/{spawner.pid}/exe"))
+
+
+@pytest.mark.slow
+def test_a_root_that_rates_moves_to_a_light_worker(tmp_path: Path):
+    def has_torch(pid: int) -> bool:
+        return "libtorch" in Path(f"/proc/{pid}/maps").read_text()
+
+    with LocalFleet(tmp_path, 2) as fleet, fleet.client() as client:
+        fleet.start_agent("fog-1", tier="fog")
+        fleet.wait_for_nodes(client, 4)
+        tree = {"method": {"name": "fog", "mode": "vertical"}, "topology": {"layers": [{"on": "fog"}]}, "train": {"rounds": 10_000}, "evaluation": {}}
+        job = client.request("job.submit", spec={**JOB, **tree})["job"]
+        after(client, job, 2)
+        (worker,) = fleet.workers_of("fog-1")
+        assert not has_torch(worker)
+        client.request("node.drain", node=CLOUD_NODE)
+        until(lambda: has_torch(worker))
+        assert after(client, job, after(client, job, 0)["round"] + 20)["history"][-1]["accuracy"] > 0.1
+        assert fleet.workers_of("fog-1") == [worker]

@@ -1,0 +1,99 @@
+"""A root without torch whose models a node with data rates: placement, the same figures, and a rater that is lost, silent or lies."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError
+from fog_common.runtime.machine import Command, Delivered, Event, Send
+from fog_learning.job.reading import job_from
+from fog_learning.rater.messages import ModelRated
+from fog_learning.rater.task import Rater
+from fog_sim.campaign import chaos
+from fog_sim.costs import OpenBackend, shares_backend, torch_backend
+from fog_sim.faults import Fault, Kind, Schedule
+from fog_sim.world import Simulation
+
+ELSEWHERE = {"by": "trainer"}
+
+
+def spec_of(method: str = "fedavg", rounds: int = 3, **evaluation: Any) -> dict[str, Any]:
+    common = {"name": "j", "model": {"name": "mlp", "hidden": [4]}, "data": {"name": "digits"}}
+    return {**common, "method": {"name": method, "local_steps": 1}, "train": {"rounds": rounds}, "evaluation": evaluation}
+
+
+def fleet(backend: OpenBackend = shares_backend, without_torch: tuple[str, ...] = ("cloud-1",), **facts: Any) -> Simulation:
+    world = Simulation(3, chaos.SLOW, backend, seed=1)
+    for name in without_torch:
+        node = world.nodes[name]
+        node.profile = replace(node.profile, torch=False, **facts)
+    return world
+
+
+def places(world: Simulation) -> dict[str, str]:
+    return {seat.task: seat.node for seat in world.coordinator.core.book["j"].job.seats}
+
+
+def ratings(world: Simulation, spec: dict[str, Any], *faults: Fault) -> list[float | None]:
+    job = world.submit(spec)
+    world.inject(Schedule(list(faults)))
+    status = world.run(job, 600.0)
+    assert (status["state"], len(status["history"])) == ("finished", spec["train"]["rounds"]), status["line"]
+    return [record.get("accuracy") for record in status["history"]]
+
+
+@pytest.mark.parametrize("method", ["fedavg", "fog", "gossip"])
+def test_a_trainer_rates_as_the_root_would(method: str):
+    here, there = fleet(torch_backend, ()), fleet(torch_backend)
+    usual, remote = ratings(here, spec_of(method)), ratings(there, spec_of(method, **ELSEWHERE))
+    assert None not in remote
+    assert remote[-1] == usual[-1] and (method == "gossip" or remote == usual)  # a peer hands out the model that it has when it is asked
+    assert here.coordinator.results == there.coordinator.results
+    assert places(there) == {**places(here), "rater": "node-1"}
+
+
+def test_a_node_without_torch_neither_trains_nor_rates():
+    world = fleet(without_torch=("cloud-1", "node-1"))
+    ratings(world, spec_of())
+    assert set(places(world).values()) == {"node-2", "node-3"}
+    world = fleet(without_torch=("node-1", "node-2", "node-3"))
+    assert "has no torch, which trainer needs" in world.run(world.submit(spec_of()), 5.0)["line"]
+
+
+def test_a_light_server_fits_where_torch_would_not():
+    world = fleet(memory_bytes=100_000_000, memory_free_bytes=100_000_000)
+    ratings(world, {**spec_of(**ELSEWHERE), "placement": {"tier": ["cloud"], "roles": {"rater": {"names": ["node-3"]}}}})
+    assert (places(world)["server"], places(world)["rater"]) == ("cloud-1", "node-3")
+
+
+@pytest.mark.parametrize(("kind", "node"), [("kill_agent", "node-1"), ("leave", "node-1"), ("kill_worker", "node-1"), ("kill_worker", "cloud-1")])
+def test_ratings_outlive_the_rater_and_the_root(kind: Kind, node: str):
+    spec = {**spec_of(rounds=12, **ELSEWHERE), "stragglers": {"quorum": 0.5}}
+    assert None not in ratings(fleet(), spec, Fault(8.0, kind, node, 1e4))
+
+
+@pytest.mark.parametrize(
+    "answer", [{"ticket": (0, 0), "part": {"accuracy": 1.0}}, {"part": {"accuracy": 7.0}}, {"part": {"error/0": -1.0}}, {"why": "no"}]
+)
+def test_a_hostile_rater_costs_only_the_ratings(answer: dict[str, Any], monkeypatch: pytest.MonkeyPatch):
+    def step(rater: Rater, event: Event, now: float) -> list[Command]:
+        return [Send(event.sender, ModelRated(**{"ticket": event.message.ticket, **answer}))] if isinstance(event, Delivered) else []
+
+    monkeypatch.setattr(Rater, "step", step)
+    assert set(ratings(fleet(), spec_of(rounds=12, wait_s=30, **ELSEWHERE))) == {None}
+
+
+@pytest.mark.parametrize(
+    ("changes", "why"),
+    [
+        ({"method": {"name": "fcddt", "cut": 1}}, "rates at its root only"),
+        ({"data": {"name": "digits", "local": True}}, "its own rows alone"),
+        ({"evaluation": {"where": "none", **ELSEWHERE}}, "only where: central"),
+    ],
+)
+def test_jobs_that_cannot_have_a_rater_are_refused(changes: dict[str, Any], why: str):
+    with pytest.raises(ConfigError, match=why):
+        job_from({**spec_of(**ELSEWHERE), **changes})
