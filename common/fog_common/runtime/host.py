@@ -369,6 +369,7 @@ class Host:
         return retry
 
     def _end_op(self, now: float, compute: Compute, event: Ran | Failed) -> None:
+        self.refs.spend(compute.refs.values())
         task = self._hosted.tasks.get(compute.task)
         if task is not None and task.epoch == compute.epoch and task.computing.pop(compute.serial, None) is not None:
             if compute.serial in task.cancelled:

@@ -82,12 +82,19 @@ class Refs:
         self._one_time = 0
         self._invented = 0
         self._swept = (0, 0)  # entries and bytes left by the last sweep
+        self._spent_bytes = 0  # of blobs that were made, or that ops have read, since then
 
     @property
     def grown(self) -> bool:
-        """Whether enough entries or bytes arrived since the last sweep to be worth a walk over all tasks."""
+        """Whether enough entries or bytes arrived or were used up since the last sweep to be worth a walk over all tasks."""
         entries, size = self._swept
+        if self._spent_bytes > (2 << 20) + (32 << 10) * entries:
+            return True
         return len(self._values) + len(self.blobs) > 2 * entries + 8 or self.blobs.size_bytes > 1.5 * size + (8 << 20)
+
+    def spend(self, refs: Iterable[Ref]) -> None:
+        """An op on these refs has ended, so their bytes may be needed no more."""
+        self._spent_bytes += sum(ref.size for ref in refs if isinstance(ref, Blob))
 
     def invent(self) -> Handle:
         self._invented += 1
@@ -126,6 +133,7 @@ class Refs:
         blob = Blob(digest, len(content))
         self.blobs.put(digest, content)
         self._encoded[key] = blob
+        self._spent_bytes += blob.size  # it usually replaces an older one
         return blob
 
     def _lasting(self, once: Blob) -> Blob:
@@ -152,6 +160,7 @@ class Refs:
             self._encoded.pop(key, None)
         live = digests | {self._encoded[key].digest for key in handles if key in self._encoded}
         self.blobs.keep_only(live)
+        self._spent_bytes = 0
         self._swept = (len(self._values) + len(self.blobs) + peers // 8, self.blobs.size_bytes)
 
     def __len__(self) -> int:

@@ -68,24 +68,38 @@ def size_bytes(dtype: str, shape: Iterable[int]) -> int:
 
 def pack(entries: Iterable[tuple[str, str, Iterable[int], Buffer]], metadata: dict[str, str] | None = None) -> bytearray:
     """Tensors as one blob, in the given order. entries: (name, dtype, shape, raw bytes), each copied once. ValueError if one does not fit its shape."""
+    views = [(name, dtype, list(shape), _bytes(buffer)) for name, dtype, shape, buffer in entries]
+    head, sizes = _head((entry[:3] for entry in views), metadata)
+    for (name, dtype, shape, view), size in zip(views, sizes, strict=True):
+        if size != len(view):
+            raise ValueError(f"tensor {name!r}: {dtype} {shape} is {size} B, its buffer has {len(view)} B")
+    return bytearray().join((head, *(entry[3] for entry in views)))
+
+
+def zeros(entries: Iterable[tuple[str, str, Iterable[int]]]) -> bytearray:
+    """A blob of tensors (name, dtype, shape) that are to be written in place. ValueError as of pack()."""
+    head, sizes = _head(entries, None)
+    blob = bytearray(len(head) + sum(sizes))
+    blob[: len(head)] = head
+    return blob
+
+
+def _head(entries: Iterable[tuple[str, str, Iterable[int]]], metadata: dict[str, str] | None) -> tuple[bytes, list[int]]:
+    """(all that stands before the buffers, bytes of each buffer)."""
     header: dict[str, Any] = {} if metadata is None else {METADATA: metadata}
-    buffers: list[memoryview] = []
-    end = 0
-    for name, dtype, lengths, buffer in entries:
+    sizes, end = [], 0
+    for name, dtype, lengths in entries:
         shape = list(lengths)
-        view = _bytes(buffer)
         if name in header or name == METADATA:
             raise ValueError(f"tensor {name!r} is named twice or has a reserved name")
         if dtype not in ITEM_BYTES:
             raise ValueError(f"tensor {name!r} has dtype {dtype!r}; allowed: {', '.join(ITEM_BYTES)}")
-        if size_bytes(dtype, shape) != len(view):
-            raise ValueError(f"tensor {name!r}: {dtype} {shape} is {size_bytes(dtype, shape)} B, its buffer has {len(view)} B")
-        header[name] = {"dtype": dtype, "shape": shape, "data_offsets": [end, end + len(view)]}
-        buffers.append(view)
-        end += len(view)
+        sizes.append(size_bytes(dtype, shape))
+        header[name] = {"dtype": dtype, "shape": shape, "data_offsets": [end, end + sizes[-1]]}
+        end += sizes[-1]
     text = msgspec.json.encode(header)
     text += b" " * (-len(text) % _ALIGN)
-    return bytearray().join((_LENGTH.pack(len(text)), text, *buffers))
+    return _LENGTH.pack(len(text)) + text, sizes
 
 
 def unpack(buffer: Buffer, limits: TensorLimits = TensorLimits()) -> list[Tensor]:

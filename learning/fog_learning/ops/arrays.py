@@ -32,11 +32,20 @@ def blocks_of(names: Any) -> set[str]:
 class Arrays(dict[str, Array]):
     """Name -> array. frozen: the memory belongs to received or stored bytes and is read-only."""
 
-    __slots__ = ("frozen",)
+    __slots__ = ("_content", "frozen")
 
     def __init__(self, items: Mapping[str, Array] | None = None, frozen: bool = False) -> None:
         super().__init__(items or {})
         self.frozen = frozen
+        self._content: bytearray | None = None
+
+    @classmethod
+    def packed(cls, forms: Mapping[str, tuple[np.dtype[Any], tuple[int, ...]]]) -> Arrays:
+        """Zeros of these (dtype, shape) that lie in their own encoding, so that sending them takes no copy. Only their maker writes to them."""
+        content = tensors.zeros((name, TYPE_NAMES[dtype], shape) for name, (dtype, shape) in forms.items())
+        value = cls.decode(content)
+        value._content = content
+        return value
 
     @property
     def size_bytes(self) -> int:
@@ -52,7 +61,9 @@ class Arrays(dict[str, Array]):
         return Arrays({name: array for name, array in self.items() if (name.split(".")[0] in blocks) is inside}, self.frozen)
 
     def encode(self, metadata: dict[str, str] | None = None) -> bytearray:
-        """One copy, into the buffer that is returned."""
+        """One copy, into the buffer that is returned; none of packed arrays."""
+        if self._content is not None and metadata is None:
+            return self._content
         return tensors.pack(
             ((name, TYPE_NAMES[array.dtype], array.shape, array.ravel().view(np.uint8).data) for name, array in self.items()), metadata
         )

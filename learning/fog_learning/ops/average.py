@@ -108,26 +108,24 @@ def mean(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Argu
     if total is None or not float(total[COUNT]):
         raise OpError("no update to average; the method should have kept the round open")
     n = float(total[COUNT])
-    base = inputs.get("base") or {}
-    weights = on_grid(Arrays({name: tensor.copy() for name, tensor in base.items() if name not in total}))
-    for name, tensor in total.items():
-        if name != COUNT:
-            weights[name], finite = _divided(tensor, n, backend.dtype_of(name))
-            if not finite and name not in backend.untrained:
-                raise OpError(f"the mean of {name} is not finite: an update holds NaN, infinity or values beyond 1e28")
+    parts = {name: tensor for name, tensor in (inputs.get("base") or {}).items() if name not in total} | total
+    weights = Arrays.packed({name: (backend.dtype_of(name), tensor.shape) for name, tensor in parts.items() if name != COUNT})
+    for name, result in weights.items():
+        if not _divide(parts[name], n if name in total else 1.0, result) and name not in backend.untrained:
+            raise OpError(f"the mean of {name} is not finite: an update holds NaN, infinity or values beyond 1e28")
     return {"weights": weights}, {"n": n, "bytes": float(weights.size_bytes)}
 
 
-def _divided(total: Array, by: float, dtype: np.dtype[Any]) -> tuple[Array, bool]:
-    """(total / by, rounded to dtype and, as float32, to the grid; whether all of it is finite)."""
-    result, finite = np.empty(total.shape, dtype), True
+def _divide(total: Array, by: float, result: Array) -> bool:
+    """result = total / by, rounded to its dtype and, as float32, to the grid. Returns whether all of it is finite."""
+    dtype, finite = result.dtype, True
     for sums, part in zip(_blocks(total), _blocks(result), strict=True):
         if dtype == np.float32 and is_finite(_to_grid(np.divide(sums, by / GRID, out=part))):
             continue
         part[:] = narrowed(sums / by, dtype)
         on_grid(Arrays({"part": part}))
         finite = finite and is_finite(part)
-    return result, finite
+    return finite
 
 
 def server_opt(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
