@@ -26,7 +26,7 @@ JOB: dict[str, Any] = {
     "model": {"name": "mlp", "hidden": [8]},
     "data": {"name": "digits"},
     "train": {"rounds": 3},
-    "evaluation": {"by": "trainer"},
+    "evaluation": {"by": "data_node"},
 }
 OWN = "support.odd_modules:BatchNormed"
 TESTS = str(Path(__file__).parents[1])
@@ -65,7 +65,7 @@ def test_a_node_without_torch_serves_a_trainer_with_a_warm_spawner(tmp_path: Pat
             job = client.request("job.submit", spec=live)["job"]
             world = Simulation(1, PRESETS["lan"], lambda *job: torch_backend(*job, allow_models=(OWN,)))
             expected, status = world.run(world.submit({**simulated, "evaluation": {}}), 60.0), after(client, job)
-            assert (status["digest"], status["accuracy"]) == (expected["digest"], expected["accuracy"])
+            assert (status["digest"], status["history"][-1]["accuracy"]) == (expected["digest"], expected["history"][-1]["accuracy"])
             assert {task["task"]: task["node"] for task in status["tasks"]}["server"] == CLOUD_NODE
         until(lambda: spawner.cpu_times().children_user > 0)
         fleet.kill("agent-1")

@@ -34,6 +34,7 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
     slots = slots_of(desired, setup.node)
     options: dict[str, Any] = {"paths": setup.datasets, "weights": setup.weights, "allow_models": setup.allow_models}
     if desired.light and setup.backend == "torch" and find_spec("numpy") is not None:
+        os.environ.setdefault("NUMPY_MADVISE_HUGEPAGE", "0")  # huge pages in the heap make memory resident that nothing uses
         from fog_learning.backend.plain import PlainBackend
 
         plain = PlainBackend(job, *slots, on_unfit=_end, **options)

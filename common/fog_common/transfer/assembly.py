@@ -1,4 +1,4 @@
-"""A blob on its way in, hashed meanwhile. It takes as many bytes as have arrived, whatever was announced and in whatever order they come."""
+"""A blob on its way in, hashed meanwhile. It takes at most twice the bytes that have arrived, whatever was announced and in whatever order they come."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from blake3 import blake3
 from fog_common.errors import WireError
 from fog_common.transfer.frames import BlobPart, is_hash
 
-JOINED_BYTES: Final = 16 << 20
-"""Shorter blobs are joined once, at their end; longer ones are copied as they come, or they would need their memory twice."""
+WHOLE_BYTES: Final = 8 << 20
+"""Shorter blobs get their whole buffer once half of them has come, which leaves few holes in the heap; that of a longer one grows."""
 
 
 class Assembly:
-    """Chunks up to the first gap are in `pieces`, or in the buffer if they are many; those behind the gap wait as they came."""
+    """Chunks up to the first gap are in `pieces`, or in the buffer once there is one; those behind the gap wait as they came."""
 
     __slots__ = (
         "beyond",
@@ -75,16 +75,27 @@ class Assembly:
         return gap
 
     def _append(self, content: memoryview) -> None:
-        if self.size <= JOINED_BYTES:
-            self.pieces.append(content)
-        else:
-            try:
+        end = self.prefix * self.chunk + len(content)
+        try:
+            if self.size > WHOLE_BYTES:
                 self.buffer += content
-            except MemoryError:
-                raise WireError(f"no memory for a blob of {self.size} B", "no_memory") from None
+            elif self.buffer:
+                self._write(self.prefix, content)
+            elif 2 * end < self.size:
+                self.pieces.append(content)
+            else:
+                self.buffer = bytearray(self.size)
+                for index, piece in enumerate((*self.pieces, content)):
+                    self._write(index, piece)
+                self.pieces = []
+        except MemoryError:
+            raise WireError(f"no memory for a blob of {self.size} B", "no_memory") from None
         self.prefix += 1
         if self.hash is not None:
             self.hash.update(content)
+
+    def _write(self, index: int, content: memoryview) -> None:
+        memoryview(self.buffer)[index * self.chunk :][: len(content)] = content
 
     @property
     def complete(self) -> bool:
@@ -96,4 +107,4 @@ class Assembly:
         return self.hash is None or self.hash.hexdigest() == self.digest
 
     def content(self) -> memoryview:
-        return memoryview(b"".join(self.pieces) if self.pieces else self.buffer).toreadonly()
+        return memoryview(self.buffer).toreadonly()

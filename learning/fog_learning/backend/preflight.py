@@ -186,7 +186,7 @@ def _data_set(backend: TensorBackend, found: Findings, name: str, rows: FileRows
         )
     if not job.regression and top >= spec.classes:
         problems.append(f"data set {dataset.name} has labels up to {top}, the model has {spec.classes} outputs; say model.classes: {top + 1} or more")
-    if (rates or job.evaluation.by == "trainer") and not len(dataset.test_y):
+    if (rates or job.evaluation.by == "data_node") and not len(dataset.test_y):
         problems.append(f"data set {dataset.name} has no test part on this node, which evaluates; say evaluation.where: federated")
     if isinstance(job.data.scale, GivenScale) and {len(job.data.scale.shift), len(job.data.scale.divide)} - {1, dataset.input_shape[0]}:
         width = dataset.input_shape[0]

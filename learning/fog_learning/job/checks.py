@@ -118,9 +118,9 @@ def _check_idle(job: JobFile) -> None:
     if evaluation.where != "central":
         refuse_idle(evaluation, "evaluation", ("by",), f"only where: central reads it, this is {evaluation.where}")
     if evaluation.by == "root":
-        refuse_idle(evaluation, "evaluation", ("wait_s",), "only by: trainer reads it")
+        refuse_idle(evaluation, "evaluation", ("wait_s",), "only by: data_node reads it")
     elif job.data.local:
-        raise ConfigError("evaluation.by: with data.local a trainer would rate on its own rows alone; say `evaluation: {where: federated}`")
+        raise ConfigError("evaluation.by: with data.local a node would rate on its own rows alone; say `evaluation: {where: federated}`")
     if evaluation.where == "none":
         refuse_idle(evaluation, "evaluation", ("every", "keep_best", "keep_every"), "nothing is evaluated with where: none")
     if stragglers.late == "drop":

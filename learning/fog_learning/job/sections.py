@@ -163,10 +163,10 @@ class Evaluation(Struct, frozen=True, forbid_unknown_fields=True):
     """Keep the models of all rounds whose number is a multiple of this, at most MOST_KEPT of them; a multiple of `every`."""
     holdout: Annotated[float, Meta(gt=0, lt=1)] = 0.2
     """federated: fraction of each node's data that is held out."""
-    by: Literal["root", "trainer"] = "root"
+    by: Literal["root", "data_node"] = "root"
     """central: the job's root rates, or a task `rater` on one of the nodes with data, so that the root needs no torch."""
     wait_s: Annotated[float, Meta(gt=0, le=86_400)] = 120.0
-    """by: trainer: seconds that the root waits for one rating; then the rounds that wait stay without theirs."""
+    """by: data_node: seconds that the root waits for one rating; then the rounds that wait stay without theirs."""
 
     @property
     def at_root(self) -> bool:

@@ -1,4 +1,4 @@
-"""Parts of the descriptor of every method whose root may leave the rating to a node with data (`evaluation.by: trainer`)."""
+"""Parts of the descriptor of every method whose root may leave the rating to a node with data (`evaluation.by: data_node`)."""
 
 from __future__ import annotations
 
@@ -14,4 +14,4 @@ MESSAGES: Final = (RateModel, ModelRated)
 
 def role(root: str) -> Role:
     """root: the role for which it rates."""
-    return Role(RATER, Rater, bound="free", count=lambda job, plan: int(job.evaluation.by == "trainer"), talks_to=(root,))
+    return Role(RATER, Rater, bound="free", count=lambda job, plan: int(job.evaluation.by == "data_node"), talks_to=(root,))

@@ -1,4 +1,4 @@
-"""A root's side of `evaluation.by: trainer`: its op `evaluate` becomes a request to the rater, and the answer the end of that op. Pure.
+"""A root's side of `evaluation.by: data_node`: its op `evaluate` becomes a request to the rater, and the answer the end of that op. Pure.
 
 Training never waits for a rating, and the rater cannot end the job: a round whose rating fails, is not credible or takes too long stays without one.
 """
@@ -41,7 +41,7 @@ class RemoteRating(Struct):
     @classmethod
     def of(cls, job: JobFile, root: Peer) -> RemoteRating | None:
         """None unless the job has a rater."""
-        return cls(root.task) if job.evaluation.by == "trainer" else None
+        return cls(root.task) if job.evaluation.by == "data_node" else None
 
     def around(self, step: Callable[[Event], list[Command]], ledger: Ledger, event: Event, now: float) -> list[Command]:
         """One step of the root. The last round takes over the root's alarm, which it needs no more."""

@@ -151,7 +151,7 @@ class Server(Machine):
         if self.phase == "idle" or (self.phase == "open" and not self.trainers.live):
             return Waiting("trainers", 0, 1, (), self.since)
         if self.phase != "open":
-            return self.remote and self.remote.waiting(self.ledger)
+            return None if self.remote is None else self.remote.waiting(self.ledger)
         who = tuple(task for task, slot in self.trainers.called.items() if not self._answered(slot))
         have = len(self.heard[self.round])
         if not have and not who:

@@ -31,6 +31,6 @@ def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[Round
     assert isinstance(plan, StarSettings)
     size, steps = job_value_bytes(job), plan.local_steps
     formula = sum(steps * per_step(spec, record.updates, steps, size, plan.layers, job.participation is not None).total for record in records)
-    if job.evaluation.by == "trainer":
+    if job.evaluation.by == "data_node":
         formula += size * spec.parameters * sum(record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records)
     return Count(steps * len(records), formula, float(size * sum(paper(spec, record.updates) for record in records)))

@@ -17,7 +17,7 @@ from fog_sim.costs import OpenBackend, shares_backend, torch_backend
 from fog_sim.faults import Fault, Kind, Schedule
 from fog_sim.world import Simulation
 
-ELSEWHERE = {"by": "trainer"}
+ELSEWHERE = {"by": "data_node"}
 
 
 def spec_of(method: str = "fedavg", rounds: int = 3, **evaluation: Any) -> dict[str, Any]:

@@ -171,7 +171,9 @@ METHOD = Method(
     plan=Plan,
     roles=(
         Role("server", Root, bound="free", light=True, stateful=True, copies=7, talks_to=("aggregator", "trainer", RATER)),
-        Role("aggregator", Aggregator, bound="tree", light=True, clustered=True, stateful=True, copies=7, talks_to=("server", "aggregator", "trainer")),
+        Role(
+            "aggregator", Aggregator, bound="tree", light=True, clustered=True, stateful=True, copies=7, talks_to=("server", "aggregator", "trainer")
+        ),
         Role(
             "trainer", Leaf, bound="slot", clustered=True, heritable=True, copies=4, talks_to=("server", "aggregator", "trainer", "planner", "keeper")
         ),

@@ -103,7 +103,9 @@ class Root(Alarm, kw_only=True):
     def waiting(self, now: float) -> Waiting | None:
         if self.phase == "idle":
             return Waiting("nodes", 0, 1, (), self.since)
-        return self.head.waiting() if self.phase == "running" else self.remote and self.remote.waiting(self.ledger)
+        if self.phase == "running":
+            return self.head.waiting()
+        return None if self.remote is None else self.remote.waiting(self.ledger)
 
     def progress(self) -> int:
         return self.ledger.round
