@@ -8,7 +8,6 @@ from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node, Registry
 from fog_coordinator.state.rules import NOTHING, Rules
 from fog_coordinator.state.seats import Seat
-from fog_learning.job.sections import RATER
 
 
 class Recovery(Struct, frozen=True):
@@ -49,7 +48,7 @@ def recovery(job: Job, seat: Seat, since: float, registry: Registry, rules: Rule
     A head may begin anew after `move_after_s`: its members keep the inputs that they gave it. So may the rater, which has no state.
     Any other task that ran needs a copy of its Save; if none was ever made, it begins anew after `orphan_after_s`.
     """
-    head = seat.bound == "tree" or seat.role == RATER
+    head = seat.bound == "tree" or seat.role == job.rating
     if seat.ran and any(job.saves.get(seat.task, {}).values()):
         copies = holders(job, seat.task, registry, but=seat.node)
         source = newest(copies)

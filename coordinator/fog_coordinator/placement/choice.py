@@ -52,7 +52,7 @@ def choose(
     if file.placement is not None:
         open_to = {task.task: open_to[task.task] for task in tasks}
         if shut := next((task for task in tasks if not open_to[task.task]), None):
-            return Choice(why=f"no node is free that is {described(file.placement.of(shut.role.name))} (placement)")
+            return Choice(why=f"no node is free that is {described(file.placement.of(shut.role.name, shut.role.rates))} (placement)")
     elif last_resort is not None:
         open_to = {task.task: open_to[task.task] or [last_resort] for task in tasks}
     data_need = worker_bytes(needs.get(role.name, 0) for role in method.roles if role.bound == "slot")

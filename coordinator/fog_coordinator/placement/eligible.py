@@ -29,7 +29,8 @@ from fog_coordinator.state.seats import Seat
 from fog_coordinator.state.troubles import cut
 from fog_learning.costs.demands import LIGHT_BYTES, WORKER_BYTES
 from fog_learning.costs.place import Place
-from fog_learning.job.sections import RATER, JobFile, Placing, Where
+from fog_learning.job.sections import JobFile, Placing, Where
+from fog_learning.methods import method_of
 from fog_learning.methods.base import Method
 
 Kind = Literal["unseen", "offline", "leaving", "unheard", "busy", "record", "torch", "constraint", "memory", "refused", "data"]
@@ -69,13 +70,15 @@ class TaskNeeds(Struct, frozen=True):
 def task_of(job: Job, seat: Seat) -> TaskNeeds:
     """A placed task. Its memory is what placement counted with."""
     section = job.spec.get("placement") if seat.bound != "slot" else None
-    where = msgspec.convert(section, Placing).of(seat.role) if section is not None else None
+    where = msgspec.convert(section, Placing).of(seat.role, seat.role == job.rating) if section is not None else None
     return TaskNeeds(seat.role, seat.bound, job.needs.get(seat.role, 0), where, seat.task)
 
 
 def where_of(file: JobFile, role: str) -> Where | None:
     """Conditions of the job file for the tasks of a role; None: no conditions."""
-    return file.placement.of(role) if file.placement is not None else None
+    if file.placement is None:
+        return None
+    return file.placement.of(role, any(each.rates and each.name == role for each in method_of(file).roles))
 
 
 # -- the answer ----------------------------------------------------------------------------
@@ -133,7 +136,7 @@ def unable(node: Node, role: str, job: Job) -> Refusal | None:
     """The node lacks torch or the data, and a task of this role needs it."""
     if not node.profile.torch and role not in job.light:
         return Refusal("torch", f"has no torch, which {role} needs")
-    return Refusal("constraint", "has no data of the job") if role == RATER and node.node not in job.roster else None
+    return Refusal("constraint", "has no data of the job") if job.rating and role == job.rating and node.node not in job.roster else None
 
 
 def keeps_copies(node: Node | None, role: str, job: Job) -> bool:

@@ -148,6 +148,8 @@ class Job(Struct, dict=True):
     """Roles whose tasks get samples of other nodes, see Role.insight."""
     light: Annotated[list[Word], Meta(max_length=FEW)] = []
     """Roles whose tasks need no torch."""
+    rating: Word = ""
+    """Role that may rate in place of the root, see Role.rates."""
     moving: IdOrNone = ""
     """Data set whose rows move between nodes of the job, see Data.moves; '' = none."""
     terms: Annotated[dict[Id, RowTerms], Meta(max_length=MANY)] = {}
@@ -209,6 +211,7 @@ class Job(Struct, dict=True):
 
     def heed(self, file: JobFile, method: Method) -> None:
         """Note which rows of others its nodes will see, and which tasks need no torch."""
+        self.rating = next((role.name for role in method.roles if role.rates), "")
         self.light = method.light_roles(file)
         self.insight = [role.name for role in method.roles if role.insight]
         self.moving = file.data.name if file.data.moves else ""

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from fog_learning.job.sections import RATER, JobFile
+from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 
 WORKER_BYTES: Final = 250_000_000
@@ -119,7 +119,6 @@ def evaluation(job: JobFile, spec: ModelSpec, role: str, test_examples: int) -> 
     """The phase of a central evaluation, with its average cost per round; () without one."""
     if job.evaluation.where != "central" or not test_examples:
         return ()
-    role = role if job.evaluation.at_root else RATER
     return (Phase(role, float(spec.flops) * test_examples, 1 + test_examples / 512, often=1 / job.evaluation.every, rates=True),)
 
 

@@ -147,10 +147,6 @@ class Stragglers(Struct, frozen=True, forbid_unknown_fields=True):
     """late: accept: an update that is older than this many rounds is dropped; a node's spool holds this many more updates."""
 
 
-RATER: Final = "rater"
-"""Role of the task that rates the model in place of the root."""
-
-
 class Evaluation(Struct, frozen=True, forbid_unknown_fields=True):
     """Evaluation of the model: by one task (central), by each node with data (federated), or none."""
 
@@ -232,9 +228,9 @@ class Placing(Where, frozen=True, forbid_unknown_fields=True):
         if self.objective not in OBJECTIVES:
             raise ValueError(f"objective: expected one of {', '.join(OBJECTIVES)}, got {self.objective!r}")
 
-    def of(self, role: str) -> Where:
-        """Conditions for the tasks of a role. Those for all do not hold for the rater, which runs on a node with data."""
-        return self.roles.get(role, Where() if role == RATER else self)
+    def of(self, role: str, rates: bool = False) -> Where:
+        """Conditions for the tasks of a role. rates: it rates on a node with data, so the conditions for all do not hold."""
+        return self.roles.get(role, Where() if rates else self)
 
 
 class Privacy(Struct, frozen=True, forbid_unknown_fields=True):

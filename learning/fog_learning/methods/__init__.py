@@ -19,7 +19,7 @@ from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.telemetry.metrics import METRICS
 from fog_common.wire.api.shown import TAKEN
-from fog_learning.job.sections import RATER, JobFile
+from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import Method, Section
 
 GROUP: Final = "foglearn.methods"
@@ -128,7 +128,7 @@ def _refuse_unread(job: JobFile, method: Method) -> None:
     for section in get_args(Section):
         if section not in method.sections and getattr(job, section) != getattr(_PLAIN, section):
             raise ConfigError(f"{section}: method {method.name} does not read this section; remove it")
-    if job.evaluation.by != "root" and all(role.name != RATER for role in method.roles):
+    if job.evaluation.by != "root" and not any(role.rates for role in method.roles):
         raise ConfigError(f"evaluation.by: method {method.name} rates at its root only; remove the key")
     for key in ("arrive", "shared"):
         if getattr(job.data, key) is not None and key not in method.rows:

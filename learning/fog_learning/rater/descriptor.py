@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from fog_learning.job.sections import RATER
 from fog_learning.methods.base import Role
-from fog_learning.rater.messages import ModelRated, RateModel
+from fog_learning.rater.messages import RATER, ModelRated, RateModel
 from fog_learning.rater.task import Rater
 
 MESSAGES: Final = (RateModel, ModelRated)
@@ -14,4 +13,4 @@ MESSAGES: Final = (RateModel, ModelRated)
 
 def role(root: str) -> Role:
     """root: the role for which it rates."""
-    return Role(RATER, Rater, bound="free", count=lambda job, plan: int(job.evaluation.by == "data_node"), talks_to=(root,))
+    return Role(RATER, Rater, bound="free", rates=True, count=lambda job, plan: int(job.evaluation.by == "data_node"), talks_to=(root,))

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec import Struct, field
 
 from fog_common.runtime.machine import Numbers, Ref
 from fog_common.wire.types import Round, Text, Whole
+
+RATER: Final = "rater"
+"""Role of the task that rates the model in place of the root."""
 
 Ticket = tuple[Whole, Whole]
 """(view in which the root's instance was placed, number of the request): a round that is closed again has other weights, and another ticket."""

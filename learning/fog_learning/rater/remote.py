@@ -13,8 +13,8 @@ from msgspec import Struct, field
 
 from fog_common.runtime.machine import Command, Delivered, Event, Joined, Left, Numbers, Peer, Ran, Rewound, Run, Send, Started, Waiting, WakeAt
 from fog_common.wire.text import printable
-from fog_learning.job.sections import RATER, JobFile
-from fog_learning.rater.messages import ModelRated, RateModel
+from fog_learning.job.sections import JobFile
+from fog_learning.rater.messages import RATER, ModelRated, RateModel
 from fog_learning.rounds.ledger import Ledger
 from fog_learning.rounds.rating import believed
 

@@ -8,6 +8,7 @@ from fog_learning.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Dem
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 from fog_learning.ops.row import combined
+from fog_learning.rater.messages import RATER
 from fog_learning.star.settings import StarSettings
 
 
@@ -28,7 +29,7 @@ def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_exampl
         Demands(
             title="",
             cycle=(trainer, server),
-            beside=evaluation(job, spec, "server", test_examples),
+            beside=evaluation(job, spec, "server" if job.evaluation.at_root else RATER, test_examples),
             steps=steps,
             chosen=chosen,
             waits_for=job.stragglers.quorum,

@@ -37,10 +37,11 @@ from msgspec import Struct
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.job.checks import refuse_idle
-from fog_learning.job.sections import RATER, JobFile
+from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import ModelFacts, Role, ledger_of
 from fog_learning.ops import rows
 from fog_learning.rater import descriptor as rater
+from fog_learning.rater.messages import RATER
 from fog_learning.rater.remote import RemoteRating
 from fog_learning.rater.task import Rater
 from fog_learning.rounds.closing import Closing

@@ -97,3 +97,9 @@ def test_a_hostile_rater_costs_only_the_ratings(answer: dict[str, Any], monkeypa
 def test_jobs_that_cannot_have_a_rater_are_refused(changes: dict[str, Any], why: str):
     with pytest.raises(ConfigError, match=why):
         job_from({**spec_of(**ELSEWHERE), **changes})
+
+
+@pytest.mark.slow
+def test_the_promises_of_the_campaign_hold_with_a_rater():
+    scenarios = tuple(replace(each, job={**each.job, "evaluation": ELSEWHERE}) for each in (chaos.STAR, chaos.LATE, chaos.UPWARDS, chaos.AROUND))
+    assert [(played.seed, played.violations) for played in chaos.campaign(0, 60, scenarios=scenarios) if played.violations] == []

@@ -49,7 +49,7 @@ from fog_learning.clusters.mixing import Mixing, Share
 from fog_learning.clusters.places import Places
 from fog_learning.clusters.tradeoff import Chooser
 from fog_learning.job.checks import refuse_idle, refuse_rule
-from fog_learning.job.sections import RATER, JobFile
+from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import LOSS, RATING, Method, ModelFacts, Role, ledger_of
 from fog_learning.methods.fog.aggregator import Aggregator
 from fog_learning.methods.fog.plan import Blocks, Plan
@@ -62,6 +62,7 @@ from fog_learning.movement.planner import FlowPlanner
 from fog_learning.movement.settings import check_movement, may_have
 from fog_learning.ops import rows
 from fog_learning.rater import descriptor as rater
+from fog_learning.rater.messages import RATER
 from fog_learning.rater.remote import RemoteRating
 from fog_learning.rater.task import Rater
 from fog_learning.rounds.closing import Closing

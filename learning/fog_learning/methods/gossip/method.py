@@ -40,13 +40,14 @@ from fog_common.runtime.machine import Machine, Peer
 from fog_learning.clusters.messages import Consensus
 from fog_learning.clusters.mixing import Mixing, Share
 from fog_learning.job.checks import refuse_rule
-from fog_learning.job.sections import RATER, JobFile
+from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import LOSS, RATING, Method, Role, ledger_of
 from fog_learning.methods.gossip.messages import AskModel, Halted, Here, Model, Plan, Report, Silent, Told
 from fog_learning.methods.gossip.observer import Observer
 from fog_learning.methods.gossip.peer import GossipPeer
 from fog_learning.ops import rows
 from fog_learning.rater import descriptor as rater
+from fog_learning.rater.messages import RATER
 from fog_learning.rater.remote import RemoteRating
 from fog_learning.rater.task import Rater
 

@@ -222,9 +222,9 @@ def test_a_head_is_recovered_only_where_the_placement_section_allows_it():
 
 @pytest.mark.parametrize("resources", [{"memory_mb": 300}, {}])
 def test_heads_need_memory(resources: dict[str, int]):
-    """As the job says, or as the model's size does."""
+    """As the job says, or as the model's size does; a head needs no torch."""
     world = campus()
-    says(world, "gate-1", memory_free_bytes=100_000_000)
+    says(world, "gate-1", memory_free_bytes=100_000_000 if resources else 50_000_000)
     world.submit(**FOG, resources=resources)
     world.run(2.0)
     assert world.status()["state"] == "running"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 
@@ -87,3 +88,10 @@ def test_a_server_needs_no_data_until_it_is_to_rate():
     with pytest.raises(OpError, match="mnist") as raised:
         light.run("evaluate", "s", {"weights": light.first_arrays()}, {})
     assert reasons == [str(raised.value)]
+
+
+def test_a_mean_is_sent_without_a_copy():
+    light = PlainBackend(job_of({"name": "mlp"}), {}, 2)
+    mean = light.run("mean", "s", light.run("accumulate", "s", {"add": light.first_arrays()}, {"n": 3})[0], {})[0]["weights"]
+    sent = light.decode(light.encode(mean))
+    assert mean.frozen and all(np.shares_memory(mean[name], sent[name]) for name in mean)

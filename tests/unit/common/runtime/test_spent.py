@@ -1,0 +1,14 @@
+"""Large updates leave the memory when their op has ended, not when more have come."""
+
+from __future__ import annotations
+
+from fog_common.runtime.machine import Blob
+from fog_common.runtime.refs import BlobTable, Refs
+
+
+def test_a_sweep_is_due_after_an_op_on_a_large_blob_unless_the_walk_is_long():
+    refs = Refs(None, BlobTable(), "n")
+    for peers, size, due in ((4, 4_000_000, True), (4, 40_000, False), (5000, 4_000_000, False)):
+        refs.sweep(set(), set(), peers)
+        refs.spend([Blob("~1", size)])
+        assert refs.grown is due
