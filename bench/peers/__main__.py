@@ -1,0 +1,131 @@
+"""Measure foglearn, Flower and NVIDIA FLARE on the same jobs, and print the table. Exit code 1 if a measurement failed."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+import signal
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+from bench.peers import environments, network, workloads
+from bench.peers.deployment import Failed
+from bench.peers.parts import PARTS
+from bench.peers.results import Result, latest
+from bench.peers.systems import OURS, SYSTEMS
+from bench.peers.table import table, with_table
+from bench.peers.trial import ROOT, Trial
+from fog_learning.data import DataError
+
+JOBS: Final = (("rounds", "kill"), ("mnist",))
+"""The parts that share a deployment and its job."""
+
+
+def turns(parts: Sequence[str], systems: Sequence[str], repeats: int) -> Iterator[tuple[int, tuple[str, ...], str]]:
+    """(repeat, parts, system) of each trial. The systems take turns at each job, and each repeat begins with another one."""
+    for repeat in range(repeats):
+        for job in JOBS:
+            if chosen := tuple(part for part in job if part in parts):
+                yield from ((repeat, chosen, systems[(repeat + turn) % len(systems)]) for turn in range(len(systems)))
+
+
+def parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog="python -m bench.peers", description=__doc__)
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS), help="measure only these parts; the others keep their results")
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), help="measure only these systems")
+    parser.add_argument("--repeats", type=_count, default=1, help="runs of each measurement (default: 1)")
+    parser.add_argument("--nodes", type=_count, default=4, help="nodes that train (default: 4)")
+    parser.add_argument("--envs", type=Path, default=ROOT / ".peers", help="folder for environments and the daemons' state (default: .peers)")
+    parser.add_argument(
+        "--results", type=Path, default=ROOT / "bench/results/peers", help="folder for results and logs (default: bench/results/peers)"
+    )
+    parser.add_argument("--pip-args", type=shlex.split, default=[], help="further arguments for pip, e.g. PyTorch's CPU index")
+    parser.add_argument("--stored", action="store_true", help="measure nothing; show the stored results")
+    parser.add_argument("--readme", action="store_true", help="also write the table into README.md")
+    return parser
+
+
+def command(options: argparse.Namespace) -> str:
+    """The command that repeats a measurement, without this machine's folders."""
+    words = []
+    for name in ("only", "systems", "repeats", "nodes"):
+        if (value := getattr(options, name)) != parser().get_default(name):
+            words += [f"--{name}", *(value if isinstance(value, list) else [str(value)])]
+    return f'make bench-peers ARGS="{" ".join(words)}"' if words else "make bench-peers"
+
+
+def measure(options: argparse.Namespace) -> bool:
+    """Run all trials, also after one has failed; whether all succeeded."""
+    parts, envs, results = options.only, options.envs.resolve(), options.results.resolve()
+    if "mnist" in parts:
+        try:
+            workloads.dataset("mnist")
+        except DataError as error:
+            _say(f"mnist is not measured: {error}")
+            parts = [part for part in parts if part != "mnist"]
+    for folder in (envs, results):
+        folder.mkdir(parents=True, exist_ok=True)
+    systems = [system for system in SYSTEMS if system in options.systems] if parts else []
+    for peer in [system for system in systems if system != OURS]:
+        try:
+            environments.install(peer, envs / peer, options.pip_args, _say)
+        except Failed as error:
+            _say(f"{peer} is not measured: {error}")
+            systems.remove(peer)
+    succeeded = set(systems) == set(options.systems)
+    began, cores = datetime.now(UTC).strftime("%Y-%m-%dT%H%M%S"), len(os.sched_getaffinity(0))
+    for repeat, chosen, system in turns(parts, systems, options.repeats):
+        environment = Path(sys.prefix) if system == OURS else envs / system
+        version = environments.version(environment, SYSTEMS[system].package)
+        blank = Result(system=system, version=version, began=began, command=command(options), cores=cores, nodes=options.nodes, repeat=repeat)
+        trial, began_at = Trial(blank, chosen, str(environment), str(results)), time.monotonic()
+        _say(f"{system}: {', '.join(chosen)} (run {repeat + 1} of {options.repeats})")
+        try:
+            trial.run(envs)
+            _say(f"  took {time.monotonic() - began_at:.0f} s")
+        except Failed as error:
+            _say(f"  failed: {error}")
+            trial.fail(str(error))
+            succeeded = False
+    return succeeded
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    options = parser().parse_args(arguments)
+    if not options.stored and (reason := network.refusal()):
+        _say(f"cannot make namespaces ({reason}): this needs Linux with util-linux and iproute2, and root if user namespaces are restricted")
+        return 2
+    succeeded = options.stored or measure(options)
+    if not (results := latest(options.results, options.nodes)):
+        _say(f"{options.results} has no results for {options.nodes} nodes: run make bench-peers")
+        return 1
+    text = table(results)
+    sys.stdout.write(f"{text}\n")
+    if options.readme:
+        readme = ROOT / "README.md"
+        readme.write_text(with_table(readme.read_text(encoding="utf-8"), text), encoding="utf-8")
+    return 0 if succeeded else 1
+
+
+def _count(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"must be a whole number of at least 1, got {text}")
+    return int(text)
+
+
+def _say(text: str) -> None:
+    sys.stderr.write(f"{text}\n")
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        _say("stopped; the finished parts are stored")
+        sys.exit(130)

@@ -1,0 +1,23 @@
+"""FLARE's job: its own FedAvg. Run as a program, it exports the job to the folder `bench` in the working folder."""
+
+from pathlib import Path
+from typing import Final
+
+from nvflare.app_common.workflows.fedavg import FedAvg
+from nvflare.job_config.api import FedJob
+from nvflare.job_config.script_runner import FrameworkType, ScriptRunner
+
+from bench.peers.apps.flare_server import ArrayPersistor
+from bench.peers.apps.workload import Workload
+
+POLL_S: Final = 0.2
+"""In place of the defaults, 2 s between a client's requests and 0.5 s between the server's checks, which would be most of a round."""
+
+if __name__ == "__main__":
+    workload = Workload.from_environment()
+    job = FedJob(name="bench", min_clients=workload.nodes)
+    persistor = job.to_server(ArrayPersistor(), id="persistor")
+    job.to_server(FedAvg(num_clients=workload.nodes, num_rounds=workload.rounds, persistor_id=persistor, task_check_period=POLL_S))
+    job.to_server({"server": {"task_request_interval": POLL_S}})
+    job.to_clients(ScriptRunner(script=str(Path(__file__).with_name("flare_client.py")), framework=FrameworkType.NUMPY))
+    job.export_job(str(Path.cwd()))

@@ -1,0 +1,51 @@
+"""The local training of a peer's node, and the rating of every system's model."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import torch
+from torch.nn import functional
+
+from bench.peers.apps.workload import Arrays, Workload
+
+
+class Trainer:
+    """The rows of one slot."""
+
+    def __init__(self, workload: Workload, slot: int) -> None:
+        self._workload, self._slot = workload, slot
+        with np.load(workload.rows_file(slot)) as file:
+            self._x, self._y = torch.from_numpy(file["x_train"]), torch.from_numpy(file["y_train"])
+        self.rows = len(self._y)
+
+    def train(self, start: Arrays, round: int) -> Arrays:
+        """The weights after the local steps, at most one epoch. round: from 1.
+
+        The step is written out, as in foglearn: torch.optim would make the peers import torch's compiler.
+        """
+        workload = self._workload
+        weights = {name: torch.tensor(value, requires_grad=True) for name, value in start.items()}
+        order = torch.from_numpy(np.random.default_rng([self._slot, round]).permutation(self.rows))
+        for batch in order[: workload.local_steps * workload.batch_size].split(workload.batch_size):
+            functional.cross_entropy(scores(workload, weights, self._x[batch]), self._y[batch]).backward()
+            with torch.no_grad():
+                for weight in weights.values():
+                    weight.add_(weight.grad, alpha=-workload.lr)
+                    weight.grad = None
+        return {name: weight.detach().numpy() for name, weight in weights.items()}
+
+
+def scores(workload: Workload, weights: dict[str, torch.Tensor], rows: torch.Tensor) -> torch.Tensor:
+    """(rows, classes) outputs of foglearn's `mlp` for rows as they are stored."""
+    x = (rows.flatten(1).float() - workload.shift) / workload.divide
+    for number in range(1, len(workload.hidden) + 1):
+        x = functional.linear(x, weights[f"fc{number}.linear.weight"], weights[f"fc{number}.linear.bias"]).relu()
+    return functional.linear(x, weights["head.linear.weight"], weights["head.linear.bias"])
+
+
+def accuracy(workload: Workload, model: Arrays, x: np.ndarray[Any, Any], y: np.ndarray[Any, Any]) -> float:
+    """The share of the rows that the model classifies correctly."""
+    weights = {name: torch.tensor(value) for name, value in model.items()}
+    return float(np.mean(scores(workload, weights, torch.tensor(x)).argmax(1).numpy() == y))

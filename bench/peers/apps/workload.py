@@ -1,0 +1,65 @@
+"""The job that every system runs, and its files. Servers import this module, so it needs no torch."""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+Arrays = dict[str, np.ndarray[Any, Any]]
+
+WORKLOAD_VARIABLE: Final = "BENCH_WORKLOAD"
+SLOT_VARIABLE: Final = "BENCH_SLOT"
+
+
+@dataclass(frozen=True)
+class Workload:
+    """FedAvg of a multilayer perceptron with plain SGD. The model sees (value - shift) / divide."""
+
+    folder: str
+    nodes: int
+    rounds: int
+    input_shape: list[int]
+    hidden: list[int]
+    classes: int
+    local_steps: int
+    batch_size: int
+    lr: float
+    shift: float
+    divide: float
+
+    @classmethod
+    def from_environment(cls) -> Workload:
+        return cls(**json.loads(os.environ[WORKLOAD_VARIABLE]))
+
+    def rows_file(self, slot: int) -> Path:
+        return Path(self.folder, f"rows-{slot}.npz")
+
+    @property
+    def model_file(self) -> Path:
+        """The first weights, until a peer's server closes a round."""
+        return Path(self.folder, "model.npz")
+
+    @property
+    def _tally(self) -> Path:
+        """One byte for each closed round."""
+        return Path(self.folder, "closed")
+
+    def model(self) -> Arrays:
+        with np.load(self.model_file) as file:
+            return dict(file)
+
+    def close_round(self, weights: Arrays) -> None:
+        """Write the checkpoint of a peer's server, without fsync, and count the round."""
+        draft = self.model_file.with_name("draft.npz")
+        np.savez(draft, allow_pickle=False, **weights)
+        draft.replace(self.model_file)
+        with self._tally.open("ab") as file:
+            file.write(b".")
+
+    def closed_rounds(self) -> int:
+        return self._tally.stat().st_size if self._tally.exists() else 0

@@ -1,0 +1,107 @@
+"""The processes of one system, by the machine on which they would run, and their CPU time and memory."""
+
+from __future__ import annotations
+
+import contextlib
+import subprocess
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from fog_common.program.logs import last_lines
+
+SERVER: Final = "server"
+"""The machine of everything but the nodes."""
+POLL_S: Final = 0.1
+LIMIT_S: Final = 300.0
+"""The longest wait for a start, a command or a round."""
+
+
+class Failed(Exception):
+    """A system could not be installed or measured."""
+
+
+class Deployment:
+    """Processes that work in `folder` and write to `logs`. They get `environment` and no other variables."""
+
+    def __init__(self, folder: Path, logs: Path, environment: dict[str, str]) -> None:
+        self.folder, self._logs, self._environment = folder, logs, environment
+        self._machines: dict[str, dict[str, subprocess.Popen[bytes]]] = {}
+
+    def start(self, machine: str, name: str, *command: str | Path, **variables: str) -> None:
+        """Start a daemon. name: of its log."""
+        with self._log(name).open("ab") as log:
+            process = subprocess.Popen(
+                command, cwd=self.folder, env=self._environment | variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+            )
+        self._machines.setdefault(machine, {})[name] = process
+
+    def run(self, name: str, *command: str | Path) -> str:
+        """The output of an operator's command. Failed if it ends with an error, TimeoutExpired after LIMIT_S."""
+        ended = subprocess.run(
+            command, cwd=self.folder, env=self._environment, input="", capture_output=True, text=True, timeout=LIMIT_S, check=False
+        )
+        self._log(name).write_text(ended.stdout + ended.stderr)
+        if ended.returncode:
+            raise self._ended(name, ended.returncode)
+        return ended.stdout
+
+    def logged(self, name: str, text: str) -> bool:
+        return text in self._log(name).read_text(errors="replace")
+
+    def wait(self, what: str, holds: Callable[[], bool], limit_s: float = LIMIT_S) -> None:
+        """Wait for a condition. TimeoutError after the limit, Failed if a daemon ends."""
+        until = time.monotonic() + limit_s
+        while not holds():
+            for daemons in self._machines.values():
+                for name, process in daemons.items():
+                    if process.poll() is not None:
+                        raise self._ended(name, process.returncode)
+            if time.monotonic() > until:
+                raise TimeoutError(f"waited {limit_s:.0f} s for {what}")
+            time.sleep(POLL_S)
+
+    def kill(self, machine: str) -> None:
+        """Send SIGKILL to all processes of a machine. They are stopped first, so that none reacts to the end of another."""
+        processes = self._processes(machine)
+        for signal in (psutil.Process.suspend, psutil.Process.kill):
+            for process in processes:
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    signal(process)
+        for daemon in self._machines.pop(machine, {}).values():
+            daemon.wait(LIMIT_S)
+
+    def cpu_s(self) -> float:
+        """User and system seconds of all daemons and their descendants, including those that have ended."""
+        seconds = 0.0
+        for machine in self._machines:
+            for process in self._processes(machine):
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    times = process.cpu_times()
+                    seconds += times.user + times.system + times.children_user + times.children_system
+        return seconds
+
+    def memory_mb(self) -> dict[str, float]:
+        """machine -> the sum of its processes' RSS, in 10^6 bytes."""
+        memory = dict.fromkeys(self._machines, 0.0)
+        for machine in memory:
+            for process in self._processes(machine):
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    own = process.memory_info()
+                    # Between vfork and exec a child shows the memory of its parent.
+                    if own != psutil.Process(process.ppid()).memory_info():
+                        memory[machine] += own.rss / 1e6
+        return memory
+
+    def _processes(self, machine: str) -> list[psutil.Process]:
+        daemons = [psutil.Process(daemon.pid) for daemon in self._machines.get(machine, {}).values() if daemon.returncode is None]
+        return [process for daemon in daemons for process in (daemon, *daemon.children(recursive=True))]
+
+    def _log(self, name: str) -> Path:
+        return self._logs / f"{name}.log"
+
+    def _ended(self, name: str, code: int) -> Failed:
+        return Failed(f"{name} ended with code {code}: {last_lines(self._log(name), 3)}")

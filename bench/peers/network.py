@@ -1,0 +1,49 @@
+"""The namespaces of a deployment: the server side and the nodes have a network each, joined by one virtual link whose bytes the kernel counts."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from typing import Final
+
+import psutil
+
+SERVER_ADDRESS: Final = "10.0.0.1"
+ON_NODES: Final = ("nsenter", "--net=/run/netns/nodes")
+"""The prefix of a command that runs in the nodes' network."""
+
+_SETUP: Final = f"""
+PATH=$PATH:/usr/sbin:/sbin
+mount -t tmpfs none /run
+ip netns add nodes
+ip link add name downlink mtu 65535 type veth peer name uplink mtu 65535 netns nodes
+ip address add {SERVER_ADDRESS}/24 dev downlink
+ip -n nodes address add 10.0.0.2/24 dev uplink
+for device in lo downlink; do ip link set dev $device up; done
+for device in lo uplink; do ip -n nodes link set dev $device up; done
+exec "$@"
+"""
+
+
+def isolated(*command: str) -> list[str]:
+    """The command as process 1 of new namespaces. When it ends, or this process does, the kernel kills all that it has started."""
+    tether = [sys.executable, "-m", "fog_agent.process.tether", str(os.getpid())]
+    return [*tether, "unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child", "sh", "-ec", _SETUP, "sh", *command]
+
+
+def refusal() -> str:
+    """The reason why this machine cannot make the namespaces; '' if it can."""
+    probe = subprocess.run(isolated(*ON_NODES, "true"), capture_output=True, text=True, timeout=60, check=False)
+    return (probe.stderr.strip() or f"exit code {probe.returncode}") if probe.returncode else ""
+
+
+def link_bytes() -> int:
+    """Bytes between the nodes and the server side so far, in both directions, with all headers."""
+    counters = psutil.net_io_counters(pernic=True)["downlink"]
+    return counters.bytes_sent + counters.bytes_recv
+
+
+def listens(port: int) -> bool:
+    """Whether a process of the server side accepts connections on the port."""
+    return any(each.status == psutil.CONN_LISTEN and each.laddr and each.laddr.port == port for each in psutil.net_connections("tcp"))

@@ -1,0 +1,62 @@
+"""The steps by which an operator deploys a system and runs a job on it."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from pathlib import Path
+from typing import ClassVar, Final
+
+from bench.peers.apps.workload import SLOT_VARIABLE, Arrays, Workload
+from bench.peers.deployment import Deployment
+from bench.peers.network import ON_NODES
+
+PORT: Final = 8000
+"""The port to which the nodes connect; every deployment has its own network."""
+
+
+class System(ABC):
+    title: ClassVar[str]
+    package: ClassVar[str]
+
+    def __init__(self, deployment: Deployment, workload: Workload) -> None:
+        self.deployment, self.workload, self.folder = deployment, workload, deployment.folder
+        self.nodes = [f"node-{slot}" for slot in range(workload.nodes)]
+
+    def deploy(self) -> None:
+        """Start all daemons, and wait until every node has joined."""
+        self.configure()
+        self.start_server()
+        for slot, node in enumerate(self.nodes):
+            self.deployment.start(node, node, *ON_NODES, *self.node_command(slot), **{SLOT_VARIABLE: str(slot), "HOME": str(self.folder / node)})
+        self.deployment.wait("the nodes to join", self.joined)
+
+    @abstractmethod
+    def configure(self) -> None:
+        """Write the daemons' configuration and the job."""
+
+    @abstractmethod
+    def start_server(self) -> None:
+        """Start the server side, with its earlier state if there is any, and wait until it accepts connections."""
+
+    @abstractmethod
+    def node_command(self, slot: int) -> list[str | Path]:
+        """The daemon of a node."""
+
+    @abstractmethod
+    def joined(self) -> bool:
+        """Whether all nodes can take a job."""
+
+    @abstractmethod
+    def submit(self) -> None:
+        """Submit the job from a new process."""
+
+    @abstractmethod
+    def job_state(self) -> str:
+        """The state of the job, in the system's own word."""
+
+    def closed_rounds(self) -> int:
+        return self.workload.closed_rounds()
+
+    def model(self) -> Arrays:
+        """The weights after the last round."""
+        return self.workload.model()

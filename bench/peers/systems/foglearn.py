@@ -1,0 +1,98 @@
+"""foglearn as the README deploys it on real machines: `fogctl broker init`, and the defaults of all daemons."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Final
+
+from safetensors.numpy import load_file
+
+from bench.peers.apps.workload import Arrays, Workload
+from bench.peers.deployment import SERVER, Failed
+from bench.peers.network import SERVER_ADDRESS, listens
+from bench.peers.systems.base import PORT, System
+from bench.peers.workloads import SEED
+from fog_common.errors import Unreachable
+from fog_common.wire.api.states import ENDED, FAILED, ONLINE
+from fog_common.wire.api.verbs import ListNodes, ReadJob
+from fogctl.client import Client
+from fogctl.fleet.broker import find_mosquitto
+from fogctl.settings import settings
+
+JOB: Final = "bench"
+OPERATOR: Final = "fogctl-operator.yaml"
+AS_USER: Final = ("unshare", "--map-user=1000", "--map-group=1000")
+"""As root, the broker would change to mosquitto's own user, which the namespace does not have."""
+
+
+def job_file(workload: Workload) -> dict[str, Any]:
+    return {
+        "name": JOB,
+        "seed": SEED,
+        "method": {"name": "fedavg", "local_steps": workload.local_steps},
+        "model": {"name": "mlp", "hidden": workload.hidden, "input_shape": workload.input_shape, "classes": workload.classes},
+        "data": {"name": "rows", "local": True, "scale": {"shift": [workload.shift], "divide": [workload.divide]}},
+        "train": {"rounds": workload.rounds, "batch_size": workload.batch_size, "lr": workload.lr},
+        "nodes": {"count": workload.nodes},
+        "evaluation": {"where": "none"},
+    }
+
+
+class Foglearn(System):
+    title = package = "foglearn"
+    _closed = 0
+    _last_round = 0
+
+    def configure(self) -> None:
+        nodes = [f"--node={node}" for node in self.nodes]
+        self.deployment.run("init", *AS_USER, "fogctl", "broker", "init", f"--listen={SERVER_ADDRESS}:{PORT}", "--out", self.folder, *nodes)
+        for slot, node in enumerate(self.nodes):
+            with (self.folder / f"agent-{node}.yaml").open("a") as file:
+                file.write(f"datasets: {json.dumps({'rows': str(self.workload.rows_file(slot))})}\n")
+        (self.folder / "job.yaml").write_text(json.dumps(job_file(self.workload)))
+
+    def start_server(self) -> None:
+        if (mosquitto := find_mosquitto()) is None:
+            raise Failed("mosquitto is not installed (Debian: apt install mosquitto)")
+        self.deployment.start(SERVER, "broker", *AS_USER, mosquitto, "-c", "mosquitto.conf")
+        self.deployment.wait("the broker to listen", lambda: listens(PORT))
+        self.deployment.start(SERVER, "coordinator", "fog-coordinator", "run", "--config", "coordinator.yaml")
+        self.deployment.start(SERVER, "cloud-1", "fog-agent", "run", "--config", "agent-cloud-1.yaml")
+
+    def node_command(self, slot: int) -> list[str | Path]:
+        return ["fog-agent", "run", "--config", f"agent-{self.nodes[slot]}.yaml"]
+
+    def joined(self) -> bool:
+        with contextlib.suppress(Unreachable):
+            return sum(node.state == ONLINE for node in self._client.ask(ListNodes()).nodes) > len(self.nodes)
+        return False
+
+    def submit(self) -> None:
+        self.deployment.run("submit", "fogctl", "submit", "job.yaml", "--config", OPERATOR)
+
+    def job_state(self) -> str:
+        return self._client.ask(ReadJob(JOB, self._last_round)).state
+
+    def closed_rounds(self) -> int:
+        """The rounds in the coordinator's history that have the updates of all nodes."""
+        with contextlib.suppress(Unreachable):
+            status = self._client.ask(ReadJob(JOB, self._last_round))
+            if status.state == FAILED:
+                raise Failed(f"the job failed: {status.why}")
+            for closed in status.history:
+                self._last_round = closed.round
+                self._closed += closed.updates == len(self.nodes)
+        return self._closed
+
+    def model(self) -> Arrays:
+        self.deployment.wait("the job to end", lambda: self.job_state() in ENDED)
+        self.deployment.run("result", "fogctl", "job", "result", JOB, "--out", "result", "--config", OPERATOR)
+        return dict(load_file(self.folder / "result" / f"{JOB}.safetensors"))
+
+    @cached_property
+    def _client(self) -> Client:
+        """The operator's connection, which lasts as long as the trial's process."""
+        return Client(settings(str(self.folder / OPERATOR))).__enter__()

@@ -1,0 +1,97 @@
+"""The Markdown table of the results, and its place in the README."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
+
+from bench.peers.results import Result
+from bench.peers.systems import OURS, SYSTEMS
+from bench.peers.workloads import MNIST_ROUNDS, MNIST_TARGET
+
+BEGIN: Final = "<!-- bench-peers: begin -->"
+END: Final = "<!-- bench-peers: end -->"
+
+
+class Row(NamedTuple):
+    part: str
+    figure: str
+    title: str
+    unit: str
+    more_is_better: bool = False
+
+
+ROWS: Final = (
+    Row("rounds", "round_s", "FedAvg round without learning, 1 M float32: time", "s"),
+    Row("rounds", "round_cpu_s", "… CPU time of all processes", "s"),
+    Row("rounds", "round_mb", "… bytes between nodes and server side", "MB"),
+    Row("rounds", "first_round_s", "submit to the end of the first round", "s"),
+    Row("mnist", "mnist_s", f"MNIST to {MNIST_TARGET} in {MNIST_ROUNDS} rounds: time from the submit", "s"),
+    Row("mnist", "mnist_cpu_s", "… CPU time of all processes", "s"),
+    Row("mnist", "accuracy", "… test accuracy", "", more_is_better=True),
+    Row("rounds", "idle_node_mb", "memory of a node: idle", "MB"),
+    Row("rounds", "node_mb", "… peak in training", "MB"),
+    Row("rounds", "idle_server_mb", "memory of the server side: idle", "MB"),
+    Row("rounds", "server_mb", "… peak in training", "MB"),
+    Row("kill", "resume_s", "kill -9 of the server side and restart: rounds close again after", "s"),
+)
+
+
+class Cell(NamedTuple):
+    text: str
+    cost: float | None = None
+    """Less is better; infinite if the system did not achieve the figure, None if that is unknown."""
+
+
+def table(results: Sequence[Result]) -> str:
+    """The results with their dates, commands and versions. The last column names each peer whose printed figure is better than ours."""
+    heads = [f"{system.title} {_distinct(each.version for each in results if each.system == name)}".strip() for name, system in SYSTEMS.items()]
+    lines = [["", *heads, f"ahead of {OURS}"], ["---"] * (len(SYSTEMS) + 2)]
+    for row in ROWS:
+        cells = {name: _cell(row, [each for each in results if (each.system, each.part) == (name, row.part)]) for name in SYSTEMS}
+        lines.append([row.title, *(cell.text for cell in cells.values()), _ahead(cells)])
+    repeats = "Repeated figures are medians, with lowest and highest" if any(each.repeat for each in results) else "One run each"
+    caption = (
+        f"Measured on {_distinct(each.began[:10] for each in results)} by {_distinct(f'`{each.command}`' for each in results)}: "
+        f"the nodes ({_distinct(each.nodes for each in results)}) and the server side share {_distinct(each.cores for each in results)} cores. {repeats}."
+    )
+    return "\n".join([caption, "", *(f"| {' | '.join(line)} |" for line in lines)])
+
+
+def with_table(page: str, text: str) -> str:
+    """The page with the text between its markers. ValueError if they are missing."""
+    before, _, rest = page.partition(BEGIN)
+    _, end, after = rest.partition(END)
+    if not end:
+        raise ValueError(f"no place for the table: add the lines {BEGIN} and {END}")
+    return f"{before}{BEGIN}\n{text}\n\n{END}{after}"
+
+
+def _cell(row: Row, repeats: Sequence[Result]) -> Cell:
+    values = [each.figures[row.figure] for each in repeats if row.figure in each.figures]
+    if not values:
+        notes = _distinct(each.note for each in repeats)
+        return Cell(notes, math.inf) if notes else Cell("measurement failed" if repeats else "not measured")
+    median = _number(statistics.median(values))
+    text = f"{median} {row.unit}".strip()
+    if len(values) > 1:
+        text += f" ({_number(min(values))} – {_number(max(values))})"
+    if len(values) < len(repeats):
+        text += f" in {len(values)} of {len(repeats)} runs"
+    return Cell(text, -float(median) if row.more_is_better else float(median))
+
+
+def _ahead(cells: dict[str, Cell]) -> str:
+    costs = {name: cell.cost for name, cell in cells.items() if cell.cost is not None}
+    ahead = [f"**{SYSTEMS[name].title}**" for name, cost in costs.items() if OURS in costs and cost < costs[OURS]]
+    return ", ".join(ahead) or ("neither" if len(costs) == len(cells) else "unknown")
+
+
+def _number(value: float) -> str:
+    return f"{value:.0f}" if value >= 99.95 else f"{value:#.3g}"
+
+
+def _distinct(values: Iterable[object]) -> str:
+    return ", ".join(sorted({str(value) for value in values if value}))

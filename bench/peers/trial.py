@@ -1,0 +1,95 @@
+"""A trial: one deployment of one system, and the parts that share its job. It runs as process 1 of its own namespaces."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from bench.peers import workloads
+from bench.peers.apps.workload import WORKLOAD_VARIABLE
+from bench.peers.deployment import Deployment, Failed
+from bench.peers.network import isolated
+from bench.peers.parts import PARTS
+from bench.peers.results import Result
+from bench.peers.systems import SYSTEMS
+from fog_common.program.logs import last_lines
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+TRIAL_S: Final = 1800.0
+SETTLE_S: Final = 3.0
+"""Idle time before the job, in which the daemons finish their start."""
+VARIABLES: Final = {
+    "LANG": "C.UTF-8",
+    "OMP_NUM_THREADS": "1",
+    "PYTHONUNBUFFERED": "1",
+    "FLWR_TELEMETRY_ENABLED": "0",
+    "FLWR_DISABLE_UPDATE_CHECK": "1",
+}
+
+
+class Trial(msgspec.Struct, frozen=True):
+    blank: Result
+    """The fields that the results of all its parts share."""
+    parts: tuple[str, ...]
+    environment: str
+    results: str
+
+    @property
+    def logs(self) -> Path:
+        return Path(self.results, "logs", f"{self.parts[0]}-{self.blank.system}-{self.blank.repeat}")
+
+    def run(self, scratch: Path) -> None:
+        """Measure and store each part. scratch: a folder for the deployment's state. Failed with the reason if a part is left."""
+        shutil.rmtree(self.logs, ignore_errors=True)
+        self.logs.mkdir(parents=True)
+        log = self.logs / "trial.log"
+        with tempfile.TemporaryDirectory(dir=scratch, ignore_cleanup_errors=True) as folder, log.open("wb") as output:
+            command = isolated(sys.executable, "-m", "bench.peers.trial", msgspec.json.encode(self).decode(), folder)
+            try:
+                subprocess.run(command, cwd=ROOT, stdout=output, stderr=output, timeout=TRIAL_S, start_new_session=True, check=True)
+            except subprocess.TimeoutExpired:
+                raise Failed(f"not finished after {TRIAL_S:.0f} s; see {self.logs}") from None
+            except subprocess.CalledProcessError:
+                raise Failed(f"{last_lines(log, 1)}; see {self.logs}") from None
+
+    def fail(self, error: str) -> None:
+        """Store the error for the parts that have no result."""
+        for part in self.parts:
+            result = replace(self.blank, part=part, error=error)
+            if not result.file(Path(self.results)).exists():
+                result.store(Path(self.results))
+
+
+def _measure(trial: Trial, folder: Path) -> None:
+    workload = (workloads.mnist if "mnist" in trial.parts else workloads.bare_rounds)(folder, trial.blank.nodes)
+    variables = VARIABLES | {
+        "PATH": f"{trial.environment}/bin:{os.environ['PATH']}",
+        "PYTHONPATH": str(ROOT),
+        "HOME": str(folder),
+        "TMPDIR": str(folder),
+        WORKLOAD_VARIABLE: json.dumps(dataclasses.asdict(workload)),
+    }
+    system = SYSTEMS[trial.blank.system](Deployment(folder, trial.logs, variables), workload)
+    system.deploy()
+    time.sleep(SETTLE_S)
+    if trial.parts == ("kill",):
+        system.submit()
+        system.deployment.wait("round 1", lambda: system.closed_rounds() > 0)
+    for part in trial.parts:
+        figures, note = PARTS[part](system)
+        replace(trial.blank, part=part, figures=figures, note=note).store(Path(trial.results))
+
+
+if __name__ == "__main__":
+    _measure(msgspec.json.decode(sys.argv[1], type=Trial), Path(sys.argv[2]))

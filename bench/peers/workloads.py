@@ -1,0 +1,49 @@
+"""The two jobs of the comparison. Each function writes the nodes' rows and the first weights to a folder."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from bench.peers.apps.workload import Workload
+from fog_learning.data import Dataset, load_dataset, partition
+from fog_learning.job.sections import Partition
+from fog_learning.models.build import first_weights
+from fog_learning.models.zoo import MlpParameters, mlp
+
+SEED: Final = 0
+ENDLESS: Final = 10_000
+"""More rounds than any system closes while it is measured."""
+MNIST_ROUNDS: Final = 3
+MNIST_TARGET: Final = 0.96
+"""Four nodes first reach this accuracy in the last round."""
+
+
+def dataset(name: str) -> Dataset:
+    """A built-in data set, or one in $FOGLEARN_DATA. DataError if it is missing."""
+    return load_dataset(name, {}, os.environ)
+
+
+def bare_rounds(folder: Path, nodes: int) -> Workload:
+    """One step on one example with 1 M parameters: the nearest that a job comes to a round without learning."""
+    workload = Workload(str(folder), nodes, ENDLESS, [1, 8, 8], [963, 963], 10, local_steps=1, batch_size=1, lr=0.001, shift=0.0, divide=16.0)
+    return _write(workload, dataset("digits"))
+
+
+def mnist(folder: Path, nodes: int) -> Workload:
+    """One epoch in each round."""
+    data, batch_size = dataset("mnist"), 50
+    steps = len(data.train_y) // nodes // batch_size
+    return _write(Workload(str(folder), nodes, MNIST_ROUNDS, [1, 28, 28], [128], 10, steps, batch_size, lr=0.1, shift=33.3, divide=78.6), data)
+
+
+def _write(workload: Workload, data: Dataset) -> Workload:
+    for slot, rows in enumerate(partition(data.train_y, workload.nodes, Partition(), SEED)):
+        # Without a test part in the file, foglearn would hold training rows out.
+        np.savez(workload.rows_file(slot), x_train=data.train_x[rows], y_train=data.train_y[rows], x_test=data.test_x[:10], y_test=data.test_y[:10])
+    model = mlp(MlpParameters(tuple(workload.hidden)), tuple(workload.input_shape), workload.classes)
+    np.savez(workload.model_file, allow_pickle=False, **{name: value.astype(np.float32) for name, value in first_weights(model, seed=SEED).items()})
+    return workload

@@ -1,0 +1,147 @@
+"""The comparison with Flower and FLARE, without either installed: its table, its results, its meters, and that all systems get the same job."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+import psutil
+import pytest
+import torch
+from bench.peers import environments, workloads
+from bench.peers.__main__ import command, main, measure, parser, turns
+from bench.peers.apps.training import Trainer
+from bench.peers.deployment import SERVER, Deployment, Failed
+from bench.peers.results import Result, latest
+from bench.peers.systems import SYSTEMS
+from bench.peers.systems.foglearn import job_file
+from bench.peers.table import table, with_table
+from bench.peers.trial import Trial
+
+from fog_learning.job.sections import JobFile
+from fog_learning.models.build import build
+from fog_learning.models.zoo import MlpParameters, mlp
+from support.source import ROOT
+
+
+def result(system: str, part: str = "rounds", **fields: Any) -> Result:
+    usual = {"version": "1.2", "began": "2026-01-02T030405", "command": "make bench-peers", "cores": 2, "nodes": 4}
+    return Result(system=system, part=part, **(usual | fields))
+
+
+def cells(results: list[Result], title: str) -> list[str]:
+    line = next(line for line in table(results).splitlines() if title in line)
+    return [cell.strip() for cell in line.split("|")[2:-1]]
+
+
+@pytest.mark.parametrize(
+    ("values", "faster", "more_accurate"),
+    [
+        ((0.5, 0.6, 0.4), "**NVIDIA FLARE**", "**Flower**"),
+        ((0.5, 0.6, 0.7), "neither", "**Flower**, **NVIDIA FLARE**"),
+        ((0.5, 0.5001, 0.4999), "neither", "neither"),
+        ((0.5, 0.6), "unknown", "**Flower**"),
+    ],
+)
+def test_the_table_names_the_peers_that_are_ahead(values: tuple[float, ...], faster: str, more_accurate: str) -> None:
+    results = [result(system, "mnist", figures={"mnist_s": value, "accuracy": value}) for system, value in zip(SYSTEMS, values, strict=False)]
+    assert (cells(results, "MNIST to")[-1], cells(results, "test accuracy")[-1]) == (faster, more_accurate)
+
+
+def test_a_lost_job_is_behind_and_a_failed_measurement_proves_nothing() -> None:
+    lost = [result("foglearn", "kill", note="no round"), result("flower", "kill", figures={"resume_s": 120})]
+    assert cells(lost, "kill -9") == ["no round", "120 s", "not measured", "**Flower**"]
+    failed = [result("foglearn", "kill", figures={"resume_s": 5}), result("flower", "kill", error="x"), result("flare", "kill", note="no round")]
+    assert cells(failed, "kill -9") == ["5.00 s", "measurement failed", "no round", "unknown"]
+
+
+def test_repeats_show_median_range_and_missing_runs() -> None:
+    results = [result("foglearn", figures={"round_s": value}) for value in (9, 1, 2)] + [result("foglearn", error="x")]
+    assert cells(results, "FedAvg round")[0] == "2.00 s (1.00 – 9.00) in 3 of 4 runs"
+
+
+def test_the_readme_takes_the_table_with_date_versions_and_command() -> None:
+    page, text = (ROOT / "README.md").read_text(), table([result("flower")])
+    written = with_table(page, text)
+    assert all(word in written for word in ("2026-01-02 by `make bench-peers`", "Flower 1.2 ", "## Licence"))
+    assert with_table(with_table(page, "older"), text) == written
+    with pytest.raises(ValueError, match="add the lines"):
+        with_table("", text)
+    assert command(parser().parse_args(["--envs", "/here", "--readme", "--repeats", "3"])) == 'make bench-peers ARGS="--repeats 3"'
+
+
+def test_a_newer_result_replaces_only_its_own_part_and_a_failure_loses_nothing(tmp_path: Path) -> None:
+    kept = [result("flare", "kill", note="no round"), result("flare", began="2026-02", figures={"round_s": 1})]
+    for each in (result("flare"), *kept, result("flare", began="2026-03", nodes=1)):
+        each.store(tmp_path)
+    Trial(result("flare", began="2026-02"), ("rounds", "kill"), "", str(tmp_path)).fail("crashed")
+    assert latest(tmp_path, 4) == kept
+
+
+def test_the_systems_take_turns() -> None:
+    assert "".join(system for _, _, system in turns(["mnist", "kill", "rounds"], "abc", 2)) == "abcabcbcabca"
+    assert list(turns(["kill"], "a", 1)) == [(0, ("kill",), "a")]
+
+
+def test_mnist_is_not_measured_without_its_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    measure(parser().parse_args(["--only", "mnist", "--envs", str(tmp_path), "--results", str(tmp_path)]))
+    assert "mnist is not measured" in capsys.readouterr().err and not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("peer", ["flower", "flare"])
+def test_every_package_of_a_peer_is_pinned(peer: str) -> None:
+    versions = dict(pin.split("==") for pin in environments.pins(peer))
+    assert SYSTEMS[peer].package in versions and torch.__version__.startswith(versions["torch"])
+
+
+def test_the_peers_train_the_model_of_our_job(tmp_path: Path) -> None:
+    workload = workloads.bare_rounds(tmp_path, 4)
+    job = msgspec.convert(job_file(workload), JobFile)
+    with np.load(workload.rows_file(0)) as rows:
+        x, y = rows["x_train"][:1], rows["y_train"][:1]
+    np.savez(workload.rows_file(0), x_train=x, y_train=y)
+    ours = build(mlp(MlpParameters(tuple(workload.hidden)), (1, 8, 8), 10), seed=job.seed)
+    torch.nn.functional.cross_entropy(ours(torch.tensor(x) / 16), torch.tensor(y)).backward()
+    workload.close_round(Trainer(workload, 0).train(workload.model(), 1))
+    theirs = workload.model()
+    assert workload.closed_rounds() == 1 and sum(value.nbytes for value in theirs.values()) == 4 * 1_000_567
+    for name, weight in ours.named_parameters():
+        np.testing.assert_allclose(theirs[name], (weight - job.train.lr * weight.grad).detach(), atol=1e-7)
+
+
+@pytest.fixture
+def deployment(tmp_path: Path) -> Iterator[Deployment]:
+    deployment = Deployment(tmp_path, tmp_path, dict(os.environ))
+    yield deployment
+    deployment.kill(SERVER)
+
+
+def test_children_count_and_are_killed_with_their_machine(deployment: Deployment) -> None:
+    burn = "import time\nwhile time.process_time() < 0.3: pass"
+    hold = "import os, signal; held = b'x' * 50_000_000; print(os.getpid(), 'holds', flush=True); signal.pause()"
+    deployment.start(SERVER, "daemon", "sh", "-c", '"$0" -c "$1"; "$0" -c "$2"; true', sys.executable, burn, hold)
+    deployment.wait("the child", lambda: deployment.logged("daemon", "holds"))
+    assert deployment.cpu_s() >= 0.25 and 50 < deployment.memory_mb()[SERVER] < 100
+    child = int((deployment.folder / "daemon.log").read_text().split()[0])
+    deployment.kill(SERVER)
+    deployment.wait("its end", lambda: all(each.pid != child or each.info["status"] == "zombie" for each in psutil.process_iter(["status"])), 30)
+
+
+def test_a_wait_ends_at_its_limit_or_with_a_daemon(deployment: Deployment) -> None:
+    with pytest.raises(TimeoutError, match="for round 1"):
+        deployment.wait("round 1", lambda: False, 0)
+    deployment.start(SERVER, "link", "sh", "-c", "echo no database; exit 3")
+    with pytest.raises(Failed, match="link ended with code 3: no database"):
+        deployment.wait("round 1", lambda: False)
+
+
+def test_stored_results_are_shown_without_measuring(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    arguments = ["--stored", "--results", str(tmp_path)]
+    assert main(arguments) == 1 and "run make bench-peers" in capsys.readouterr().err
+    result("flare", figures={"round_s": 1.5}).store(tmp_path)
+    assert main(arguments) == 0 and "| 1.50 s |" in capsys.readouterr().out
