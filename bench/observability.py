@@ -30,9 +30,7 @@ from fog_common.wire.api.states import CANCELLED, ENDED
 from fog_common.wire.messages import Announce, Heartbeat, Profile
 from fog_coordinator.core import Core
 from fog_coordinator.reading.exporter import Exporter
-from fog_coordinator.shell.journal import Journal
 from fog_coordinator.shell.scrape import Look, LookAsked, Scrapes
-from fog_coordinator.state.effects import JournalRecord
 from fogctl.client import Client
 from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from fogctl.following import whole_status
@@ -54,10 +52,7 @@ JOB: Final[dict[str, Any]] = {
 
 
 def scrape(nodes: int = 1000, times: int = 15) -> dict[str, Any]:
-    """Seconds from the request to the last byte of /metrics, over loopback, nothing cached. 20 series of each node.
-
-    Every node has reported since the scrape before, so that all are written to the journal first, as the service does.
-    """
+    """Seconds from the request to the last byte of /metrics, over loopback, nothing cached. 20 series of each node."""
     core = Core("bench")
     core.on_connected(1.0)
     gauges = {name: 0.123456789 for name in NODE_GAUGES}
@@ -72,31 +67,22 @@ def scrape(nodes: int = 1000, times: int = 15) -> dict[str, Any]:
 
     exporter = Exporter(core)
     seconds, size, series = [], 0, 0
-    with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
-        journal = Journal.in_folder(Path(folder))
 
-        def write() -> None:
-            rows = tuple(row for effect in core.take() if isinstance(effect, JournalRecord) for row in effect.rows)
-            journal.write(rows, 0.0)
+    def ask(asked: LookAsked) -> None:
+        asked.answer(Look(exporter.collect(4.0, connected=True, rejected={}), ()))
 
-        def ask(asked: LookAsked) -> None:
-            core.keep()
-            write()
-            asked.answer(Look(exporter.collect(4.0, connected=True, rejected={}), ()))
-
-        for turn in range(times):
-            report(3.0 + turn / 100)
-            write()
-            pages = Scrapes(ask).serve("127.0.0.1", 0)  # each with its own empty cache
-            try:
-                began = time.perf_counter()
-                with urllib.request.urlopen(f"http://127.0.0.1:{pages.port}/metrics") as answer:
-                    text = answer.read()
-                seconds.append(time.perf_counter() - began)
-            finally:
-                pages.close()
-            size, series = len(text), sum(not line.startswith(b"#") for line in text.splitlines())
-        journal.close()
+    for turn in range(times):
+        report(3.0 + turn / 100)
+        core.keep()
+        pages = Scrapes(ask).serve("127.0.0.1", 0)  # each with its own empty cache
+        try:
+            began = time.perf_counter()
+            with urllib.request.urlopen(f"http://127.0.0.1:{pages.port}/metrics") as answer:
+                text = answer.read()
+            seconds.append(time.perf_counter() - began)
+        finally:
+            pages.close()
+        size, series = len(text), sum(not line.startswith(b"#") for line in text.splitlines())
     return {"value": statistics.median(seconds), "max": max(seconds), "min": min(seconds), "bytes": size, "series": series, "nodes": nodes}
 
 

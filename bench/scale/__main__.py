@@ -7,9 +7,14 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from bench.scale import core
+from bench.scale import core, live
 
-PARTS: Final[dict[str, Callable[[int, str], dict[str, float]]]] = {"core": core.costs, "tables": core.tables}
+PARTS: Final[dict[str, Callable[[int, str], dict[str, float]]]] = {
+    "core": core.costs,
+    "tables": core.tables,
+    "live": live.idle,
+    "live-job": live.busy,
+}
 
 
 def markdown(title: str, columns: Mapping[int, Mapping[str, float]]) -> str:
@@ -35,7 +40,7 @@ def main() -> int:
         parser.error("--nodes: expected 2 to 10000")
     for part in options.parts:
         for method in options.method:
-            sys.stdout.write(markdown(method, {nodes: PARTS[part](nodes, method) for nodes in options.nodes}) + "\n")
+            sys.stdout.write(markdown("no job" if part == "live" else method, {nodes: PARTS[part](nodes, method) for nodes in options.nodes}) + "\n")
             sys.stdout.flush()
     return 0
 

@@ -241,6 +241,10 @@ class Core:
         """Write all sums down, see Docket.keep."""
         self._docket.keep()
 
+    def keep_some(self, now: float) -> None:
+        """Call once a second while metrics are served, see Docket.keep_some."""
+        self._docket.keep_some(now)
+
     # -- requests --------------------------------------------------------------------------
 
     def begin(self, now: float) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import select
 import socket
 
 
@@ -22,6 +23,12 @@ class Bell:
             self._rung = True
             with contextlib.suppress(OSError):  # closed meanwhile
                 self._hammer.send(b"r")
+
+    def wait(self, timeout_s: float) -> None:
+        """Until the bell rings; the ring stays unanswered."""
+        poll = select.poll()
+        poll.register(self._hear, select.POLLIN)
+        poll.poll(1000 * timeout_s)
 
     def answer(self) -> None:
         """Empty the socket, then allow the next ring. The thread looks for work only after this, so that no ring in between is lost."""

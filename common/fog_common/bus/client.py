@@ -44,6 +44,10 @@ class PahoClient(paho.Client):
         self._unsent: list[bytes | memoryview] = []
         """Heads and payloads; they are older than all packets that wait in paho."""
 
+    @property
+    def amid_packet(self) -> bool:
+        return self._reader.missing > 0
+
     def read(self, on_received: Callable[[Received], None]) -> bool:
         """Read from the socket once, and handle the complete packets. True if more bytes may wait."""
         wanted = min(self._reader.missing + READ_BYTES, LONGEST_READ)

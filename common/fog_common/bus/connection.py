@@ -68,6 +68,8 @@ class ConnectionOptions:
     """Beginning of the client id."""
     will: Will | None
     seat: SoleSeat | None
+    gather_s: float = 0.0
+    """Pause after a read that needs no answer, so that a stream of small messages is read in batches. A message to send ends it."""
     client_id: str = field(init=False)
     password: str | None = field(init=False)
     tls: ssl.SSLContext | None = field(init=False)
@@ -192,6 +194,8 @@ class MqttConnection:
                 bell.answer()
             if buffered or ready.get(polled, 0) & ~select.POLLOUT:
                 self._read()
+                if self._options.gather_s and self.up_at and not (client.want_write() or client.amid_packet or self._line.queued_bytes):
+                    bell.wait(self._options.gather_s)
 
     def _read(self) -> None:
         for _ in range(READ_BATCH):

@@ -28,6 +28,7 @@ class MqttBus:
     """See fog_common.bus.base.Bus. ConfigError from the constructor if a password or CA file cannot be read.
 
     name: begins the client id, for people who read the broker's log. seat: topic of a SoleSeat, for a program of which one may be connected.
+    gather_s: see ConnectionOptions.
     """
 
     def __init__(
@@ -38,11 +39,12 @@ class MqttBus:
         will: Will | None = None,
         *,
         seat: str = "",
+        gather_s: float = 0.0,
         backoff: Backoff | None = None,
         max_control: int = MAX_CONTROL,
         max_bytes: int = MAX_BYTES,
     ) -> None:
-        self._options = ConnectionOptions(config, name, will, SoleSeat(seat, secrets.token_hex(16)) if seat else None)
+        self._options = ConnectionOptions(config, name, will, SoleSeat(seat, secrets.token_hex(16)) if seat else None, gather_s)
         self.line = BusLine(on_event, SendQueue(max_control, max_bytes), payload_limit(config))
         self.leave = Leave()
         self._backoff = backoff or Backoff()

@@ -14,6 +14,8 @@ from collections.abc import Iterable, Mapping
 from math import fsum, inf
 from typing import Final
 
+from msgspec.structs import replace
+
 from fog_common.telemetry.metrics import PREPARE, SOURCES, TRAINING, UNDIVIDED, USES, joules
 from fog_common.wire.api.states import PREPARING, RUNNING
 from fog_common.wire.messages import Heartbeat, Planes, WorkerState
@@ -23,6 +25,7 @@ from fog_coordinator.state.jobs import Job, Reading
 NO_ROLE: Final = "none"
 """Role of a worker that only keeps copies."""
 MOST_W: Final = 20_000.0
+_COUNTERS: Final = {source: {joules(source, use): use for use in (*USES, UNDIVIDED)} for source in SOURCES}
 _WORK: Final = {"compute": 0, "send": 1, "receive": 2}
 """Use -> index of the number in Reading.work by which it is divided."""
 
@@ -33,11 +36,14 @@ def share_energy(at: float, jobs: list[Job], beat: Heartbeat, last: Reading | No
     at: its time. jobs: those with a worker on the node; a job whose worker is new there pays from the last heartbeat on. last: the reading
     returned for the last heartbeat; without one a new job pays from now on. seconds: since then, at most; no machine uses more than MOST_W.
     """
+    of_node = _node_reading(at, beat)
+    if not jobs:
+        return of_node
     workers = {worker.job: worker for worker in beat.workers}
     old = {job.id: job.readings.get(beat.node) for job in jobs}
-    new = {job.id: _reading(at, beat, workers[job.id]) for job in jobs}
+    new = {job.id: _with_worker(of_node, workers[job.id]) for job in jobs}
     work = {job.id: _worked(old[job.id], new[job.id]) for job in jobs}
-    total = [sum(each[part] for each in work.values()) for part in range(3)]
+    total = list(map(sum, zip(*work.values(), strict=True)))
     for job in jobs:
         before, now = old[job.id], new[job.id]
         job.readings[beat.node] = now
@@ -46,8 +52,10 @@ def share_energy(at: float, jobs: list[Job], beat: Heartbeat, last: Reading | No
             continue
         part = {use: work[job.id][index] / total[index] if total[index] > 0 else 1 / len(jobs) for use, index in _WORK.items()}
         roles = sorted({seat.role for seat in job.seating.on(beat.node)}) or [NO_ROLE]
-        computed = _normed({role: seconds for role, seconds in _grown(before.roles, now.roles, _same_worker(before, now)).items() if role in roles})
-        evenly = dict.fromkeys(roles, 1 / len(roles))
+        computed = evenly = dict.fromkeys(roles, 1 / len(roles))
+        if len(roles) > 1:
+            spent = _grown(before.roles, now.roles, _same_worker(before, now))
+            computed = _normed({role: seconds for role, seconds in spent.items() if role in roles}) or evenly
         for source, grew in _grown(before.joules, now.joules, before.process == now.process).items():
             if grew > MOST_W * (seconds + 1.0):
                 continue  # not true: as unknown
@@ -57,10 +65,10 @@ def share_energy(at: float, jobs: list[Job], beat: Heartbeat, last: Reading | No
             job.energy_j[source] = job.energy_j.get(source, 0.0) + whole
             job.node_joules[beat.node] = job.node_joules.get(beat.node, 0.0) + whole
             for use, mine in used.items():
-                for role, share in (computed if use == "compute" and computed else evenly).items():
+                for role, share in (computed if use == "compute" else evenly).items():
                     key = f"{role}/{source}/{use}"
                     job.energy_by[key] = job.energy_by.get(key, 0.0) + mine * share
-    return _reading(at, beat, WorkerState("", 0, ""))
+    return of_node
 
 
 def forget_readings(jobs: Iterable[Job], beat: Heartbeat) -> None:
@@ -71,16 +79,25 @@ def forget_readings(jobs: Iterable[Job], beat: Heartbeat) -> None:
             job.readings.pop(beat.node, None)
 
 
-def _reading(at: float, beat: Heartbeat, worker: WorkerState) -> Reading:
+def _node_reading(at: float, beat: Heartbeat) -> Reading:
     return Reading(
         process=beat.nonce,
         joules={source: value for source, value in beat.energy_j.items() if source in SOURCES and 0 <= value < inf},
         uses={name: value for name, value in beat.counters.items() if name.startswith("joules/") and 0 <= value < inf},
+        incarnation=0,
+        work=(0.0, 0.0, 0.0),
+        roles={},
+        at=at,
+    )
+
+
+def _with_worker(of_node: Reading, worker: WorkerState) -> Reading:
+    return replace(
+        of_node,
         incarnation=worker.incarnation,
         work=(worker.counters.get("cpu_seconds", 0.0), _bytes(worker.sent), _bytes(worker.received)),
         roles={name[len("role_") : -len("_seconds")]: value for name, value in worker.counters.items() if name.startswith("role_")},
         modelled=(worker.usage.preparing_j, worker.usage.training_j),
-        at=at,
     )
 
 
@@ -133,9 +150,8 @@ def _grown(old: Mapping[str, float], new: Mapping[str, float], same: bool) -> di
 
 def _by_use(source: str, old: Reading, new: Reading) -> dict[str, float]:
     """Use -> its part of the joules of this source, 0 to 1; undivided if the agent reports no uses."""
-    names = {joules(source, use): use for use in (*USES, UNDIVIDED)}
     grew = _grown(old.uses, new.uses, old.process == new.process)
-    return _normed({use: grew[name] for name, use in names.items() if name in grew}) or {UNDIVIDED: 1.0}
+    return _normed({use: grew[name] for name, use in _COUNTERS[source].items() if name in grew}) or {UNDIVIDED: 1.0}
 
 
 def _normed(parts: Mapping[str, float]) -> dict[str, float]:

@@ -17,6 +17,7 @@ from fog_coordinator.accounts.spending import spend
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.lifecycle.watchdog import Watchdog
 from fog_coordinator.state.book import Entry
+from fog_coordinator.state.counts import flat
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.rules import READY
@@ -181,9 +182,10 @@ class Intake:
 
     def _count(self, now: float, entry: Entry, node: str, worker: WorkerState) -> None:
         """Take over a worker's sums, if they are possible."""
-        if possible(now, entry, node, worker):
+        entry.reported, counters = True, flat(worker)
+        if possible(now, entry, node, worker, counters):
             entry.job.metering.update(node, worker)
-            entry.tally.update(now, node, worker)
+            entry.tally.update(now, node, worker.incarnation, counters)
             entry.usage.update(node, worker, len(entry.history.rounds))
 
     def _goes_on(self, now: float, entry: Entry, seat: Seat, why: str) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from math import isfinite
 from typing import Final
 
@@ -12,7 +12,6 @@ from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.messages import WorkerState
 from fog_common.wire.types import FEW
 from fog_coordinator.state.book import Entry
-from fog_coordinator.state.counts import flat
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_learning.rounds.worth import without_parts
@@ -51,14 +50,17 @@ def _may_hold(entry: Entry, node: str, task: str) -> bool:
     return node in (seat.node, seat.fetch, seat.last[0], job.buddies.get(task)) or node in job.saves.get(task, {})
 
 
-def possible(now: float, entry: Entry, node: str, worker: WorkerState) -> bool:
-    """Whether a worker's sums can have grown so far since they were taken last. One that jumps to where no later value counts is a lie."""
+def possible(now: float, entry: Entry, node: str, worker: WorkerState, counters: Mapping[str, float]) -> bool:
+    """Whether a worker's sums can have grown so far since they were taken last. One that jumps to where no later value counts is a lie.
+
+    counters: of the worker, see state.counts.flat.
+    """
     last, at = entry.tally.last(node, str(worker.incarnation))
     most = MOST_PER_S * (now - (at or entry.job.submitted_at) + 1.0)
     meter = entry.job.meters.get(f"{node}/{worker.incarnation}")
     sent, ideal = (meter.sent.with_control, meter.ideal) if meter is not None else (0, 0)
-    grown = [worker.sent.with_control - sent, worker.ideal_bytes - ideal]
-    return max(*grown, *(value - last.get(name, 0.0) for name, value in flat(worker).items())) <= most
+    grown = [value - last.get(name, 0.0) for name, value in counters.items() if value > most]
+    return max(worker.sent.with_control - sent, worker.ideal_bytes - ideal, *grown) <= most
 
 
 def _labels(worker: WorkerState) -> dict[str, tuple[int, ...]]:

@@ -23,6 +23,8 @@ from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.seal import Seal
 from fog_coordinator.state.troubles import cut
 
+KEPT_PER_S: Final = 500
+"""Nodes, and workers of each job, whose sums `keep_some` writes in a second."""
 MOST_REPEATED: Final = 250
 """Unconfirmed Desired messages that one sweep repeats, so that a coordinator that is behind does not add to its own load."""
 
@@ -62,9 +64,7 @@ class Docket:
     def write(self, job: Job) -> None:
         """The job's row; of an ended or paused job those of its sums too."""
         self._unwritten.pop(job.id, None)
-        self.out.write(job.row())
-        if job.state in (PAUSED, *ENDED):
-            self.out.write(*self.book[job.id].sum_rows())
+        self.out.write(*(self.book[job.id].rows() if job.state in (PAUSED, *ENDED) else [job.row()]))
 
     def write_soon(self, now: float, job: Job) -> None:
         """As `write`, for a change that no node is told of. The row grows with the job's nodes, so their reports share one write."""
@@ -108,15 +108,18 @@ class Docket:
                 self._unconfirmed[name] = None
 
     def keep(self) -> None:
-        """Write all sums to the journal: now and then, at the end, and before they are shown (a shown sum never falls, even after a kill)."""
+        """Write all sums to the journal."""
         self.write_waiting()
+        self.out.write(*(row for entry in self.book.live if entry.job.seats for row in entry.rows()))
+        self.out.write(*self.registry.changed_rows(len(self.registry)))
+
+    def keep_some(self, now: float) -> None:
+        """Write one second's share of the sums that have changed. A scrape shows sums as the journal has them, so that no kill makes one fall."""
         for entry in self.book.live:
-            if entry.job.seats:
-                self.out.write(entry.job.row())
-                self.out.write(*entry.sum_rows())
-        for node in self.registry:
-            if node.spoke_at > node.kept_at:
-                self.out.write(node.row())
+            if entry.reported and now >= entry.keep_at:
+                entry.keep_at = now + len(entry.job.seats) / KEPT_PER_S
+                self.out.write(*entry.rows())
+        self.out.write(*self.registry.changed_rows(KEPT_PER_S))
 
     def index(self, job: Job) -> None:
         """The job's seats, state or view have changed."""

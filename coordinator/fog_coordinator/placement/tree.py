@@ -63,7 +63,7 @@ class Tree(Struct):
     def has_room(self, node: Node) -> bool:
         """Whether the node may head one more cluster."""
         most = self.limits.get(node.node)
-        return most is None or sum(head.node == node.node for head in self.heads) < most
+        return most is None or len(self.heads) < most or sum(head.node == node.node for head in self.heads) < most
 
 
 class _Unit(Struct):

@@ -1,7 +1,8 @@
 """The fleet as Prometheus sees it: samples collected from the core by the thread that owns it, rendered and kept for others.
 
 A node that left keeps `fog_node_up 0` and the time when it was last seen; its other series go once it has missed three reports. Jobs
-are shown until some minutes after their end, so that their last values are scraped.
+are shown until some minutes after their end, so that their last values are scraped. Counters are shown as the journal has them, so that
+a scrape writes nothing and no kill makes one fall.
 """
 
 from __future__ import annotations
@@ -99,14 +100,13 @@ class Exporter:
             up.append((labels, float(node.online and node.node in fresh)))
             if node.stopped:
                 samples.setdefault("fog_node_stopped", []).append((labels, 1.0))
-            if node.spoke_at:
-                seen.append((labels, node.spoke_at))
-            totals = node.totals.sums()
-            if grams := totals.get("carbon_g"):
+            if node.kept_at:
+                seen.append((labels, node.kept_at))
+            if grams := node.kept.get("carbon_g"):
                 self._carbon[node.node] = {node.profile.site: grams}
                 _add(carbon, self._carbon[node.node])
             if node.node in fresh:
-                add_node(samples, *labels, node.measured, totals)
+                add_node(samples, *labels, node.measured, node.kept)
         samples["fog_site_carbon_grams_total"] = [((site,), grams) for site, grams in sorted(carbon.items())]
 
     # -- jobs ------------------------------------------------------------------------------
@@ -140,15 +140,15 @@ class Exporter:
         for each in sources(core.book[job.id]):
             add("fog_job_source_adds", each.adds, each.name)
             add("fog_job_source_share", each.share, each.name)
-        sent = by_plane(job.sent())
-        sums = core.book[job.id].tally.sums
+        kept = core.book[job.id].kept
+        sent, sums = by_plane(kept.sent), kept.sums
         for plane in PLANES:
             for direction in DIRECTIONS:
                 count = sent[plane] if direction == "sent" else sums.get(f"received_bytes/{plane}", 0.0)
                 if count:
                     samples.setdefault("fog_job_bytes_total", []).append(((*name, plane, direction), count))
                 add("fog_job_messages_total", sums.get(f"{direction}_messages_{plane}"), plane, direction)
-        add("fog_job_ideal_bytes_total", float(job.ideal_bytes()))
+        add("fog_job_ideal_bytes_total", float(kept.ideal_bytes))
         add("fog_job_repaired_chunks_total", _summed(sums, "repaired_"))
         add("fog_job_rejected_letters_total", _summed(sums, "rejected_"))
         add("fog_job_restored_tasks_total", sums.get("restored_total", 0.0))
@@ -156,7 +156,7 @@ class Exporter:
             add("fog_job_refused_updates_total", _summed(sums, refused(reason)), reason)
         for family, seconds in op_seconds(sums, _rows(core.book[job.id])).items():
             add("fog_job_op_seconds_total", seconds, family)
-        for key, joules in job.energy_by.items():
+        for key, joules in kept.energy_by.items():
             role, source, use = key.split("/")
             if source in SOURCES:
                 add("fog_job_energy_joules_total", joules, role, source, use)
@@ -209,7 +209,7 @@ class Exporter:
             self._timed.pop(order, None)
         total = dict(self._acks_past)
         for entry in self._core.book:
-            sums = entry.tally.sums
+            sums = entry.kept.sums
             self._acks[entry.job.order] = {counter: sums[counter] for counter in (*ACK_COUNTERS, ACK_SUM) if counter in sums}
             _add(total, self._acks[entry.job.order])
         counts = [total.get(counter, 0.0) for counter in ACK_COUNTERS]

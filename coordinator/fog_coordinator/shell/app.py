@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import fcntl
+import gc
 import logging
 import secrets
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import typer
 from msgspec.structs import replace
@@ -23,6 +24,7 @@ from fog_common.program.inbox import Inbox, stop_on_signals
 from fog_common.program.logs import log_to_stderr
 from fog_common.program.version import version
 from fog_common.wire import topics
+from fog_common.wire.types import MANY
 from fog_coordinator.core import Core
 from fog_coordinator.shell.config import CoordinatorConfig, load_config, state_dir
 from fog_coordinator.shell.journal import Journal
@@ -33,6 +35,11 @@ from fog_coordinator.state.effects import Tables
 from fog_learning.methods import METHODS
 
 log = logging.getLogger(__name__)
+
+GATHER_S: Final = 0.02
+"""Heartbeats within this time are read together: waking up for one costs more than handling it."""
+YOUNG_OBJECTS: Final = 50_000
+"""New objects between two runs of the garbage collector; with Python's 700, a scrape walks through the whole state several times."""
 
 app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False, help="The coordinator of a foglearn fleet.")
 File = Annotated[Path | None, typer.Option("--config", metavar="FILE", help="Configuration file; without it, all defaults.")]
@@ -86,6 +93,7 @@ def check(config: File = None, broker: Broker = None, fleet: Fleet = None, state
 def serve(config: CoordinatorConfig) -> int:
     """The service, until SIGTERM."""
     log_to_stderr(config.log_level, "coordinator")
+    gc.set_threshold(YOUNG_OBJECTS)
     inbox: Inbox[Item] = Inbox()
     stop_on_signals(inbox.put)
     METHODS.allow(config.methods)
@@ -100,9 +108,21 @@ def serve(config: CoordinatorConfig) -> int:
 
         core = begin(journal.load())
         results = Results(folder / "results")
-        bus = MqttBus(config.broker, f"{config.fleet}_{COORDINATOR}", inbox.put, seat=topics.seat(config.fleet, COORDINATOR))
+        seat = topics.seat(config.fleet, COORDINATOR)
+        # The queue holds a message for every node, as a new view may need.
+        bus = MqttBus(config.broker, f"{config.fleet}_{COORDINATOR}", inbox.put, seat=seat, max_control=MANY, gather_s=GATHER_S)
         log.info("started fleet=%s broker=%s:%d state=%s jobs=%d", config.fleet, config.broker.host, config.broker.port, folder, len(core.book))
-        service = Service(config.fleet, core=core, begin=begin, journal=journal, results=results, bus=bus, inbox=inbox, clock=clock)
+        service = Service(
+            config.fleet,
+            core=core,
+            begin=begin,
+            journal=journal,
+            results=results,
+            bus=bus,
+            inbox=inbox,
+            clock=clock,
+            scraped=bool(config.metrics.port),
+        )
         pages = Scrapes(inbox.put).serve(config.metrics.host, config.metrics.port) if config.metrics.port else None
         try:
             return service.run()

@@ -7,6 +7,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -25,15 +26,18 @@ from fog_coordinator.shell.faults import Blame
 from fog_coordinator.shell.journal import Journal, JournalError
 from fog_coordinator.shell.results import Results
 from fog_coordinator.shell.scrape import Look, LookAsked
-from fog_coordinator.state.effects import Answer, Erase, JournalRecord, SendResult, Tables, Tell
+from fog_coordinator.state.effects import Answer, Erase, JournalRecord, SendResult, Tables, Tell, one_transaction
 
 log = logging.getLogger(__name__)
 
 KEEP_S: Final = 60.0
 """Longest time between two writes of the counts to the journal."""
+SCRAPED_KEEP_S: Final = 1.0
+"""The same while metrics are served, see Core.keep_some."""
+BATCH_S: Final = 0.05
+"""Longest time for which waiting messages are handled before their rows are committed together."""
 RETRY_S: Final = 2.0
 """Time after which a write that the disk refused is tried again."""
-LONGEST_SLEEP_S: Final = 60.0
 MAX_HELD: Final = 10_000
 """Effects that wait for the journal; beyond it the oldest messages to nodes are dropped (they are level-triggered)."""
 ROUND: Final = ("round", "closed_at", "updates", "examples", "numbers")
@@ -73,9 +77,10 @@ class Service:
         bus: Bus,
         inbox: Inbox[Item],
         clock: Callable[[], float],
+        scraped: bool = False,
     ) -> None:
-        """begin: makes a core from what the journal holds, should the present one meet a fault."""
-        self._fleet = fleet
+        """begin: makes a core from what the journal holds, should the present one meet a fault. scraped: metrics are served."""
+        self._fleet, self._scraped = fleet, scraped
         self._core, self._journal, self._results, self._bus, self._inbox, self._clock = core, journal, results, bus, inbox, clock
         self._incarnation = incarnation(clock(), journal.boots)
         self._exchange = Exchange(fleet, core, self._incarnation, self._send)
@@ -105,21 +110,28 @@ class Service:
         notify("READY=1", "STATUS=connecting")
         try:
             while not self._stopped:
-                item = self._inbox.next(self._wake_at() - self._clock())
-                now = self._clock()
-                if item is not None:
-                    self._handle(item, now)
-                self._keep_time(now)
-                self._perform(now)
+                self._turn(self._inbox.next(self._wake_at() - self._clock()))
         finally:
             self._bus.close()
             self._journal.close()
         log.info("stopped")
         return 0
 
+    def _turn(self, item: Item | None) -> None:
+        """Handle the item and those that wait behind it, then the timers; one commit serves them all."""
+        began = now = self._clock()
+        while item is not None:
+            self._handle(item, now)
+            self._collect(now)
+            now = self._clock()
+            # A fault in a later message drops what waits, and only messages to nodes are sent again.
+            unique = bool(self._waiting) and not isinstance(self._waiting[-1], Tell | JournalRecord)
+            item = None if unique or self._broken or self._stopped or now >= began + BATCH_S else self._inbox.next(0.0)
+        self._keep_time(now)
+        self._perform(now)
+
     def _wake_at(self) -> float:
-        now = self._clock()
-        times = [self._exchange.next_timer(), self._retry_at, self._pulse.next_at, now + LONGEST_SLEEP_S]
+        times = [self._exchange.next_timer(), self._retry_at, self._pulse.next_at, self._keep_at]
         return min(time for time in times if time is not None)
 
     def _keep_time(self, now: float) -> None:
@@ -194,11 +206,10 @@ class Service:
                     self._reject(error.reason, topic, error)
             case StopAsked():
                 notify("STOPPING=1")
-                self._keep(now)
                 self._stopped = True
+                self._keep(now)
             case LookAsked():
-                if item.samples:
-                    self._keep(now)
+                self._perform(now)  # the rows of this batch
                 item.answer(self._look(now, item.samples))
 
     def _say_deaf(self, refused: tuple[str, ...]) -> None:
@@ -207,9 +218,9 @@ class Service:
 
     def _keep(self, now: float) -> None:
         """Not while the journal refuses: what waits for it must not pile up."""
-        self._keep_at = now + KEEP_S
+        self._keep_at = now + (SCRAPED_KEEP_S if self._scraped else KEEP_S)
         if self._retry_at is None:
-            self._guarded(self._core.keep)
+            self._guarded(partial(self._core.keep_some, now) if self._scraped and not self._stopped else self._core.keep)
             self._perform(now)
 
     def _look(self, now: float, samples: bool) -> Look:
@@ -236,24 +247,20 @@ class Service:
     # -- out ---------------------------------------------------------------------------------
 
     def _perform(self, now: float) -> None:
-        """Effects in order; all wait while the journal cannot be written."""
+        """All records in one transaction, then the other effects in order; all wait while the journal cannot be written."""
         self._collect(now)
-        if self._retry_at is not None and self._waiting and isinstance(self._waiting[0], JournalRecord):
+        if self._retry_at is not None and any(isinstance(effect, JournalRecord) for effect in self._waiting):
             self._shed()
             return
+        if records := [effect for effect in self._waiting if isinstance(effect, JournalRecord)]:
+            try:
+                self._journal.write(one_transaction(records), now)
+            except JournalError as error:
+                log.error("%s; trying again in %.0f s", error, RETRY_S)
+                self._retry_at = now + RETRY_S
+                return
         while self._waiting:
-            effect = self._waiting[0]
-            match effect:
-                case JournalRecord(rows):
-                    try:
-                        self._journal.write(rows, now)
-                    except JournalError as error:
-                        log.error("%s; trying again in %.0f s", error, RETRY_S)
-                        self._retry_at = now + RETRY_S
-                        return
-                case _:
-                    self._guarded(lambda: self._tell(now, effect))  # noqa: B023 - called at once
-            self._waiting.popleft()
+            self._guarded(partial(self._tell, now, self._waiting.popleft()))
         if self._broken:
             self._renew(now)
             self._perform(now)

@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
+from msgspec import Struct
+
 from fog_common.errors import ConfigError
 from fog_common.wire.api.states import ENDED, FAILED, PLACED
+from fog_common.wire.messages import Planes
 from fog_coordinator.state.counts import Tally
 from fog_coordinator.state.effects import Row, Tables
 from fog_coordinator.state.history import History, Log
@@ -21,10 +24,37 @@ Check = Callable[[Mapping[str, Any]], tuple[JobFile, Method]]
 """Job file as builtins -> (its types, its method). ConfigError if it is invalid."""
 
 
+class JobCounters(Struct, frozen=True):
+    """The sums of a job that a scrape shows."""
+
+    sent: Planes
+    ideal_bytes: int
+    sums: dict[str, float]
+    """As in Tally."""
+    energy_by: dict[str, float]
+
+
 class Entry:
     """One job."""
 
-    __slots__ = ("_check", "_read", "abreast", "doubted", "history", "indexed", "job", "log", "newcomers", "quotes", "tally", "unsettled", "usage")
+    __slots__ = (
+        "_check",
+        "_read",
+        "abreast",
+        "doubted",
+        "history",
+        "indexed",
+        "job",
+        "keep_at",
+        "kept",
+        "log",
+        "newcomers",
+        "quotes",
+        "reported",
+        "tally",
+        "unsettled",
+        "usage",
+    )
 
     def __init__(self, job: Job, check: Check, counts: bytes | None = None) -> None:
         """counts: the tally's row of the journal."""
@@ -35,6 +65,12 @@ class Entry:
         self.quotes = Quotes(self.log)
         self.tally = Tally(counts)
         """Counters of the job's workers."""
+        self.kept = self._counters()
+        """As the journal has them."""
+        self.reported = False
+        """A worker has reported since they were written."""
+        self.keep_at = 0.0
+        """Time before which Docket.keep_some does not write them again."""
         self.unsettled: Sequence[Seat] | None = None
         """Seats that were not at rest when the table was last brought up to date; None: unknown."""
         self.indexed: object = None
@@ -58,9 +94,13 @@ class Entry:
         """The method of the job file. ConfigError as of `file`."""
         return self._checked()[1]
 
-    def sum_rows(self) -> list[Row]:
-        """The journal's rows of the tally, and those of the usage that have changed."""
-        return [self.tally.row(self.job.id), *self.usage.rows()]
+    def rows(self) -> list[Row]:
+        """The journal's rows of the job and its tally, and those of the usage that have changed; for one transaction."""
+        self.kept, self.reported = self._counters(), False
+        return [self.job.row(), self.tally.row(self.job.id), *self.usage.rows()]
+
+    def _counters(self) -> JobCounters:
+        return JobCounters(self.job.sent(), self.job.ideal_bytes(), dict(self.tally.sums), dict(self.job.energy_by))
 
     @property
     def seats(self) -> Mapping[str, Seat]:

@@ -80,10 +80,11 @@ class Tally:
         self.sums: dict[str, float] = kept.sums
         self._workers: dict[str, Totals] = kept.workers
 
-    def update(self, now: float, node: str, worker: WorkerState) -> None:
+    def update(self, now: float, node: str, incarnation: int, counters: Mapping[str, float]) -> None:
+        """counters: of a worker, see `flat`."""
         totals = self._workers.setdefault(node, Totals())
         totals.at = now
-        for name, by in totals.update(str(worker.incarnation), flat(worker)).items():
+        for name, by in totals.update(str(incarnation), counters).items():
             _grow(self.sums, name, by)
 
     def last(self, node: str, process: str) -> tuple[dict[str, float], float]:
@@ -134,7 +135,11 @@ def decode_tally(body: bytes) -> TallyRow:
 
 def flat(worker: WorkerState) -> dict[str, float]:
     """A worker's counters and received bytes under one set of names."""
-    return {**worker.counters, **{f"received_bytes/{plane}": value for plane, value in by_plane(worker.received).items() if value}}
+    counters = dict(worker.counters)
+    for plane in PLANES:
+        if received := getattr(worker.received, plane):
+            counters[f"received_bytes/{plane}"] = float(received)
+    return counters
 
 
 def by_plane(planes: Planes) -> dict[str, float]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec import Struct
 
 from fog_common.wire.messages import Control, Reply
@@ -16,9 +18,19 @@ class Row(Struct, frozen=True):
 
 
 class JournalRecord(Struct, frozen=True):
-    """Rows to make durable in one transaction before the next effect."""
+    """Rows to make durable in one transaction before the next effect; later records may share it."""
 
     rows: tuple[Row, ...]
+
+
+def one_transaction(records: Iterable[JournalRecord]) -> tuple[Row, ...]:
+    """Rows with the effect of these records one after another, each key once."""
+    rows: dict[tuple[str, tuple[str | int, ...]], Row] = {}
+    for record in records:
+        for row in record.rows:
+            rows.pop((row.table, row.key), None)  # the row goes behind a deletion that came between
+            rows[row.table, row.key] = row
+    return tuple(rows.values())
 
 
 class Tell(Struct, frozen=True):

@@ -81,6 +81,8 @@ class Node(Struct):
     """Time of the last message of the node itself; 0: none is known."""
     kept_at: float = 0.0
     """`spoke_at` in the journal."""
+    kept: dict[str, float] = {}
+    """Sums of `totals` in the journal."""
     reported_at: float = 0.0
     """Time of the last heartbeat."""
     uptime_s: float = 0.0
@@ -187,7 +189,7 @@ class Node(Struct):
         self.told = None
 
     def row(self) -> Row:
-        self.kept_at = self.spoke_at
+        self.kept_at, self.kept = self.spoke_at, dict(self.totals.sums())
         return Row("nodes", (self.node,), _encoder.encode(NodeRow(self.node, self.profile, self.drain, self.totals, self.spoke_at, self.removed)))
 
 
@@ -209,11 +211,12 @@ class Registry:
         for body in rows or []:
             row = decode_node(body)
             node = Node(row.node, row.profile, drain=row.drain, totals=row.totals, spoke_at=row.spoke_at, kept_at=row.spoke_at, removed=row.removed)
-            self._nodes[row.node] = node
+            self._nodes[row.node], node.kept = node, dict(row.totals.sums())
             self._judge(node, row.profile)
         self._by_silence = OrderedDict(self._nodes)
         """Nodes that are not offline, the one that was heard longest ago first."""
         self._by_name: list[Node] | None = None
+        self._unkept: OrderedDict[str, Node] = OrderedDict()
 
     def __iter__(self) -> Iterator[Node]:
         """In order of their names."""
@@ -230,6 +233,10 @@ class Registry:
 
     def get(self, name: str) -> Node | None:
         return self._nodes.get(name)
+
+    def changed_rows(self, most: int) -> list[Row]:
+        """Rows of at most so many nodes that have spoken since they were returned here, those that have waited longest."""
+        return [self._unkept.popitem(last=False)[1].row() for _ in range(min(most, len(self._unkept)))]
 
     def begin(self, now: float) -> None:
         """The coordinator can hear from now on: the silence of every node begins now."""
@@ -272,6 +279,7 @@ class Registry:
         self._judge(node, announce.profile)
         self._online(now, node)
         node.spoke_at = now
+        self._unkept[node.node] = node
         return node, node.profile != before
 
     def record(self, name: str, record: NodeRecord) -> Row:
@@ -284,6 +292,7 @@ class Registry:
     def remove(self, name: str) -> list[Row]:
         """Forget a node and its record; returns the rows that remove them from the journal."""
         self._nodes.pop(name, None)
+        self._unkept.pop(name, None)
         self._by_silence.pop(name, None)
         self._by_name = None
         return [Row("nodes", (name,), None), *self.records.remove(name)]
@@ -312,6 +321,7 @@ class Registry:
         node.held = False
         node.uptime_s = beat.uptime_s
         node.reported_at = node.spoke_at = now
+        self._unkept[node.node] = node
         node.desired_heard = beat.desired
         node.goodbye = beat.draining
         node.gauges, node.counters = beat.gauges, beat.counters

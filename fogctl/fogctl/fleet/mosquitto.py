@@ -17,7 +17,8 @@ ITERATIONS: Final = 101
 """Number of iterations of mosquitto_passwd; 192 random bits need no more."""
 QUOTAS: Final = """\
 # What one subscriber that reads slowly, or is away, may keep here; senders keep less than this on their way to it.
-max_queued_messages 1000
+# The coordinator gets up to four messages from every node at once, after a start of either.
+max_queued_messages 20000
 max_queued_bytes 268435456
 # foglearn leaves no sessions behind; those of others are removed.
 persistent_client_expiration 1h

@@ -321,5 +321,5 @@ def test_no_report_makes_rows_of_the_journal_that_cannot_be_read(case: int, name
 def test_ever_new_names_of_counters_take_no_memory():
     tally = Tally()
     for number in range(100):
-        tally.update(1.0, "pi-1", WorkerState("digits", number, "ready", counters={f"{number}/{name}": 1.0 for name in range(100)}))
+        tally.update(1.0, "pi-1", number, {f"{number}/{name}": 1.0 for name in range(100)})
     assert len(decode_tally(tally.row("digits").body or b"").sums) == MAX_SUMS == len(tally.sums)

@@ -26,6 +26,7 @@ NODE_METRICS = [metric.name for metric in METRICS if metric.labels[:2] == ("node
 
 
 def collected(exporter: Exporter, now: float, **options: Any) -> dict[str, dict[tuple[str, ...], float]]:
+    exporter._core.keep()
     samples = exporter.collect(now, **{"connected": True, "rejected": {}, **options})
     render(samples)
     return {name: dict(series) for name, series in samples.items()}

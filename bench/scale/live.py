@@ -1,0 +1,130 @@
+"""Figures of a coordinator's process with its journal, mosquitto as fogctl configures it, and a swarm of stand-in agents."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from bench.scale.agents import JOB, job_file
+from bench.scale.swarm import Swarm
+from fog_common.errors import Unreachable
+from fog_common.telemetry.exposition import KEEP_S
+from fog_common.wire.api.verbs import Ping, ReadTop, SubmitJob
+from fogctl.fleet.local_fleet import LocalFleet, allow_files
+
+PATIENCE_S: Final = 120.0
+CALM_S: Final = 3.0
+"""Time after a burst of messages before heartbeats are measured."""
+STEADY_S: Final = 10.0
+
+
+class LiveFleet:
+    def __init__(self, fleet: LocalFleet, swarm: Swarm) -> None:
+        self.fleet, self.swarm = fleet, swarm
+
+    def seconds_until(self, done: Callable[[], bool]) -> float:
+        """TimeoutError after PATIENCE_S."""
+        began = time.monotonic()
+        while not done():
+            self.fleet.check()
+            if time.monotonic() > began + PATIENCE_S or not self.swarm.alive:
+                raise TimeoutError(f"given up after {time.monotonic() - began:.0f} s; the coordinator's log: {self.fleet.log('coordinator')}")
+            time.sleep(0.5)
+        return time.monotonic() - began
+
+    def all_online(self) -> bool:
+        """Whether this process of the coordinator has a heartbeat of every node."""
+        size = len(self.swarm.agents)
+        try:
+            with self.fleet.client(timeout_s=5.0) as client:
+                return client.ask(Ping()).nodes_online == size and all(node.cpu_ratio is not None for node in client.ask(ReadTop()).nodes)
+        except Unreachable:
+            return False
+
+    def start_job(self, method: str) -> float:
+        """Seconds from the request until a task is live on every node."""
+        began = time.monotonic()
+        with self.fleet.client(timeout_s=PATIENCE_S) as client:
+            client.ask(SubmitJob(spec=job_file(method)))
+        self.seconds_until(lambda: all(agent.training for agent in self.swarm.agents))
+        return time.monotonic() - began
+
+    def restart(self) -> float:
+        """Seconds from a SIGKILL of the coordinator until a new one has all nodes online."""
+        began = time.monotonic()
+        self.fleet.kill("coordinator")
+        self.fleet.start_coordinator()
+        self.seconds_until(self.all_online)
+        return time.monotonic() - began
+
+    def scrape_s(self) -> float:
+        time.sleep(KEEP_S)  # the last text is dropped
+        began = time.monotonic()
+        with urllib.request.urlopen(self.fleet.metrics_url) as answer:
+            answer.read()
+        return time.monotonic() - began
+
+    def fogctl_s(self, *words: str) -> float:
+        began, broker = time.monotonic(), self.fleet.broker_config
+        subprocess.run(
+            [Path(sys.executable).with_name("fogctl"), *words, "--broker", f"{broker.host}:{broker.port}"], check=True, stdout=subprocess.DEVNULL
+        )
+        return time.monotonic() - began
+
+    def steady(self) -> dict[str, float]:
+        """All CPU time of the process counts for the heartbeats: MQTT, timers and journal too."""
+        process = psutil.Process(self.fleet.processes["coordinator"].pid)
+        time.sleep(CALM_S)
+        cpu_s, heartbeats = sum(process.cpu_times()[:2]), self.swarm.heartbeats
+        time.sleep(STEADY_S)
+        return {
+            "CPU a heartbeat, µs": 1e6 * (sum(process.cpu_times()[:2]) - cpu_s) / (self.swarm.heartbeats - heartbeats),
+            "scrape, slowest of 3, s": max(self.scrape_s() for _ in range(3)),
+            "resident memory, MB": process.memory_info().rss / 1e6,
+        }
+
+
+@contextmanager
+def live_fleet(nodes: int) -> Iterator[LiveFleet]:
+    """The coordinator is up, and the agents begin to connect."""
+    allow_files(nodes + 100)
+    with (
+        tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
+        LocalFleet(Path(folder), 0, broker="mosquitto", backend="standin", start_agents=False) as fleet,
+    ):
+        with fleet.client(timeout_s=PATIENCE_S) as client:
+            client.ask(Ping())
+        with Swarm(fleet.broker_config, nodes) as swarm:
+            yield LiveFleet(fleet, swarm)
+
+
+def idle(nodes: int, method: str) -> dict[str, float]:
+    """A live fleet without a job."""
+    with live_fleet(nodes) as live:
+        return {
+            "all online, s": live.seconds_until(live.all_online),
+            **live.steady(),
+            "`fogctl nodes`, s": live.fogctl_s("nodes"),
+            "all online after kill -9, s": live.restart(),
+        }
+
+
+def busy(nodes: int, method: str) -> dict[str, float]:
+    """A live fleet with one job on all nodes."""
+    with live_fleet(nodes) as live:
+        live.seconds_until(live.all_online)
+        return {
+            "from submit until all train, s": live.start_job(method),
+            **live.steady(),
+            "`fogctl job status`, s": live.fogctl_s("job", "status", JOB),
+            "all online after kill -9, s": live.restart(),
+        }

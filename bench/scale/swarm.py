@@ -1,0 +1,95 @@
+"""Stand-in agents on a real broker, each with a connection and a will of its own, all on one thread."""
+
+from __future__ import annotations
+
+import heapq
+import selectors
+import threading
+import time
+from collections import deque
+from typing import Any, Final, Self
+
+import paho.mqtt.client as paho
+from paho.mqtt.enums import CallbackAPIVersion
+
+from bench.scale.agents import StandInAgent, stand_ins
+from fog_common.bus.base import BrokerConfig, Connected, Received
+from fog_common.bus.client import opened
+
+AT_ONCE: Final = 50
+"""Connections that the broker has not answered yet; mosquitto's backlog is 100."""
+
+
+class Swarm:
+    """The agents connect on entering, and live until leaving."""
+
+    def __init__(self, broker: BrokerConfig, nodes: int) -> None:
+        self.agents = stand_ins(nodes, time.monotonic())
+        self._broker = broker
+        self._clients: dict[StandInAgent, paho.Client] = {}
+        self._connecting = 0
+        self._selector = selectors.DefaultSelector()
+        self._timers: list[tuple[float, int]] = []
+        self._due: dict[StandInAgent, float | None] = {}
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="swarm", daemon=True)
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._stop.set()
+        self._thread.join()
+        for client in self._clients.values():
+            if (connection := client.socket()) is not None:
+                connection.close()
+        self._selector.close()
+
+    @property
+    def alive(self) -> bool:
+        return self._thread.is_alive()
+
+    @property
+    def heartbeats(self) -> int:
+        return sum(agent.heartbeats for agent in self.agents)
+
+    def _run(self) -> None:
+        waiting = deque(self.agents)
+        while not self._stop.is_set():
+            while waiting and self._connecting < AT_ONCE:
+                self._connect(waiting.popleft())
+            for key, _ in self._selector.select(min(0.1, self._timers[0][0] - time.monotonic()) if self._timers else 0.1):
+                if self._clients[key.data].loop_read():
+                    raise ConnectionError(f"the broker closed the connection of {key.data.core.node}")
+                self._perform(key.data)
+            now = time.monotonic()
+            while self._timers and self._timers[0][0] <= now:
+                at, number = heapq.heappop(self._timers)
+                if self._due[agent := self.agents[number]] == at:
+                    agent.on_timer(time.monotonic())
+                    self._perform(agent)
+
+    def _connect(self, agent: StandInAgent) -> None:
+        def subscribed(*_: object) -> None:
+            self._connecting -= 1
+            agent.exchange.on_bus(time.monotonic(), Connected())
+
+        client = self._clients[agent] = paho.Client(CallbackAPIVersion.VERSION2, client_id=agent.core.node)
+        will = agent.exchange.farewell
+        client.will_set(will.topic, will.payload, will.qos, will.retain)
+        client.on_socket_open = opened
+        client.on_subscribe = subscribed
+        client.on_message = lambda _, __, message: agent.exchange.on_bus(time.monotonic(), Received(message.topic, message.payload, message.retain))
+        client.connect(self._broker.host, self._broker.port)
+        client.subscribe([(name, 1) for name in agent.exchange.filters])
+        connection: Any = client.socket()
+        self._selector.register(connection, selectors.EVENT_READ, agent)
+        self._connecting += 1
+
+    def _perform(self, agent: StandInAgent) -> None:
+        for message in agent.take(time.monotonic()):
+            self._clients[agent].publish(*message)
+        if (at := agent.core.next_timer()) is not None and at != self._due.get(agent):
+            heapq.heappush(self._timers, (at, agent.number))
+        self._due[agent] = at
