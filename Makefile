@@ -1,4 +1,4 @@
-# Targets: setup demo check test screens bench bench-peers chaos attacks clean. All work in a fresh clone; all use .venv, which `make setup` builds.
+# Targets: setup demo check test screens bench bench-scale bench-peers chaos attacks clean. All work in a fresh clone; all use .venv, which `make setup` builds.
 #
 #   make setup PYTHON=python3.12                 another interpreter (3.11 or newer)
 #   make setup PIP_ARGS="--extra-index-url …"    further arguments for pip, e.g. PyTorch's CPU index (see README)
@@ -21,7 +21,7 @@ ARGS ?=
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test screens bench bench-peers chaos attacks clean
+.PHONY: help setup demo lint check test screens bench bench-scale bench-peers chaos attacks clean
 
 help:
 	@echo "make setup   build .venv with what is tested (constraints.txt)"
@@ -31,6 +31,7 @@ help:
 	@echo "make screens record the screens of fogctl anew in tests/golden/screens, after a change of what it prints"
 	@echo "make bench   measure against a bare MQTT loop, numpy and torch; writes bench/results/latest.json"
 	@echo "make bench-peers  install Flower and NVIDIA FLARE into .peers and measure them beside foglearn (ARGS=--help)"
+	@echo "make bench-scale  the coordinator with 250 to 5 000 stand-in agents, played and live (about ten minutes; ARGS=\"--nodes 1000\")"
 	@echo "make chaos   the long tests: 5 000 simulated and more than 50 live schedules of faults (about half an hour)"
 	@echo "make attacks mutated messages against fleets with jobs of fedavg and fog, for ten minutes (ARGS=\"--minutes 60 --jobs fog-d2d\")"
 	@echo "make clean   remove caches and build outputs (rm -rf .venv to begin anew)"
@@ -68,6 +69,9 @@ bench: $(READY)
 
 bench-peers: $(READY)
 	$(BIN)/python -m bench.peers --pip-args="$(PIP_ARGS)" $(ARGS)
+
+bench-scale: $(READY)
+	$(BIN)/python -m bench.scale core tables live live-job $(ARGS)
 
 chaos: $(READY)
 	$(BIN)/python -m fog_sim.campaign.chaos --schedules 5000

@@ -216,7 +216,8 @@ NO_CLOUD = {"SITE": "hall", "CLOUD": "127.0.0.1:1", "SECRET": SECRET}
 
 @pytest.mark.parametrize("conf", SHIPPED)
 def test_who_opens_too_many_connections_ends_none_of_the_others(fleet: Fleet, conf: str) -> None:
-    broker = fleet.start(conf, users=("pi-1",), **{"max_connections 1000": "max_connections 3", **NO_CLOUD})
+    (limit,) = re.findall(r"^max_connections \d+$", (DEPLOY / conf).read_text(), re.MULTILINE)
+    broker = fleet.start(conf, users=("pi-1",), **{limit: "max_connections 3", **NO_CLOUD})
     inboxes = [fleet.connect(broker, "pi-1")[1] for _ in range(3)]
     refused = Inbox()
     for _ in range(4):  # mosquitto may let one more in than it says

@@ -145,7 +145,7 @@ def test_a_coordinator_that_comes_back_shows_no_counter_lower_than_before(watche
     before = counters(watched.page("/metrics")[1])
     ours = {key for key in before if not key[0].startswith("fog_node")}  # a node's are shown once it has reported again
     assert {"fog_job_energy_joules_total", "fog_job_bytes_total", "fog_ack_round_trip_seconds_count"} <= {key[0] for key in ours}
-    energy = next(key for key in ours if key[0] == "fog_job_energy_joules_total" and before[key] > 0)
+    energy = next(key for key in ours if key[0] == "fog_job_energy_joules_total" and key[-1] == "compute")
     first = before[energy]
     watched.stop(number)
     watched.start()

@@ -164,7 +164,7 @@ class Desk:
         if not node.online:
             return None
         untouched = self.untouched(node)
-        for name in self._book.names.intersection(untouched):
+        for name in filter(self._book.get, untouched):
             self._ahead.setdefault(name, set()).add(node.node)
         jobs = [self._book[name].job for name in self._wanted.get(node.node, ()) if name not in untouched]
         release = node.leaving and not jobs and not untouched
@@ -214,4 +214,7 @@ class Desk:
         node = self._registry.get(name)
         if node is None or not node.leaving:
             return False
-        return not any((seat.node == name and (seat.movable or seat.incarnation)) or (seat.fetch == name and not seat.fetched) for seat in job.seats)
+        return not any(
+            (seat.node == name and (seat.movable or seat.incarnation)) or (seat.fetch == name and not seat.fetched)
+            for seat in job.seating.naming(name)
+        )

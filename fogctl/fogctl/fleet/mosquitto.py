@@ -87,8 +87,8 @@ def configuration(host: str, port: int, password_path: str, acl_path: str) -> st
     return f"""\
 # A broker for foglearn. Start: mosquitto -c <this file>. After adding users: kill -HUP <its pid>.
 listener {port} {host}
-# Two or more for each node. A service may open 1024 files: raise its LimitNOFILE together with this.
-max_connections 1000
+# Two or more for each node: enough for 5 000. A service may open 1024 files: beyond 500 nodes, give it LimitNOFILE=16384.
+max_connections 12000
 allow_anonymous false
 password_file {password_path}
 acl_file {acl_path}

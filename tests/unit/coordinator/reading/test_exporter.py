@@ -308,7 +308,9 @@ class Scrapes:
 
     def __init__(self, nodes: int) -> None:
         self.nodes, self.now = nodes, 1000.5
-        self.exporter = Exporter(alone(nodes=nodes))
+        core = alone(nodes=nodes)
+        core.keep()
+        self.exporter = Exporter(core)
         self.text, self.samples = b"", Samples()
 
     def once(self) -> float:
@@ -332,7 +334,7 @@ def test_a_scrape_of_a_thousand_nodes_costs_what_its_lines_cost():
     turns = [(few.once(), many.once(), formatted(many.text.count(b"\n"))) for _ in range(6)]
     to_lines, to_few = (min(turn[1] / turn[column] for turn in turns) for column in (2, 0))  # within a turn the machine is equally fast
     assert sum(len(series) for name, series in many.samples.items() if name in BY_NAME) >= 20 * 1000
-    assert to_lines <= 40, f"a page takes {to_lines:.0f} times as long as its lines alone"
+    assert to_lines <= 20, f"a page takes {to_lines:.0f} times as long as its lines alone"
     assert to_few <= 2.5 * 8, f"1000 nodes take {to_few:.0f} times as long as 125: the cost of a node grows with the fleet"
     assert len(many.text) < 3_000_000
 
@@ -356,3 +358,16 @@ def test_gauges_are_those_that_agents_have():
     from fog_common.telemetry.metrics import NODE_GAUGES
 
     assert set(NODE_GAUGES) - set(GAUGES) == {"bandwidth_bytes_per_second"}
+
+
+def test_counters_of_a_job_are_shown_as_the_journal_has_them():
+    def counters(core: Core) -> dict[str, Any]:
+        samples = Exporter(core).collect(world.now, connected=True, rejected={})
+        return {name: series for name, series in samples.items() if name.startswith("fog_job") and name.endswith("_total")}
+
+    world = measured_world()
+    assert world.core is not None
+    world.core.keep_some(world.now)
+    world.run(3.0)
+    assert "fog_job_bytes_total" in counters(world.core)
+    assert counters(world.core) == counters(Core("again", world.tables))

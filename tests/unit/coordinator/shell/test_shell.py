@@ -18,13 +18,14 @@ from fog_common.program.inbox import Inbox
 from fog_common.wire import messages, topics
 from fog_common.wire.messages import Announce, Goodbye, Heartbeat, Profile, Reply, Request
 from fog_coordinator.core import Core
+from fog_coordinator.lifecycle.docket import KEPT_PER_S
 from fog_coordinator.shell import app
 from fog_coordinator.shell.config import CoordinatorConfig, load_config, state_dir
 from fog_coordinator.shell.journal import Journal, JournalError
 from fog_coordinator.shell.results import Results
 from fog_coordinator.shell.scrape import Scrapes
 from fog_coordinator.shell.service import Clock, Item, Service, incarnation
-from fog_coordinator.state.effects import JournalRecord, Row, Tables
+from fog_coordinator.state.effects import JournalRecord, Row, Tables, one_transaction
 from support.paths import ROOT
 
 # -- journal -------------------------------------------------------------------------------
@@ -47,6 +48,19 @@ def test_a_key_prefix_removes_all_rows_under_it(tmp_path: Path):
     journal.write((Row("log", ("a", 1), b"x"), Row("log", ("a", 2), b"x"), Row("log", ("ab", 1), b"x")), 1.0)
     journal.write((Row("log", ("a",), None),), 1.0)
     assert journal.load()["log"] == [(("ab", 1), b"x")]
+    journal.close()
+
+
+def test_records_in_one_transaction_do_what_they_do_one_after_another(tmp_path: Path):
+    journal = Journal.in_folder(tmp_path)
+    rows = [
+        Row("log", ("a", 1), b"old"),
+        Row("log", ("a", 2), b"old"),
+        Row("log", ("a",), None),
+        *(Row("log", ("a", 1), body) for body in (b"x", b"y")),
+    ]
+    journal.write(one_transaction(JournalRecord((row,)) for row in rows), 1.0)
+    assert journal.load()["log"] == [(("a", 1), b"y")]
     journal.close()
 
 
@@ -224,7 +238,15 @@ class Desk:
         results = Results(folder / "results")
         bus: Any = self.wire
         self.service = Service(
-            "main", core=self.core, begin=self.begin, journal=self.journal, results=results, bus=bus, inbox=Inbox(), clock=lambda: self.now
+            "main",
+            core=self.core,
+            begin=self.begin,
+            journal=self.journal,
+            results=results,
+            bus=bus,
+            inbox=Inbox(),
+            clock=lambda: self.now,
+            scraped=True,
         )
         self.turn(Connected())
         for name, tier, site in (("cloud-1", "cloud", "cloud"), ("pi-1", "edge", "home")):
@@ -237,9 +259,8 @@ class Desk:
 
     def turn(self, *items: Item) -> None:
         for item in items:
-            self.service._handle(item, self.now)
-        self.service._keep_time(self.now)
-        self.service._perform(self.now)
+            self.service._inbox.put(item)
+        self.service._turn(self.service._inbox.next(0.0))
 
     def hear(self, sender: str, message: messages.Control) -> None:
         self.turn(Received(topics.to_coordinator("main", sender), messages.encode(message)))
@@ -259,6 +280,50 @@ def test_a_coordinator_that_may_not_listen_says_so(tmp_path: Path, caplog: pytes
     assert reply.body["denied"] == ["fog/v1/main/ctl/+/+"]
     desk.turn(Connected())
     assert desk.core.denied == ()
+    desk.journal.close()
+
+
+def commits(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
+    """(its rows, messages sent before it) of each commit from now on."""
+    made, write = [], desk.journal.write
+    desk.wire.sent.clear()
+    monkeypatch.setattr(desk.journal, "write", lambda rows, now: (made.append((len(rows), len(desk.wire.sent))), write(rows, now)))
+    return made
+
+
+def greetings(nodes: int, nonce: str = "n", sent_bytes: float = 0.0) -> list[Item]:
+    return [
+        Received(topics.to_coordinator("main", name), messages.encode(message))
+        for name in (f"n{number}" for number in range(nodes))
+        for message in (Announce(name, nonce, Profile("edge", "home")), Heartbeat(name, nonce, counters={"ctl_sent_bytes": sent_bytes}))
+    ]
+
+
+def test_messages_that_wait_share_a_commit_which_precedes_their_answers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    desk = Desk(tmp_path)
+    made = commits(desk, monkeypatch)
+    desk.turn(*greetings(50))
+    assert made == [(50, 0)] and len(desk.wire.sent) == 50
+    desk.journal.close()
+
+
+def test_a_scrape_writes_nothing_and_shows_no_count_that_a_kill_would_lose(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    def shown() -> float:
+        lines = Scrapes(desk.turn).metrics().body.splitlines()
+        return sum(float(line.split()[-1]) for line in lines if line.startswith(b"fog_node_bytes_total"))
+
+    desk, nodes = Desk(tmp_path), KEPT_PER_S + 20
+    desk.turn(*greetings(nodes, sent_bytes=1.0))
+    made = commits(desk, monkeypatch)
+    for _ in range(2):
+        desk.now += 1.0
+        desk.turn()
+    desk.turn(*greetings(nodes, sent_bytes=5.0))
+    assert shown() == nodes
+    assert [rows for rows, _ in made] == [KEPT_PER_S, 22]
+    desk.service._renew(desk.now)
+    desk.turn(*greetings(nodes, nonce="restarted meanwhile"))
+    assert shown() == nodes
     desk.journal.close()
 
 
@@ -311,9 +376,7 @@ def test_who_looks_while_the_disk_is_full_is_answered_and_nothing_piles_up(tmp_p
     blocker.commit()
     blocker.close()
     desk.now += 3.0
-    desk.turn()
     desk.hear("pi-1", Heartbeat("pi-1", "n", uptime_s=desk.now))
-    Scrapes(desk.turn).metrics()
     core = Core("c2", desk.journal.load())
     (pi,) = [node for node in core.registry if node.node == "pi-1"]
     assert pi.spoke_at == desk.now

@@ -1,0 +1,82 @@
+"""The coordinator's work for a node does not grow with the fleet. Work is counted in lines of Python that run."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from bench.scale.agents import JOB, stand_ins
+from bench.scale.played import PlayedFleet
+
+from fog_common.bus.base import Connected
+
+FEW, MANY = 20, 100
+BUDGETS = {"bytes": 10**12, "node_bytes": 10**12, "node_cpu_s": 1e6, "node_joules": 1e9}
+
+
+class LineCount:
+    """A meter of PlayedFleet: it counts from each odd call to the next call."""
+
+    def __init__(self) -> None:
+        self._lines, self._counting, self._usual = 0, False, sys.gettrace()
+
+    def __call__(self) -> float:
+        self._counting = not self._counting
+        sys.settrace(self._count if self._counting else self._usual)
+        return self._lines
+
+    def _count(self, *event: Any) -> Any:
+        self._lines += 1
+        return self._count
+
+
+def life(nodes: int, method: str) -> dict[str, float]:
+    """Figures that should be the same at any size."""
+    fleet = PlayedFleet(nodes, LineCount())
+
+    def work(act: Callable[[], object]) -> float:
+        before = fleet.work
+        act()
+        return fleet.work - before
+
+    figures = {
+        "gathering": fleet.work / nodes,
+        "submit": work(lambda: fleet.submit(method, budgets=BUDGETS)) / nodes,
+        "start": work(fleet.until_training) / nodes,
+        "sweep": work(lambda: fleet.run(1.0)),  # all have just sent a heartbeat
+        "announcement": work(lambda: (fleet.to_agent("node-00007", Connected()), fleet.run(2.5))),
+        "heartbeats": work(lambda: fleet.run(2.5)) / nodes,
+        "nodes": work(lambda: fleet.ask("node.list")) / nodes,
+        "status": work(lambda: fleet.ask("job.status", job=JOB)) / nodes,
+        "end": work(fleet.finish) / nodes,
+        "journal": fleet.counts["journal"] / nodes,
+    }
+    assert fleet.core.validate_state() == []
+    return figures
+
+
+@pytest.mark.parametrize("method", ["fedavg", "fog"])
+def test_a_node_costs_the_same_in_a_job_of_any_size(method: str, monkeypatch: pytest.MonkeyPatch):
+    PlayedFleet(2).submit(method)  # imports it
+    figures = []
+    for nodes in (FEW, MANY):
+        monkeypatch.setattr("bench.scale.agents.SITE_NODES", nodes // 2)
+        figures.append(life(nodes, method))
+    few, many = figures
+    assert {name: (few[name], many[name]) for name in few if many[name] > 1.1 * few[name]} == {}
+
+
+def test_nodes_that_come_together_join_in_one_view():
+    fleet = PlayedFleet(4)
+    fleet.submit("fedavg", data={"name": "digits", "local": True})
+    fleet.until_training()
+    job = fleet.core.book[JOB].job
+    view = job.view
+    for agent in stand_ins(30, fleet.now)[5:]:
+        fleet.agents[agent.core.node] = agent
+        fleet.to_agent(agent.core.node, Connected())
+    fleet.until_training()
+    assert (len(job.roster), job.view) == (30, view + 2), "one view with their seats, one in which they are live"
+    assert fleet.core.validate_state() == []
