@@ -9,7 +9,10 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from itertools import chain
+from math import isfinite
+from operator import itemgetter
 from typing import Final
 
 from fog_common.telemetry.metrics import METRICS, Sample, Samples, parts, series_names
@@ -43,25 +46,29 @@ def render(samples: Mapping[str, list[Sample]]) -> bytes:
     """The text of these samples; errors as of Exposition.text. No `_created` series: they would double the counters."""
     if unknown := samples.keys() - _KNOWN:
         raise KeyError(f"not in METRICS: {', '.join(sorted(unknown))}")
-    words = set(chain.from_iterable(values for series in samples.values() for values, _ in series))
-    escaped = {word: text for word in words if (text := _escaped(word)) != word}
-    page = []
+    escaped, page = cache(_escaped), []
     for metric in METRICS:
         if text := "".join(_lines(name, labels, samples.get(name, ()), escaped) for name, labels in parts(metric)):
             page.append(f"# HELP {metric.name} {metric.help}\n# TYPE {metric.name} {metric.kind}\n{text}")
     return "".join(page).encode()
 
 
-def _lines(name: str, labels: tuple[str, ...], series: Sequence[Sample], escaped: Mapping[str, str]) -> str:
-    """escaped: the label values that cannot stand as they are."""
-    if wrong := [values for values, _ in series if len(values) != len(labels)]:
-        raise ValueError(f"{name} has labels {labels}, got {wrong[0]}")
-    if escaped:
-        series = [(tuple(escaped.get(word, word) for word in values), value) for values, value in series]
-    pairs = ",".join(f'{label}="{{{labels.index(label)}}}"' for label in sorted(labels))
-    head = (name + "{{" + pairs + "}}" if labels else name).format
-    unique = dict(series)  # two names that differ in what is hidden would spoil the whole page
-    text = "".join([f"{head(*values)} {float(value)!r}\n" for values, value in unique.items()])
+def _lines(name: str, labels: tuple[str, ...], series: Sequence[Sample], escaped: Callable[[str], str]) -> str:
+    """All lines of one name, made column by column."""
+    if not series:
+        return ""
+    numbers = dict(series)
+    if set(map(len, numbers)) != {len(labels)}:
+        raise ValueError(f"{name} has labels {labels}, got {next(values for values in numbers if len(values) != len(labels))}")
+    words = list(set(chain.from_iterable(numbers)))
+    if list(map(escaped, words)) != words:  # two names that differ in what is hidden become one: twice the same would spoil the whole page
+        numbers = {tuple(map(escaped, values)): value for values, value in series}
+    pairs = ",".join(f'{label}="%s"' for label in sorted(labels))
+    line = f"{name}{{{pairs}}} %r\n" if labels else f"{name} %r\n"
+    columns = [map(itemgetter(labels.index(label)), numbers) for label in sorted(labels)]
+    text = "".join(map(line.__mod__, zip(*columns, map(float, numbers.values()), strict=True)))
+    if all(map(isfinite, numbers.values())):
+        return text
     return text.replace(" nan\n", " NaN\n").replace(" inf\n", " +Inf\n").replace(" -inf\n", " -Inf\n")
 
 

@@ -211,11 +211,11 @@ def add_node(samples: Samples, node: str, site: str, gauges: Mapping[str, float]
         if (value := gauges.get(name)) is not None:
             samples.setdefault(metric, []).append((labels, value))
     sums: dict[tuple[str, tuple[str, str]], float] = {}
-    for name, series in NODE_COUNTERS.items():
-        if (value := totals.get(name)) is not None:
+    for name, value in totals.items():
+        if (series := NODE_COUNTERS.get(name)) is not None:
             sums[series] = sums.get(series, 0.0) + value
     for (metric, last), value in sums.items():
-        samples.setdefault(metric, []).append(((node, site, *last), value))
+        samples.setdefault(metric, []).append((labels + last, value))
 
 
 WORKER_GAUGES: Final = {

@@ -42,15 +42,14 @@ def share_energy(at: float, jobs: list[Job], beat: Heartbeat, last: Reading | No
     workers = {worker.job: worker for worker in beat.workers}
     old = {job.id: job.readings.get(beat.node) for job in jobs}
     new = {job.id: _with_worker(of_node, workers[job.id]) for job in jobs}
-    work = {job.id: _worked(old[job.id], new[job.id]) for job in jobs}
-    total = list(map(sum, zip(*work.values(), strict=True)))
+    parts = _parts({job.id: _worked(old[job.id], new[job.id]) for job in jobs}) if len(jobs) > 1 else {}
     for job in jobs:
         before, now = old[job.id], new[job.id]
         job.readings[beat.node] = now
         before = before or last
         if before is None or not before.joules:
             continue
-        part = {use: work[job.id][index] / total[index] if total[index] > 0 else 1 / len(jobs) for use, index in _WORK.items()}
+        part = parts.get(job.id, {})
         roles = sorted({seat.role for seat in job.seating.on(beat.node)}) or [NO_ROLE]
         computed = evenly = dict.fromkeys(roles, 1 / len(roles))
         if len(roles) > 1:
@@ -79,6 +78,12 @@ def forget_readings(jobs: Iterable[Job], beat: Heartbeat) -> None:
             job.readings.pop(beat.node, None)
 
 
+def _parts(work: Mapping[str, tuple[float, ...]]) -> dict[str, dict[str, float]]:
+    """Job -> use -> its part of the node's work of this kind, if there was any."""
+    total = [sum(kind) for kind in zip(*work.values(), strict=True)]
+    return {job: {use: own[index] / total[index] for use, index in _WORK.items() if total[index] > 0} for job, own in work.items()}
+
+
 def _node_reading(at: float, beat: Heartbeat) -> Reading:
     return Reading(
         process=beat.nonce,
@@ -101,9 +106,11 @@ def _with_worker(of_node: Reading, worker: WorkerState) -> Reading:
     )
 
 
-def _by_phase(job: Job, used: Mapping[str, float], old: Reading, new: Reading) -> dict[str, float]:
+def _by_phase(job: Job, used: dict[str, float], old: Reading, new: Reading) -> dict[str, float]:
     """The job's joules between two readings by use, with those of preparing set apart."""
     before = old.modelled if _same_worker(old, new) else (0.0, 0.0)
+    if job.state == RUNNING and max(job.since, job.submitted_at) <= old.at and new.modelled[0] <= before[0]:
+        return used
     preparing, training = (max(0.0, after - earlier) for earlier, after in zip(before, new.modelled, strict=True))
     waited, ran = _times(job, old.at, new.at)
     ratio = preparing / (preparing + training) if preparing + training else float(job.state == PREPARING)

@@ -24,7 +24,7 @@ from fog_coordinator.state.seal import Seal
 from fog_coordinator.state.troubles import cut
 
 KEPT_PER_S: Final = 500
-"""Nodes, and workers of each job, whose sums `keep_some` writes in a second."""
+"""Nodes, and workers of each job, whose sums are written in a second."""
 MOST_REPEATED: Final = 250
 """Unconfirmed Desired messages that one sweep repeats, so that a coordinator that is behind does not add to its own load."""
 
@@ -71,7 +71,7 @@ class Docket:
         if now < self._rested_at.get(job.id, now):
             self._unwritten[job.id] = self._rested_at[job.id]
         else:
-            self._rested_at[job.id] = now + len(job.seats) * self.rules.pace_s
+            self._rested_at[job.id] = now + len(job.seats) / KEPT_PER_S
             self.write(job)
 
     def write_due(self, now: float) -> None:
@@ -117,7 +117,8 @@ class Docket:
         """Write one second's share of the sums that have changed. A scrape shows sums as the journal has them, so that no kill makes one fall."""
         for entry in self.book.live:
             if entry.reported and now >= entry.keep_at:
-                entry.keep_at = now + len(entry.job.seats) / KEPT_PER_S
+                entry.keep_at = self._rested_at[entry.job.id] = now + len(entry.job.seats) / KEPT_PER_S
+                self._unwritten.pop(entry.job.id, None)
                 self.out.write(*entry.rows())
         self.out.write(*self.registry.changed_rows(KEPT_PER_S))
 

@@ -17,7 +17,7 @@ from fog_coordinator.state.nodes import Node, Registry
 LOOK_AGAIN: Final = 10
 """Number of sweeps after which every table is settled again, even without a change."""
 NODES_PER_SWEEP: Final = 100
-"""In a large fleet that takes one sweep for so many nodes, so that the mean cost of a sweep does not grow."""
+"""A look at the whole fleet without news waits one sweep for so many nodes, so that the mean cost of a sweep does not grow."""
 BY_USER: Final = "cancelled by its user"
 
 
@@ -39,7 +39,8 @@ class Watchdog:
             for node in docket.registry.silent(now):
                 self.node_changed(now, node)
         self._sweeps += 1
-        if again := self._sweeps >= max(LOOK_AGAIN, len(docket.registry) // NODES_PER_SWEEP):
+        every = max(1, len(docket.registry) // NODES_PER_SWEEP)
+        if again := self._sweeps >= max(LOOK_AGAIN, every):
             self._sweeps = 0
         for entry in docket.book.placed:  # this version may be unable to read the file of an ended job
             job = entry.job
@@ -53,7 +54,7 @@ class Watchdog:
             if again or join.free_slots(entry, docket.registry, rules, now):
                 self._join(now, entry, docket.registry.besides(job.roster))
         docket.repeat()
-        if any(job.state in {WAITING, QUEUED} for job in docket.book.jobs):
+        if self._sweeps % every == 0 and any(job.state in {WAITING, QUEUED} for job in docket.book.jobs):
             docket.admit_soon(now)
 
     def node_changed(self, now: float, node: Node) -> None:

@@ -85,11 +85,11 @@ class Journal:
                 for (name, length, removed), group in itertools.groupby(rows, key=lambda row: (row.table, len(row.key), row.body is None)):
                     table, alike = TABLES[name], list(group)
                     keys = list(table.primary_key.columns)[:length]
-                    values = [{f"key_{key.name}": value for key, value in zip(keys, row.key, strict=True)} for row in alike]
-                    connection.execute(sql.delete(table).where(*(key == sql.bindparam(f"key_{key.name}") for key in keys)), values)
+                    names = [*(key.name for key in keys), "body"]
+                    values = [dict(zip(names, (*row.key, row.body), strict=True)) for row in alike]
+                    connection.execute(sql.delete(table).where(*(key == sql.bindparam(key.name) for key in keys)), values)
                     if not removed:
-                        bodies = [{key.name: value for key, value in zip(keys, row.key, strict=True)} | {"body": row.body} for row in alike]
-                        connection.execute(sql.insert(table), bodies)
+                        connection.execute(sql.insert(table), values)
                 _set(connection, "clock", repr(max(clock, self.clock)))
         except SQLAlchemyError as error:
             raise JournalError(f"the journal cannot be written: {_reason(error)}") from None

@@ -27,9 +27,12 @@ MAX_SUMS: Final = 2000
 """Largest number of names in a sum over processes: each new one may make up others."""
 
 
-def _grow(sums: dict[str, float], name: str, by: float) -> None:
-    if name in sums or len(sums) < MAX_SUMS:
-        sums[name] = sums.get(name, 0.0) + by
+def _grow(sums: dict[str, float], growth: Mapping[str, float]) -> None:
+    for name, by in growth.items():
+        if name in sums:
+            sums[name] += by
+        elif len(sums) < MAX_SUMS:
+            sums[name] = by
 
 
 class Totals(Struct):
@@ -50,19 +53,15 @@ class Totals(Struct):
             self._end()
             self.process = process
         grown: dict[str, float] = {}
+        last = self.last
         for name, value in values.items():
-            before = self.last.get(name, 0.0)
-            if value == before and name in self.last:
-                continue
-            if not before <= value < inf:  # a counter that falls is wrong: the old value stays
-                continue
-            self.last[name] = value
-            grown[name] = value - before
+            before = last.get(name, 0.0)
+            if before < value < inf or (value == before and name not in last):  # a counter that falls is wrong: the old value stays
+                last[name], grown[name] = value, value - before
         return grown
 
     def _end(self) -> None:
-        for name, value in self.last.items():
-            _grow(self.base, name, value)
+        _grow(self.base, self.last)
         self.last = {}
 
     def sums(self) -> dict[str, float]:
@@ -84,8 +83,7 @@ class Tally:
         """counters: of a worker, see `flat`."""
         totals = self._workers.setdefault(node, Totals())
         totals.at = now
-        for name, by in totals.update(str(incarnation), counters).items():
-            _grow(self.sums, name, by)
+        _grow(self.sums, totals.update(str(incarnation), counters))
 
     def last(self, node: str, process: str) -> tuple[dict[str, float], float]:
         """(last values of this worker, the time at which values of the node were taken last); ({}, 0.0) if nothing is known."""
