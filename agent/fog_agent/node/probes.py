@@ -8,15 +8,17 @@ import platform
 import shutil
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from fog_agent.config import AgentConfig
 from fog_common.energy.battery import battery_folder
 from fog_common.program.version import version
 from fog_common.telemetry.speed import Speed, speed_facts
 from fog_common.wire.messages import Profile
+
+if TYPE_CHECKING:  # a worker starts sooner without it
+    from fog_agent.config import AgentConfig
 
 SPEED_FILE: Final = "speed.json"
 LIBRARIES: Final = ("torch", "numpy")

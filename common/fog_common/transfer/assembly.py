@@ -21,6 +21,7 @@ class Assembly:
         "buffer",
         "chunk",
         "count",
+        "credit_bytes",
         "digest",
         "hash",
         "highest",
@@ -33,7 +34,9 @@ class Assembly:
         "wrong",
     )
 
-    def __init__(self, part: BlobPart, now: float) -> None:
+    def __init__(self, part: BlobPart, now: float, credit_bytes: int = 0) -> None:
+        """credit_bytes: of an earlier blob of the sender, which count as arrived."""
+        self.credit_bytes = credit_bytes
         self.digest, self.size, self.number, self.chunk, self.count = part.digest, part.size, part.number, part.chunk, part.count
         self.letters: dict[tuple[str, int], None] = {}
         """(stream, number) of the letters that wait for the blob."""
@@ -81,7 +84,7 @@ class Assembly:
                 self.buffer += content
             elif self.buffer:
                 self._write(self.prefix, content)
-            elif 2 * end < self.size:
+            elif 2 * end + self.credit_bytes < self.size:
                 self.pieces.append(content)
             else:
                 self.buffer = bytearray(self.size)

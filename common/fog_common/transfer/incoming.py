@@ -109,6 +109,7 @@ class Source:
         "busy",
         "by_digest",
         "count",
+        "credit_bytes",
         "dirty",
         "echo",
         "finished",
@@ -127,6 +128,8 @@ class Source:
     def __init__(self, address: Address, incarnation: int, topic: str, plane: str, underway: Underway) -> None:
         self._underway = underway
         self.address, self.incarnation, self.topic, self.plane = address, incarnation, topic, plane
+        self.credit_bytes = 0
+        """Size of its last complete blob, until the next one begins: so much memory that one may take in advance."""
         self.streams: dict[str, Memory] = {}
         self.assemblies: dict[int, Assembly] = {}
         self.by_digest: dict[str, Assembly] = {}

@@ -317,7 +317,7 @@ class Receiver:
         assembly = source.by_digest.get(part.digest)
         if assembly is None or not assembly.matches(part):
             old = assembly
-            assembly = Assembly(part, now)
+            assembly, source.credit_bytes = Assembly(part, now, source.credit_bytes), 0
             if old is not None:  # the sender cut the blob into smaller chunks
                 source.finish(old)
                 assembly.letters.update(old.letters)
@@ -338,7 +338,7 @@ class Receiver:
                     source.news[stream, seq] = None
                     source.drop(stream, seq)
             return
-        content = assembly.content()
+        content, source.credit_bytes = assembly.content(), assembly.size
         if not assembly.digest.startswith(REST):
             self._blobs.put(assembly.digest, content)
         self._share(source, assembly.digest, content)

@@ -8,7 +8,9 @@ ordinary rounding. A weight moves by at most 2^-33 ≈ 1.2e-10 on its way to the
 
 from __future__ import annotations
 
+from functools import lru_cache
 from math import isfinite
+from threading import get_ident
 from typing import Any, Final
 
 import numpy as np
@@ -25,7 +27,7 @@ COUNT_GRID: Final = 2.0**20
 """Steps per 1, for n: that of a late update is a fraction, and on this grid Σ n is exact in every order."""
 GRID: Final = 2.0**32
 """Steps per 1, for weights."""
-BLOCK: Final = 131_072
+BLOCK: Final = 65_536
 """Values at a time: a block in float64 stays in the cache between its passes. Measured with 16 Ki to 256 Ki values."""
 
 
@@ -56,9 +58,10 @@ def accumulate(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers
 
 def add_multiple(total: Array, tensor: Array, n: float, first: bool = False) -> None:
     """total += n · tensor; first: total = n · tensor. total: contiguous float64. A fractional n leaves the grid: its products are put back on it."""
-    scratch = _aligned(min(BLOCK, total.size))
-    for sums, part in zip(_blocks(total)[::-1], _blocks(tensor)[::-1], strict=True):  # the check has left the end in the cache
-        product = sums if first else scratch[: len(part)]
+    totals, flat = total.reshape(-1), tensor.reshape(-1)
+    for at in range(0, len(flat), BLOCK):
+        sums, part = totals[at : at + BLOCK], flat[at : at + BLOCK]
+        product = sums if first else _scratch(get_ident())[: len(part)]
         product[:] = part
         if n == int(n):
             product *= n
@@ -84,6 +87,12 @@ def on_grid(weights: Arrays) -> Arrays:
 def _to_grid(steps: Array) -> Array:
     """Numbers of grid steps become the nearest values of the grid, in place."""
     return np.multiply(np.rint(steps, out=steps), 1.0 / GRID, out=steps)
+
+
+@lru_cache(maxsize=2)
+def _scratch(thread: int) -> Array:
+    """One block for a thread of ops."""
+    return _aligned(BLOCK)
 
 
 def _aligned(size: int) -> Array:

@@ -71,6 +71,19 @@ def test_memory_is_in_proportion_to_what_came():
         assert not site.endpoint.rejected
 
 
+def test_a_complete_blob_lets_only_one_more_take_its_memory_in_advance():
+    site, piece = Net().site("bob"), bytes(1 << 18)
+    parts = [BlobPart(f"~eve-1-{number}", 16 << 18, number, 1 << 18) for number in range(1, 6)]
+    feed(site, offer(1, parts[0]), *(chunk(1, place, 16, piece) for place in range(16)))
+    tracemalloc.start()
+    try:
+        for part in parts[1:]:
+            feed(site, offer(part.number, part), chunk(part.number, 0, 16, piece))
+        assert 4 << 20 < tracemalloc.get_traced_memory()[0] < 6 << 20
+    finally:
+        tracemalloc.stop()
+
+
 def test_short_frames_cost_little():
     """5.6 kB in 64 letters, each with a chunk of 1 kB or less."""
     site = Net().site("bob")
