@@ -69,15 +69,21 @@ def ops(own: bool = False, frozen: bool = False) -> dict[str, Op]:
         return {"local": {"at": inputs["local"]["at"], "taken": [*taken, step], "slot": slot}, "opt": len(taken) + 1}, {}
 
     def split_apply(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
-        step, slots = inputs["grads"]
-        log = inputs["trunk"]["log"]
-        assert step == len(log) + 1, f"step {step} was applied after {log}"
-        assert inputs.get("opt", 0) == len(log)
+        assert inputs.get("opt", 0) == inputs["local"]["at"]
         gradients = sorted(inputs[name] for name in inputs if name.startswith("gradient"))
-        if not own and not frozen:
-            assert gradients == [[slot, step] for slot in slots], "a gradient is missing, or of another step"
-            assert inputs["local"]["at"] == len(log)
-        return {"trunk": {"log": [*log, [step, slots]]}, "opt": step, "local": {"at": step}}, {}
+        return {"local": {"at": inputs["local"]["at"] + 1}, "opt": [inputs["local"]["at"], gradients]}, {}
+
+    def trunk_update(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
+        parts = [inputs[name] for name in inputs if name.startswith("grads")]
+        (step,), slots = {step for step, _ in parts}, sorted(slot for _, some in parts for slot in some)
+        log = inputs["trunk"]["log"]
+        assert len(slots) == len(set(slots))
+        assert step == len(log) + 1, f"step {step} was applied after {log}"
+        if own or frozen:
+            assert inputs.get("opt", 0) == len(log)
+        else:
+            assert inputs["opt"] == [len(log), [[slot, step] for slot in slots]], "a gradient is missing, or of another step"
+        return {"trunk": {"log": [*log, [step, slots]]}, "opt": step}, {}
 
     def split_mean(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
         parts = [inputs[name] for name in sorted(inputs)]
@@ -87,7 +93,7 @@ def ops(own: bool = False, frozen: bool = False) -> dict[str, Op]:
             assert numbers[f"examples{part['slot']}"] == len(part["taken"]) * (10 + part["slot"])
         return {"local": {"at": max(part["taken"][-1] for part in parts)}}, {}
 
-    table: dict[str, Op] = {
+    return {
         "split_init": lambda task, inputs, numbers: ({"local": {"at": 0}, "trunk": {"log": []}}, {}),
         "front_forward": forward,
         "trunk_step": trunk_step,
@@ -96,17 +102,9 @@ def ops(own: bool = False, frozen: bool = False) -> dict[str, Op]:
         "trunk_backward": trunk_backward,
         "front_backward": front_backward,
         "front_step": front_step,
+        "trunk_update": trunk_update,
         "split_apply": split_apply,
         "split_mean": split_mean,
         "split_join": lambda task, inputs, numbers: ({"weights": {**inputs["trunk"], **inputs["local"]}}, {}),
         "evaluate": lambda task, inputs, numbers: ({}, {"accuracy": len(inputs["weights"]["log"]) / 100, "loss": 0.5}),
     }
-    if own or frozen:
-        apply = table["split_apply"]
-
-        def without_local(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
-            outputs, result = apply(task, inputs, numbers)
-            return {name: outputs[name] for name in ("trunk", "opt")}, result
-
-        table["split_apply"] = without_local
-    return table

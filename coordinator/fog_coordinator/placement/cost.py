@@ -125,6 +125,9 @@ class _Walk:
         computing, ready = self._waited(ends[: len(own)]), self._waited(saved)
         arrived = self._arrivals(phase, own, saved, self.where.get(phase.to, ()), share)
         whole = max([arrived, *ends[len(own) :]])
+        if whole > arrived and self.demands.head_start:
+            before = _Walk(self.demands, self.where, self.links)
+            whole = max(arrived, whole - sum(map(before.phase, self.demands.head_start)))
         self._part(f"{phase.role} {'evaluates' if phase.rates else 'computes'}", share * computing)
         self._part(f"{phase.role} saves", share * (ready - computing))
         if phase.to:
@@ -164,7 +167,8 @@ class _Walk:
         sent, seconds = self._through(size, hub, [(hub.node, place.node) for place in far], phase.cast)
         active = self._active(len(others))
         self._moved(sent, share * active, [(place, size) for place in far], (hub, sent))
-        queue = begin + _handling_s(hub, others, active, phase.cast) + active * seconds
+        sending = _handling_s(hub, others, active, phase.cast) + active * seconds
+        queue = max(begin / phase.parts + sending, begin + sending / phase.parts)
         return max(begin + self._waited([transfer_s(size, hub, place, self.links) for place in others]), queue)
 
     def _to_one(self, size: float, own: Sequence[Place], busy: Sequence[float], hub: Place, share: float) -> float:

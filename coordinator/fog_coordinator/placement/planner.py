@@ -273,7 +273,7 @@ class _Table:
             seen[key] = price, places
 
     def _work(self, option: Demands, role: str) -> float:
-        return sum(phase.flops * phase.often for phase in (*option.cycle, *option.round) if phase.role == role)
+        return sum(phase.flops * phase.often for phase in (*option.cycle, *option.beside, *option.round) if phase.role == role)
 
     def _cost(self, option: Demands, places: Mapping[str, Place]) -> Cost:
         return step_cost(option, self._where(places), self.links)

@@ -17,7 +17,7 @@ Computed = tuple[Digests, dict[str, float]]
 
 OPS: Final = {
     *("branch_init", "branch_forward", "align", "segment_init", "segment_forward", "segment_loss", "segment_step"),
-    *("branch_held", "resize_junction", "split_mean", "joint_rate", "joint_whole"),
+    *("segment_update", "branch_held", "resize_junction", "split_mean", "joint_rate", "joint_whole"),
 }
 BATCH: Final = 32
 EVERY: Final = 7
@@ -56,9 +56,12 @@ def run(op: str, inputs: DigestInputs, numbers: Mapping[str, Any], slots: int) -
             return {"features": z, "graph": [*z, *_places(inputs, "features")]}, {"examples": float(BATCH)}
         case "segment_loss":
             output = _output(weights, inputs, step)
-            return _stepped(inputs, [output, *_places(inputs, "features")], output), {"loss": output / 2**_BITS, "examples": float(BATCH)}
+            outputs = _backward(inputs, [output, *_places(inputs, "features")], output, numbers)
+            return outputs, {"loss": output / 2**_BITS, "examples": float(BATCH)}
         case "segment_step":
-            return _stepped(inputs, inputs["graph"], inputs["gradient"][0]), {}
+            return _backward(inputs, inputs["graph"], inputs["gradient"][0], numbers), {}
+        case "segment_update":
+            return _stepped(inputs, *inputs["grads"]), {}
         case "resize_junction":
             fresh = [1 + slot for slot in (*_places(numbers, "add"), *_places(numbers, "drop"))]
             return {name: [0 if place in fresh else number for place, number in enumerate(inputs[name])] for name in ("weights", "opt")}, {}
@@ -84,14 +87,20 @@ def _output(weights: Sequence[int], inputs: DigestInputs, step: int) -> int:
     return digest(blocks, step, *parts)
 
 
-def _stepped(inputs: DigestInputs, graph: Sequence[int], gradient: int) -> Digests:
-    """graph: [output, places of what came in]. A column of 0 stays so while its source is absent: its gradient is 0."""
+def _backward(inputs: DigestInputs, graph: Sequence[int], gradient: int, numbers: Mapping[str, Any]) -> Digests:
+    """graph: [output, places of what came in]."""
     output, *places = graph
+    own = {"grads": [gradient, *graph]} if numbers.get("defer") else _stepped(inputs, gradient, *graph)
+    return {**own, **{f"gradient{place}": [digest(output, gradient, place)] for place in places}}
+
+
+def _stepped(inputs: DigestInputs, gradient: int, output: int, *places: int) -> Digests:
+    """A column of 0 stays so while its source is absent: its gradient is 0."""
     weights = inputs["weights"]
     still = [number == 0 and place - 1 not in places for place, number in enumerate(weights)]
     opt = [0 if rests else digest(number, output, gradient) for rests, number in zip(still, inputs.get("opt", [0] * len(weights)), strict=True)]
     changed = [0 if rests else digest(*pair) for rests, *pair in zip(still, weights, opt, strict=True)]
-    return {"weights": changed, "opt": opt, **{f"gradient{place}": [digest(output, gradient, place)] for place in places}}
+    return {"weights": changed, "opt": opt}
 
 
 def _whole(parts: DigestInputs) -> list[int]:

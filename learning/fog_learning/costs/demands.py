@@ -4,9 +4,10 @@ A cycle repeats in training and consists of phases that follow each other. In a 
 send; the next phase begins when the slowest message has arrived. FLOPs follow fog_learning.models.layers: forward 1x, backward 2x.
 
     fcddt, cut after c1:  front  forward   -> trunk  activations
-                          trunk  3x        -> front  gradients of the cut
+                          trunk  2x        -> front  gradients of the cut
                           front  backward  -> trunk  gradients of its weights
                           trunk  update    => front  weights, cast
+                          trunk  1x        gradients of its own weights, beside the next forward
 """
 
 from __future__ import annotations
@@ -56,6 +57,8 @@ class Phase(Struct, frozen=True):
     """Saves for which a task waits before it sends."""
     rates: bool = False
     """The FLOPs are those of an evaluation."""
+    parts: int = 1
+    """One task computes for many in so many equal parts, and sends after each."""
 
 
 class Demands(Struct, frozen=True, kw_only=True):
@@ -82,6 +85,8 @@ class Demands(Struct, frozen=True, kw_only=True):
     """Additional phases, once per round."""
     beside: tuple[Phase, ...] = ()
     """Work of other roles during the first phase of a cycle; the second phase waits for both."""
+    head_start: tuple[Phase, ...] = ()
+    """The end of the cycle before, during which that work runs already."""
     memory: dict[str, int] = {}
     """role -> bytes of its worker."""
 

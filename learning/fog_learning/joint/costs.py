@@ -12,6 +12,7 @@ from math import prod
 from statistics import fmean
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import RoundRecord, Slots
@@ -98,16 +99,18 @@ def _way(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int, test_ex
     )
     held = size.junction + size.segments[0]
     ops = 1 + slots / STANDARD_BLOCKS  # the features of each source pass a block of their own
+    update = Phase("junction", flops[1] * batch + UPDATE_FLOPS * held)  # the gradient of its weights, and their step
     cycle = (
         Phase("source", flops[0] * batch, to="junction", bytes=up),
         *(above if later else ()),
-        Phase("junction", (BACKWARD if later else TRAIN) * flops[1] * batch + UPDATE_FLOPS * held, ops, to="source", bytes=up),
+        Phase("junction", ((BACKWARD if later else TRAIN) - 1.0) * flops[1] * batch, ops, to="source", bytes=up),
         Phase("source", BACKWARD * flops[0] * batch + UPDATE_FLOPS * max(size.branches)),
     )
     examples = test_examples / max(1, len(job.data.views))
     rated = examples * (sum(each.flops for each in branches) + sum(flops[1:])) if job.evaluation.where == "central" else 0.0
     rating = Phase("junction", rated, (slots + 1) * (1 + examples // 512), often=1 / job.evaluation.every, rates=True)
-    saving = Phase("junction", 0.0, 0.0, saves=plan.round_steps / (plan.save_every or plan.round_steps))
+    # the last update of a round is part of its step's op, and overlaps nothing
+    saving = Phase("junction", update.flops, 0.0, saves=plan.round_steps / (plan.save_every or plan.round_steps))
     state = 3 if job.train.optimizer == "adam" else 2 if job.train.momentum else 1
     return Demands(
         title=f"sources joined before {spec.block_names[first]}",
@@ -115,10 +118,12 @@ def _way(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int, test_ex
         blocks=first,
         cycle=cycle,
         cycles=plan.round_steps,
+        beside=(replace(update, often=1.0 - 1.0 / plan.round_steps),),
+        head_start=(Phase("junction", 0.0, 0.0, to="source", bytes=up), cycle[-1]),
         round=(rating, saving) if rated else (saving,),
         memory={
             "source": worker_bytes(job, max(size.branches), 2 * batch * max(map(activations, branches)), 2 + state),
-            "junction": worker_bytes(job, held, 2 * batch * (sum(size.features) + activations(spec, first, bounds[1])), 2 + state),
+            "junction": worker_bytes(job, held, 3 * batch * (sum(size.features) + activations(spec, first, bounds[1])), 2 + state),
             **({"segment": worker_bytes(job, max(size.segments[1:]), 2 * batch * activations(spec, bounds[1]), 2 + state)} if later else {}),
         },
     )

@@ -9,6 +9,7 @@ with p sources and B examples, which are the same for all sources:
     segment  -> below      Backward   dl/dz of what came, after its own step          down  B Z'
     junction -> source     Backward   dl/dz of the source's features                  down  p B Z
 
+Within a round the junction sends Backward first, and computes the gradient of its own weights and their step while the sources work.
 All do one optimiser step: together one step of the whole network, for SGD, momentum and Adam. Every `share_every` steps the sources' branches
 are averaged (Parameters up, MeanBranch down): the mean of parameters, equation (1) of the FPL paper, with optimiser states left as they are.
 After rated rounds and the last step the junction collects all parameters.
@@ -65,6 +66,8 @@ from fog_learning.rounds.ledger import Ledger
 from fog_learning.rounds.rating import rated_numbers
 from fog_learning.rounds.sums import Sums
 from fog_learning.rounds.worth import worth
+
+GRADS = Handle("grads")
 
 
 class JunctionTask(RollCall, kw_only=True):
@@ -150,6 +153,8 @@ class JunctionTask(RollCall, kw_only=True):
             case Ran(("whole",), refs):
                 closing, self.closing = [Close(record) for record in self.closing], []
                 return [*closing, *self.ledger.finish(refs["weights"])]
+            case Failed(("updated", number), why):
+                return self.ledger.fail(f"the update failed in step {number}: {why}")
             case Failed((what, *at), why) if what in ("init", "aligned", "rated", "whole") or at == [*self._at()]:
                 return self.ledger.fail(f"{what} failed in step {self.done + 1}: {why}" if what != "aligned" else why)
         return []
@@ -232,6 +237,8 @@ class JunctionTask(RollCall, kw_only=True):
         refs, into = {**refs, "weights": self.weights}, {"weights": WEIGHTS, "opt": OPT}
         if op == "segment_forward":
             into = {"graph": GRAPH}
+        elif tag == "stepped" and not self.pace.ends_round(self.done + 1):  # a Save needs the updated weights at once
+            into, more = {"grads": GRADS}, {"defer": 1}
         elif self.opt is not None:
             refs["opt"] = self.opt
         return Run(op, refs, (tag, *self._at()), {"segment": 0, "step": self.done + 1, **more}, into)
@@ -244,11 +251,13 @@ class JunctionTask(RollCall, kw_only=True):
 
     def _stepped(self, refs: dict[str, Ref], numbers: Numbers, now: float) -> list[Command]:
         """Give each source its gradient, and count the step."""
-        self.weights, self.opt, self.loss = refs["weights"], refs["opt"], numbers.get("loss", self.loss)
+        update = [self._update()] if "grads" in refs else []
+        self.weights, self.opt, self.loss = WEIGHTS, OPT, numbers.get("loss", self.loss)
         features, self.features = self.features, {}  # those of the next step may come before this one has all its parameters
         sent: list[Command] = [
             Send(self.sources[slot], Backward(*self._at(), refs[f"gradient{slot}"], self.loss), once=True) for slot in sorted(features)
         ]
+        sent += update
         self.sums.add(self.loss, int(numbers.get("examples", self.batch)), len(features))
         if self.pace.saves(self.done):
             self.safe = self.pace.label(self.done)  # all sent something behind the Save of that step
@@ -256,6 +265,12 @@ class JunctionTask(RollCall, kw_only=True):
         self.learned |= dict.fromkeys(features, self.done)
         self.phase, self.since = "parameters", now
         return [*sent, Measure("loss", self.loss), *self._closed([]), *self._end_round(Slots.of(*features), now), *self._collected_if_ready(now)]
+
+    def _update(self) -> Run:
+        """The rest of a deferred step; later ops run behind it."""
+        assert self.weights is not None
+        refs = {"weights": self.weights, "grads": GRADS, **({"opt": self.opt} if self.opt is not None else {})}
+        return Run("segment_update", refs, ("updated", self.done + 1), {"segment": 0}, {"weights": WEIGHTS, "opt": OPT})
 
     def _end_round(self, slots: Slots, now: float) -> list[Command]:
         if not self.pace.ends_round(self.done):

@@ -99,6 +99,7 @@ def ops(*more: str) -> tuple[Op, ...]:
         "segment_forward",
         "segment_loss",
         "segment_step",
+        "segment_update",
         "joint_rate",
         "joint_whole",
         *more,

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from fog_learning.ops.row import Op, combined, counted_steps, one_step
+from fog_learning.ops.row import Op, combined, counted_steps, one_step, touch
 
 __all__ = ["OPS", "Op", "rows"]
 
@@ -81,8 +81,8 @@ _ROWS: Final = (
         name="trunk_step",
         function="fog_learning.ops.split:trunk_step",
         family="split",
-        flops=lambda work, numbers: 3.0 * work.segment(1) * work.slots,
-        steps=one_step,
+        flops=lambda work, numbers: 2.0 * work.segment(1) * work.slots * float(numbers.get("share", 1)),
+        steps=lambda numbers: float(numbers.get("share", 1)),
     ),
     Op(
         name="trunk_forward",
@@ -94,10 +94,17 @@ _ROWS: Final = (
         name="trunk_backward",
         function="fog_learning.ops.split:trunk_backward",
         family="split",
-        flops=lambda work, numbers: 2.0 * work.segment(1) * work.slots,
+        flops=lambda work, numbers: work.segment(1) * work.slots,
         steps=one_step,
     ),
-    Op(name="split_apply", function="fog_learning.ops.split:split_apply", family="split"),
+    Op(
+        name="trunk_update",
+        function="fog_learning.ops.split:trunk_update",
+        family="split",
+        flops=lambda work, numbers: work.segment(1) * work.slots + touch(work, numbers),
+    ),
+    # trunk_update counts the optimiser step of all weights
+    Op(name="split_apply", function="fog_learning.ops.split:split_apply", family="split", flops=lambda work, numbers: 0.0),
     Op(name="split_mean", function="fog_learning.ops.split:split_mean", family="split"),
     Op(name="split_join", function="fog_learning.ops.split:split_join", family="split"),
     Op(
@@ -120,15 +127,21 @@ _ROWS: Final = (
         name="segment_loss",
         function="fog_learning.ops.joint:segment_loss",
         family="split",
-        flops=lambda work, numbers: 3.0 * work.segment(1 + int(numbers["segment"])),
+        flops=lambda work, numbers: (3.0 - float(numbers.get("defer", 0))) * work.segment(1 + int(numbers["segment"])),
         steps=one_step,
     ),
     Op(
         name="segment_step",
         function="fog_learning.ops.joint:segment_step",
         family="split",
-        flops=lambda work, numbers: 2.0 * work.segment(1 + int(numbers.get("segment", -1))),
+        flops=lambda work, numbers: (2.0 - float(numbers.get("defer", 0))) * work.segment(1 + int(numbers.get("segment", -1))),
         steps=one_step,
+    ),
+    Op(
+        name="segment_update",
+        function="fog_learning.ops.joint:segment_update",
+        family="split",
+        flops=lambda work, numbers: work.segment(1 + int(numbers["segment"])),
     ),
     Op(name="resize_junction", function="fog_learning.ops.joint:resize_junction", family="split"),
     Op(

@@ -1,4 +1,4 @@
-"""Pieces of every op that trains a segment of a cut model: what crosses a cut, and the backward pass and optimiser step of one segment.
+"""Pieces of every op that trains a segment of a cut model: what crosses a cut, and the parameters and optimiser step of one segment.
 
 B rows, Z values at the cut (an example's shape there).
 """
@@ -6,7 +6,6 @@ B rows, Z values at the cut (an example's shape there).
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass, field
 from math import isfinite
 from typing import Final
 
@@ -15,25 +14,11 @@ from torch import Tensor, nn
 
 from fog_common.errors import OpError
 from fog_learning.backend.tensors import TensorBackend
-from fog_learning.ops.optimise import STEPS, update
+from fog_learning.ops.optimise import STEPS, state_of, update
 from fog_learning.ops.values import Weights
 
 STEPS_OF: Final = {"float16": 1, "int8": 127}
 """The number that stands for the largest value of a row."""
-
-
-@dataclass(slots=True)
-class Graph:
-    """A forward pass whose backward is still to come. Never leaves the process."""
-
-    output: Tensor
-    parameters: dict[str, Tensor]
-    z: Tensor | None = None
-    """The trunk's input (N, Z)."""
-    sizes: tuple[tuple[int, int], ...] = ()
-    """(slot, B) in the order of the rows."""
-    inlets: dict[int, Tensor] = field(default_factory=dict)
-    """slot -> features (B, Z) that were joined."""
 
 
 def packed(name: str, values: Tensor, wire: str) -> dict[str, Tensor]:
@@ -49,11 +34,13 @@ def packed(name: str, values: Tensor, wire: str) -> dict[str, Tensor]:
     return {name: scaled.round().to(torch.int8) if wire == "int8" else scaled.half(), f"{name}.scale": scale.float()}
 
 
-def unpacked(name: str, value: dict[str, Tensor], backend: TensorBackend) -> Tensor:
-    """The inverse of `packed`, in the job's dtype, on the device."""
-    tensor = _aligned(value[name].to(backend.device, backend.dtype))
+def unpacked(name: str, value: dict[str, Tensor], backend: TensorBackend, aligned: bool = True) -> Tensor:
+    """The inverse of `packed`, in the job's dtype, on the device. aligned False: for a caller that copies it anyway."""
+    tensor = value[name].to(backend.device, backend.dtype)
     scale = value.get(f"{name}.scale")
-    return tensor if scale is None else tensor * _rowwise(scale.to(backend.device, backend.dtype), tensor)
+    if scale is None:
+        return _aligned(tensor) if aligned else tensor
+    return tensor * _rowwise(scale.to(backend.device, backend.dtype), tensor)
 
 
 def _aligned(tensor: Tensor) -> Tensor:
@@ -92,15 +79,12 @@ def keep_untrained(backend: TensorBackend, module: nn.Module | None) -> None:
             tensor.data.copy_(backend.models.first_weights()[name])
 
 
-def named(parameters: dict[str, Tensor], gradients: list[Tensor]) -> Weights:
-    return Weights({name: gradient.cpu() for name, gradient in zip(parameters, gradients, strict=True)})
-
-
-def step_all(backend: TensorBackend, pairs: list[tuple[Weights, Weights]], opt: Weights) -> None:
-    opt[STEPS] += 1
-    train = backend.job.train
-    for weights, gradients in pairs:
-        update(weights.items(), [gradients.get(name) for name in weights], opt, train, train.lr, int(opt[STEPS]))
+def stepped(backend: TensorBackend, weights: Weights, gradients: Weights, opt: Weights | None, counts: bool = True) -> tuple[Weights, Weights]:
+    """(weights, optimiser state) after one step, in place. opt None: begins anew. counts False: the same step follows on other weights with this state."""
+    weights, opt, train = weights.own(), state_of(opt), backend.job.train
+    update(weights.items(), [gradients.get(name) for name in weights], opt, train, train.lr, int(opt[STEPS]) + 1)
+    opt[STEPS] += int(counts)
+    return weights, opt
 
 
 def finite(loss: float, backend: TensorBackend) -> float:

@@ -31,9 +31,10 @@ from fog_learning.models.joint import Junction, joined
 from fog_learning.models.layers import Shape
 from fog_learning.models.sources import JointSpec, check_ours
 from fog_learning.models.spec import Block
-from fog_learning.ops.cut import Graph, finite, leaves, named, packed, step_all, unpacked
+from fog_learning.ops.cut import finite, leaves, packed, stepped, unpacked
 from fog_learning.ops.evaluate import BATCH
 from fog_learning.ops.optimise import state_of
+from fog_learning.ops.passes import Graph, backward, forward
 from fog_learning.ops.row import Arguments
 from fog_learning.ops.values import Weights
 
@@ -172,7 +173,7 @@ def branch_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], nu
     ids = inputs.get("ids")
     x, _, there = backend.batches.shared(slot, step - 1, ids and ids["ids"])
     parameters = leaves(backend, joint.branches[slot], inputs["weights"])
-    z = functional_call(joint.branches[slot], parameters, x)
+    z = forward(backend, joint.branches[slot], parameters, x).output
     if not bool(there.all()):
         z = z * there.reshape(-1, *(1,) * (z.dim() - 1))
     return {"features": Weights(packed("z", z, joint.wire)), "graph": Graph(z, parameters)}, {}
@@ -246,11 +247,11 @@ def segment_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], n
 
 def segment_loss(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """A step of the last segment: weights and opt, in place, and gradient{slot}: dl/dz (B, Z) of what came in. Gives l, the mean over the
-    examples = B."""
+    examples = B. With defer = 1 it gives grads in the place of weights and opt, and segment_update ends the step."""
     graph = _forward(backend, inputs, numbers)
     y = _labels(backend, inputs, int(numbers["step"])).to(backend.device, backend.dtype if backend.job.regression else torch.int64)
     loss = backend.loss.mean(graph.output, y)
-    return _step(backend, graph, loss, None, inputs), {"loss": finite(float(loss.detach()), backend), "examples": float(len(y))}
+    return _step(backend, graph, loss, None, inputs, numbers), {"loss": finite(float(loss.detach()), backend), "examples": float(len(y))}
 
 
 def segment_step(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
@@ -259,7 +260,13 @@ def segment_step(backend: TensorBackend, task: str, inputs: dict[str, Any], numb
     gradient = unpacked("z", inputs["gradient"], backend)
     if gradient.shape != graph.output.shape:
         raise OpError(f"the gradient of the cut has shape {tuple(gradient.shape)}, the features had {tuple(graph.output.shape)}")
-    return _step(backend, graph, graph.output, gradient, inputs), {}
+    return _step(backend, graph, graph.output, gradient, inputs, numbers), {}
+
+
+def segment_update(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """The rest of the backward pass that gave `grads`, and one optimiser step: weights and opt, in place."""
+    weights, opt = stepped(backend, inputs["weights"], inputs["grads"].take(), inputs.get("opt"))
+    return {"weights": weights, "opt": opt}, {}
 
 
 def resize_junction(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
@@ -285,19 +292,19 @@ def _forward(backend: TensorBackend, inputs: dict[str, Any], numbers: Arguments)
         raise OpError(f"the sources sent batches of {sorted({len(part) for part in z.values()})} rows for one step")
     dropped = [name for name, _ in module.named_parameters() if name.startswith(COLUMNS) and name not in inputs["weights"]]
     parameters = leaves(backend, module, inputs["weights"], without=dropped)
-    return Graph(functional_call(module, parameters, (z if number == 0 else z[0],)), parameters, inlets=z)
+    graph = forward(backend, module, parameters, z if number == 0 else z[0])
+    graph.inlets = z
+    return graph
 
 
-def _step(backend: TensorBackend, graph: Graph, output: Tensor, gradient: Tensor | None, inputs: dict[str, Any]) -> dict[str, Any]:
+def _step(
+    backend: TensorBackend, graph: Graph, output: Tensor, gradient: Tensor | None, inputs: dict[str, Any], numbers: Arguments
+) -> dict[str, Any]:
     """Columns of absent sources have a gradient of 0, as if their features had been 0."""
-    wanted = [*graph.parameters.values(), *graph.inlets.values()]
-    gradients = list(torch.autograd.grad(output, wanted, gradient, allow_unused=True, materialize_grads=True))
-    weights, opt = inputs["weights"].own(), state_of(inputs.get("opt"))
-    count = len(graph.parameters)
-    step_all(backend, [(weights, named(graph.parameters, gradients[:count]))], opt)
-    wire = joint_of(backend).wire
-    cuts = {f"gradient{slot}": Weights(packed("z", part, wire)) for slot, part in zip(graph.inlets, gradients[count:], strict=True)}
-    return {"weights": weights, "opt": opt, **cuts}
+    defer, wire = bool(numbers.get("defer")), joint_of(backend).wire
+    gradients, grads = backward(graph, output, gradient, halve=defer)
+    cuts = {f"gradient{slot}": Weights(packed("z", part, wire)) for slot, part in gradients.items()}
+    return {**cuts, **({"grads": grads} if defer else segment_update(backend, "", {**inputs, "grads": grads}, {})[0])}
 
 
 def _labels(backend: TensorBackend, inputs: dict[str, Any], step: int) -> Tensor:

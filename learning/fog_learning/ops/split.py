@@ -1,7 +1,7 @@
 """Ops of a model that is cut in front, trunk and perhaps tail, for decomposed training (rows: fog_learning.ops).
 
 A step of the split model is a step of the whole one on the union batch: the trunk takes all rows in the order of their slots as
-one batch, fronts finish the backward with dl/dz, gradients are summed before the optimiser. Only wire: float16 or int8 rounds.
+one batch or a few micro-batches, fronts finish the backward with dl/dz, gradients are summed before the optimiser. Only wire: float16 or int8 rounds.
 
 B rows of a front, N of all, Z values at the cut (an example's shape there).
 """
@@ -14,15 +14,14 @@ from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
-from torch.func import functional_call
 
 from fog_common.errors import OpError
 from fog_learning.backend.base import OpResult
 from fog_learning.backend.rows import as_sent
 from fog_learning.backend.tensors import TensorBackend
 from fog_learning.methods import resolve_method
-from fog_learning.ops.cut import Graph, finite, keep_untrained, leaves, named, packed, step_all, trained, unpacked
-from fog_learning.ops.optimise import state_of
+from fog_learning.ops.cut import finite, keep_untrained, leaves, packed, stepped, trained, unpacked
+from fog_learning.ops.passes import Graph, backward, forward
 from fog_learning.ops.row import Arguments
 from fog_learning.ops.values import Weights
 
@@ -83,9 +82,6 @@ def split_of(backend: TensorBackend) -> Split:
     return split
 
 
-# -- on the wire -----------------------------------------------------------------------------
-
-
 # -- the fronts ------------------------------------------------------------------------------
 
 
@@ -97,13 +93,13 @@ def front_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], num
     backend.models.seed_draws("front", slot, step)
     parameters = leaves(backend, split.front, inputs["local"], grad=not split.frozen)
     with torch.set_grad_enabled(not split.frozen):
-        z = functional_call(split.front, parameters, x)
-    rows = Weights(packed("z", z, split.wire))
+        graph = forward(backend, split.front, parameters, x)
+    rows = Weights(packed("z", graph.output, split.wire))
     if not split.u_shaped:
         rows["labels"] = as_sent(y, backend.models.spec.classes)
     outputs: dict[str, Any] = {"rows": rows}
     if not split.frozen:
-        outputs["graph"] = Graph(z, parameters)
+        outputs["graph"] = graph
     return outputs, {"examples": float(len(y))}
 
 
@@ -131,13 +127,14 @@ def front_head(backend: TensorBackend, task: str, inputs: dict[str, Any], number
     features = unpacked("z", inputs["features"], backend).requires_grad_()
     if len(features) != len(y):
         raise OpError(f"features of {len(features)} rows came back for a batch of {len(y)}")
-    parameters = leaves(backend, split.tail, inputs["local"])
+    graph = forward(backend, split.tail, leaves(backend, split.tail, inputs["local"]), features)
+    graph.inlets = {slot: features}
     total = float(numbers["total"])
-    loss = backend.loss.total(functional_call(split.tail, parameters, features), y) / total
-    heads, *gradients = torch.autograd.grad(loss, [features, *parameters.values()])
+    loss = backend.loss.total(graph.output, y) / total
+    heads, gradients = backward(graph, loss, halve=False)
     own = total / len(y) if int(numbers["own"]) else 1.0
-    tail = Weights({name: (gradient * own if own != 1.0 else gradient).cpu() for name, gradient in zip(parameters, gradients, strict=True)})
-    return {"heads": Weights(packed("z", heads, split.wire)), "tail": tail}, {"loss": finite(float(loss.detach()), backend)}
+    tail = Weights({name: gradient * own if own != 1.0 else gradient for name, gradient in gradients.take().items()})
+    return {"heads": Weights(packed("z", heads[slot], split.wire)), "tail": tail}, {"loss": finite(float(loss.detach()), backend)}
 
 
 def front_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
@@ -147,8 +144,7 @@ def front_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], nu
 
 def front_step(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """One optimiser step of the front by itself, in place; opt None: begins anew."""
-    local, opt = inputs["local"].own(), state_of(inputs.get("opt"))
-    step_all(backend, [(local, _local_gradient(backend, inputs))], opt)
+    local, opt = stepped(backend, inputs["local"], _local_gradient(backend, inputs), inputs.get("opt"))
     return {"local": local, "opt": opt}, {}
 
 
@@ -157,8 +153,7 @@ def _local_gradient(backend: TensorBackend, inputs: dict[str, Any]) -> Weights:
     cut = unpacked("z", inputs["cut"], backend)
     if cut.shape != graph.output.shape:
         raise OpError(f"the gradient of the cut has shape {tuple(cut.shape)}, the activations had {tuple(graph.output.shape)}")
-    gradients = torch.autograd.grad(graph.output, list(graph.parameters.values()), cut)
-    gradient = Weights({name: part.cpu() for name, part in zip(graph.parameters, gradients, strict=True)})
+    gradient = backward(graph, graph.output, cut)[1].take()
     gradient.update(inputs.get("tail") or {})
     return gradient
 
@@ -175,59 +170,57 @@ def split_init(backend: TensorBackend, task: str, inputs: dict[str, Any], number
 
 
 def trunk_step(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """Forward and backward on the union of the rows: cut{slot} = dl/dz (B, Z), grads of the trunk. Gives l, the mean over N."""
-    split = split_of(backend)
-    z, sizes, labels = _union(backend, inputs)
-    parameters = leaves(backend, split.trunk, inputs["trunk"])
-    z.requires_grad_(not split.frozen)
-    backend.models.seed_draws("trunk", int(numbers["step"]))
-    loss = backend.loss.mean(functional_call(split.trunk, parameters, z), torch.cat(labels))
-    wanted = [*parameters.values(), *([] if split.frozen else [z])]
-    gradients = list(torch.autograd.grad(loss, wanted))
-    cuts = {} if split.frozen else _cuts(backend, gradients.pop(), sizes, bool(numbers["own"]))
-    return {**cuts, "grads": named(parameters, gradients)}, {"loss": finite(float(loss.detach()), backend)}
+    """Forward and backward on the union of the rows: cut{slot} = dl/dz (B, Z); grads, which trunk_update finishes. Gives l, the mean over N.
+
+    total: N, if the rows are one micro-batch of the step; then it gives their part of l.
+    """
+    graph, labels = _union(backend, inputs, numbers)
+    y = torch.cat(labels)
+    total = int(numbers.get("total", len(y)))
+    if total < len(y):
+        raise OpError(f"the fronts counted {total} rows for this step and sent {len(y)} or more")
+    loss = backend.loss.mean(graph.output, y) * (len(y) / total)
+    cuts, grads = backward(graph, loss)
+    return {**_cuts(backend, cuts, total, bool(numbers["own"])), "grads": grads}, {"loss": finite(float(loss.detach()), backend)}
 
 
 def trunk_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """u_shaped: features{slot} (B, Z') of each front's rows; the graph stays here."""
-    split = split_of(backend)
-    z, sizes, _ = _union(backend, inputs)
-    parameters = leaves(backend, split.trunk, inputs["trunk"])
-    backend.models.seed_draws("trunk", int(numbers["step"]))
-    output = functional_call(split.trunk, parameters, z.requires_grad_())
-    parts = torch.split(output, [size for _, size in sizes])
-    features: dict[str, Any] = {f"features{slot}": Weights(packed("z", part, split.wire)) for (slot, _), part in zip(sizes, parts, strict=True)}
-    return {**features, "graph": Graph(output, parameters, z, sizes)}, {}
+    graph, wire = _union(backend, inputs, numbers)[0], split_of(backend).wire
+    parts = torch.split(graph.output, [len(z) for z in graph.inlets.values()])
+    features: dict[str, Any] = {f"features{slot}": Weights(packed("z", part, wire)) for slot, part in zip(graph.inlets, parts, strict=True)}
+    return {**features, "graph": graph}, {}
 
 
 def trunk_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """u_shaped: cut{slot} and the trunk's grads from heads{slot} = dl/dfeatures."""
+    """u_shaped: cut{slot} and the trunk's grads, as of trunk_step, from heads{slot} = dl/dfeatures."""
     graph: Graph = inputs["graph"]
-    assert graph.z is not None
-    heads = torch.cat([unpacked("z", inputs[f"heads{slot}"], backend) for slot, _ in graph.sizes])
+    heads = torch.cat([unpacked("z", inputs[f"heads{slot}"], backend) for slot in graph.inlets])
     if heads.shape != graph.output.shape:
         raise OpError(f"head gradients have shape {tuple(heads.shape)}, the features had {tuple(graph.output.shape)}")
-    gradients = list(torch.autograd.grad(graph.output, [*graph.parameters.values(), graph.z], heads))
-    cuts = _cuts(backend, gradients.pop(), graph.sizes, bool(numbers["own"]))
-    return {**cuts, "grads": named(graph.parameters, gradients)}, {}
+    cuts, grads = backward(graph, graph.output, heads)
+    return {**_cuts(backend, cuts, len(heads), bool(numbers["own"])), "grads": grads}, {}
 
 
 def split_apply(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """One optimiser step, in place, on the trunk and, where their gradients came, on the fronts' weights (gradients summed by slot)."""
-    trunk, opt = inputs["trunk"].own(), state_of(inputs.get("opt"))
-    pairs, outputs = [(trunk, inputs["grads"])], {"trunk": trunk, "opt": opt}
-    slots = sorted(int(name.removeprefix("gradient")) for name in inputs if name.startswith("gradient"))
-    if slots:
-        local = inputs["local"].own()
-        total = Weights({name: torch.zeros_like(tensor) for name, tensor in local.items()})
-        for slot in slots:
-            _same_names(inputs[f"gradient{slot}"], local, slot)
-            for name, gradient in inputs[f"gradient{slot}"].items():
-                total[name].add_(gradient)
-        pairs.append((local, total))
-        outputs["local"] = local
-    step_all(backend, pairs, opt)
-    return outputs, {}
+    """The optimiser step, in place, on the fronts' weights, with their gradients summed by slot. trunk_update of the same step follows."""
+    total = Weights({name: torch.zeros_like(tensor) for name, tensor in inputs["local"].items()})
+    for slot in sorted(int(name.removeprefix("gradient")) for name in inputs if name.startswith("gradient")):
+        _same_names(inputs[f"gradient{slot}"], total, slot)
+        for name, gradient in inputs[f"gradient{slot}"].items():
+            total[name].add_(gradient)
+    local, opt = stepped(backend, inputs["local"], total, inputs.get("opt"), counts=False)
+    return {"local": local, "opt": opt}, {}
+
+
+def trunk_update(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """The rest of the backward passes grads{index}, summed in this order, and the trunk's optimiser step, in place."""
+    first, *others = (inputs[name] for name in sorted(inputs) if name.startswith("grads"))
+    gradients = first.take()
+    for other in others:
+        gradients = Weights({name: gradients[name] + gradient for name, gradient in other.take().items()})
+    trunk, opt = stepped(backend, inputs["trunk"], gradients, inputs.get("opt"))
+    return {"trunk": trunk, "opt": opt}, {}
 
 
 def split_mean(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
@@ -253,13 +246,17 @@ def split_join(backend: TensorBackend, task: str, inputs: dict[str, Any], number
 # -- pieces ----------------------------------------------------------------------------------
 
 
-def _union(backend: TensorBackend, inputs: dict[str, Any]) -> tuple[Tensor, tuple[tuple[int, int], ...], list[Tensor]]:
-    """(z (N, Z), (slot, B) in order, labels per slot: none if u_shaped)."""
+def _union(backend: TensorBackend, inputs: dict[str, Any], numbers: Arguments) -> tuple[Graph, list[Tensor]]:
+    """(the trunk's forward pass on all rows (N, Z) in the order of their slots, labels per slot: none if u_shaped)."""
+    split = split_of(backend)
     slots = sorted(int(name.removeprefix("rows")) for name in inputs if name.startswith("rows"))
     rows = {slot: inputs[f"rows{slot}"] for slot in slots}
-    parts = {slot: unpacked("z", value, backend) for slot, value in rows.items()}
-    labels = [] if split_of(backend).u_shaped else [_labels(backend, slot, value, len(parts[slot])) for slot, value in rows.items()]
-    return torch.cat(list(parts.values())), tuple((slot, len(part)) for slot, part in parts.items()), labels
+    parts = {slot: unpacked("z", value, backend, aligned=False).detach().requires_grad_(not split.frozen) for slot, value in rows.items()}
+    labels = [] if split.u_shaped else [_labels(backend, slot, value, len(parts[slot])) for slot, value in rows.items()]
+    backend.models.seed_draws("trunk", int(numbers["step"]), *(slots[:1] if "total" in numbers else ()))
+    graph = forward(backend, split.trunk, leaves(backend, split.trunk, inputs["trunk"]), torch.cat(list(parts.values())))
+    graph.inlets = {} if split.frozen else parts
+    return graph, labels
 
 
 def _labels(backend: TensorBackend, slot: int, rows: dict[str, Tensor], count: int) -> Tensor:
@@ -277,11 +274,10 @@ def _labels(backend: TensorBackend, slot: int, rows: dict[str, Tensor], count: i
     return y
 
 
-def _cuts(backend: TensorBackend, gradient: Tensor, sizes: tuple[tuple[int, int], ...], own: bool) -> dict[str, Weights]:
-    """cut{slot} from dl/dz (N, Z); own: scaled by N / B, to the gradient of the slot's own mean."""
-    wire, total = split_of(backend).wire, len(gradient)
-    parts = zip(sizes, torch.split(gradient, [size for _, size in sizes]), strict=True)
-    return {f"cut{slot}": Weights(packed("z", part * (total / size) if own else part, wire)) for (slot, size), part in parts}
+def _cuts(backend: TensorBackend, gradients: dict[int, Tensor], total: int, own: bool) -> dict[str, Weights]:
+    """cut{slot} from dl/dz (B, Z) by slot; own: scaled by total / B, to the gradient of the slot's own mean."""
+    wire = split_of(backend).wire
+    return {f"cut{slot}": Weights(packed("z", part * (total / len(part)) if own else part, wire)) for slot, part in gradients.items()}
 
 
 def _same_names(part: Weights, like: Weights, slot: int) -> None:

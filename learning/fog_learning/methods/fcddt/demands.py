@@ -39,23 +39,23 @@ def _cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: i
     labels = 0 if plan.u_shaped else batch * target_bytes(spec.classes, size if job.regression else 0)
     n, weights, sync = batch * slots, float(local * size), 1.0 / plan.sync_every
     forward = Phase("front", float(front * batch), to="trunk", bytes=rows + labels)
-    update = UPDATE_FLOPS * (rest + (0 if plan.own else local * slots))
+    late = 0.0 if spec.factory else float(trunk * n)  # the gradient of the trunk's weights; a user's own module computes it at once
+    update = Phase("trunk", late + UPDATE_FLOPS * rest)
+    down, after = Phase("trunk", 0.0, 0.0, to="front", bytes=rows), _backward(plan, front * batch, local, weights, slots, sync)
     if plan.frozen:
-        cycle: tuple[Phase, ...] = (forward, Phase("trunk", TRAIN * trunk * n + update, 2))
+        cycle: tuple[Phase, ...] = (forward, Phase("trunk", TRAIN * trunk * n + UPDATE_FLOPS * (rest + local * slots), 2))
     elif plan.u_shaped:
         cycle = (
             forward,
             Phase("trunk", float(trunk * n), to="front", bytes=back),
             Phase("front", TRAIN * tail * batch, to="trunk", bytes=back),
-            Phase("trunk", BACKWARD * trunk * n, to="front", bytes=rows),
-            *_backward(plan, front * batch, local, weights, update, slots, sync),
+            replace(down, flops=BACKWARD * trunk * n - late, ops=1.0),
+            *after,
         )
     else:
-        cycle = (
-            forward,
-            Phase("trunk", TRAIN * trunk * n, to="front", bytes=rows),
-            *_backward(plan, front * batch, local, weights, update, slots, sync),
-        )
+        parts = plan.micro_batches(plan.chosen(slots), plan.chosen(slots) * (rows + labels))
+        cycle = (forward, replace(down, flops=TRAIN * trunk * n - late, ops=parts, parts=parts), *after)
+    exact = not plan.frozen and not plan.own  # the last update of a round comes before its Save, and overlaps nothing
     whole, optimiser = local + rest, 2 if job.train.optimizer == "adam" else 1 if job.train.momentum else 0
     return Demands(
         title=f"cut after {spec.block_names[first - 1]}",
@@ -65,20 +65,22 @@ def _cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: i
         cycles=plan.round_steps,
         overlaps=plan.frozen,
         waits_for=1.0 - plan.straggler_rate,
-        round=(*evaluation(job, spec, "trunk", test_examples), Phase("trunk", 0.0, 0.0, saves=1)),
+        beside=() if plan.frozen else (replace(update, often=1.0 - exact / plan.round_steps),),
+        head_start=(down, after[0]) if plan.own else (replace(after[-1], flops=0.0, ops=0.0),),
+        round=(*((update,) if exact else ()), *evaluation(job, spec, "trunk", test_examples), Phase("trunk", 0.0, 0.0, saves=1)),
         memory={
             "front": worker_bytes(job, local, 2 * batch * (activations(spec, 0, first) + activations(spec, end)), 4),
-            "trunk": worker_bytes(job, whole, 2 * n * activations(spec, first - 1, end), 4 + optimiser),
+            "trunk": worker_bytes(job, whole, (2 if plan.frozen else 3) * n * activations(spec, first - 1, end), 4 + optimiser),
         },
     )
 
 
-def _backward(plan: Plan, flops: float, local: int, weights: float, update: float, slots: int, sync: float) -> tuple[Phase, ...]:
+def _backward(plan: Plan, flops: float, local: int, weights: float, slots: int, sync: float) -> tuple[Phase, ...]:
     """The phases from the gradient of the cut to the next step."""
     if not plan.own:
         return (
             Phase("front", BACKWARD * flops, to="trunk", bytes=weights),
-            Phase("trunk", update, to="front", bytes=weights, cast=True),
+            Phase("trunk", UPDATE_FLOPS * local * slots, to="front", bytes=weights, cast=True),
         )
     return (
         Phase("front", BACKWARD * flops + UPDATE_FLOPS * local),

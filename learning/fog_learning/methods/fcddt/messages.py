@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
@@ -11,6 +11,11 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Ref
 from fog_common.wire.types import AnyFloat, Round, Text, Whole, Word
 from fog_learning.job.sections import Count
+
+MICRO_BATCH_BYTES: Final = 512 * 1024
+"""Least bytes of activations in a micro-batch: sending fewer early gains less than a further op costs."""
+MICRO_BATCHES: Final = 4
+"""Most micro-batches of a step."""
 
 
 class Plan(Struct, frozen=True, forbid_unknown_fields=True):
@@ -37,6 +42,15 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
     def own(self) -> bool:
         """Whether the nodes take steps of their own between syncs."""
         return self.sync_every > 1 and not self.frozen
+
+    @property
+    def pipelines(self) -> bool:
+        """Whether some fronts may get their gradient while the trunk computes that of others."""
+        return not self.frozen and not self.u_shaped
+
+    def micro_batches(self, fronts: int, size_bytes: float) -> int:
+        """Number of ops among which the trunk divides the fronts of a step. size_bytes: of all their rows."""
+        return max(1, min(fronts, MICRO_BATCHES, int(size_bytes // MICRO_BATCH_BYTES))) if self.pipelines else 1
 
     def is_sync(self, step: int) -> bool:
         return step % self.sync_every == 0

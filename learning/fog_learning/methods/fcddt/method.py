@@ -8,11 +8,15 @@ and `frozen_front` (the front does not learn, and no gradient comes back). One s
     front  -> trunk   Rows      z = front(x) and labels                                                up    B_i l_m
     trunk  -> front   Cut       dl/dz of its rows, l the mean over all N rows                          down  B_i l_m
     front  -> trunk   Local     its gradient of the front's weights                                    up    |w_local|
-    trunk             sums, takes one optimiser step on front and trunk, and casts the next Step       cast  |w_local|
+    trunk             sums, takes the optimiser step of the front, and casts the next Step             cast  |w_local|
+    trunk             computes dl/dw of its own weights and steps them, while the fronts forward
 
 This equals one step of the unsplit model on the union batch, for SGD, momentum and Adam. The trunk owns all weights and all optimiser
 state: a front holds no state beyond a step, so it may die, return or move at any time, and a trunk that is restored from its Save
 casts the step again. If a front leaves before it has sent its gradient, the step is repeated without its rows.
+
+The trunk takes large activations in up to four micro-batches of whole fronts, so that the first Cuts travel while it computes the others.
+Each gets total = N, and its share of the fronts, by which its FLOPs count.
 
 sync_every = s > 1: each node takes s - 1 steps of its own between two syncs (Cut names the next step, dl/dz is scaled to the node's
 own mean, N / B_i), then the weights are averaged by examples. This is not exact: fronts drift apart between syncs, and their optimiser
@@ -29,19 +33,20 @@ A round is `round_steps` steps; at its end the trunk saves (label = round) and e
 |----------------|---------|-----------------------------------------|-------------------------------|------------------------------|----------------|
 | split_init     | trunk   |                                         |                               | local, trunk                 |                |
 | front_forward  | front   | local                                   | slot, step                    | rows (z, labels unless u_shaped), graph unless frozen | examples |
-| trunk_step     | trunk   | trunk, rows{slot} ...                   | step, own                     | cut{slot} ... unless frozen, grads | loss     |
+| trunk_step     | trunk   | trunk, rows{slot} ...                   | step, own, total?, share?     | cut{slot} ... unless frozen, grads | loss     |
 | trunk_forward  | trunk   | trunk, rows{slot} ...                   | step                          | features{slot} ..., graph    |                |
 | front_head     | front   | local, features                         | slot, step, total, own        | heads, tail                  | loss           |
 | trunk_backward | trunk   | graph, heads{slot} ...                  | own, examples{slot} ...       | cut{slot} ..., grads         |                |
 | front_backward | front   | graph, cut, tail?                       | slot, step                    | gradient                     |                |
 | front_step     | front   | local, opt?, graph, cut, tail?          | slot, step                    | local, opt                   |                |
-| split_apply    | trunk   | trunk, grads, opt?; local, gradient{slot} ... |                         | trunk, opt; local            |                |
+| split_apply    | trunk   | local, opt?, gradient{slot} ...         |                               | local, opt                   |                |
+| trunk_update   | trunk   | trunk, grads{index} ..., opt?           |                               | trunk, opt                   |                |
 | split_mean     | trunk   | local{slot} ...                         | examples{slot} ...            | local                        |                |
 | split_join     | trunk   | local, trunk                            | copy                          | weights (the whole model)    |                |
 | evaluate       | trunk   | weights                                 | round                         |                              | metrics, loss, examples |
 
 Ops read the job (model, cut, wire, optimiser). own = 1: gradients are scaled to each node's own mean. `loss` of front_head is the
-sum over its rows divided by total. metrics: those of the job's loss, e.g. accuracy. graph and tail live in one process between two ops; no Save holds them.
+sum over its rows divided by total. metrics: those of the job's loss, e.g. accuracy. graph, grads and tail live in one process between two ops; no Save holds them.
 """
 
 from __future__ import annotations
@@ -117,6 +122,7 @@ METHOD = Method(
         "trunk_step",
         "trunk_forward",
         "trunk_backward",
+        "trunk_update",
         "split_apply",
         "split_mean",
         "split_join",

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import math
-from typing import Literal
-
-from msgspec import field
 
 from fog_common.runtime.machine import (
+    Blob,
     Cancel,
     Cast,
     Command,
@@ -18,9 +16,9 @@ from fog_common.runtime.machine import (
     Handle,
     Joined,
     Left,
-    Machine,
     Measure,
     Numbers,
+    OpNumbers,
     Peer,
     Ran,
     Ref,
@@ -30,48 +28,18 @@ from fog_common.runtime.machine import (
     Send,
     Started,
     Tag,
-    Waiting,
 )
-from fog_learning.methods.fcddt.messages import Cut, Features, FrontRows, Go, Heads, Local, NoStep, Plan, Step
-from fog_learning.rounds.ledger import Ledger
+from fog_learning.methods.fcddt.messages import MICRO_BATCHES, Cut, Features, FrontRows, Go, Heads, Local, NoStep, Step
+from fog_learning.methods.fcddt.state import TrunkState
 from fog_learning.rounds.rating import rated_numbers
 from fog_learning.rounds.sums import Sums
 
-LOCAL, TRUNK, OPT, GRADS, GRAPH = (Handle(name) for name in ("local", "trunk", "opt", "grads", "graph"))
+LOCAL, TRUNK, OPT, GRAPH = (Handle(name) for name in ("local", "trunk", "opt", "graph"))
 """Values that ops update in place, so that a step allocates no lasting memory."""
+GRADS = tuple(Handle(f"grads{index}") for index in range(MICRO_BATCHES))
 
 
-class Trunk(Machine):
-    plan: Plan
-    ledger: Ledger
-    phase: Literal["starting", "idle", "rows", "computing", "heads", "locals", "applying", "ending"] = "starting"
-    life: str = ""
-    number: int = 1
-    """The running step, from 1."""
-    attempt: int = 0
-    local: Ref | None = None
-    trunk: Ref | None = None
-    opt: Ref | None = None
-    fronts: dict[str, int] = field(default_factory=dict)
-    """Live fronts: task -> slot."""
-    active: dict[int, str] = field(default_factory=dict)
-    """Fronts that have the weights and take part: slot -> task."""
-    rows: dict[int, dict[int, FrontRows]] = field(default_factory=dict)
-    """step -> slot -> received rows, for the running step and, with a frozen front, the next."""
-    chosen: list[int] = field(default_factory=list)
-    """Slots whose rows make up the step, in order."""
-    examples: dict[int, int] = field(default_factory=dict)
-    """slot -> rows of the step, for the chosen slots."""
-    grads: Handle | None = None  # the host drops values that no state names
-    graph: Handle | None = None
-    heads: dict[int, Heads] = field(default_factory=dict)
-    locals: dict[int, Local] = field(default_factory=dict)
-    troubled: dict[int, str] = field(default_factory=dict)
-    sums: Sums = field(default_factory=Sums)
-    loss: float = 0.0
-    weights: Ref | None = None
-    since: float = 0.0
-
+class Trunk(TrunkState):
     def step(self, event: Event, now: float) -> list[Command]:
         if self.ledger.over:
             return []
@@ -109,6 +77,9 @@ class Trunk(Machine):
                 return self._features(refs, now)
             case Ran(("stepped", *at), refs, numbers) if self._is_at(at):
                 return self._stepped(refs, numbers, now)
+            case Ran(("synced", *at)) if self._is_at(at):
+                self.local, self.trunk, self.opt = LOCAL, TRUNK, OPT  # the ops of the next step run behind the trunk's update
+                return self._done(now) if self.number % self.plan.round_steps else []  # a Save waits for that update
             case Ran(("applied", *at), refs) if self._is_at(at):
                 return self._applied(refs, now)
             case Ran(("rated", number), _, numbers):
@@ -116,33 +87,9 @@ class Trunk(Machine):
             case Ran(("joined",), refs):
                 self.weights = refs["weights"]
                 return self.ledger.finish(self.weights)
-            case Failed((what, *at), why) if what in ("init", "rated", "joined", "whole") or self._is_at(at):
-                return self.ledger.fail(f"{what} failed in step {self.number}: {why}")
+            case Failed((what, *at), why) if what in ("init", "rated", "joined", "whole", "applied") or self._is_at(at):
+                return self.ledger.fail(f"{what} failed in step {at[1] if what == 'applied' else self.number}: {why}")
         return []
-
-    def waiting(self, now: float) -> Waiting | None:
-        who: list[int] = []
-        match self.phase:
-            case "idle":
-                return Waiting("fronts", 0, 1, (), self.since)
-            case "rows":
-                received = self.rows.get(self.number, {})
-                who = [slot for slot in self.active if slot not in received]
-                return Waiting(f"activations of step {self.number}", len(received), self.plan.chosen(len(self.active)), self._names(who), self.since)
-            case "heads":
-                who = [slot for slot in self.chosen if slot not in self.heads]
-                return Waiting(f"head gradients of step {self.number}", len(self.heads), len(self.chosen), self._names(who), self.since)
-            case "locals":
-                what = "weights" if self.plan.own else "gradients"
-                who = [slot for slot in self.chosen if slot not in self.locals]
-                return Waiting(f"front {what} of step {self.number}", len(self.locals), len(self.chosen), self._names(who), self.since)
-        return None
-
-    def progress(self) -> int:
-        return min(1 + (self.number - 1) // self.plan.round_steps, self.ledger.rounds)
-
-    def figures(self) -> Numbers:
-        return self.ledger.numbers
 
     def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         """Join front and trunk of the newest Save."""
@@ -156,9 +103,6 @@ class Trunk(Machine):
         self.fronts = {peer.task: peer.slot for peer in roster if peer.role == "front"}
         me = next((peer for peer in roster if peer.role == "trunk"), None)
         self.life = "" if me is None else f"{me.node}.{me.incarnation}.{me.since}"
-
-    def _names(self, slots: list[int]) -> tuple[str, ...]:
-        return tuple(self.active[slot] for slot in slots if slot in self.active)
 
     def _joined(self, peer: Peer, now: float) -> list[Command]:
         if self.phase == "idle":
@@ -200,27 +144,9 @@ class Trunk(Machine):
         return [Measure("repeated_steps", 1), Cast("front", Go(self.life, self.number, self.attempt, self.number), latest=True)]
 
     def _takes_locals(self) -> bool:
-        return self.phase == "locals" or (self.phase == "applying" and self.plan.own)
+        return self.phase == "locals" or (self.phase == "applying" and self.plan.own) or (self.phase == "computing" and self.plan.pipelines)
 
     # -- a step ------------------------------------------------------------------------
-
-    def _at(self) -> tuple[str, int, int]:
-        return self.life, self.number, self.attempt
-
-    def _is_at(self, at: list[str | int]) -> bool:
-        return tuple(at) == self._at()
-
-    def _is_now(self, message: Heads | Local | NoStep, sender: str) -> bool:
-        return (message.life, message.number, message.attempt) == self._at() and self.active.get(message.slot) == sender
-
-    def _clear(self, now: float) -> None:
-        self.rows = {number: rows for number, rows in self.rows.items() if number == self.number}
-        self.chosen, self.heads, self.locals, self.grads, self.graph = [], {}, {}, None, None
-        self.since = now
-
-    def _until(self) -> int:
-        """Last step that the fronts may forward: with a frozen front one ahead, but never beyond the round, whose Save holds no activations."""
-        return self.number + 1 if self.plan.frozen and self.number % self.plan.round_steps else self.number
 
     def _call(self) -> Step:
         assert self.local is not None
@@ -263,13 +189,25 @@ class Trunk(Machine):
         self.chosen = sorted(received)
         self.examples = {slot: received[slot].examples for slot in self.chosen}
         self.phase, self.since = "computing", now
-        assert self.trunk is not None
-        refs: dict[str, Ref] = {"trunk": self.trunk, **{f"rows{slot}": received[slot].rows for slot in self.chosen}}
+        rows = {slot: received[slot].rows for slot in self.chosen}
         del self.rows[self.number]
         if self.plan.u_shaped:
-            return [Run("trunk_forward", refs, ("featured", *self._at()), {"step": self.number}, {"graph": GRAPH})]
-        run = Run("trunk_step", refs, ("stepped", *self._at()), {"step": self.number, "own": int(self.plan.own)}, {"grads": GRADS})
-        return [run, self._apply()] if self.plan.frozen else [run]
+            return [Run("trunk_forward", self._with_rows(rows, self.chosen), ("featured", *self._at()), {"step": self.number}, {"graph": GRAPH})]
+        self.loss, self.micro_batches = 0.0, self.plan.micro_batches(len(rows), sum(ref.size for ref in rows.values() if isinstance(ref, Blob)))
+        runs: list[Command] = [self._micro_batch(rows, index) for index in range(self.micro_batches)]
+        return [*runs, self._update(self.opt)] if self.plan.frozen else runs
+
+    def _micro_batch(self, rows: dict[int, Ref], index: int) -> Run:
+        """The slots decide which rows go together, never the order of arrival."""
+        slots = self.chosen[index :: self.micro_batches]
+        numbers: OpNumbers = {"step": self.number, "own": int(self.plan.own)}
+        if self.micro_batches > 1:
+            numbers |= {"total": sum(self.examples.values()), "share": len(slots) / len(rows)}
+        return Run("trunk_step", self._with_rows(rows, slots), ("stepped", *self._at()), numbers, {"grads": GRADS[index]})
+
+    def _with_rows(self, rows: dict[int, Ref], slots: list[int]) -> dict[str, Ref]:
+        assert self.trunk is not None
+        return {"trunk": self.trunk, **{f"rows{slot}": rows[slot] for slot in slots}}
 
     def _features(self, refs: dict[str, Ref], now: float) -> list[Command]:
         self.graph = GRAPH
@@ -285,40 +223,46 @@ class Trunk(Machine):
         refs: dict[str, Ref] = {"graph": self.graph, **{f"heads{slot}": self.heads[slot].heads for slot in self.chosen}}
         numbers: dict[str, float | int | str] = {"own": int(self.plan.own), **{f"examples{slot}": self.examples[slot] for slot in self.chosen}}
         self.graph, self.heads = None, {}
-        return [Run("trunk_backward", refs, ("stepped", *self._at()), numbers, {"grads": GRADS})]
+        return [Run("trunk_backward", refs, ("stepped", *self._at()), numbers, {"grads": GRADS[0]})]
 
     def _stepped(self, refs: dict[str, Ref], numbers: Numbers, now: float) -> list[Command]:
-        """The trunk's backward is done: send each front the gradient at the cut."""
-        self.loss = numbers.get("loss", self.loss)
+        """A micro-batch is done: send its fronts the gradient at the cut."""
+        self.loss += numbers.get("loss", 0.0)
+        self.backwards.append(GRADS[len(self.backwards)])
         if self.plan.frozen:
             self.phase = "applying"
             return []
         self.since = now
         after = self._after()
-        cuts: list[Command] = [
-            Send(self.active[slot], Cut(*self._at(), refs[f"cut{slot}"], after), once=True) for slot in self.chosen if slot in self.active
-        ]
-        if not self.plan.own:
-            self.phase, self.grads = "locals", GRADS
+        slots = [slot for slot in self.chosen if slot in self.active and f"cut{slot}" in refs]
+        cuts: list[Command] = [Send(self.active[slot], Cut(*self._at(), refs[f"cut{slot}"], after), once=True) for slot in slots]
+        if len(self.backwards) < self.micro_batches:
             return cuts
+        if not self.plan.own:
+            self.phase = "locals"
+            return [*cuts, *self._apply_if_ready(now)]
         self.phase = "applying"
-        return [*cuts, self._apply()]
+        return [*cuts, self._update(self.opt)]
 
     def _after(self) -> int:
         """The step that a front goes on with by itself; 0 at a sync."""
         return self.number + 1 if self.plan.own and not self.plan.is_sync(self.number) else 0
 
-    def _apply(self) -> Run:
+    def _update(self, opt: Ref | None) -> Run:
         assert self.trunk is not None
-        refs: dict[str, Ref] = {"trunk": self.trunk, "grads": GRADS}
+        refs: dict[str, Ref] = {"trunk": self.trunk, **{grads.name: grads for grads in GRADS[: self.micro_batches]}}
+        if opt is not None:
+            refs["opt"] = opt
+        return Run("trunk_update", refs, ("applied", *self._at()), into={"trunk": TRUNK, "opt": OPT})
+
+    def _sync(self) -> list[Command]:
+        """Step the fronts' weights first: their cast and the next forward pass overlap the trunk's own update."""
+        assert self.local is not None
+        refs = {"local": self.local, **{f"gradient{slot}": self.locals[slot].local for slot in self.chosen}}
         if self.opt is not None:
             refs["opt"] = self.opt
-        into = {"trunk": TRUNK, "opt": OPT}
-        if not self.plan.own and not self.plan.frozen:
-            assert self.local is not None
-            refs |= {"local": self.local, **{f"gradient{slot}": self.locals[slot].local for slot in self.chosen}}
-            into["local"] = LOCAL
-        return Run("split_apply", refs, ("applied", *self._at()), into=into)
+        self.locals = {}
+        return [Run("split_apply", refs, ("synced", *self._at()), into={"local": LOCAL, "opt": OPT}), self._update(OPT)]
 
     def _apply_if_ready(self, now: float) -> list[Command]:
         if self.phase != "locals":
@@ -329,9 +273,7 @@ class Trunk(Machine):
             return []
         self.phase, self.since = "applying", now
         if not self.plan.own:
-            run = self._apply()
-            self.locals, self.grads = {}, None
-            return [run]
+            return self._sync()
         refs: dict[str, Ref] = {f"local{slot}": self.locals[slot].local for slot in self.chosen}
         numbers: dict[str, float | int | str] = {f"examples{slot}": self.locals[slot].examples for slot in self.chosen}
         self.locals = {}

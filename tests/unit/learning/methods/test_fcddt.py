@@ -69,11 +69,50 @@ def test_a_step_is_four_messages_per_front() -> None:
     cuts = trunk.step(Ran(run.tag, {"cut0": Handle("c0"), "cut1": Handle("c1"), "grads": Handle("grads")}, {"loss": 0.5}), 3.0)
     assert cuts == [Send("ada", Cut(LIFE, 1, 1, Handle("c0")), once=True), Send("bob", Cut(LIFE, 1, 1, Handle("c1")), once=True)]
     trunk.step(Delivered("bob", Local(LIFE, 1, 1, 1, Blob("~g1", 4), 10)), 4.0)
-    (run,) = trunk.step(Delivered("ada", Local(LIFE, 1, 1, 0, Blob("~g0", 4), 10)), 4.0)
+    run, update = trunk.step(Delivered("ada", Local(LIFE, 1, 1, 0, Blob("~g0", 4), 10)), 4.0)
     assert isinstance(run, Run)
-    assert (run.op, sorted(run.refs)) == ("split_apply", ["gradient0", "gradient1", "grads", "local", "trunk"])
-    commands = trunk.step(Ran(run.tag, {"trunk": Handle("trunk"), "opt": Handle("opt"), "local": Handle("local")}), 5.0)
-    assert commands[1] == Cast("front", Step(LIFE, 2, 2, Handle("local"), 2), latest=True)
+    assert (run.op, sorted(run.refs), kinds([update])) == ("split_apply", ["gradient0", "gradient1", "local"], ["trunk_update"])
+    commands = trunk.step(Ran(run.tag, dict(run.into)), 5.0)
+    assert commands[1] == Cast("front", Step(LIFE, 2, 2, Handle("local"), 2), latest=True), "before the trunk's own update has ended"
+
+
+def syncing(**method: Any) -> tuple[Trunk, Any, Any]:
+    """A trunk with all gradients of step 1, and its two Runs."""
+    trunk = begun(ADA, **method)
+    trunk.step(Delivered("ada", rows(0)), 1.0)
+    trunk.step(Ran(("stepped", LIFE, 1, 1), {"cut0": Handle("c0")}, {"loss": 0.5}), 2.0)
+    sync, update = trunk.step(Delivered("ada", Local(LIFE, 1, 1, 0, Blob("~g0", 4), 10)), 3.0)
+    return trunk, sync, update
+
+
+def test_a_save_waits_for_the_trunks_update() -> None:
+    trunk, sync, update = syncing(round_steps=1)
+    assert trunk.step(Ran(sync.tag, sync.into), 4.0) == []
+    assert {"Cast", "Save"} <= set(kinds(trunk.step(Ran(update.tag, update.into), 5.0)))
+
+
+def test_an_update_that_fails_during_the_next_step_ends_the_job() -> None:
+    trunk, sync, update = syncing()
+    trunk.step(Ran(sync.tag, sync.into), 4.0)
+    (finish,) = [command for command in trunk.step(Failed(update.tag, "out of memory"), 5.0) if isinstance(command, Finish)]
+    assert "failed in step 1: out of memory" in finish.why
+
+
+def test_large_gradients_leave_while_the_trunk_computes_the_others() -> None:
+    trunk = begun(ADA, BOB)
+    trunk.step(Delivered("bob", FrontRows(LIFE, 1, 1, 1, Blob("~1", 10**6), 30)), 1.0)
+    runs: list[Any] = trunk.step(Delivered("ada", FrontRows(LIFE, 1, 1, 0, Blob("~0", 10**6), 10)), 1.0)
+    assert [(sorted(run.refs), run.numbers["total"]) for run in runs] == [(["rows0", "trunk"], 40), (["rows1", "trunk"], 40)]
+    assert trunk.step(Ran(runs[0].tag, {"cut0": Handle("c0")}, {"loss": 0.25}), 2.0) == [Send("ada", Cut(LIFE, 1, 1, Handle("c0")), once=True)]
+    assert trunk.step(Delivered("ada", Local(LIFE, 1, 1, 0, Blob("~g0", 4), 10)), 3.0) == []
+    assert kinds(trunk.step(Ran(runs[1].tag, {"cut1": Handle("c1")}, {"loss": 0.5}), 4.0)) == ["Send"]
+    assert kinds(trunk.step(Delivered("bob", Local(LIFE, 1, 1, 1, Blob("~g1", 4), 30)), 5.0)) == ["split_apply", "trunk_update"]
+    assert trunk.loss == 0.75
+
+
+def test_the_ops_of_a_step_do_not_grow_with_the_fronts() -> None:
+    assert [Plan().micro_batches(fronts, fronts * 1e6) for fronts in (1, 4, 1000)] == [1, 4, 4]
+    assert Plan().micro_batches(100, 1e5) == 1
 
 
 def test_waiting_names_the_step_and_who_is_missing() -> None:

@@ -88,6 +88,13 @@ def test_any_schedule_takes_every_step_once(kind: str, faults: str, seeds: range
         assert ("accuracy" in finish.numbers) == (kind != "unrated")
 
 
+@pytest.mark.parametrize("faults", ["noisy", "crashing", "shrinking"])
+@pytest.mark.parametrize("kind", few(["exact", "sync2", "stragglers", "stragglers-sync4"], 2))
+def test_so_it_does_in_micro_batches(kind: str, faults: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fog_learning.methods.fcddt.messages.MICRO_BATCH_BYTES", 1)
+    test_any_schedule_takes_every_step_once(kind, faults, range(4))
+
+
 @pytest.mark.thorough
 def test_ops_that_fail_now_and_then_cost_a_fronts_part_but_not_the_job() -> None:
     calls = {"n": 0}

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
 import torch
+from torch.utils.flop_counter import FlopCounterMode
 
 from fog_common.errors import OpError
 from fog_learning.backend.torch import TorchBackend
@@ -161,6 +163,38 @@ def test_what_is_wrong_would_be_seen(toy: Path, model: str, spoil: Any) -> None:
 
 
 # -- what else is exact ------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("optimizer", "nodes", "dtype"), [("adam", 5, "float64"), ("momentum", 4, "float32")])
+def test_micro_batches_are_exact_in_any_order_of_arrival(toy: Path, optimizer: str, nodes: int, dtype: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fog_learning.methods.fcddt.messages.MICRO_BATCH_BYTES", 1)
+    job = job_for("cnn", optimizer, nodes, dtype, steps=20)
+    losses, inline = losses_of(job, toy, nodes)
+    assert ("trunk", "grads3") in inline.values
+    assert worst(losses, whole(job, inline.backend, 20, nodes)) < BOUNDS[dtype]
+    shuffled = Inline(job, inline.backend, nodes)
+    shuffled.order = Random(1)
+    shuffled.run()
+    assert shuffled.measured["loss"] == losses
+
+
+def test_micro_batches_change_nothing_between_syncs(toy: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = job_for("mlp", "sgd", 3, "float64", steps=20, sync_every=5)
+    together, _ = losses_of(job, toy, 3)
+    monkeypatch.setattr("fog_learning.methods.fcddt.messages.MICRO_BATCH_BYTES", 1)
+    assert worst(losses_of(job, toy, 3)[0], together) < 1e-9
+
+
+def test_the_fronts_wait_for_two_thirds_of_the_trunks_work_and_none_is_done_twice(toy: Path) -> None:
+    backend = backend_of(job_for("cnn", "sgd", 2), toy, 2)
+    inputs, numbers = rows_of(backend)
+    with FlopCounterMode(display=False) as forward:
+        backend.run("trunk_forward", "trunk", inputs, numbers)
+    with FlopCounterMode(display=False) as step:
+        grads = backend.run("trunk_step", "trunk", inputs, numbers)[0]["grads"]
+    with FlopCounterMode(display=False) as update:
+        backend.run("trunk_update", "trunk", {"trunk": inputs["trunk"], "grads0": grads}, {})
+    assert step.get_total_flops() / 2 == update.get_total_flops() == forward.get_total_flops() > 0
 
 
 def test_a_frozen_front_is_the_whole_model_with_its_front_fixed(toy: Path) -> None:

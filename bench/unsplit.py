@@ -1,0 +1,56 @@
+"""The reference of split training: one process of plain torch trains the uncut `cnn` on the union batch."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import time
+from functools import cache
+from typing import Final, NamedTuple
+
+import torch
+from torch import Tensor
+
+from fog_learning.data import load_dataset
+from fog_learning.models import resolve_model
+from fog_learning.models.build import build
+
+LR, MOMENTUM = 0.05, 0.9
+WARMUP: Final = 2
+STEPS: Final = 8
+
+
+class StepTime(NamedTuple):
+    """Mean seconds of a step."""
+
+    wall_s: float
+    cpu_s: float
+
+
+def measure(rows: int, threads: int, tuned: bool) -> StepTime:
+    """tuned: with the memory format and the allocator settings of a worker, which stay for the life of the process. DataError without MNIST."""
+    torch.set_num_threads(threads)
+    x, y = _batch(rows)
+    module = build(resolve_model({"name": "cnn"}, tuple(x.shape[1:]), 10))
+    if tuned:
+        l=ctypes.CDLL(None);l.mallopt(-3,1<<30);l.mallopt(-1,1<<30)
+        module.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    optimiser = torch.optim.SGD(module.parameters(), lr=LR, momentum=MOMENTUM)
+
+    def train(steps: int) -> StepTime:
+        wall_s, cpu_s = time.perf_counter(), time.process_time()
+        for _ in range(steps):
+            optimiser.zero_grad()
+            torch.nn.functional.cross_entropy(module(x), y).backward()
+            optimiser.step()
+        return StepTime((time.perf_counter() - wall_s) / steps, (time.process_time() - cpu_s) / steps)
+
+    train(WARMUP)
+    return train(STEPS)
+
+
+@cache
+def _batch(rows: int) -> tuple[Tensor, Tensor]:
+    data = load_dataset("mnist", {}, os.environ)
+    x = torch.from_numpy(data.train_x[:rows].copy()).float().reshape(rows, *data.input_shape) / 255
+    return x, torch.from_numpy(data.train_y[:rows].copy()).long()
