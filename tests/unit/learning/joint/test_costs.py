@@ -79,4 +79,4 @@ def test_joining_the_sources_takes_flops(method: dict[str, Any], more: int) -> N
     assert described.segments.flops(job, plan, spec, 5)[1] == shared
     (way,) = demands(job, plan, spec, 5, 100)
     junction = next(phase for phase in way.cycle if phase.role == "junction")
-    assert junction.flops == pytest.approx(3 * 32 * shared, rel=0.08)  # and the optimiser
+    assert junction.flops + way.beside[0].flops == pytest.approx(3 * 32 * shared, rel=0.08)  # and the optimiser
