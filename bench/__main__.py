@@ -32,7 +32,9 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
     "sim_round": ("at most", 0.3, "simulator: |simulated / live round time - 1|"),
     "sim_events": ("", 0.0, "simulator: events per CPU second, 100 nodes"),
     "sim_thousand_s": ("at most", 300.0, "simulator: CPU seconds for 1 000 nodes, 20 rounds"),
-    "split_ratio": ("at least", 0.3, "steps/s of live fcddt, 4 nodes / one process, union batch"),
+    "split_ratio": ("at least", 0.85, "steps/s of live fcddt, 4 nodes / one process, union batch"),
+    "split_cpu_ratio": ("at most", 1.25, "CPU of such a step, all processes and the broker / that process"),
+    "split_one_node": ("", 0.0, "steps/s of live fcddt, 1 node / one process"),
     **workers.BARS,
     **observability.BARS,
     **scale.BARS,
@@ -92,7 +94,7 @@ def _split() -> dict[str, Any]:
     from fog_common.errors import ConfigError
 
     try:
-        return {"split_ratio": split.measure()}
+        return split.measure()
     except ConfigError as error:  # no MNIST here: not measured is not a figure
         sys.stderr.write(f"split_ratio not measured: {error}\n")
         return {}

@@ -53,12 +53,12 @@ class Turn(NamedTuple):
 class Running:
     """A job without an end on a fleet."""
 
-    def __init__(self, fleet: LocalFleet, client: Client, size: Size) -> None:
+    def __init__(self, fleet: LocalFleet, client: Client, spec: dict[str, Any], warmup: int) -> None:
         assert fleet.broker is not None
-        spec = {**JOB, "model": {"name": "mlp", "hidden": [size.width] * 2}, "train": {**JOB["train"], "rounds": 100_000}}
-        self._fleet, self._client, self._size = fleet, client, size
+        spec = {**spec, "train": {**spec["train"], "rounds": 100_000}}
+        self._fleet, self._client = fleet, client
         self._job = client.request("job.submit", spec=spec)["job"]
-        self._reach(WARMUP)
+        self._reach(warmup)
         self.pids = {
             "server": fleet.workers_of(CLOUD_NODE),
             "trainers": [pid for node in fleet.agents for pid in fleet.workers_of(node)],
@@ -66,23 +66,28 @@ class Running:
             "control": [process.pid for process in fleet.processes.values()],
         }
 
-    def ours(self) -> Turn:
-        first = self._reach(self._saved() + 3)
+    def ours(self, skip: int = 3, rounds: int = 10) -> Turn:
+        """At least so many rounds, after `skip` that do not count."""
+        first = self._reach(self._saved() + skip)
         began, before = time.perf_counter(), self._cpu()
         time.sleep(TURN_S)
-        last = self._reach(first + 10)
+        last = self._reach(first + rounds)
         after, lasted_s = self._cpu(), time.perf_counter() - began
         seconds = [later - earlier for earlier, later in itertools.pairwise(self._ends(first, last))]
         return Turn(median(seconds), {kind: (after[kind] - before[kind]) / lasted_s * mean(seconds) for kind in after})
 
-    def raw(self) -> Turn:
-        size = self._size
+    def raw(self, size: Size) -> Turn:
+        with self.frozen():
+            raw = rawloop.measure(self._fleet.broker_config.port, size.nodes, size.raw_rounds, parameters=size.parameters, beside=self.pids["broker"])
+        return Turn(raw["median_s"], {"all": raw["cpu_s"]})
+
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
         self._signal(signal.SIGSTOP)
         try:
-            raw = rawloop.measure(self._fleet.broker_config.port, size.nodes, size.raw_rounds, parameters=size.parameters, beside=self.pids["broker"])
+            yield
         finally:
             self._signal(signal.SIGCONT)
-        return Turn(raw["median_s"], {"all": raw["cpu_s"]})
 
     def _signal(self, number: int) -> None:
         for pid in (*self.pids["server"], *self.pids["trainers"]):
@@ -116,19 +121,19 @@ class Running:
 
 
 @contextmanager
-def running(size: Size) -> Iterator[Running]:
+def running(nodes: int, spec: dict[str, Any], warmup: int = WARMUP) -> Iterator[Running]:
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
         mounts = [part for part in psutil.disk_partitions(all=True) if Path(folder).resolve().is_relative_to(part.mountpoint)]
         if max(mounts, key=lambda part: len(part.mountpoint)).fstype in ("tmpfs", "ramfs"):
             raise SystemExit(f"bench: {folder} is in memory, where a Save costs too little; set TMPDIR to a folder on a disk")
-        with LocalFleet(Path(folder), size.nodes, broker="mosquitto") as fleet, fleet.client() as client:
-            fleet.wait_for_nodes(client, size.nodes + 1)
-            yield Running(fleet, client, size)
+        with LocalFleet(Path(folder), nodes, broker="mosquitto") as fleet, fleet.client() as client:
+            fleet.wait_for_nodes(client, nodes + 1)
+            yield Running(fleet, client, spec, warmup)
 
 
-def compare(job: Running, turns: int = TURNS) -> tuple[dict[str, float], dict[str, float]]:
+def compare(job: Running, size: Size, turns: int = TURNS) -> tuple[dict[str, float], dict[str, float]]:
     """The ratios by wall and by CPU, each with `value` (the median of the turns) and its parts."""
-    pairs = [(job.ours(), job.raw()) for _ in range(turns)]
+    pairs = [(job.ours(), job.raw(size)) for _ in range(turns)]
     wall = _ratio([(ours.wall_s, raw.wall_s) for ours, raw in pairs])
     cpu = _ratio([(sum(ours.cpu_s.values()), raw.cpu_s["all"]) for ours, raw in pairs])
     return wall, cpu | {f"{kind}_ms": 1e3 * median(ours.cpu_s[kind] for ours, _ in pairs) for kind in job.pids}
@@ -143,6 +148,6 @@ def _ratio(seconds: list[tuple[float, float]]) -> dict[str, float]:
 def measure() -> dict[str, dict[str, Any]]:
     results = {}
     for name, size in (("round", LARGE), ("small", SMALL)):
-        with running(size) as job:
-            results[f"{name}_ratio"], results[f"{name}_cpu_ratio"] = compare(job)
+        with running(size.nodes, {**JOB, "model": {"name": "mlp", "hidden": [size.width] * 2}}) as job:
+            results[f"{name}_ratio"], results[f"{name}_cpu_ratio"] = compare(job, size)
     return results

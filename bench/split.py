@@ -1,22 +1,25 @@
-"""Decomposed training, live, against one process that trains the unsplit model on the union batch. Needs MNIST in $FOGLEARN_DATA/mnist."""
+"""Decomposed training, live, interleaved with one process that trains the uncut model on the union batch. Needs MNIST in $FOGLEARN_DATA/mnist.
+
+The workers are frozen while a reference has its turn. The fleet's CPU is that of all its processes and of the broker.
+"""
 
 from __future__ import annotations
 
-import itertools
 import os
-import statistics
-import tempfile
-import time
+from collections.abc import Iterator
+from concurrent.futures import Executor, ProcessPoolExecutor
+from contextlib import contextmanager
+from multiprocessing import get_context
 from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
 from typing import Any, Final
+from unittest.mock import patch
 
-import torch
-
-from bench.rounds import run
+from bench import unsplit
+from bench.roundtime import TURNS, running
+from bench.unsplit import StepTime
 from fog_learning.data import load_dataset
-from fog_learning.models import resolve_model
-from fog_learning.models.build import build
-from fogctl.fleet.local_fleet import LocalFleet
 
 NODES: Final = 4
 BATCH: Final = 100
@@ -26,44 +29,49 @@ JOB: Final[dict[str, Any]] = {
     "method": {"name": "fcddt", "cut": 1, "round_steps": ROUND_STEPS},
     "model": {"name": "cnn"},
     "data": {"name": "mnist"},
-    "train": {"rounds": 8, "batch_size": BATCH, "lr": 0.05, "momentum": 0.9},
+    "train": {"batch_size": BATCH, "lr": unsplit.LR, "momentum": unsplit.MOMENTUM},
     "evaluation": {"where": "none"},
 }
 
 
-def measure() -> dict[str, Any]:
-    """value: steps/s of 4 nodes with B = 100 each / steps/s of one process with the union batch of 400, with as many threads as it is fastest with."""
-    threads = torch.get_num_threads()
-    alone = max(_alone(count) for count in sorted({1, threads}))
-    torch.set_num_threads(threads)
-    with (
-        tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
-        LocalFleet(Path(folder), NODES, broker="mosquitto") as fleet,
-        fleet.client() as client,
-    ):
-        fleet.wait_for_nodes(client, NODES + 1)
-        _, status = run(fleet, client, JOB)
-    ends = [record["wall_s"] for record in status["history"]]
-    seconds = [later - earlier for earlier, later in itertools.pairwise(ends)][1:]
-    live = ROUND_STEPS / statistics.median(seconds)
-    return {"value": live / alone, "live_steps_s": live, "alone_steps_s": alone, "nodes": NODES, "batch": BATCH, "model": "cnn"}
+def measure() -> dict[str, dict[str, float]]:
+    """{split_ratio, split_cpu_ratio, split_one_node}, each with `value` (the median of the turns) and its parts. DataError without MNIST."""
+    (wall, cpu), (one, one_cpu) = compare(NODES), compare(1)
+    return {"split_ratio": wall, "split_cpu_ratio": cpu, "split_one_node": one | {"cpu_ratio": one_cpu["value"]}}
 
 
-def _alone(threads: int, steps: int = 20) -> float:
-    """Steps per second of plain torch, median."""
-    torch.set_num_threads(threads)
-    data = load_dataset("mnist", {}, os.environ)
-    spec = resolve_model({"name": "cnn"}, data.input_shape, data.classes)
-    module = build(spec)
-    optimiser = torch.optim.SGD(module.parameters(), lr=0.05, momentum=0.9)
-    rows = NODES * BATCH
-    x = torch.from_numpy(data.train_x[:rows].copy()).float().reshape(rows, *data.input_shape) / 255
-    y = torch.from_numpy(data.train_y[:rows].copy()).long()
-    seconds = []
-    for _ in range(steps):
-        began = time.perf_counter()
-        optimiser.zero_grad()
-        torch.nn.functional.cross_entropy(module(x), y).backward()
-        optimiser.step()
-        seconds.append(time.perf_counter() - began)
-    return 1 / statistics.median(seconds[2:])
+def compare(nodes: int, turns: int = TURNS) -> tuple[dict[str, float], dict[str, float]]:
+    """The ratios of steps/s and of CPU a step. The reference has the number of threads with which it is fastest in that turn."""
+    ours, plain, tuned = [], [], []
+    spawn = get_context("spawn")
+    with _only_mnist(), ProcessPoolExecutor(1, spawn) as first, ProcessPoolExecutor(1, spawn) as second, running(nodes, JOB, warmup=2) as job:
+        for _ in range(turns):
+            ours.append(job.ours(skip=1, rounds=2))
+            with job.frozen():
+                plain.append(_alone(first, nodes, tuned=False))
+                tuned.append(_alone(second, nodes, tuned=True))
+    live = [StepTime(turn.wall_s / ROUND_STEPS, sum(turn.cpu_s.values()) / ROUND_STEPS) for turn in ours]
+    fastest = list(map(min, plain))
+    wall, cpu = {}, {}
+    for name, reference in {"value": fastest, "to_one_thread": [times[0] for times in plain], "to_tuned": list(map(min, tuned))}.items():
+        wall[name] = median(alone.wall_s / step.wall_s for step, alone in zip(live, reference, strict=True))
+        cpu[name] = median(step.cpu_s / alone.cpu_s for step, alone in zip(live, reference, strict=True))
+    for name, times in {"live": live, "alone": fastest}.items():
+        wall[f"{name}_steps_s"] = 1 / median(step.wall_s for step in times)
+        cpu[f"{name}_ms"] = 1e3 * median(step.cpu_s for step in times)
+    return wall, cpu | {f"{kind}_ms": 1e3 * median(turn.cpu_s[kind] for turn in ours) / ROUND_STEPS for kind in job.pids}
+
+
+def _alone(process: Executor, nodes: int, tuned: bool) -> list[StepTime]:
+    """With one thread, and with one for each core."""
+    return [process.submit(unsplit.measure, nodes * BATCH, threads, tuned).result() for threads in sorted({1, len(os.sched_getaffinity(0))})]
+
+
+@contextmanager
+def _only_mnist() -> Iterator[None]:
+    """An agent that starts opens every set in $FOGLEARN_DATA, which would keep the cores busy during the first turns."""
+    load_dataset("mnist", {}, os.environ)
+    with TemporaryDirectory(prefix="foglearn-bench-") as folder:
+        Path(folder, "mnist").symlink_to(Path(os.environ["FOGLEARN_DATA"], "mnist").expanduser().resolve())
+        with patch.dict(os.environ, FOGLEARN_DATA=folder):
+            yield

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import time
 from functools import cache
@@ -11,9 +10,11 @@ from typing import Final, NamedTuple
 import torch
 from torch import Tensor
 
+from fog_agent.worker.heap import keep_freed_memory
 from fog_learning.data import load_dataset
 from fog_learning.models import resolve_model
 from fog_learning.models.build import build
+from fog_learning.ops.passes import layers_of
 
 LR, MOMENTUM = 0.05, 0.9
 WARMUP: Final = 2
@@ -28,13 +29,13 @@ class StepTime(NamedTuple):
 
 
 def measure(rows: int, threads: int, tuned: bool) -> StepTime:
-    """tuned: with the memory format and the allocator settings of a worker, which stay for the life of the process. DataError without MNIST."""
+    """tuned: with a worker's memory format, order of layers and heap; the last stays for the life of the process. DataError without MNIST."""
     torch.set_num_threads(threads)
     x, y = _batch(rows)
     module = build(resolve_model({"name": "cnn"}, tuple(x.shape[1:]), 10))
     if tuned:
-        l=ctypes.CDLL(None);l.mallopt(-3,1<<30);l.mallopt(-1,1<<30)
-        module.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+        keep_freed_memory()
+        module = torch.nn.Sequential(*(layer for layer, _ in layers_of(module))).to(memory_format=torch.channels_last)  # type: ignore[call-overload]
     optimiser = torch.optim.SGD(module.parameters(), lr=LR, momentum=MOMENTUM)
 
     def train(steps: int) -> StepTime:
