@@ -73,9 +73,13 @@ def ops(own: bool = False, frozen: bool = False) -> dict[str, Op]:
         gradients = sorted(inputs[name] for name in inputs if name.startswith("gradient"))
         return {"local": {"at": inputs["local"]["at"] + 1}, "opt": [inputs["local"]["at"], gradients]}, {}
 
-    def trunk_update(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
+    def trunk_gradients(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
         parts = [inputs[name] for name in inputs if name.startswith("grads")]
         (step,), slots = {step for step, _ in parts}, sorted(slot for _, some in parts for slot in some)
+        return {"grads": [step, slots]}, {}
+
+    def trunk_update(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
+        step, slots = trunk_gradients(task, inputs, numbers)[0]["grads"]
         log = inputs["trunk"]["log"]
         assert len(slots) == len(set(slots))
         assert step == len(log) + 1, f"step {step} was applied after {log}"
@@ -102,6 +106,7 @@ def ops(own: bool = False, frozen: bool = False) -> dict[str, Op]:
         "trunk_backward": trunk_backward,
         "front_backward": front_backward,
         "front_step": front_step,
+        "trunk_gradients": trunk_gradients,
         "trunk_update": trunk_update,
         "split_apply": split_apply,
         "split_mean": split_mean,

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from fog_learning.ops.row import Op, combined, counted_steps, one_step, touch
+from fog_learning.ops.row import Op, combined, counted_steps, one_step, share, touch
 
 __all__ = ["OPS", "Op", "rows"]
 
@@ -81,8 +81,8 @@ _ROWS: Final = (
         name="trunk_step",
         function="fog_learning.ops.split:trunk_step",
         family="split",
-        flops=lambda work, numbers: 2.0 * work.segment(1) * work.slots * float(numbers.get("share", 1)),
-        steps=lambda numbers: float(numbers.get("share", 1)),
+        flops=lambda work, numbers: 2.0 * work.segment(1) * work.slots * share(numbers),
+        steps=share,
     ),
     Op(
         name="trunk_forward",
@@ -98,10 +98,16 @@ _ROWS: Final = (
         steps=one_step,
     ),
     Op(
+        name="trunk_gradients",
+        function="fog_learning.ops.split:trunk_gradients",
+        family="split",
+        flops=lambda work, numbers: work.segment(1) * work.slots * share(numbers),
+    ),
+    Op(
         name="trunk_update",
         function="fog_learning.ops.split:trunk_update",
         family="split",
-        flops=lambda work, numbers: work.segment(1) * work.slots + touch(work, numbers),
+        flops=lambda work, numbers: work.segment(1) * work.slots * share(numbers) + touch(work, numbers),
     ),
     # trunk_update counts the optimiser step of all weights
     Op(name="split_apply", function="fog_learning.ops.split:split_apply", family="split", flops=lambda work, numbers: 0.0),

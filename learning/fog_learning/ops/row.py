@@ -60,6 +60,11 @@ def combined(parameters: int, updates: float, rule: str) -> float:
     return parameters * updates * (SORT_FLOPS + (2.0 * updates if "krum" in rule else 0.0))
 
 
+def share(numbers: Arguments) -> float:
+    """Fraction of a step's rows that an op takes, by the number `share`; 1 without it."""
+    return float(numbers.get("share", 1))
+
+
 def no_step(numbers: Arguments) -> float:
     return 0.0
 

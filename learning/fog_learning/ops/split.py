@@ -21,7 +21,7 @@ from fog_learning.backend.rows import as_sent
 from fog_learning.backend.tensors import TensorBackend
 from fog_learning.methods import resolve_method
 from fog_learning.ops.cut import finite, keep_untrained, leaves, packed, stepped, trained, unpacked
-from fog_learning.ops.passes import Graph, backward, forward
+from fog_learning.ops.passes import Graph, WeightGradients, backward, forward
 from fog_learning.ops.row import Arguments
 from fog_learning.ops.values import Weights
 
@@ -213,12 +213,18 @@ def split_apply(backend: TensorBackend, task: str, inputs: dict[str, Any], numbe
     return {"local": local, "opt": opt}, {}
 
 
-def trunk_update(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """The rest of the backward passes grads{index}, summed in this order, and the trunk's optimiser step, in place."""
+def trunk_gradients(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """grads: the rest of the backward passes grads{index}, which it uses up, summed in this order."""
     first, *others = (inputs[name] for name in sorted(inputs) if name.startswith("grads"))
     gradients = first.take()
     for other in others:
         gradients = Weights({name: gradients[name] + gradient for name, gradient in other.take().items()})
+    return {"grads": WeightGradients(gradients)}, {}
+
+
+def trunk_update(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """trunk_gradients, and with them the trunk's optimiser step, in place."""
+    gradients = trunk_gradients(backend, task, inputs, numbers)[0]["grads"].take()
     trunk, opt = stepped(backend, inputs["trunk"], gradients, inputs.get("opt"))
     return {"trunk": trunk, "opt": opt}, {}
 

@@ -42,6 +42,7 @@ def _cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: i
     late = 0.0 if spec.factory else float(trunk * n)  # the gradient of the trunk's weights; a user's own module computes it at once
     update = Phase("trunk", late + UPDATE_FLOPS * rest)
     down, after = Phase("trunk", 0.0, 0.0, to="front", bytes=rows), _backward(plan, front * batch, local, weights, slots, sync)
+    parts = plan.micro_batches(plan.chosen(slots), plan.chosen(slots) * (rows + labels))
     if plan.frozen:
         cycle: tuple[Phase, ...] = (forward, Phase("trunk", TRAIN * trunk * n + UPDATE_FLOPS * (rest + local * slots), 2))
     elif plan.u_shaped:
@@ -53,9 +54,9 @@ def _cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: i
             *after,
         )
     else:
-        parts = plan.micro_batches(plan.chosen(slots), plan.chosen(slots) * (rows + labels))
         cycle = (forward, replace(down, flops=TRAIN * trunk * n - late, ops=parts, parts=parts), *after)
     exact = not plan.frozen and not plan.own  # the last update of a round comes before its Save, and overlaps nothing
+    last = (replace(down, often=1.0 / parts), after[0]) if plan.own or parts > 1 else ()  # the last Cuts, and the backward pass after them
     whole, optimiser = local + rest, 2 if job.train.optimizer == "adam" else 1 if job.train.momentum else 0
     return Demands(
         title=f"cut after {spec.block_names[first - 1]}",
@@ -66,7 +67,12 @@ def _cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: i
         overlaps=plan.frozen,
         waits_for=1.0 - plan.straggler_rate,
         beside=() if plan.frozen else (replace(update, often=1.0 - exact / plan.round_steps),),
-        head_start=(down, after[0]) if plan.own else (replace(after[-1], flops=0.0, ops=0.0),),
+        head_start=last
+        if plan.own
+        else (
+            *last,
+            replace(after[-1], flops=0.0, ops=0.0),
+        ),
         round=(*((update,) if exact else ()), *evaluation(job, spec, "trunk", test_examples), Phase("trunk", 0.0, 0.0, saves=1)),
         memory={
             "front": worker_bytes(job, local, 2 * batch * (activations(spec, 0, first) + activations(spec, end)), 4),

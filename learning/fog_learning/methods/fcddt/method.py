@@ -40,7 +40,8 @@ A round is `round_steps` steps; at its end the trunk saves (label = round) and e
 | front_backward | front   | graph, cut, tail?                       | slot, step                    | gradient                     |                |
 | front_step     | front   | local, opt?, graph, cut, tail?          | slot, step                    | local, opt                   |                |
 | split_apply    | trunk   | local, opt?, gradient{slot} ...         |                               | local, opt                   |                |
-| trunk_update   | trunk   | trunk, grads{index} ..., opt?           |                               | trunk, opt                   |                |
+| trunk_gradients | trunk  | grads{index} ...                        | share                         | grads (their sum)            |                |
+| trunk_update   | trunk   | trunk, grads{index} ..., opt?           | share                         | trunk, opt                   |                |
 | split_mean     | trunk   | local{slot} ...                         | examples{slot} ...            | local                        |                |
 | split_join     | trunk   | local, trunk                            | copy                          | weights (the whole model)    |                |
 | evaluate       | trunk   | weights                                 | round                         |                              | metrics, loss, examples |
@@ -122,6 +123,7 @@ METHOD = Method(
         "trunk_step",
         "trunk_forward",
         "trunk_backward",
+        "trunk_gradients",
         "trunk_update",
         "split_apply",
         "split_mean",

@@ -240,7 +240,7 @@ class Trunk(TrunkState):
             return cuts
         if not self.plan.own:
             self.phase = "locals"
-            return [*cuts, *self._apply_if_ready(now)]
+            return [*cuts, *self._meanwhile(), *self._apply_if_ready(now)]
         self.phase = "applying"
         return [*cuts, self._update(self.opt)]
 
@@ -248,12 +248,21 @@ class Trunk(TrunkState):
         """The step that a front goes on with by itself; 0 at a sync."""
         return self.number + 1 if self.plan.own and not self.plan.is_sync(self.number) else 0
 
-    def _update(self, opt: Ref | None) -> Run:
+    def _meanwhile(self) -> list[Command]:
+        """Compute the weight gradients of half the micro-batches while the last fronts finish their backward pass."""
+        early = self.micro_batches // 2
+        if not early:
+            return []
+        refs: dict[str, Ref] = {grads.name: grads for grads in GRADS[:early]}
+        return [Run("trunk_gradients", refs, ("gradients", *self._at()), {"share": early / self.micro_batches}, {"grads": GRADS[early - 1]})]
+
+    def _update(self, opt: Ref | None, early: int = 0) -> Run:
+        """early: micro-batches whose gradients are summed already, in the place of the last of them."""
         assert self.trunk is not None
-        refs: dict[str, Ref] = {"trunk": self.trunk, **{grads.name: grads for grads in GRADS[: self.micro_batches]}}
+        refs: dict[str, Ref] = {"trunk": self.trunk, **{grads.name: grads for grads in GRADS[max(0, early - 1) : self.micro_batches]}}
         if opt is not None:
             refs["opt"] = opt
-        return Run("trunk_update", refs, ("applied", *self._at()), into={"trunk": TRUNK, "opt": OPT})
+        return Run("trunk_update", refs, ("applied", *self._at()), {"share": 1 - early / self.micro_batches}, {"trunk": TRUNK, "opt": OPT})
 
     def _sync(self) -> list[Command]:
         """Step the fronts' weights first: their cast and the next forward pass overlap the trunk's own update."""
@@ -262,7 +271,7 @@ class Trunk(TrunkState):
         if self.opt is not None:
             refs["opt"] = self.opt
         self.locals = {}
-        return [Run("split_apply", refs, ("synced", *self._at()), into={"local": LOCAL, "opt": OPT}), self._update(OPT)]
+        return [Run("split_apply", refs, ("synced", *self._at()), into={"local": LOCAL, "opt": OPT}), self._update(OPT, self.micro_batches // 2)]
 
     def _apply_if_ready(self, now: float) -> list[Command]:
         if self.phase != "locals":

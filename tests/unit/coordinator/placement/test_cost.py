@@ -104,6 +104,20 @@ def test_a_step_waits_for_saves_and_for_an_evaluation_that_outlasts_the_training
     assert parts(4e9) == {"trainer computes": 1.0, "trainer saves": 0.5, "waiting for the server": 2.5}
 
 
+def test_work_beside_a_cycle_may_begin_in_the_cycle_before():
+    where = {"front": [place("pi")], "trunk": [place("cloud")]}
+    second = Phase("front", where["front"][0].flops, 0)
+    update = Phase("trunk", 3 * where["trunk"][0].flops, 0)
+    ways = [Demands(title="", cycle=(second, second), beside=(update,), head_start=early) for early in ((), (second,))]
+    assert [step_cost(way, where).seconds for way in ways] == pytest.approx([4.0, 3.0])
+
+
+def test_a_task_that_computes_in_parts_sends_meanwhile():
+    where = {"trunk": [SLOW], "front": [altered(place(f"pi-{n}"), bandwidth_bytes_s=1e8) for n in range(4)]}
+    ways = [Demands(title="", cycle=(Phase("trunk", SLOW.flops, 0, to="front", bytes=1e6, parts=parts),)) for parts in (1, 4)]
+    assert [step_cost(way, where).seconds for way in ways] == pytest.approx([5.0, 4.25], abs=0.05)
+
+
 def test_nodes_of_one_machine_save_in_turn_at_the_pace_of_their_least_disturbed_measurement():
     crowded = [place(f"pi-{n}", machine="one", cores=2, save_s=float(n), message_s=0.0) for n in (4, 1, 3, 2)]
     assert step_cost(Demands(title="", cycle=(Phase("trainer", 0, 0, saves=1),)), {"trainer": crowded}).seconds == 2.0

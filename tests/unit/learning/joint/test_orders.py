@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from fog_common.runtime.machine import Slots
+from fog_common.runtime.machine import Failed, Finish, Ran, Run, Send, Slots
 from fog_learning.backend.standin import StandinBackend
 from fog_learning.backend.standin_joint import trained
 from fog_learning.job.sections import Data, Evaluation, JobFile, Train
@@ -80,3 +80,15 @@ def test_a_branch_keeps_its_steps_if_source_and_junction_die_around_a_save() -> 
     storm.come_back("source-0")
     storm.drive({})
     assert compare(storm, job) == [{0, 1, 2}] * 2 + [{1, 2}] * 5 + [{0, 1, 2}] * 5
+
+
+def test_the_junction_sends_gradients_before_its_own_update_and_fails_with_it() -> None:
+    storm = storm_of(drawn(Random(0)))
+    while not (isinstance(event := storm.queue[0][1], Ran) and event.tag[0] == "stepped"):
+        storm.turn()
+    junction = storm.machines[storm.root]
+    *sent, update = (command for command in junction.step(event, 0.0) if isinstance(command, Send | Run))
+    assert isinstance(update, Run)
+    assert (len(sent), update.op) == (SOURCES, "segment_update")
+    (finish,) = (command for command in junction.step(Failed(update.tag, "out of memory"), 0.0) if isinstance(command, Finish))
+    assert finish.why == "the update failed in step 1: out of memory"

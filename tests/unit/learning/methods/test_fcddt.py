@@ -105,7 +105,7 @@ def test_large_gradients_leave_while_the_trunk_computes_the_others() -> None:
     assert [(sorted(run.refs), run.numbers["total"]) for run in runs] == [(["rows0", "trunk"], 40), (["rows1", "trunk"], 40)]
     assert trunk.step(Ran(runs[0].tag, {"cut0": Handle("c0")}, {"loss": 0.25}), 2.0) == [Send("ada", Cut(LIFE, 1, 1, Handle("c0")), once=True)]
     assert trunk.step(Delivered("ada", Local(LIFE, 1, 1, 0, Blob("~g0", 4), 10)), 3.0) == []
-    assert kinds(trunk.step(Ran(runs[1].tag, {"cut1": Handle("c1")}, {"loss": 0.5}), 4.0)) == ["Send"]
+    assert kinds(trunk.step(Ran(runs[1].tag, {"cut1": Handle("c1")}, {"loss": 0.5}), 4.0)) == ["Send", "trunk_gradients"]
     assert kinds(trunk.step(Delivered("bob", Local(LIFE, 1, 1, 1, Blob("~g1", 4), 30)), 5.0)) == ["split_apply", "trunk_update"]
     assert trunk.loss == 0.75
 
