@@ -56,10 +56,12 @@ def forward(backend: TensorBackend, module: nn.Module, parameters: dict[str, Ten
     if backend.models.spec.factory:
         return Graph(functional_call(module, parameters, (value,)), parameters)
     outputs = []
+    # with the channels last, torch 2.13 crashes in a GroupNorm's backward pass that is asked for the weights alone
+    reorder = not any(isinstance(layer, nn.GroupNorm) for layer, _ in layers_of(module))
     for layer, names in layers_of(module):
         own = {short: parameters[name] for short, name in names.items() if name in parameters}
         if isinstance(layer, nn.Conv2d):
-            value = _convolved(layer, value, **own)
+            value = _convolved(layer, value, reorder, **own)
         elif isinstance(layer, nn.Linear):
             value = linear(value, **own)
         else:
@@ -107,9 +109,9 @@ def _flat(module: nn.Module, prefix: str) -> list[tuple[nn.Module, dict[str, str
     return [(module, {name: prefix + name for name, _ in module.named_parameters()})]
 
 
-def _convolved(layer: nn.Conv2d, x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
+def _convolved(layer: nn.Conv2d, x: Tensor, reorder: bool, weight: Tensor, bias: Tensor) -> Tensor:
     """With the channels last in memory, a CPU convolves and pools float32 faster; that does not pay for reordering weights that outweigh the input."""
-    last = x.is_cpu and x.dtype == torch.float32 and x.numel() > weight.numel()
+    last = reorder and x.is_cpu and x.dtype == torch.float32 and x.numel() > weight.numel()
     order = torch.channels_last if last else torch.contiguous_format
     return conv2d(x.to(memory_format=order), weight.to(memory_format=order), bias, layer.stride, layer.padding)
 
@@ -131,7 +133,7 @@ def _gradients(output: Tensor, wanted: list[Tensor], gradient: Tensor | None, re
     if gradient is not None:
         if gradient.stride() != output.stride():  # mixed memory formats take torch's slow paths
             gradient = torch.empty_like(output).copy_(gradient)
-        output = _Seeded.apply(output, gradient)  # type: ignore[no-untyped-call]
+        output = _Seeded.apply(output, gradient)
     return torch.autograd.grad(output, wanted, retain_graph=retain, materialize_grads=True)
 
 

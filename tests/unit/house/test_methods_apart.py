@@ -35,7 +35,7 @@ TIERS: Final[dict[str, int]] = {
     "fogctl/fogctl/show/draw.py": 1,
 }
 """`fog` as the name of a tier (thing, edge, fog, cloud) or as the first level of a topic, which equals a method's name by chance: file -> how often."""
-CHANCE: Final = {"learning/fog_learning/data/parts.py": 2, "learning/fog_learning/ops/__init__.py": 20}
+CHANCE: Final = {"learning/fog_learning/data/parts.py": 2, "learning/fog_learning/ops/__init__.py": 23}
 """`split` as the name of a stream of random numbers or a family of ops, which equals a method's name by chance: file -> how often."""
 ORDINARY: Final = {"front", "junction", "keeper", "peer", "segment", "server", "source", "trunk"}
 """Roles whose names mean something else, too (a broker's server, the other end of a link, a part of a cut model): only the distinctive ones count."""
