@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from bench import observability, workers
+from bench import observability, sim_scale, workers
 from bench.movement import scale
 from fog_common.errors import FogError
 
@@ -30,11 +30,10 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
     "averaging_ratio": ("at least", 0.25, "averaging / one numpy float32 add"),
     "sim_bytes": ("at most", 0.0, "simulator: bytes that differ / bytes of the live run"),
     "sim_round": ("at most", 0.3, "simulator: |simulated / live round time - 1|"),
-    "sim_events": ("", 0.0, "simulator: events per CPU second, 100 nodes"),
-    "sim_thousand_s": ("at most", 300.0, "simulator: CPU seconds for 1 000 nodes, 20 rounds"),
     "split_ratio": ("at least", 0.85, "steps/s of live fcddt, 4 nodes / one process, union batch"),
     "split_cpu_ratio": ("at most", 1.25, "CPU of such a step, all processes and the broker / that process"),
     "split_one_node": ("", 0.0, "steps/s of live fcddt, 1 node / one process"),
+    **sim_scale.BARS,
     **workers.BARS,
     **observability.BARS,
     **scale.BARS,
@@ -71,7 +70,7 @@ def main() -> int:
     if options.only in (None, "simulation"):
         from bench import simulation
 
-        results |= simulation.measure()
+        results |= simulation.against_live() | sim_scale.measure()
     if options.only in (None, "observability"):
         results |= observability.measure()
     if options.only in (None, "movement"):

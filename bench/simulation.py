@@ -1,4 +1,4 @@
-"""The simulator against a real fleet, and how fast it is.
+"""The simulator against a real fleet.
 
 The demo's job runs live, three times. With the first and the last run the models of nodes and links are calibrated: seconds of ops, of
 Saves, of the way to the broker, and what is left. Then it runs in virtual time and is compared with the one in between: weights must be the same bit for bit, bytes per
@@ -12,16 +12,14 @@ import statistics
 import tempfile
 import time
 import urllib.request
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-import torch
 from msgspec.structs import replace
 
 from fog_learning.job.reading import job_from
 from fog_learning.job.sections import JobFile
-from fog_sim.costs import Costs, standin_backend, torch_backend
+from fog_sim.costs import Costs, torch_backend
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.world import Simulation
 from fogctl.client import Client
@@ -34,14 +32,6 @@ ROUNDS: Final = 60
 WARMUP: Final = 10
 LIMIT_S: Final = 600.0
 PLANES: Final = ("up", "down", "d2d", "cast")
-
-
-def measure() -> dict[str, dict[str, Any]]:
-    """{sim_bytes, sim_round, sim_events, sim_thousand_s}, each with `value` and its parts."""
-    return {**against_live(), "sim_events": events(), "sim_thousand_s": thousand()}
-
-
-# -- against a real fleet ----------------------------------------------------------------------
 
 
 def against_live(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
@@ -180,36 +170,3 @@ def _save_seconds(client: Client, node: str, job: str) -> float | None:
 def _round_s(status: dict[str, Any]) -> float:
     ends = [record["wall_s"] for record in status["history"]]
     return float(statistics.median([later - earlier for earlier, later in itertools.pairwise(ends)][WARMUP:]))
-
-
-# -- how fast ------------------------------------------------------------------------------------
-
-
-def _timed(nodes: int, rounds: int, bench: Callable[..., tuple[Any, Costs]]) -> dict[str, Any]:
-    """FedAvg of a small model on digits, one core."""
-    spec = {
-        "name": "many",
-        "method": {"name": "fedavg", "local_steps": 5},
-        "model": {"name": "mlp", "hidden": [8]},
-        "data": {"name": "digits"},
-        "train": {"rounds": rounds},
-    }
-    began = time.process_time()
-    world = Simulation(nodes, Fleet(link=LinkModel(up_bytes_s=3e6, down_bytes_s=4e6, latency_s=0.004), spread=0.3), bench)
-    status = world.run(world.submit(spec), 86_400.0)
-    took = time.process_time() - began
-    if status["state"] != "finished" or any(record["updates"] != nodes for record in status["history"]):
-        raise SystemExit(f"bench: the simulated job did not end as it should: {status['state']}: {status['line']}")
-    return {"value": took, "events": world.kernel.events, "events_s": world.kernel.events / took, "simulated_s": status["wall_s"]}
-
-
-def events() -> dict[str, Any]:
-    """Events per second of CPU time: the simulator alone, with stand-in ops."""
-    timed = _timed(100, 10, standin_backend)
-    return {**timed, "value": timed["events_s"], "cpu_s": timed["value"], "nodes": 100, "rounds": 10}
-
-
-def thousand() -> dict[str, Any]:
-    """Seconds of CPU time for 1 000 nodes and 20 rounds, torch included."""
-    torch.set_num_threads(1)
-    return {**_timed(1000, 20, torch_backend), "nodes": 1000, "rounds": 20}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from typing import Final
 
 from fog_agent.effects import Effect, ProbeLink
@@ -41,7 +40,7 @@ class LinkProbe:
         self.payload_bytes = 0
         """Longest message that came back, if the broker drops longer ones; 0 = it drops none of a chunk's length, as far as is known."""
         self._size, self._chunk, self._effects = size, chunk, effects
-        self._trips: deque[float] = deque(maxlen=MOST_TRIPS)
+        self._trips: tuple[float, ...] = ()
         self._probed_at: float | None = None
         self._sent = (0, 0.0, 0)
         """(number, time, bytes) of the last probe; 0 bytes: it came back."""
@@ -59,7 +58,7 @@ class LinkProbe:
 
     def trip(self, seconds: float) -> None:
         self.rtt_s = seconds
-        self._trips.append(seconds)
+        self._trips = (*self._trips, seconds)[-MOST_TRIPS:]
 
     def on_connected(self, max_payload: int) -> None:
         """max_payload: largest payload that the broker announces, in bytes; 0 = unknown."""

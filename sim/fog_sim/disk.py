@@ -15,7 +15,7 @@ class SimDisk:
     def __init__(self) -> None:
         self.incarnations: dict[str, int] = {}
         self.submitted: dict[str, float] = {}
-        self.blobs: dict[str, dict[str, bytes]] = {}
+        self.blobs: dict[str, dict[str, memoryview]] = {}
         self.records: dict[str, list[tuple[Record, bool]]] = {}
         self.full = False
 
@@ -24,15 +24,14 @@ class SimDisk:
 
 
 class JobDisk:
-    """One job's blobs and Saves."""
+    """One job's blobs and Saves. Blobs never change, so that the disk shares their bytes with the worker."""
 
-    def __init__(self, blobs: dict[str, bytes], records: list[tuple[Record, bool]]) -> None:
+    def __init__(self, blobs: dict[str, memoryview], records: list[tuple[Record, bool]]) -> None:
         self.blobs = blobs
         self.records = records
 
     def read(self, digest: str) -> memoryview | None:
-        content = self.blobs.get(digest)
-        return None if content is None else memoryview(content)
+        return self.blobs.get(digest)
 
     def load(self) -> Shelf:
         shelf = Shelf()
@@ -47,7 +46,7 @@ class JobDisk:
                 held = content(blob.digest)
                 if held is None:
                     raise WireError(f"blob {blob.digest} of {record.task} is gone before its Save", "missing_blob")
-                self.blobs[blob.digest] = bytes(held)
+                self.blobs[blob.digest] = held
         others = [(old, flag) for old, flag in self.records if old.task != record.task]
         mine = {old.label: (old, flag) for old, flag in self.records if old.task == record.task} | {record.label: (record, replica)}
         self.records[:] = [*others, *(mine[label] for label in kept(mine, record.label, record.covered))]

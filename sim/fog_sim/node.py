@@ -69,7 +69,7 @@ class SimNode:
         """Connections that the broker may still believe in."""
         self._limits = limits
         self._alarm = Wakeup(world.kernel, partial(self.when_awake, None, self._timer))
-        self._random = random.Random(f"{name}-{seed}")
+        self._seed = f"{name}-{seed}"
 
     def _measured(self) -> Profile:
         """The profile of a node on which workers ran before."""
@@ -94,15 +94,18 @@ class SimNode:
         nonce = f"{self.name}-{self._boots}"
         now = self.world.kernel.now
         self._booted, self._own, self._reported = (now, self.port.tail_j(now)), Parts(), {}
-        self.core = AgentCore(
-            self.name, nonce, self._measured(), self._limits, self.disk.incarnations, self._random.randrange(1 << 30), now, self.disk.submitted
-        )
+        self.core = AgentCore(self.name, nonce, self._measured(), self._limits, self.disk.incarnations, self._boot_seed(), now, self.disk.submitted)
         exchange = self._exchange = AgentExchange(self.world.fleet, self.core)
         self.connection = Connection(
             self.world.broker, self.port, partial(self.when_awake, None, self._bus_event), will=exchange.farewell, payer=self._own
         )
         self.connection.subscribe(*exchange.filters, qos=1)
         self.connection.start()
+
+    def _boot_seed(self) -> int:
+        """The next number of this node's stream, whose generator is too large to be kept."""
+        stream = random.Random(self._seed)
+        return [stream.randrange(1 << 30) for _ in range(self._boots)][-1]
 
     def power_loss(self, silent: bool = True) -> None:
         """All processes gone at once; the disk stays. Not silent: the machine goes on, and its kernel tells the broker."""

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final, Protocol
+
+import msgspec
 
 from fog_agent.worker import hosting
 from fog_agent.worker.core import WorkerCore
@@ -33,6 +35,8 @@ from fog_sim.network import Connection, SimBroker
 
 WORKER_START_S: Final = 0.5
 """Virtual seconds from the start of a process to its preflight, on a node of slowness 1."""
+STIMULI: Final = 4000
+"""Stimuli that all hosts of a job remember together, for debugging."""
 FULL: Final = "[Errno 28] No space left on device"
 
 
@@ -40,6 +44,12 @@ def all_slots(job: JobFile, desired: DesiredJob) -> tuple[dict[str, int], int]:
     """(task -> slot of the data tasks of all nodes, number of slots), of which one node's table may name only a few."""
     slots = desired.placement.slots
     return {data_task(role.name, slot): slot for slot in range(slots) for role in method_of(job).roles if role.bound == "slot"}, slots
+
+
+@lru_cache(maxsize=16)
+def _sections(spec: bytes) -> dict[str, Any]:
+    """The sections of an encoded job file, as one copy for all nodes."""
+    return msgspec.msgpack.decode(spec, type=dict[str, Any])
 
 
 class SharedBackend:
@@ -136,6 +146,7 @@ class SimWorker:
     # -- life ------------------------------------------------------------------------------
 
     def assign(self, desired: DesiredJob) -> None:
+        desired.spec.update(_sections(msgspec.msgpack.encode(desired.spec)))
         first, self._assigned = self._assigned is None, desired
         if self._runs:
             self.core.on_assign(self._now, desired)
@@ -237,6 +248,8 @@ class SimWorker:
             return
         disk = home.disk.view(self.job)
         self.core.on_prepared(now, Prepared(shared.job, shared.backend, disk=disk, shelf=disk.load(), speed=home.speed()))
+        if self.core.host is not None:
+            self.core.host.stimuli.shorten(STIMULI // max(1, desired.placement.slots))
 
     def _next_op(self) -> None:
         """Begin the next op: its values are computed at once, and the core learns of its end after the modelled time."""

@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import asdict
 
 from fog_agent.supervisor import AgentLimits
-from fog_common.errors import ConfigError
+from fog_common.errors import ConfigError, TimedOut
 from fog_common.ids import CLOUD_SITE
 from fog_common.runtime.saves import Record
 from fog_common.wire.api.shown import shown
@@ -39,6 +39,8 @@ from fog_sim.worker import SharedBackend, all_slots
 NO_NODE: Final = {"kill_coordinator", "restart_broker", "cut_site", "clock_ahead", "clock_behind", "join", "pause"}
 """Kinds of faults without a node of the simulation."""
 PROGRESS_EVENTS: Final = 64
+START_S: Final = 3.0
+"""Seconds in which nodes with links of their own come online and measure them."""
 
 
 class Simulation:
@@ -137,8 +139,18 @@ class Simulation:
 
     # -- for people ------------------------------------------------------------------------
 
-    def submit(self, spec: dict[str, Any], after_s: float = 3.0) -> str:
-        """Wait until the fleet is up, then submit a job file; returns the job's id. ConfigError with the coordinator's answer."""
+    def start(self, limit_s: float) -> None:
+        """Run until all nodes are online, which takes long for many nodes in a cell. TimedOut after limit_s virtual seconds."""
+        assert self.coordinator.core is not None
+        with rare_collections(len(self.nodes)):
+            self.kernel.run(START_S)
+            while (online := sum(node.online for node in self.coordinator.core.registry)) < len(self.nodes):
+                if self.kernel.now >= limit_s:
+                    raise TimedOut(f"only {online} of {len(self.nodes)} nodes are online after {limit_s:g} simulated seconds; give them faster links")
+                self.kernel.run(self.kernel.now + 1.0)
+
+    def submit(self, spec: dict[str, Any], after_s: float = START_S) -> str:
+        """Wait for after_s, then submit a job file; returns the job's id. ConfigError with the coordinator's answer."""
         with rare_collections(len(self.nodes)):
             self.kernel.run(self.kernel.now + after_s)
             reply = self.coordinator.request("job.submit", spec=spec)

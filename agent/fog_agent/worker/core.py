@@ -269,7 +269,7 @@ class WorkerCore:
         except WireError as error:
             self._add(f"rejected_{error.reason}_total", 1)
             return
-        plane = hosting.plane_of(route, self.desired, self.setup.tier)
+        plane = hosting.plane_of(route, self._hosted, self.setup.tier)
         self.received[plane] += len(payload)
         self._add(f"received_messages_{plane}", 1)
         try:

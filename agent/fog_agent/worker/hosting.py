@@ -106,12 +106,11 @@ def casts(host: Host, fleet: str, wanted: tuple[tuple[str, str], ...]) -> list[s
     return [filter_ for role, sender in wanted for filter_ in topics.cast_filters(fleet, me.site, host.job, role, me.kind, sender)]
 
 
-def plane_of(route: topics.Route, desired: DesiredJob | None, tier: str) -> str:
+def plane_of(route: topics.Route, host: Host, tier: str) -> str:
     """The plane of a received frame; between sites it is `up` if the sender's tier is not above this node's."""
     if route.plane in {"d2d", "cast"}:
         return route.plane
-    tasks = desired.placement.tasks if desired else ()
-    sender = next((peer.tier for peer in tasks if peer.node == route.sender), "cloud")
+    sender = host.table.tier_of(route.sender)
     return "up" if TIERS.index(tier) >= TIERS.index(sender) else "down"
 
 
@@ -130,12 +129,15 @@ def slots_of(desired: DesiredJob, node: str) -> tuple[dict[str, int], int]:
 
 
 def disclosed(examples: ExampleSet | None, setup: WorkerSetup, desired: DesiredJob | None) -> ExampleSet | None:
-    """The examples with the class counts that may leave the node: those of its own slots, unless its policy withholds them."""
+    """The examples with the rows of the node's own slots (simulated nodes share a backend), and their class counts unless its policy withholds them."""
     if examples is None:
         return None
-    own = () if desired is None or "class_counts" in setup.withhold else slots_of(desired, setup.node)[0].values()
-    counts = {slot: each.counts[slot] for each in (examples, *examples.others) for slot in own if slot in each.counts}
-    return replace(examples, counts=counts, others=tuple(replace(each, counts={}) for each in examples.others))
+    own = () if desired is None else slots_of(desired, setup.node)[0].values()
+    told = () if "class_counts" in setup.withhold else own
+    sets = (examples, *examples.others)
+    counts = {slot: each.counts[slot] for each in sets for slot in told if slot in each.counts}
+    first, *others = (replace(each, counts={}, rows={slot: each.rows[slot] for slot in own if slot in each.rows}) for each in sets)
+    return replace(first, counts=counts, others=tuple(others))
 
 
 def run(host: Host, job: JobFile, backend: Backend, compute: Compute) -> OpResult:

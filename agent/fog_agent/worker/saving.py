@@ -7,7 +7,6 @@ tried again after RETRY_S, for ever; meanwhile no copy is written, and an own Sa
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from typing import Final
 
@@ -22,8 +21,8 @@ class Saving:
         self.says = ""
         """Reason for which the disk refuses Saves; '' while it takes them."""
         self.retry_at: float | None = None
-        self._own: deque[Persist] = deque()
-        self._copies: deque[Persist] = deque()
+        self._own: list[Persist] = []
+        self._copies: list[Persist] = []
         self._writing: Persist | None = None
         self._since: float | None = None
         self._copy = False
@@ -35,16 +34,16 @@ class Saving:
     def following(self, needed: Callable[[Persist], bool]) -> Persist | None:
         """The Save to be written now; None if one is being written, or none may be. needed: whether it is still to be written."""
         while (self._own or self._copies) and self._writing is None and (queue := self._ready()):
-            if needed(persist := queue.popleft()):
+            if needed(persist := queue.pop(0)):
                 self._writing = persist
                 return persist
             if self._copy:  # it may be the one that was refused
                 self.says, self._since, self._copy = "", None, False
         return None
 
-    def _ready(self) -> deque[Persist]:
+    def _ready(self) -> list[Persist]:
         free = self.retry_at is None
-        return self._own if self._own and (free or self._copy) else self._copies if free else deque()
+        return self._own if self._own and (free or self._copy) else self._copies if free else []
 
     def ended(self) -> None:
         """The Save is on the disk, or never will be."""
@@ -57,7 +56,7 @@ class Saving:
         """The disk did not take the Save; it is offered again. why: the text of the OSError."""
         assert self._writing is not None
         self._copy = self._writing.replica
-        (self._copies if self._copy else self._own).appendleft(self._writing)
+        (self._copies if self._copy else self._own).insert(0, self._writing)
         self._writing, self.says, self.retry_at = None, why, now + RETRY_S
         self._since = now if self._since is None else self._since
 

@@ -76,6 +76,7 @@ class Host:
         self.endpoint = endpoint
         self.shelf = shelf
         self._hosted = Hosted(me, job, incarnation, program, build, refs, endpoint, shelf, gate)
+        self.stimuli = self._hosted.stimuli
         endpoint.address_of = self._hosted.address_of
         self._outbound = Outbound(self._hosted)
         self._barrier = Barrier(self._hosted, self._outbound)
@@ -149,6 +150,8 @@ class Host:
             self.shelf.add(record, replica=False)
             self._barrier.persisted(now, record)
         self._pump(now)
+        if not replica:
+            sweep(hosted)  # a Save ends a round, whose models are not needed any more
 
     def needs(self, persist: Persist) -> bool:
         """Whether a Save that waited for the disk is still to be written.

@@ -14,6 +14,10 @@ class Stimuli:
     def __init__(self) -> None:
         self._log: deque[tuple[float, str, str, Any]] = deque(maxlen=KEPT)
 
+    def shorten(self, most: int) -> None:
+        """Remember no more than so many."""
+        self._log = deque(self._log, min(most, KEPT))
+
     def note(self, now: float, kind: str, task: str, detail: Any = "") -> None:
         """Remember a stimulus. task: '' if it concerns all tasks. detail: turned into text only by story()."""
         self._log.append((now, kind, task, detail))

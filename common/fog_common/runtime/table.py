@@ -62,6 +62,10 @@ class Table:
         """Whether the table has a task on that node, live or not."""
         return node in self._nodes
 
+    def tier_of(self, node: str) -> str:
+        """Tier of a node with a task; `cloud` for any other."""
+        return self._nodes[node].tier if node in self._nodes else "cloud"
+
     def is_silent(self, task: Peer) -> bool:
         """Whether the table counts a task of this node as gone; the task goes on, and may be live again unchanged."""
         peer = self.peers.get(task.task)

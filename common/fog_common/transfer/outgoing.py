@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Hashable, Iterator
 from typing import Final, Protocol
 
@@ -290,7 +289,7 @@ class PeerLine:
         self.unanswered: dict[LetterId, int] = {}  # letter -> serial of its offer, in the order of sending
         self.flows: dict[str, Flow] = {}
         self.numbers: dict[int, Flow] = {}
-        self.ring: deque[Flow] = deque()
+        self.ring: list[Flow] = []
         self.held: dict[str, None] = {}
         self.on_the_way = 0
         self.serial = 0
@@ -339,7 +338,7 @@ class PeerLine:
     def next_chunk(self) -> tuple[Flow, int] | None:
         """The next chunk to send, from the flows in turn; None if there is none."""
         while self.ring:
-            flow = self.ring.popleft()
+            flow = self.ring.pop(0)
             index = flow.following()
             if index is None:
                 flow.queued = False

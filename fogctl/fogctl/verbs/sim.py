@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Callable
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, TextIO
 
 import typer
+from msgspec import Struct
+from msgspec.structs import replace
 
+from fog_common.errors import ConfigError, Refused, TimedOut
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.states import ENDED
 from fog_common.wire.api.verbs import ReadJob
+from fog_learning.job.sections import MAX_NODES
 from fogctl.jobfile import NameOption, SetOption, read_spec
 from fogctl.session import Session, command
-from fogctl.show.output import duration
+from fogctl.show.output import duration, figure_text, label, listing, size
 from fogctl.show.progress import ProgressView
 from fogctl.stopping import stoppable
 
@@ -31,6 +36,28 @@ class Level(StrEnum):
 CHUNK_BYTES: Final = {Level.CHUNK: 256 * 1024, Level.MESSAGE: 1 << 31}
 
 
+class SimSetting(Struct, frozen=True):
+    """All that a simulation depends on. topology, faults: paths of files; '' without one."""
+
+    spec: dict[str, Any]
+    nodes: int
+    topology: str
+    links: str
+    level: Level
+    faults: str
+    seed: int
+    limit_s: float
+    allow_models: tuple[str, ...]
+    methods: tuple[str, ...]
+
+
+class SimResult(Struct, frozen=True):
+    data: dict[str, Any]
+    lines: list[str]
+    cells: dict[str, str]
+    """Column -> text of its row among other seeds."""
+
+
 def register(app: typer.Typer) -> None:
     @command(app, "sim", connects=False)
     def sim(
@@ -41,7 +68,7 @@ def register(app: typer.Typer) -> None:
         nodes: Annotated[
             int | None,
             typer.Option(
-                "--nodes", min=1, max=100_000, help="Nodes with data, beside one cloud node (default: as many as the job names, otherwise 4)."
+                "--nodes", min=1, max=MAX_NODES, help="Nodes with data, beside one cloud node (default: as many as the job names, otherwise 4)."
             ),
         ] = None,
         topology: Annotated[
@@ -57,86 +84,109 @@ def register(app: typer.Typer) -> None:
         faults: Annotated[Path | None, typer.Option("--faults", metavar="FILE", help="Fault schedule (YAML).")] = None,
         trace: Annotated[Path | None, typer.Option("--trace", metavar="FILE", help="Write the event log, one JSON object a line.")] = None,
         seed: Annotated[int, typer.Option("--seed", help="Seed of the fleet's spread, jitter and losses (the job has its own).")] = 0,
+        seeds: Annotated[
+            int, typer.Option("--seeds", min=1, max=1000, metavar="K", help="Run K times, each with the next seed of the fleet and of the job.")
+        ] = 1,
+        parallel: Annotated[
+            int, typer.Option("--parallel", min=1, max=256, metavar="N", help="Run the seeds in N processes; the results are the same.")
+        ] = 1,
         limit: Annotated[float, typer.Option("--limit", min=1, metavar="SECONDS", help="Virtual seconds until the run is given up.")] = 86_400.0,
         allow_model: Annotated[
             list[str] | None, typer.Option(metavar="MODULE", help="Python module of your own that the job may run here, if its model is one.")
         ] = None,
     ) -> None:
         """Run JOB in virtual time on modelled machines and links. All times, bytes and joules are simulated; accuracy is real."""
-        from fogctl.following import checked_end
-        from fogctl.show.watch import summary_lines
-        from fogctl.verbs.demo import broker_lines, summary
-
+        if trace and seeds > 1:
+            raise ConfigError("--trace writes the log of one run; leave out --seeds")
+        if parallel > 1 and seeds == 1:
+            raise ConfigError("--parallel runs seeds side by side, one simulation uses one core; add --seeds K")
         session.allow_methods()
         spec = read_spec(job, name=name, sets=sets)
-        began = time.perf_counter()
-        with contextlib.ExitStack() as stack:
-            file = stack.enter_context(open(trace, "w", encoding="utf-8")) if trace else None
-            world, status = simulate(
-                spec, _places(spec, nodes or spec["nodes"]["count"] or 4, topology), links, faults, file, seed, limit, level, tuple(allow_model or ())
-            )
-        wall = time.perf_counter() - began
-        checked_end(status)
-        data = summary(status, "simulated", len(world.nodes) - 1)
-        data |= {"broker_bytes": world.broker.bytes}
-        data |= {"simulated": True, "events": world.kernel.events, "real_s": round(wall, 3), "log_digest": world.digest.hexdigest()}
-        lines = [
-            "simulated:",
-            *summary_lines(status),
-            *broker_lines(world.broker.bytes),
-            f"{world.kernel.events} events in {wall:.1f} s of real time; event log {data['log_digest']}",
-        ]
-        session.out.result(data, lines)
+        count = nodes or spec["nodes"]["count"] or 4
+        allowed = tuple(allow_model or ()), tuple(session.methods())
+        setting = SimSetting(spec, count, str(topology or ""), links, level, str(faults or ""), seed, limit, *allowed)
+        with stoppable(), ProgressView() as view, open(trace, "w", encoding="utf-8") if trace else contextlib.nullcontext() as file:
+            show = partial(view.show, spec["name"])
+            results = [simulate(setting, show, file)] if seeds == 1 else _by_seed(setting, seeds, parallel, show)
+        head = f"simulated, with links {links} at level {level}:"
+        if seeds == 1:
+            session.out.result(results[0].data, [head, *results[0].lines])
+        else:
+            table = listing(list(results[0].cells), [list(result.cells.values()) for result in results], spare=("event log",))
+            session.out.result({"runs": [result.data for result in results]}, [head, *table])
 
 
-def _places(spec: dict[str, Any], nodes: int, topology: Path | None) -> Any:
-    """The nodes of the topology file, or those that the job's own topology needs for `nodes` nodes with data."""
-    from fog_learning.job.reading import job_from
-    from fog_sim.shape import load_shape, shape_for
+def _by_seed(setting: SimSetting, seeds: int, parallel: int, show: Callable[..., None]) -> list[SimResult]:
+    from fog_sim.runs.pool import RunPool
+    from fog_sim.runs.runner import Runner
 
-    return load_shape(topology) if topology else shape_for(job_from(spec, "the job"), nodes)
+    settings = [replace(setting, seed=setting.seed + k, spec={**setting.spec, "seed": setting.spec["seed"] + k}) for k in range(seeds)]
+    with contextlib.closing(RunPool(parallel)) if parallel > 1 else contextlib.nullcontext() as pool:
+        runner = Runner(pool=pool)
+        runner.on_progress = lambda progress: show(progress.fraction, f"{progress.finished} of {progress.total} runs")
+        return runner.results("", [(f"seed {each.seed}", partial(_run, each)) for each in settings])
 
 
-def simulate(
-    spec: dict[str, Any],
-    nodes: Any,
-    links: str,
-    faults: Path | None,
-    trace: Any,
-    seed: int,
-    limit_s: float,
-    level: Level = Level.CHUNK,
-    allow_models: tuple[str, ...] = (),
-) -> tuple[Any, JobStatus]:
-    """(the simulation, STATUS of the job at its end). TimedOut after limit_s virtual seconds, with the job's state. Refused: a model whose
-    module is not allowed."""
-    from fog_common.errors import Refused, TimedOut
+def _run(setting: SimSetting) -> SimResult:
+    from fog_learning.methods import METHODS
+    from fog_sim.runs.progress import advance
+
+    METHODS.allow(setting.methods)
+    return simulate(setting, lambda fraction, *texts: advance(fraction))
+
+
+def simulate(setting: SimSetting, show: Callable[..., None], trace: TextIO | None = None) -> SimResult:
+    """Run the job. show: gets the fraction done and texts about it. TimedOut after limit_s virtual seconds, with the job's state. Refused: a model
+    whose module is not allowed. Errors of `checked_end` for a job that does not finish."""
     from fog_learning.job.reading import job_from
     from fog_learning.models import is_allowed
     from fog_sim.costs import torch_backend
     from fog_sim.faults import load_schedule
     from fog_sim.links import fleet
+    from fog_sim.shape import load_shape, shape_for
     from fog_sim.world import Simulation
+    from fogctl.following import checked_end
 
-    factory = str(job_from(spec, "the job").model.get("import", ""))
-    if factory and not is_allowed(factory, allow_models):
+    began, job = time.perf_counter(), job_from(setting.spec, "the job")
+    places = load_shape(Path(setting.topology)) if setting.topology else shape_for(job, setting.nodes)
+    factory = str(job.model.get("import", ""))
+    if factory and not is_allowed(factory, setting.allow_models):
         raise Refused(f"model.import: {factory} is code that would run here; if you trust it, allow it: --allow-model {factory.partition(':')[0]}")
-    schedule, models = load_schedule(faults) if faults else None, fleet(links)
-    with stoppable(), ProgressView() as view:
-        view.show(spec["name"], 0.0, "the nodes start")
-        backend = partial(torch_backend, allow_models=allow_models)
-        world = Simulation(nodes, models, backend, seed=seed, trace=trace, chunk_bytes=CHUNK_BYTES[level])
-        name = world.submit(spec)
-        if schedule is not None:
-            world.inject(schedule)
+    schedule, models = load_schedule(Path(setting.faults)) if setting.faults else None, fleet(setting.links)
+    show(0.0, "the nodes start")
+    backend = partial(torch_backend, allow_models=setting.allow_models)
+    world = Simulation(places, models, backend, seed=setting.seed, trace=trace, chunk_bytes=CHUNK_BYTES[setting.level])
+    world.start(setting.limit_s)
+    name = world.submit(setting.spec, after_s=0.0)
+    if schedule is not None:
+        world.inject(schedule)
 
-        def show(closed: int, rounds: int, ended: bool = False) -> None:
-            fraction = 1.0 if ended else min(closed / max(1, rounds), 0.999)
-            view.show(name, fraction, f"round {closed} of {rounds}", f"{duration(world.kernel.now)} simulated")
+    def progress(closed: int, rounds: int, ended: bool = False) -> None:
+        show(1.0 if ended else min(closed / max(1, rounds), 0.999), f"round {closed} of {rounds}", f"{duration(world.kernel.now)} simulated")
 
-        world.run(name, limit_s, on_progress=show)
-        status = world.coordinator.ask(ReadJob(name))
-        show(status.round, status.rounds, ended=True)
+    world.run(name, setting.limit_s, on_progress=progress)
+    status = world.coordinator.ask(ReadJob(name))
+    progress(status.round, status.rounds, ended=True)
     if status.state not in ENDED:
-        raise TimedOut(f"{name} is {status.state} after {limit_s:g} simulated seconds: {status.line}")
-    return world, status
+        raise TimedOut(f"{name} is {status.state} after {setting.limit_s:g} simulated seconds: {status.line}")
+    return _result(setting, world, checked_end(status), time.perf_counter() - began)
+
+
+def _result(setting: SimSetting, world: Any, status: JobStatus, real_s: float) -> SimResult:
+    from fogctl.show.watch import summary_lines
+    from fogctl.verbs.demo import broker_lines, summary
+
+    events, digest = world.kernel.events, world.digest.hexdigest()
+    data = summary(status, "simulated", len(world.nodes) - 1)
+    data |= {"broker_bytes": world.broker.bytes, "simulated": True, "events": events, "real_s": round(real_s, 3), "log_digest": digest}
+    data |= {"links": setting.links, "level": setting.level.value, "seed": setting.seed, "job_seed": setting.spec["seed"]}
+    lines = [*summary_lines(status), *broker_lines(world.broker.bytes), f"{events} events in {real_s:.1f} s of real time; event log {digest}"]
+    cells = {
+        "seed": str(setting.seed),
+        "job seed": str(setting.spec["seed"]),
+        **{label(figure): figure_text(status.metrics.get(figure.name), figure.unit) for figure in status.headline},
+        "time": duration(status.wall_s),
+        "bytes": size(status.bytes.total),
+        "event log": digest,
+    }
+    return SimResult(data, lines, cells)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -131,6 +131,8 @@ class FileRows:
         """(input shape, classes, test rows, why rows have no ids) of the data set."""
         self._examples: ExampleSet | None = None
         self._told: Inputs | None = None
+        self._scales: dict[Hashable, tuple[Tensor, Tensor, tuple[Tensor, Tensor] | None]] = {}
+        """Kind of rows -> (shift, divide, targets) as in Examples, which all slots without views share."""
         self._parts: list[Index] | None = None
         self._rows: dict[tuple[str, int], Examples] = {}
         self._ids: dict[int, tuple[Index, Index]] = {}
@@ -190,7 +192,7 @@ class FileRows:
     def use(self, inputs: Inputs) -> None:
         """Scale all rows as the job says."""
         if inputs != self._told:
-            self._told = inputs
+            self._told, self._scales = inputs, {}
             self._rows = {key: self._scaled(rows.x, rows.y, key[1]) for key, rows in self._rows.items()}
 
     def assign(self, slots: Collection[int], roster_size: int) -> None:
@@ -276,12 +278,17 @@ class FileRows:
 
     def _scaled(self, x: Tensor, y: Tensor, slot: int) -> Examples:
         """slot: whose view the rows are; -1: all views, one after another."""
+        kind = (x.dtype, x.dim(), y.dtype, y.dim())
+        if (known := self._scales.get(kind)) is not None:
+            return Examples(x, y, known[0], known[1], self._device.dtype, known[2])
         told, job, data = self._told or inputs_of(self._job.data, [self.examples()]), self._device, self._job.data
         scale = Scale(told.shift, told.divide) if told.shift else own_scale(self.examples())
         views = list(data.seen.values()) if slot < 0 and data.views else [data.view(slot)]
         shift, divide = (_columns([view.of(values) for view in views], x, exact(x.dtype, job.dtype)) for values in (scale.shift, scale.divide))
         of_targets = (told.target_shift, told.target_divide) if told.target_shift else ((0.0,), (1.0,))
         targets = (_column(of_targets[0], y, torch.float64), _column(of_targets[1], y, torch.float64)) if y.is_floating_point() else None
+        if not data.views:
+            self._scales[kind] = shift, divide, targets
         return Examples(x, y, shift, divide, job.dtype, targets)
 
 

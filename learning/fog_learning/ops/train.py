@@ -38,7 +38,8 @@ def train(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
     backend.models.load(module, inputs.get("own"), inputs["weights"])
     source = SharedRows(backend, inputs["shared"]) if "shared" in inputs else None
     batches = _seeded(backend, slot, range(first, first + steps), source)
-    loss = descend(backend, module, batches, lr, prox_mu=float(numbers.get("prox_mu", 0.0)), correction=correction)
+    with torch.inference_mode(backend.models.tensors(module).dense is not None):
+        loss = descend(backend, module, batches, lr, prox_mu=float(numbers.get("prox_mu", 0.0)), correction=correction)
     weights = backend.models.weights_of(module)
     arrays, trained = on_grid(as_arrays(weights)), backend.models.tensors(module).trained
     if bad := next((name for name in trained if not is_finite(arrays[name])), None):

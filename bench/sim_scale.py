@@ -1,0 +1,127 @@
+"""CPU time and memory of the simulator as its fleet grows, each size in a fresh process.
+
+    python -m bench.sim_scale [--nodes 100 1000 10000] [--rounds 5] [--backend torch standin]
+
+FedAvg of a small model. Every node has the same work at every size: 5 steps on 14 rows of digits, which is the share of one of 100 nodes; larger
+fleets get the rows repeatedly. The time includes the start of the fleet and of the job. A fleet of two runs before, so that it includes no imports.
+"""
+
+from __future__ import annotations
+
+import argparse
+import multiprocessing
+import os
+import resource
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+import psutil
+
+from fog_learning.data.shipped import load_digits
+from fog_sim.costs import OpenBackend, standin_backend, torch_backend
+from fog_sim.links import Fleet, LinkModel
+from fog_sim.world import Simulation
+
+SIZES: Final = (100, 1000, 10_000)
+ROUNDS: Final = 5
+ROWS: Final = 14
+BACKENDS: Final[dict[str, OpenBackend]] = {"torch": torch_backend, "standin": standin_backend}
+FLEET: Final = Fleet(link=LinkModel(up_bytes_s=3e6, down_bytes_s=4e6, latency_s=0.004), spread=0.3)
+CHUNK_BYTES: Final = 256 * 1024
+MODE: Final = f"level chunk ({CHUNK_BYTES >> 10} KiB), a link of its own for each node"
+BARS: Final = {
+    "sim_node_ms": ("at most", 2.5, "simulator: CPU ms a node and round, worst of 100, 1 000, 10 000 nodes"),
+    "sim_growth": ("at most", 1.3, "simulator: worst / best of these"),
+    "sim_node_kb": ("at most", 100.0, "simulator: kB a node at 10 000, its models included"),
+    "sim_1000_mb": ("at most", 400.0, "simulator: peak MB, 1 000 nodes"),
+    "sim_10000_mb": ("at most", 1500.0, "simulator: peak MB, 10 000 nodes"),
+    "sim_10000_s": ("at most", 600.0, "simulator: seconds for 10 000 nodes, 5 rounds"),
+}
+
+
+def measure() -> dict[str, dict[str, Any]]:
+    """The figures of BARS, each with `value` and its parts."""
+    runs = {nodes: in_fresh_process(nodes, ROUNDS, "torch") for nodes in SIZES}
+    times = {f"at_{nodes}": run["node_round_ms"] for nodes, run in runs.items()}
+    return {
+        "sim_node_ms": {"value": max(times.values()), **times, "links": MODE},
+        "sim_growth": {"value": max(times.values()) / min(times.values())},
+        "sim_node_kb": {"value": runs[10_000]["node_kb"]},
+        "sim_1000_mb": {"value": runs[1000]["peak_mb"]},
+        "sim_10000_mb": {"value": runs[10_000]["peak_mb"]},
+        "sim_10000_s": {"value": runs[10_000]["wall_s"], "cpu_s": runs[10_000]["cpu_s"]},
+    }
+
+
+def in_fresh_process(nodes: int, rounds: int, backend: str) -> dict[str, float]:
+    # a spawned child would inherit the peak memory of this process
+    with tempfile.TemporaryDirectory() as folder, ProcessPoolExecutor(1, multiprocessing.get_context("forkserver")) as pool:
+        write_rows(Path(folder), nodes)
+        return pool.submit(_timed, nodes, rounds, backend, folder).result()
+
+
+def write_rows(folder: Path, nodes: int) -> None:
+    """The data set `digits` with ROWS training rows for each node."""
+    digits = load_digits()
+    rows = np.arange(ROWS * nodes) % len(digits.train_y)
+    (folder / "digits").mkdir()
+    np.savez(folder / "digits" / "rows.npz", x_train=digits.train_x[rows], y_train=digits.train_y[rows], x_test=digits.test_x, y_test=digits.test_y)
+
+
+def _timed(nodes: int, rounds: int, backend: str, data: str) -> dict[str, float]:
+    _simulate(2, 2, backend)
+    os.environ["FOGLEARN_DATA"] = data
+    empty_bytes, began, began_cpu = psutil.Process().memory_info().rss, time.monotonic(), time.process_time()
+    world = _simulate(nodes, rounds, backend)
+    cpu_s, peak_bytes = time.process_time() - began_cpu, 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return {
+        "node_round_ms": 1e3 * cpu_s / nodes / rounds,
+        "cpu_s": cpu_s,
+        "wall_s": time.monotonic() - began,
+        "peak_mb": peak_bytes / 1e6,
+        "node_kb": (peak_bytes - empty_bytes) / 1e3 / nodes,
+        "node_events": world.kernel.events / nodes,
+        "simulated_s": world.kernel.now,
+    }
+
+
+def _simulate(nodes: int, rounds: int, backend: str) -> Simulation:
+    spec = {
+        "name": "many",
+        "method": {"name": "fedavg", "local_steps": 5},
+        "model": {"name": "mlp", "hidden": [8]},
+        "data": {"name": "digits"},
+        "train": {"rounds": rounds},
+    }
+    world = Simulation(nodes, FLEET, BACKENDS[backend], chunk_bytes=CHUNK_BYTES)
+    status = world.run(world.submit(spec), 86_400.0)
+    if status["state"] != "finished" or [record["updates"] for record in status["history"]] != [nodes] * rounds:
+        raise SystemExit(f"bench: the simulated job did not end as it should: {status['state']}: {status['line']}")
+    return world
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(prog="python -m bench.sim_scale", description="CPU time and memory of the simulator as its fleet grows.")
+    parser.add_argument("--nodes", type=int, nargs="+", default=SIZES)
+    parser.add_argument("--rounds", type=int, default=ROUNDS)
+    parser.add_argument("--backend", nargs="+", choices=BACKENDS, default=list(BACKENDS), help="standin: no tensors, the simulator alone")
+    options = parser.parse_args(arguments)
+    sys.stdout.write(f"{options.rounds} rounds; {MODE}\n")
+    for backend in options.backend:
+        times = []
+        for nodes in options.nodes:
+            run = in_fresh_process(nodes, options.rounds, backend)
+            times.append(run["node_round_ms"])
+            sys.stdout.write(f"{backend:<8}{nodes:>6} nodes: {', '.join(f'{name} {value:.4g}' for name, value in run.items())}\n")
+            sys.stdout.flush()
+        sys.stdout.write(f"{backend:<8}worst / best: {max(times) / min(times):.2f}\n")
+
+
+if __name__ == "__main__":
+    main()
