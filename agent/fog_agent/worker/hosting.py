@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Any
 
 from msgspec import Struct
@@ -28,6 +29,7 @@ from fog_common.wire.text import printable
 from fog_learning.backend.base import Backend, OpResult
 from fog_learning.job.sections import JobFile
 from fog_learning.methods import method_of, resolve_method
+from fog_learning.methods.base import Role
 
 
 class Prepared(Struct, frozen=True):
@@ -40,6 +42,13 @@ class Prepared(Struct, frozen=True):
     shelf: Shelf
     speed: dict[str, float] = {}
     """The node's measured speed, as gauges (fog_common.telemetry.speed)."""
+
+
+@lru_cache(maxsize=16)
+def _program(roles: tuple[Role, ...], messages: tuple[type[Struct], ...], lockstep: bool) -> Program:
+    """One for all hosts of a simulated fleet."""
+    machines = {role.name: role.machine for role in roles}
+    return Program(machines, messages, {role.name: role.talks_to for role in roles}, {role.name: role.casts_to for role in roles}, lockstep)
 
 
 def open_host(
@@ -60,13 +69,7 @@ def open_host(
 ) -> Host:
     """A host for the job on this node; one peer may fill half of its memory (0 = unknown) with letters. rows: the node's own policies. ConfigError if the method does not take the job, or cannot go on from a Save on the disk."""
     method, plan = resolve_method(job)
-    program = Program(
-        {role.name: role.machine for role in method.roles},
-        method.messages,
-        {role.name: role.talks_to for role in method.roles},
-        {role.name: role.casts_to for role in method.roles},
-        method.lockstep,
-    )
+    program = _program(method.roles, method.messages, method.lockstep)
     codebook = Codebook(program)
     for task in (*shelf.own(), *(task for task, _ in shelf.replicas())):
         if (record := shelf.newest(task)) is not None:

@@ -212,12 +212,16 @@ class FileRows:
         shared = bool(data.views) and not data.local
         viewed = range(len(data.views)) if test and not self._mixed() else [slot for slot in slots if slot < len(data.views)]
         tests = {slot: self._seen(slot, dataset.test_x, dataset.test_ids) for slot in viewed if shared}
+        empty: Examples | None = None  # one for all slots
         for slot in sorted(slots):
             train, held = self._split(slot, dataset)
             x, y = self._seen(slot, dataset.train_x, dataset.ids) if data.views else dataset.train_x, dataset.train_y
             parts = ((x, y), (tests[slot], dataset.test_y)) if shared else ((x[train], y[train]), (x[held], y[held]))
             for part, rows in zip(("train", "held"), parts, strict=True):
-                self._rows[part, slot] = self._to_device(*rows, slot)
+                if len(rows[1]) or data.views:
+                    self._rows[part, slot] = self._to_device(*rows, slot)
+                else:
+                    self._rows[part, slot] = empty = self._to_device(*rows, slot) if empty is None else empty
             if dataset.ids is not None:
                 ids = dataset.ids[train]
                 order = np.argsort(ids)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -14,6 +15,7 @@ from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_learning.backend.base import OpResult
 from fog_learning.backend.shares_ops import OPS
 from fog_learning.job.sections import JobFile
+from fog_learning.rounds.batching import add_each
 
 
 class SharesBackend:
@@ -38,6 +40,8 @@ class SharesBackend:
         return None
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+        if op == "accumulate_all":
+            return {"sum": add_each(partial(self.run, "accumulate", task), inputs.get("sum"), inputs, numbers)}, {}
         if op not in OPS:
             raise OpError(f"no op {op!r} on shares")
         outputs, gives = OPS[op](task, dict(inputs), dict(numbers))

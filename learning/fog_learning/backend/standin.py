@@ -12,6 +12,7 @@ import math
 import struct
 from array import array
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any, Final
 
 from fog_common.errors import OpError, WireError
@@ -20,6 +21,7 @@ from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_learning.backend import standin_joint
 from fog_learning.job.sections import JobFile
+from fog_learning.rounds.batching import add_each
 from fog_learning.rounds.rating import regression_part
 
 MAGIC: Final = b"standin1"
@@ -122,6 +124,8 @@ class StandinBackend:
             case "accumulate":
                 self._vet(inputs)
                 return {"sum": self._accumulate(inputs, numbers)}, {}
+            case "accumulate_all":
+                return {"sum": add_each(partial(self.run, "accumulate", task), inputs.get("sum"), inputs, numbers)}, {}
             case "mean":
                 total = inputs.get("sum")
                 if not isinstance(total, Value) or total.n <= 0:

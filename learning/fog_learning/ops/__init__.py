@@ -38,6 +38,13 @@ _ROWS: Final = (
         flops=lambda work, numbers: work.batch,
     ),
     Op(name="accumulate", function="fog_learning.ops.average:accumulate", family="average", engine="plain"),
+    Op(
+        name="accumulate_all",
+        function="fog_learning.ops.average:accumulate_all",
+        family="average",
+        engine="plain",
+        flops=lambda work, numbers: touch(work, numbers) * float(numbers["updates"]),
+    ),
     Op(name="mean", function="fog_learning.ops.average:mean", family="average", engine="plain"),
     Op(name="vet", function="fog_learning.ops.vetting:vet", family="average", engine="plain"),
     Op(

@@ -8,7 +8,7 @@ ordinary rounding. A weight moves by at most 2^-33 ≈ 1.2e-10 on its way to the
 
 from __future__ import annotations
 
-from functools import lru_cache
+from functools import lru_cache, partial
 from math import isfinite
 from threading import get_ident
 from typing import Any, Final
@@ -21,6 +21,7 @@ from fog_learning.backend.base import OpResult
 from fog_learning.ops.arrays import Array, Arrays, narrowed, widened
 from fog_learning.ops.row import Arguments
 from fog_learning.ops.vetting import is_finite, require_fit
+from fog_learning.rounds.batching import add_each
 
 COUNT: Final = "#n"
 COUNT_GRID: Final = 2.0**20
@@ -54,6 +55,12 @@ def accumulate(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers
             add_multiple(total[name], tensor, 1.0 if is_sum else n, first)
     total[COUNT] += n
     return {"sum": total}, {"n": float(total[COUNT])}
+
+
+def accumulate_all(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """As `accumulate`, in place, for add0, add1 … with n0, n1 …; updates: their number. The sum is unchanged if one of them does not fit."""
+    batch = add_each(partial(accumulate, backend, task), None, inputs, numbers)
+    return accumulate(backend, task, {"sum": inputs.get("sum"), "add": batch}, {})
 
 
 def add_multiple(total: Array, tensor: Array, n: float, first: bool = False) -> None:

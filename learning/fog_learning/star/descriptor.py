@@ -55,7 +55,7 @@ from fog_learning.star.trainers import Trainers
 
 MESSAGES: Final = (RoundCall, Update, NoUpdate, *rater.MESSAGES)
 SERVER: Final = Role("server", Server, bound="free", light=True, stateful=True, talks_to=("trainer", RATER), casts_to=("trainer",))
-OPS: Final = rows("init", "train", "evaluate", "evaluate_local", "accumulate", "vet", "mean", "combine", "server_opt")
+OPS: Final = rows("init", "train", "evaluate", "evaluate_local", "accumulate", "accumulate_all", "vet", "mean", "combine", "server_opt")
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:

@@ -37,6 +37,7 @@ from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.sections import Stragglers
 from fog_learning.movement.eras import Eras
 from fog_learning.rater.remote import RemoteRating, rated_remotely
+from fog_learning.rounds.batching import UpdateBatches
 from fog_learning.rounds.closing import Closing, stale_weight
 from fog_learning.rounds.conduct import Conduct
 from fog_learning.rounds.ledger import Ledger
@@ -65,6 +66,7 @@ class Server(Machine):
     """Branch of the weights."""
     moments: dict[str, Ref] = field(default_factory=dict)
     sum: Handle | None = None
+    batches: UpdateBatches = field(default_factory=UpdateBatches)
     answers: list[Counted] = field(default_factory=list)
     heard: dict[int, dict[int, bool]] = field(default_factory=dict)
     """round -> slots whose update came, for the open round and the few before it."""
@@ -138,7 +140,12 @@ class Server(Machine):
                 return self._closed(refs, now)
             case Ran(("rated", number), _, numbers):
                 return self._rated(int(number), rated_numbers(numbers))
+            case Ran(("added", _, index, *_)) if self.batches.ended(int(index)):
+                return self._close_if_ready(now)
+            case Failed(("added", _, index)):
+                return self.batches.singly(int(index))
             case Failed(("added", number, index, slot), why):
+                self.batches.ended(int(index))
                 return self._not_added(int(number), int(index), int(slot), why, now)
             case Failed(("mean" | "weights", number)) if number == self.round and not self.mixed and not self._good():
                 self.phase, self.sum = "open", None  # every update of the round was refused
@@ -258,7 +265,7 @@ class Server(Machine):
         self.answers.append(Counted(update.slots, update.examples, update.numbers, update.rating, weights=kept))
         adding: list[Command] = []
         if update.weights is not None and trains:
-            adding = [*self._add_late(), self._add(update, update.examples, len(self.answers) - 1)]
+            adding = [*self._add_late(), *self.batches.add(self._add(update, update.examples, len(self.answers) - 1), len(self.trainers.called))]
         return [*adding, *self._close_if_ready(now)]
 
     def _keep_ahead(self, update: Update) -> list[Command]:
@@ -276,7 +283,7 @@ class Server(Machine):
         self.ahead = [update for update in self.ahead if update.round > self.round]
         return [command for update in ready for command in self._hear(update, now)]
 
-    def _add(self, update: Update, n: float, index: int) -> Command:
+    def _add(self, update: Update, n: float, index: int) -> Run:
         """index: of the answer; -s for an update that is s rounds late."""
         assert self.weights is not None
         assert update.weights is not None
@@ -321,7 +328,7 @@ class Server(Machine):
         have, live = len(self.heard[self.round]), len(self.trainers.called)
         complete = have + len(self.troubled) >= live and all(self._answered(slot) for slot in self.trainers.called.values())
         if self.closing.offer(now, have, live, complete) != "open":
-            return self._close(now)
+            return self.batches.flush() if self.batches.busy else self._close(now)
         if complete and not have and (calls := self.trainers.widen(self._call())):
             return [*calls, *self._alarm()]
         if complete and not have and any(slot not in self.refused for slot in self.trainers.called.values()):
