@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from typing import Any
 
 from msgspec import Struct
 
@@ -49,11 +50,11 @@ def torch_backend(job: JobFile, slots: dict[str, int], roster_size: int, allow_m
     return backend, model_costs(job, backend.models.spec, backend.rows.test_count(), roster_size)
 
 
-def standin_backend(job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, Costs]:
-    """Ops on exact integers instead of tensors, for fault schedules."""
+def standin_backend(job: JobFile, slots: dict[str, int], roster_size: int, **options: Any) -> tuple[Backend, Costs]:
+    """Ops on exact integers instead of tensors, for fault schedules. options: of StandinBackend."""
     from fog_learning.backend.standin import StandinBackend
 
-    backend = StandinBackend(job, slots, roster_size)
+    backend = StandinBackend(job, slots, roster_size, **options)
     return backend, nominal_costs(job, backend.size)
 
 

@@ -25,6 +25,7 @@ class Table:
         """The tasks that this node is told of by name, including those whose node is gone."""
         self._me = me
         self._incarnation = incarnation
+        self._here = [peer for peer in self.peers.values() if peer.node == me.node]
         self._nodes = {peer.node: peer for peer in reversed(self.placement.tasks)}
         self._incarnations = {peer.node: peer.incarnation for peer in self.placement.tasks if peer.live}
 
@@ -73,11 +74,11 @@ class Table:
 
     def of_role(self, role: str) -> list[str]:
         """Tasks of that role on this node."""
-        return [peer.task for peer in self.peers.values() if peer.role == role and peer.node == self._me.node]
+        return [peer.task for peer in self._here if peer.role == role]
 
     def roles(self) -> set[str]:
         """Roles of this node's tasks."""
-        return {peer.role for peer in self.peers.values() if peer.node == self._me.node}
+        return {peer.role for peer in self._here}
 
     def incarnation(self, node: str) -> int:
         """Incarnation of the node's live worker; 0 if it has none."""

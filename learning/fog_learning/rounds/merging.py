@@ -7,6 +7,7 @@
 | mean       | sum                    |                                               | weights | n, bytes      |
 | combine    | like, add0, add1 …     | rule, byzantine, clip, updates, n0 …, without | weights | bytes, median |
 
+`accumulate_all` adds a batch of updates, with inputs as of `combine` (fog_learning.rounds.batching).
 like: the weights that the aggregating task sent out; without: blocks that the updates lack, separated by commas.
 """
 

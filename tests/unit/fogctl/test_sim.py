@@ -58,3 +58,21 @@ def test_progress_is_told_round_by_round_and_changes_nothing(tmp_path: Path, cap
     _, again, _ = run(capsys, "sim", str(job), "--nodes", "2", "--json")
     assert {0, 0.25, 0.5, 0.75, 1} <= set(fractions) and fractions == sorted(fractions)
     assert data_of(again)["log_digest"] == data_of(said)["log_digest"]
+
+
+@pytest.mark.parametrize("parallel", ["1", pytest.param("2", marks=pytest.mark.slow)])
+def test_each_of_several_seeds_is_the_run_that_its_row_names(tmp_path: Path, capsys: pytest.CaptureFixture[str], parallel: str):
+    job = tmp_path / "job.yaml"
+    job.write_text("{name: short, seed: 7, method: {name: fedavg, local_steps: 1}, model: {name: mlp}, train: {rounds: 1}}")
+    typed = ("sim", str(job), "--nodes", "2", "--level", "message")
+    first, second = data_of(run(capsys, *typed, "--seeds", "2", "--parallel", parallel, "--json")[1])["runs"]
+    assert (second["seed"], second["job_seed"], second["links"], second["level"]) == (1, 8, "wifi", "message")
+    assert first["loss"] != second["loss"]
+    _, alone, _ = run(capsys, *typed, "--seed", "1", "--set", "seed=8")
+    assert alone.startswith("simulated, with links wifi at level message:") and second["log_digest"] in alone
+
+
+@pytest.mark.parametrize("options", [("--parallel", "2"), ("--seeds", "2", "--trace", "log.jsonl")])
+def test_options_that_do_not_fit_the_number_of_seeds_are_refused(capsys: pytest.CaptureFixture[str], options: tuple[str, ...]):
+    code, said, _ = run(capsys, "sim", "job.yaml", *options, "--json")
+    assert code == 2 and "--seeds" in said

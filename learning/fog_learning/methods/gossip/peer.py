@@ -207,7 +207,7 @@ class GossipPeer(Alarm, kw_only=True):
 
     def _go_on(self, now: float) -> list[Command]:
         """Go on from the newest round once all peers have announced theirs."""
-        if any(name not in self.here for name in self.peers):
+        if not self.peers.keys() <= self.here.keys():
             return []
         target = max(here.next for here in self.here.values())
         commands: list[Command] = []

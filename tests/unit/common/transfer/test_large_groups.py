@@ -1,0 +1,48 @@
+"""A frame costs an endpoint the same in a group of any size."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from fog_common.transfer.endpoint import TransferLimits
+from fog_common.transfer.pace import PACE, CastPace
+from support.letternet import Net, content
+from support.lines import grown, lines_by_file
+
+LIMITS = TransferLimits(chunk_bytes=4096, inline_bytes=0, window_chunks=2)
+
+
+def round_of(nodes: int) -> Counter[str]:
+    """A cast of five chunks, as many back from each member, then a letter to each at a time of its own."""
+    net = Net()
+    root = net.site("root", limits=LIMITS)
+    members = [net.site(f"n{index}", roles=["trainer"], limits=LIMITS) for index in range(nodes)]
+    with lines_by_file("fog_common/transfer") as lines:
+        root.endpoint.cast(0.0, "hall", "trainer", [each.address for each in members], content("s", "trainer", b"", root.add(bytes(20_000))), "cast")
+        for index, member in enumerate(members, 1):
+            member.endpoint.send(0.0, root.address, content("t", "s", b"", member.add(bytes([index]) * 20_000)), "update")
+        net.run()
+        for index, member in enumerate(members):
+            root.endpoint.send(net.now + index / 1000, member.address, content("s", "t", b""), index)
+            net.pump(root)
+        net.run()
+    assert (len(root.arrived), len(root.acked)) == (nodes, 2 * nodes)
+    assert not (root.endpoint._receiver._underway.sources or root.endpoint._receiver._underway.by_digest)
+    return lines
+
+
+def test_the_work_per_member_does_not_grow_with_the_group():
+    assert grown(round_of(10), round_of(100), 10) == {}
+
+
+@given(st.lists(st.tuples(st.sampled_from("abcdef"), st.none() | st.integers(0, 3), st.sampled_from([2, 2, 2, 3]))))
+def test_a_pace_that_hears_of_every_change_answers_as_if_it_looked_at_all_peers(changes: list[tuple[str, int | None, int]]):
+    pace, lags = CastPace(), dict[str, int | None]()
+    for peer, lag, window in changes:
+        lags[peer] = lag
+        pace.review([peer], lags.get)
+        behind = sorted(each for each in lags.values() if each is not None)
+        assert pace.allows(lags, lags.get, window) == (bool(behind) and behind[max(1, int(PACE * len(behind))) - 1] < window)
