@@ -8,10 +8,8 @@ the site go through the node's own uplink, or, if the site has a bridge, through
 from __future__ import annotations
 
 import random
-import sys
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -25,40 +23,34 @@ from fog_sim.kernel import Kernel
 from fog_sim.lane import Lane, Port
 
 
-class Trie:
+class FilterTable:
     """MQTT topic filters with '+' and their subscribers ('#' is not used)."""
 
     def __init__(self) -> None:
-        self._root: dict[str, Any] = {}
-        """Level -> the levels below it; '' -> the subscribers of the filter that ends here."""
+        self._subscribers: dict[str, dict[Connection, None]] = {}
+        self._wildcards: dict[int, list[tuple[int, ...]]] = {}
+        """Number of levels -> the few sets of places at which such filters have '+'."""
 
     def add(self, filter_: str, who: Connection) -> None:
-        node = self._root
-        for level in filter_.split("/"):
-            node = node.setdefault(sys.intern(level), {})
-        node.setdefault("", {})[who] = None
+        self._subscribers.setdefault(filter_, {})[who] = None
+        levels = filter_.split("/")
+        places, known = tuple(at for at, level in enumerate(levels) if level == "+"), self._wildcards.setdefault(len(levels), [])
+        if places not in known:
+            known.append(places)
 
     def discard(self, filter_: str, who: Connection) -> None:
-        node = self._root
-        for level in filter_.split("/"):
-            if level not in node:
-                return
-            node = node[level]
-        node.get("", {}).pop(who, None)
+        self._subscribers.get(filter_, {}).pop(who, None)
 
     def match(self, topic: str) -> list[Connection]:
-        """Connections with a matching filter, each once, in the order of subscription."""
+        """Connections with a matching filter, each once; those of one filter in the order of subscription."""
         subscribers: dict[Connection, None] = {}
-        nodes = [self._root]
-        for level in topic.split("/"):
-            above, nodes = nodes, []
-            for node in above:
-                if level in node:
-                    nodes.append(node[level])
-                if "+" in node:
-                    nodes.append(node["+"])
-        for node in nodes:
-            subscribers.update(node.get("", ()))
+        levels = topic.split("/")
+        for places in self._wildcards.get(len(levels), ()):
+            pattern = levels.copy()
+            for at in places:
+                pattern[at] = "+"
+            if matching := self._subscribers.get("/".join(pattern)):
+                subscribers |= matching
         return list(subscribers)
 
 
@@ -113,7 +105,7 @@ class Connection:
     def unsubscribe(self, *filters: str) -> None:
         for filter_ in filters:
             self.filters.pop(filter_, None)
-            self.broker.trie.discard(filter_, self)
+            self.broker.filters.discard(filter_, self)
 
     def publish(self, topic: str, payload: bytes | bytearray | memoryview, qos: int = 0, retain: bool = False) -> None:
         if self.online:
@@ -143,7 +135,7 @@ class SimBroker:
 
     def __init__(self, kernel: Kernel, seed: int) -> None:
         self.kernel = kernel
-        self.trie = Trie()
+        self.filters = FilterTable()
         self.up = True
         self.connections: dict[Connection, None] = {}
         self.retained: dict[int, dict[str, bytes]] = {}
@@ -182,7 +174,7 @@ class SimBroker:
         self.kernel.after(wait, attempt)
 
     def subscribe(self, connection: Connection, filter_: str) -> None:
-        self.trie.add(filter_, connection)
+        self.filters.add(filter_, connection)
         site, retained = connection.port.site, self.retained.get(filter_.count("/"), {})
         for topic in retained if "+" in filter_ else [filter_]:
             if topic in retained and _matches(filter_, topic) and site not in self.severed:
@@ -249,7 +241,7 @@ class SimBroker:
         self.frames += 1
         self.on_message(packet.event.topic, packet.event.payload)
         self._count(broker, packet)
-        return self.trie.match(packet.event.topic)
+        return self.filters.match(packet.event.topic)
 
     def _cross(self, site: str, connections: list[Connection], packet: Packet) -> None:
         """Send a message down a site's bridge once, then to each of its connections."""
@@ -288,7 +280,7 @@ class SimBroker:
         was_online, connection.online = connection.online, False
         self.connections.pop(connection, None)
         for filter_ in connection.filters:
-            self.trie.discard(filter_, connection)
+            self.filters.discard(filter_, connection)
         if with_will and was_online and self.up and connection.will is not None and connection.port.site not in self.severed:
             will = connection.will
             self.kernel.after(0.0, lambda: self._route(_packet(will.topic, will.payload), will.retain))

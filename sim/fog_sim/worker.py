@@ -35,8 +35,8 @@ from fog_sim.network import Connection, SimBroker
 
 WORKER_START_S: Final = 0.5
 """Virtual seconds from the start of a process to its preflight, on a node of slowness 1."""
-STIMULI: Final = 4000
-"""Stimuli that all hosts of a job remember together, for debugging."""
+STORY_SLOTS: Final = 64
+"""Slots of the largest job whose hosts remember their last stimuli for debugging; these take much memory."""
 FULL: Final = "[Errno 28] No space left on device"
 
 
@@ -248,8 +248,8 @@ class SimWorker:
             return
         disk = home.disk.view(self.job)
         self.core.on_prepared(now, Prepared(shared.job, shared.backend, disk=disk, shelf=disk.load(), speed=home.speed()))
-        if self.core.host is not None:
-            self.core.host.stimuli.shorten(STIMULI // max(1, desired.placement.slots))
+        if self.core.host is not None and desired.placement.slots > STORY_SLOTS:
+            self.core.host.stimuli.switch_off()
 
     def _next_op(self) -> None:
         """Begin the next op: its values are computed at once, and the core learns of its end after the modelled time."""

@@ -18,6 +18,7 @@ Saves go to the disk one at a time (fog_agent.worker.saving). Reports go to the 
 from __future__ import annotations
 
 from collections.abc import Callable
+from sys import intern
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -81,15 +82,15 @@ class WorkerCore:
         """Filters that the broker refuses on this connection."""
         self._counters: dict[str, float] = {}
         self._roles: dict[str, str] = {}
-        """task -> role, as placed."""
+        """task -> role, as placed here."""
         self._step_s: float | None = None
         """Seconds of one training step, by the last op that trained."""
-        self._rows: dict[str, Op] = {}
-        """Ops of the job's method, by name."""
+        self._rows: tuple[Op, ...] = ()
+        """Ops of the job's method."""
         self._advanced = False
         """See WorkerState.advanced."""
-        self._worked: dict[str, set[int]] = {}
-        """Task -> rounds in which an op of it ended."""
+        self._worked: dict[str, int] = {}
+        """Task -> round in which its first op ended."""
         self._faults = 0
         """Errors of this program that ended neither the job nor the process."""
         self._ops = 0
@@ -132,7 +133,7 @@ class WorkerCore:
     def on_assign(self, now: float, desired: DesiredJob) -> None:
         """The job as the coordinator wants it here."""
         self.desired = desired
-        self._roles |= {peer.task: peer.role for peer in desired.placement.tasks}
+        self._roles |= {peer.task: peer.role for peer in desired.placement.tasks if peer.node == self.setup.node}
         self._live = any(peer.node == self.setup.node and peer.incarnation == self.setup.incarnation for peer in desired.placement.tasks)
         if self.host is not None:
             self._place(now, self.host)
@@ -171,7 +172,7 @@ class WorkerCore:
             return
         self._move("prepared")
         self.host, self._prepared, self._refusals = host, prepared, ()
-        self._rows = {row.name: row for row in method_of(prepared.job).ops}
+        self._rows = method_of(prepared.job).ops
         self._effects.append(Connect(tuple(hosting.inbox(host, setup.fleet))))
         self._place(now, host)
 
@@ -184,15 +185,14 @@ class WorkerCore:
         """The op is done. outputs: its values by name; those of `compute.into` are in the host's refs already. seconds: its duration."""
         self._ops -= 1
         if not self._advanced:
-            rounds = self._worked.setdefault(compute.task, set())
-            rounds.add(self._hosted.rounds().get(compute.task, 0))
-            if len(rounds) > 1:
+            number = self._hosted.rounds().get(compute.task, 0)
+            if self._worked.setdefault(compute.task, number) != number:
                 self._advanced = self._urgent = True
         self._add("op_seconds", seconds)
         self._add(f"op_{compute.op}_seconds", seconds)
         if (role := self._roles.get(compute.task)) is not None:
             self._add(f"role_{role}_seconds", seconds)
-        row = self._rows.get(compute.op)
+        row = next((row for row in self._rows if row.name == compute.op), None)
         if row is not None and (steps := row.steps(compute.numbers)) > 0:
             self._step_s = seconds / steps
         self._hosted.on_ran(now, compute, outputs, {} if row is not None and row.tells in self.setup.withhold else numbers, seconds)
@@ -346,7 +346,7 @@ class WorkerCore:
 
     def _add(self, name: str, by: float) -> None:
         if self.setup.metrics:
-            self._counters[name] = self._counters.get(name, 0) + by
+            self._counters[intern(name)] = self._counters.get(name, 0) + by
 
     # -- reports ---------------------------------------------------------------------------
 

@@ -14,9 +14,9 @@ import msgspec
 from fog_common.runtime.machine import Delivered, Event, Machine
 from fog_common.runtime.saves import decoder_of
 
-LEAST: Final = 8
+LEAST: Final = 2
 """Events between two copies, at least."""
-BYTES_PER_EVENT: Final = 64
+BYTES_PER_EVENT: Final = 256
 """Bytes of a copy that one more event is worth."""
 MESSAGE_BYTES: Final = 4 << 20
 """Of messages between two copies, at most, or as many as the copy has."""

@@ -8,15 +8,16 @@ from typing import Any, Final
 
 KEPT: Final = 200
 """Number of stimuli that are remembered."""
+_NONE: Final[deque[Any]] = deque(maxlen=0)
 
 
 class Stimuli:
     def __init__(self) -> None:
         self._log: deque[tuple[float, str, str, Any]] = deque(maxlen=KEPT)
 
-    def shorten(self, most: int) -> None:
-        """Remember no more than so many."""
-        self._log = deque(self._log, min(most, KEPT))
+    def switch_off(self) -> None:
+        """Remember nothing."""
+        self._log = _NONE
 
     def note(self, now: float, kind: str, task: str, detail: Any = "") -> None:
         """Remember a stimulus. task: '' if it concerns all tasks. detail: turned into text only by story()."""

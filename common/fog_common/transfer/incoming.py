@@ -136,8 +136,8 @@ class Source:
         self.finished: dict[int, None] = {}
         self.news: dict[tuple[str, int], None] = {}
         self.dirty: dict[int, None] = {}
-        self.busy: set[tuple[str, int]] = set()
-        self.lost: set[tuple[str, int]] = set()
+        self.busy: dict[tuple[str, int], None] = {}
+        self.lost: dict[tuple[str, int], None] = {}
         self.count = 0
         """Frames since the last ack."""
         self.flush = False
@@ -215,7 +215,7 @@ class Source:
     def shed(self) -> None:
         """Drop all letters that wait for blobs, and tell the peer if it comes back. What was accepted stays known."""
         self.dirty.update(dict.fromkeys(self.assemblies))
-        self.lost |= {(stream, seq) for stream, memory in self.streams.items() for seq in memory.waiting}
+        self.lost |= {(stream, seq): None for stream, memory in self.streams.items() for seq in memory.waiting}
         for name in self.lost:
             self.news[name] = None
             self.drop(*name)

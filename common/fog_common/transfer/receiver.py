@@ -123,7 +123,7 @@ class Receiver:
             self._reject(route.sender, why)
             source.flush = True
             if why == "full":
-                source.busy.add(name)
+                source.busy[name] = None
             else:
                 source.drop(*name)
                 memory.refused[seq] = LetterRefusal(offer.view, why)
@@ -211,7 +211,7 @@ class Receiver:
 
     def postpone(self, letter: Letter) -> None:
         if (found := self._parked(letter)) is not None:
-            found[0].busy.add((letter.id[1], letter.id[2]))
+            found[0].busy[letter.id[1], letter.id[2]] = None
             self._tell(*found, letter)
 
     def _parked(self, letter: Letter) -> tuple[Source, Memory] | None:
