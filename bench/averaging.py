@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import json
 import statistics
+import subprocess
+import sys
 import time
 from collections.abc import Callable
 from typing import Any, Final
 
 import numpy as np
-import torch
 
-from fog_learning.backend.torch import TorchBackend
+from fog_common.program.child import environment
+from fog_learning.backend.plain import PlainBackend
 from fog_learning.job.reading import job_from
-from fog_learning.ops.values import Weights
+from fog_learning.ops.arrays import Arrays
 
 SIZES: Final = (1_000_000, 4_000_000, 16_000_000)
 """Parameters: the model of the round bench, and up to 64 MB."""
@@ -25,6 +28,11 @@ def measure() -> dict[str, Any]:
     Medians of interleaved runs, in seconds of the thread's own processor time: both are one thread's work, and what other processes
     take of the machine meanwhile would otherwise count for the longer one only.
     """
+    one_thread = environment(OPENBLAS_NUM_THREADS="1")  # as in a worker; numpy reads it when it is imported
+    return dict(json.loads(subprocess.check_output([sys.executable, __file__], env=one_thread)))
+
+
+def _worst() -> dict[str, Any]:
     ratios = {parameters: _ratio(parameters) for parameters in SIZES}
     worst = min(SIZES, key=lambda parameters: ratios[parameters]["value"])
     parts = {f"ratio_{parameters // 1_000_000}m": entry["value"] for parameters, entry in ratios.items()}
@@ -33,12 +41,12 @@ def measure() -> dict[str, Any]:
 
 def _ratio(parameters: int) -> dict[str, float]:
     job = job_from({"name": "bench", "method": {"name": "fedavg"}, "model": {"name": "mlp", "hidden": [963, 963]}, "data": {"name": "digits"}})
-    bench = TorchBackend(job, {}, 1, threads=1)
+    bench = PlainBackend(job, {}, 1)
     dice = np.random.default_rng(0)
     a, b = (dice.standard_normal(parameters, dtype=np.float32) for _ in range(2))
-    update = Weights({"w": torch.from_numpy(dice.standard_normal(parameters, dtype=np.float32))})
+    update = Arrays({"w": dice.standard_normal(parameters, dtype=np.float32)})
     total = bench.run("accumulate", "bench", {"add": update}, {"n": 100})[0]["sum"]
-    like = Weights({"w": torch.zeros(parameters)})
+    like = Arrays({"w": np.zeros(parameters, np.float32)})
     ours, theirs = [], []
     for _ in range(REPEATS):
         theirs.append(_seconds(lambda: np.add(a, b, out=a)))
@@ -52,3 +60,7 @@ def _seconds(action: Callable[[], object]) -> float:
     began = time.thread_time()
     action()
     return time.thread_time() - began
+
+
+if __name__ == "__main__":
+    json.dump(_worst(), sys.stdout)

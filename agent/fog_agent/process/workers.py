@@ -26,6 +26,7 @@ from msgspec import Struct
 from fog_agent.config import AgentConfig
 from fog_agent.node.logfile import LINE_BYTES, LogFile
 from fog_agent.node.probes import memory_bytes
+from fog_agent.process import tether
 from fog_agent.process.forked import Forked
 from fog_agent.process.warm import WarmSpawner
 from fog_agent.supervised import exit_reason
@@ -285,7 +286,7 @@ class _Worker:
 def _subprocess(command: list[str], sock: socket.socket, log_fd: int) -> Process:
     """Start a worker in a session of its own, so that Ctrl-C in a terminal reaches only the daemon, which ends its workers in order."""
     fd = sock.fileno()
-    tied = [sys.executable, "-m", "fog_agent.process.tether", str(os.getpid()), *command, "--fd", str(fd)]
+    tied = [sys.executable, "-IS", tether.__file__, str(os.getpid()), *command, "--fd", str(fd)]  # it needs the standard library only
     return subprocess.Popen(tied, stdin=subprocess.DEVNULL, stdout=log_fd, stderr=log_fd, env=environment(), pass_fds=(fd,), start_new_session=True)
 
 

@@ -1,4 +1,4 @@
-"""A blob on its way in, hashed meanwhile. It takes at most twice the bytes that have arrived, whatever was announced and in whatever order they come."""
+"""A blob on its way in, hashed meanwhile. It takes at most three times the bytes that have arrived, whatever was announced and in whatever order they come."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fog_common.errors import WireError
 from fog_common.transfer.frames import BlobPart, is_hash
 
 WHOLE_BYTES: Final = 8 << 20
-"""Shorter blobs get their whole buffer once half of them has come, which leaves few holes in the heap; that of a longer one grows."""
+"""Shorter blobs get their whole buffer once a third of them has come, which leaves few holes in the heap; that of a longer one grows."""
 
 
 class Assembly:
@@ -84,7 +84,7 @@ class Assembly:
                 self.buffer += content
             elif self.buffer:
                 self._write(self.prefix, content)
-            elif 2 * end + self.credit_bytes < self.size:
+            elif 3 * end + self.credit_bytes < self.size:
                 self.pieces.append(content)
             else:
                 self.buffer = bytearray(self.size)

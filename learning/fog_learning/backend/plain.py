@@ -92,7 +92,9 @@ class PlainBackend:
         """Made anew each time, since a job asks once."""
         stored = self._stored
         drawn = stored.arrays if stored is not None and "import" in self._job.model else first_weights(self._spec, seed=self._job.seed)
-        state = Arrays({name: np.asarray(array, self.dtype_of(name)) for name, array in drawn.items()}, frozen=True)
+        state = Arrays.packed({name: (self.dtype_of(name), array.shape) for name, array in drawn.items()})
+        for name, array in drawn.items():
+            state[name][...] = array
         return state if stored is None else fitted(self._job.model["weights"], stored, state, self._name, self.untrained)
 
     def dtype_of(self, name: str) -> np.dtype[Any]:

@@ -19,6 +19,7 @@ from fog_common.errors import OpError
 from fog_learning.backend.arrays import ArrayBackend
 from fog_learning.backend.base import OpResult
 from fog_learning.ops.arrays import Array, Arrays, narrowed, widened
+from fog_learning.ops.axpy import axpy
 from fog_learning.ops.row import Arguments
 from fog_learning.ops.vetting import is_finite, require_fit
 from fog_learning.rounds.batching import add_each
@@ -28,7 +29,7 @@ COUNT_GRID: Final = 2.0**20
 """Steps per 1, for n: that of a late update is a fraction, and on this grid Σ n is exact in every order."""
 GRID: Final = 2.0**32
 """Steps per 1, for weights."""
-BLOCK: Final = 65_536
+BLOCK: Final = 131_072
 """Values at a time: a block in float64 stays in the cache between its passes. Measured with 16 Ki to 256 Ki values."""
 
 
@@ -66,10 +67,14 @@ def accumulate_all(backend: ArrayBackend, task: str, inputs: dict[str, Any], num
 def add_multiple(total: Array, tensor: Array, n: float, first: bool = False) -> None:
     """total += n · tensor; first: total = n · tensor. total: contiguous float64. A fractional n leaves the grid: its products are put back on it."""
     totals, flat = total.reshape(-1), tensor.reshape(-1)
+    exact = tensor.dtype == np.float32 and n == int(n) < 2**29  # 24 bits times 29 fit into float64
     for at in range(0, len(flat), BLOCK):
         sums, part = totals[at : at + BLOCK], flat[at : at + BLOCK]
         product = sums if first else _scratch(get_ident())[: len(part)]
         product[:] = part
+        if exact and not first:
+            axpy(n, product, sums)
+            continue
         if n == int(n):
             product *= n
         else:

@@ -82,12 +82,12 @@ def test_a_blob_grows_with_what_arrives() -> None:
     assert growing.content() == b"".join(bytes([index]) * (1 << 18) for index in range(64))
 
 
-def test_a_short_blob_takes_at_most_twice_what_has_arrived() -> None:
+def test_a_short_blob_takes_at_most_three_times_what_has_arrived() -> None:
     whole = b"".join(bytes([index]) * (1 << 18) for index in range(9))[:-5]
     short = Assembly(BlobPart(DIGEST, len(whole), 1, 1 << 18), 0.0)
     for index in (8, 1, 0, *range(2, 8)):
         short.add(index, memoryview(whole)[index << 18 :][: 1 << 18])
-        assert len(short.buffer) + sum(map(len, short.pieces)) <= 2 * (short.prefix << 18)
+        assert len(short.buffer) + sum(map(len, short.pieces)) <= 3 * (short.prefix << 18)
     assert short.content() == whole
 
 
