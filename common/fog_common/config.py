@@ -18,7 +18,6 @@ from pathlib import Path as FilePath
 from typing import Any, Final, NoReturn, TypeVar
 
 import msgspec
-import yaml
 
 from fog_common.errors import ConfigError
 from fog_common.mismatch import Path, describe, problems, shown, suggest
@@ -171,6 +170,8 @@ class _Composer:
         self.lines: dict[Path, int] = {}
 
     def compose(self, text: str) -> Document:
+        import yaml  # a worker reads no file, and is smaller without it
+
         try:
             events = yaml.parse(text, Loader=yaml.SafeLoader)
             root = self._document(events)
@@ -185,6 +186,8 @@ class _Composer:
         return Document(root, self.source, self.lines)
 
     def _document(self, events: Iterator[Any]) -> dict[str, Any]:
+        import yaml
+
         root: Any = None
         documents = 0
         for event in events:
@@ -204,6 +207,8 @@ class _Composer:
         return root  # type: ignore[no-any-return]
 
     def _value(self, event: Any, events: Iterator[Any], path: Path) -> Any:
+        import yaml
+
         self._plain(event)
         self.lines.setdefault(path, event.start_mark.line + 1)
         if len(path) > MAX_DEPTH:
@@ -226,6 +231,8 @@ class _Composer:
         return mapping
 
     def _key(self, event: Any) -> str:
+        import yaml
+
         self._plain(event)
         if not isinstance(event, yaml.ScalarEvent):
             raise self._error(event.start_mark, f"a key must be text, got {self._kind(event)}")
@@ -254,6 +261,8 @@ class _Composer:
 
     def _plain(self, event: Any) -> None:
         """Refuse aliases, anchors and tags. Their text is not shown: it may be a password without quotes."""
+        import yaml
+
         if isinstance(event, yaml.AliasEvent):
             raise self._error(event.start_mark, "aliases (*…) are not allowed; write the value out, or in quotes")
         if event.anchor is not None:
@@ -263,6 +272,8 @@ class _Composer:
 
     @staticmethod
     def _kind(event: Any) -> str:
+        import yaml
+
         if isinstance(event, yaml.ScalarEvent):
             return "nothing" if event.implicit[0] and event.value in ("", "~", "null") else f"the text {shown(event.value)}"
         return "a list" if isinstance(event, yaml.SequenceStartEvent) else "a mapping"

@@ -15,7 +15,7 @@ from fog_learning.ops.arrays import Array
 def axpy(a: float, x: Array, y: Array) -> None:
     """x, y: flat, of one length; x may be overwritten. The result is the same with every build if the products are exact."""
     if len(x) == len(y) >= 4096 and x.dtype == y.dtype == np.float64 and x.flags.carray and y.flags.carray and (daxpy := _daxpy()) is not None:
-        daxpy(len(x), a, ctypes.c_double.from_buffer(x), 1, ctypes.c_double.from_buffer(y), 1)
+        daxpy(len(x), a, ctypes.c_double.from_buffer(x.data), 1, ctypes.c_double.from_buffer(y.data), 1)
     else:
         np.add(y, np.multiply(x, a, out=x), out=y)
 
