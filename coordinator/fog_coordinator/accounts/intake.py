@@ -103,9 +103,9 @@ class Intake:
 
     def _without_obsolete(self, node: Node, beat: Heartbeat) -> Heartbeat:
         """The heartbeat without workers of removed jobs. A node that has none and has applied its Desired has deleted their files."""
-        workers = tuple(worker for worker in beat.workers if not self._docket.desk.is_obsolete(node, worker))
+        workers = [worker for worker in beat.workers if not self._docket.desk.is_obsolete(node, worker)]
         if len(workers) < len(beat.workers):
-            return replace(beat, workers=workers)
+            return replace(beat, workers=tuple(workers))
         if node.removed and node.told is not None and node.desired_heard == node.number:
             node.removed = {}
             self._docket.out.write(node.row())

@@ -88,10 +88,9 @@ class Docket:
         """Send the node its Desired, if that is due."""
         if (tell := self.desk.tell(now, node)) is not None:
             self.out.emit(tell)
-        if self.desk.lags(node):
             self._unconfirmed[node.node] = None
-        else:
-            self._unconfirmed.pop(node.node, None)
+        elif node.node in self._unconfirmed and not self.desk.lags(node):
+            del self._unconfirmed[node.node]
 
     def tell_changed(self, now: float) -> None:
         """Send every Desired that has changed."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import gc
 import logging
 import secrets
 import sys
@@ -38,8 +37,6 @@ log = logging.getLogger(__name__)
 
 GATHER_S: Final = 0.02
 """Heartbeats within this time are read together: waking up for one costs more than handling it."""
-YOUNG_OBJECTS: Final = 50_000
-"""New objects between two runs of the garbage collector; with Python's 700, a scrape walks through the whole state several times."""
 
 app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False, help="The coordinator of a foglearn fleet.")
 File = Annotated[Path | None, typer.Option("--config", metavar="FILE", help="Configuration file; without it, all defaults.")]
@@ -93,7 +90,6 @@ def check(config: File = None, broker: Broker = None, fleet: Fleet = None, state
 def serve(config: CoordinatorConfig) -> int:
     """The service, until SIGTERM."""
     log_to_stderr(config.log_level, "coordinator")
-    gc.set_threshold(YOUNG_OBJECTS)
     inbox: Inbox[Item] = Inbox()
     stop_on_signals(inbox.put)
     METHODS.allow(config.methods)

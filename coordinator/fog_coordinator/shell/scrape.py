@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import queue
 import time
@@ -60,6 +61,7 @@ class Scrapes:
         return Pages(host, port, {"/metrics": self.metrics, "/healthz": self.healthz, "/readyz": self.readyz}, "metrics")
 
     def metrics(self) -> Page:
+        gc.disable()  # the samples are many short-lived tuples, for which the collector would walk through the whole state
         try:
             return Page(200, self._exposition.text(), CONTENT_TYPE)
         except _NoAnswer as problem:
@@ -67,6 +69,8 @@ class Scrapes:
         except (KeyError, ValueError) as error:
             log.exception("the metrics cannot be written")
             return Page(500, f"the metrics cannot be written: {error}\n".encode())
+        finally:
+            gc.enable()
 
     def healthz(self) -> Page:
         """Is the process alive and its loop running?"""
