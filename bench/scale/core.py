@@ -40,7 +40,7 @@ def costs(nodes: int, method: str) -> dict[str, float]:
         "from then until all train, s": cpu_s(fleet.until_training),
         "heartbeat in the job, µs": heartbeat_us(),
         "re-announcement with its presence and heartbeat, ms": 1e3 * cpu_s(reconnect) / len(fleet.agents),
-        "answer to `nodes`, s": cpu_s(lambda: fleet.ask("node.list")),
+        "answer to `node list`, s": cpu_s(lambda: fleet.ask("node.list")),
         "answer to `job status`, s": cpu_s(lambda: fleet.ask("job.status", job=JOB)),
         "end of the job, s": cpu_s(fleet.finish),
     }

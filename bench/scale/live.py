@@ -113,7 +113,7 @@ def idle(nodes: int, method: str) -> dict[str, float]:
         return {
             "all online, s": live.seconds_until(live.all_online),
             **live.steady(),
-            "`fogctl nodes`, s": live.fogctl_s("nodes"),
+            "`fogctl node list`, s": live.fogctl_s("node", "list"),
             "all online after kill -9, s": live.restart(),
         }
 

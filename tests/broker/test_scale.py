@@ -15,6 +15,7 @@ def test_a_swarm_starts_a_job_and_outlives_the_coordinator(nodes: int):
     with live_fleet(nodes) as live:
         live.seconds_until(live.all_online)
         live.start_job("fedavg")
+        live.fogctl_s("node", "list")
         live.restart()
         assert all(agent.training for agent in live.swarm.agents)
         assert "dropped" not in live.fleet.log("broker")
