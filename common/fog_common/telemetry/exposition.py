@@ -1,26 +1,32 @@
-"""Samples in Prometheus' text format 0.0.4, and the text kept for a moment.
+"""Samples as Prometheus reads them: written by prometheus_client, and the text kept for a moment.
 
-Names, kinds and labels are those of fog_common.telemetry.metrics. prometheus_client checks and escapes every name and label anew for each
-line, which takes over a second for a large fleet; here each is looked at once. Tests read the text with that library and with promtool.
+Imported only by who serves a page: an idle daemon has no use for the library. Names, kinds and labels are those of fog_common.telemetry.metrics.
 """
 
 from __future__ import annotations
 
+import re
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
-from functools import cache
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
 from math import isfinite
-from operator import itemgetter
 from typing import Final
 
-from fog_common.telemetry.metrics import METRICS, Sample, Samples, parts, series_names
+import prometheus_client.samples as written
+from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4, generate_latest
+from prometheus_client.metrics_core import Metric as Family
+from prometheus_client.registry import Collector
+
+from fog_common.telemetry.metrics import METRICS, Metric, Sample, Samples, parts, series_names
 from fog_common.wire.text import printable
 
-CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+CONTENT_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
 KEEP_S: Final = 1.0
 """Readers within this time get the same text."""
+MANY_SERIES: Final = 500
+"""Of one metric. The library takes over a second for the series of 5 000 nodes, so of more than these it writes one line, which is repeated."""
+_PLAIN: Final = re.compile(r"[\w.-]*", re.ASCII)
 _KNOWN: Final = frozenset(series_names())
 
 
@@ -42,35 +48,47 @@ class Exposition:
             return self._text
 
 
-def render(samples: Mapping[str, list[Sample]]) -> bytes:
-    """The text of these samples; errors as of Exposition.text. No `_created` series: they would double the counters."""
+def render(samples: Mapping[str, Sequence[Sample]]) -> bytes:
+    """The text of these samples; errors as of Exposition.text."""
     if unknown := samples.keys() - _KNOWN:
         raise KeyError(f"not in METRICS: {', '.join(sorted(unknown))}")
-    escaped, page = cache(_escaped), []
-    for metric in METRICS:
-        if text := "".join(_lines(name, labels, samples.get(name, ()), escaped) for name, labels in parts(metric)):
-            page.append(f"# HELP {metric.name} {metric.help}\n# TYPE {metric.name} {metric.kind}\n{text}")
-    return "".join(page).encode()
+    return b"".join(_repeated(metric, samples.get(metric.name, ())) or generate_latest(SampleCollector(metric, samples)) for metric in METRICS)
 
 
-def _lines(name: str, labels: tuple[str, ...], series: Sequence[Sample], escaped: Callable[[str], str]) -> str:
-    """All lines of one name, made column by column."""
-    if not series:
-        return ""
+class SampleCollector(Collector):
+    """The family of one metric, if it has samples. No `_created` series: they would double the counters."""
+
+    def __init__(self, metric: Metric, samples: Mapping[str, Sequence[Sample]]) -> None:
+        self._metric, self._samples = metric, samples
+
+    def collect(self) -> Iterator[Family]:
+        metric = self._metric
+        family = Family(metric.name.removesuffix("_total") if metric.kind == "counter" else metric.name, metric.help, metric.kind)
+        for name, labels in parts(metric):
+            family.samples.extend(_lines(name, labels, self._samples.get(name, ())))
+        if family.samples:
+            yield family
+
+
+def _lines(name: str, labels: tuple[str, ...], series: Sequence[Sample]) -> Iterator[written.Sample]:
+    size, told = len(labels), set[tuple[str, ...]]()
+    for values, value in series:
+        if len(values) != size:
+            raise ValueError(f"{name} has labels {labels}, got {values}")
+        shown = tuple(map(printable, values))
+        if shown not in told:  # two names that differ in what is hidden would spoil the whole page
+            told.add(shown)
+            yield written.Sample(name, dict(zip(labels, shown, strict=True)), value)
+
+
+def _repeated(metric: Metric, series: Sequence[Sample]) -> bytes:
+    """The text of many series, after the pattern of a line of the library; b'' if they are few, or need any escaping."""
     numbers = dict(series)
-    if set(map(len, numbers)) != {len(labels)}:
-        raise ValueError(f"{name} has labels {labels}, got {next(values for values in numbers if len(values) != len(labels))}")
-    words = list(set(chain.from_iterable(numbers)))
-    if list(map(escaped, words)) != words:  # two names that differ in what is hidden become one: twice the same would spoil the whole page
-        numbers = {tuple(map(escaped, values)): value for values, value in series}
-    pairs = ",".join(f'{label}="%s"' for label in sorted(labels))
-    line = f"{name}{{{pairs}}} %r\n" if labels else f"{name} %r\n"
-    columns = [map(itemgetter(labels.index(label)), numbers) for label in sorted(labels)]
-    text = "".join(map(line.__mod__, zip(*columns, map(float, numbers.values()), strict=True)))
-    if all(map(isfinite, numbers.values())):
-        return text
-    return text.replace(" nan\n", " NaN\n").replace(" inf\n", " +Inf\n").replace(" -inf\n", " -Inf\n")
-
-
-def _escaped(value: str) -> str:
-    return printable(value).replace("\\", r"\\").replace('"', r"\"")
+    if len(numbers) <= MANY_SERIES or set(map(len, numbers)) != {len(metric.labels)}:
+        return b""
+    if not (all(map(isfinite, numbers.values())) and _PLAIN.fullmatch("".join(chain.from_iterable(numbers)))):
+        return b""
+    marks = tuple(f"<{index}>" for index in range(len(metric.labels)))
+    *head, line = generate_latest(SampleCollector(metric, {metric.name: [(marks, 0.0)]})).decode().splitlines(keepends=True)
+    pattern = line.rpartition(" ")[0].translate(str.maketrans({"{": "{{", "}": "}}", "<": "{", ">": "}"}))
+    return "".join([*head, *(f"{pattern.format(*values)} {float(value)!r}\n" for values, value in numbers.items())]).encode()

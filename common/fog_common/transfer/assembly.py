@@ -1,4 +1,8 @@
-"""A blob on its way in, hashed meanwhile. It takes at most three times the bytes that have arrived, whatever was announced and in whatever order they come."""
+"""A blob on its way in, hashed meanwhile.
+
+Whatever was announced, and in whatever order the chunks come, it takes at most three times the bytes that have arrived, plus the size of the
+blob that its sender completed just before (`credit_bytes`).
+"""
 
 from __future__ import annotations
 

@@ -9,7 +9,18 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from fog_common.telemetry.exposition import Exposition, render
-from fog_common.telemetry.metrics import ACK_COUNTERS, ACK_LE, METRICS, Samples, ack_counter, add_histogram, series_names
+from fog_common.telemetry.metrics import (
+    ACK_COUNTERS,
+    ACK_LE,
+    METRICS,
+    NODE_COUNTERS,
+    NODE_GAUGES,
+    Samples,
+    ack_counter,
+    add_histogram,
+    add_node,
+    series_names,
+)
 from support.paths import TESTS
 
 GOLDEN = TESTS / "golden" / "metric_names.txt"
@@ -101,3 +112,13 @@ def test_a_failed_look_is_not_kept():
     with pytest.raises(KeyError):
         exposition.text()
     assert exposition.text().endswith(b"fog_broker_up 1.0\n")
+
+
+@pytest.mark.parametrize(("site", "value"), [("hall-2", 1.5e21), ('a"{0}\\\n', 1.0), ("hall-2", float("inf"))])
+def test_many_series_read_as_if_the_library_had_written_each(monkeypatch: pytest.MonkeyPatch, site: str, value: float):
+    samples: Samples = {}
+    for node in ("pi-1", "pi-2", "pi-2"):
+        add_node(samples, node, site, dict.fromkeys(NODE_GAUGES, value), dict.fromkeys(NODE_COUNTERS, 7))
+    each = list(text_string_to_metric_families(render(samples).decode()))
+    monkeypatch.setattr("fog_common.telemetry.exposition.MANY_SERIES", 1)
+    assert list(text_string_to_metric_families(render(samples).decode())) == each
