@@ -204,7 +204,8 @@ class Stage:
 
     def _place(self, view: int, live: bool) -> None:
         peers = tuple(Peer(task.name, task.role, task.slot, task.name, task.site, task.tier, int(live), view, task.parent) for task in self._tasks)
-        desired = DesiredJob(self.job.name, self.spec, Placement(self.job.name, view, self.root, peers))
+        slots = len({peer.slot for peer in peers if peer.slot >= 0})
+        desired = DesiredJob(self.job.name, self.spec, Placement(self.job.name, view, self.root, peers, slots=slots))
         for worker in self.workers.values():
             worker.assign(desired)
 
