@@ -108,23 +108,24 @@ class RepeatingBackend(ExactBackend):
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        self._results: dict[tuple[str, str], OpResult] = {}
+        self._results: dict[tuple[str, str, bool], OpResult] = {}
         self._runs = 0
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-        if (op, task) not in self._results:
+        kind = op, task, "defer" in numbers  # a deferred step has other outputs
+        if kind not in self._results:
             outputs, said = super().run(op, task, inputs, {**numbers, "steps": 1} if "steps" in numbers else numbers)
             copies = {
                 name: Weights({key: tensor.detach().clone() for key, tensor in value.items()}) if isinstance(value, Weights) else value
                 for name, value in outputs.items()
             }
-            self._results[op, task] = copies, said
-        outputs, said = self._results[op, task]
+            self._results[kind] = copies, said
+        outputs, said = self._results[kind]
         self._runs += 1
         for value in outputs.values():
             floats = [tensor for tensor in value.values() if tensor.is_floating_point() and tensor.dim()] if isinstance(value, Weights) else []
             if floats:
-                floats[0].view(-1)[0] = self._runs
+                floats[0][(0,) * floats[0].dim()] = self._runs
         return outputs, said
 
 
