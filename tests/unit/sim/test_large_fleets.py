@@ -9,7 +9,6 @@ from functools import partial
 from typing import Any
 
 import pytest
-from bench import sim_scale
 
 from fog_common.errors import TimedOut
 from fog_common.wire import messages
@@ -98,4 +97,6 @@ def test_the_start_waits_for_nodes_on_slow_links():
 
 @pytest.mark.slow
 def test_a_thousand_nodes_train_in_400_mb():
+    from bench import sim_scale
+
     assert sim_scale.in_fresh_process(1000, 5, "torch")["peak_mb"] <= 400
