@@ -90,5 +90,5 @@ def _repeated(metric: Metric, series: Sequence[Sample]) -> bytes:
         return b""
     marks = tuple(f"<{index}>" for index in range(len(metric.labels)))
     *head, line = generate_latest(SampleCollector(metric, {metric.name: [(marks, 0.0)]})).decode().splitlines(keepends=True)
-    pattern = line.rpartition(" ")[0].translate(str.maketrans({"{": "{{", "}": "}}", "<": "{", ">": "}"}))
+    pattern = line.rpartition(" ")[0].replace("{", "{{").replace("}", "}}").replace("<", "{").replace(">", "}")
     return "".join([*head, *(f"{pattern.format(*values)} {float(value)!r}\n" for values, value in numbers.items())]).encode()
