@@ -114,8 +114,7 @@ class Models:
         if (tensors := self._tensors.get(module)) is None:
             tensors = ModuleTensors(module.state_dict(), {name: each for name, each in module.named_parameters() if each.requires_grad})
             if not self.spec.factory and module in self._modules.values():
-                dense = DenseNetwork.of(module) if self._job.loss == "cross_entropy" else None
-                tensors = self._tensors[module] = tensors._replace(dense=dense)
+                tensors = self._tensors[module] = tensors._replace(dense=DenseNetwork.of(module))
         return tensors
 
     def training(self) -> nn.Module:

@@ -11,10 +11,12 @@ from torch import Tensor, nn
 
 from fog_common.errors import OpError
 from fog_learning.backend.base import OpResult
+from fog_learning.backend.dense import DenseNetwork
 from fog_learning.backend.rows import RowSource
 from fog_learning.backend.tensors import TensorBackend
 from fog_learning.ops.arrays import TRACE, blocks_of
 from fog_learning.ops.average import on_grid
+from fog_learning.ops.losses import LOSSES
 from fog_learning.ops.optimise import STEPS, update
 from fog_learning.ops.row import Arguments
 from fog_learning.ops.sharing import SharedRows
@@ -38,7 +40,7 @@ def train(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
     backend.models.load(module, inputs.get("own"), inputs["weights"])
     source = SharedRows(backend, inputs["shared"]) if "shared" in inputs else None
     batches = _seeded(backend, slot, range(first, first + steps), source)
-    with torch.inference_mode(backend.models.tensors(module).dense is not None):
+    with torch.inference_mode(_dense(backend, module) is not None):
         loss = descend(backend, module, batches, lr, prox_mu=float(numbers.get("prox_mu", 0.0)), correction=correction)
     weights = backend.models.weights_of(module)
     arrays, trained = on_grid(as_arrays(weights)), backend.models.tensors(module).trained
@@ -77,6 +79,11 @@ def _seeded(backend: TensorBackend, slot: int, steps: range, source: RowSource |
         yield batch
 
 
+def _dense(backend: TensorBackend, module: nn.Module) -> DenseNetwork | None:
+    """The module without a graph, if it is dense and the backend's loss is the one that this computes."""
+    return backend.models.tensors(module).dense if backend.loss is LOSSES["cross_entropy"] else None
+
+
 def descend(
     backend: TensorBackend,
     module: nn.Module,
@@ -88,8 +95,7 @@ def descend(
 ) -> float:
     """Train `module` in place, a step for each batch; the mean of their losses, 0 without any. opt: state of the optimiser that goes on, in place;
     None: it begins anew."""
-    _, trained, dense = backend.models.tensors(module)
-    named = trained.items()
+    named, dense = backend.models.tensors(module).trained.items(), _dense(backend, module)
     parameters = [parameter for _, parameter in named]
     anchor = [parameter.detach().clone() for parameter in parameters] if prox_mu else []
     state, before, count = Weights() if opt is None else opt, 0 if opt is None else int(opt[STEPS]), 0

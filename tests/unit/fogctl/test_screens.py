@@ -91,7 +91,7 @@ def catalogue(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Commands without a coordinator; findings that depend on the machine are given."""
-    terminal.type("validate digits.yaml")
+    terminal.type("validate digits.yaml", "models init digits.yaml first.safetensors")
     terminal.type("validate typo.yaml", code=2)
     monkeypatch.setattr("fog_sim.costs.torch_backend", backend)
     monkeypatch.setattr("fogctl.verbs.broker._enterable", lambda folder: None)

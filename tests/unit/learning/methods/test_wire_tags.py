@@ -9,10 +9,10 @@ from fog_common.wire import messages
 from fog_learning.methods import METHODS
 
 TAGS = {
-    "fedavg": "Round Update Trouble Given Shared",
-    "fog": "Call Lacking Pass Passed Unserved Ready Update Trouble Links Settled More Pull Stuck Share Parcel Used Report Flows Given Shared",
-    "network_aware": "Round Update Trouble Parcel Used Report Flows",
-    "gossip": "Here Silent Model Share Report Trouble Ask Told",
+    "fedavg": "Round Update Trouble RateModel ModelRated Given Shared",
+    "fog": "Call Lacking Pass Passed Unserved Ready Update Trouble Links Settled More Pull Stuck Share Parcel Used Report Flows Given Shared RateModel ModelRated",
+    "network_aware": "Round Update Trouble RateModel ModelRated Parcel Used Report Flows",
+    "gossip": "Here Silent Model Share Report Trouble Ask Told RateModel ModelRated",
     "fcddt": "Step Go Rows Features Heads Cut Local Trouble",
     "centralized": "Ask Samples Trouble",
     "fpl": "Return Here Begin Forward Backward Parameters MeanBranch Trouble",
