@@ -43,6 +43,7 @@ class Hosted:
         "endpoint",
         "faults",
         "fetches",
+        "foreseen",
         "gate",
         "history_seen",
         "incarnation",
@@ -113,6 +114,8 @@ class Hosted:
         """(task, label) -> record on its way to the disk."""
         self.undone: list[Record] = []
         """Saves on their way to the disk that a Rewind has undone."""
+        self.foreseen: dict[str, set[str]] = {}
+        """Task whose Saves are copied here -> blobs of its newest letter with any. They stay in memory: its next copy probably names them."""
         self.replica_letters: dict[tuple[str, int], Letter] = {}
         """(task, label) -> letter with a copy that is on its way to the disk."""
         self.queue: deque[tuple[str, int, Event]] = deque()

@@ -103,6 +103,8 @@ class Inbound:
             hosted.refuse(letter, "no_consent")
             return
         hosted.endpoint.accept(letter)
+        if content.blobs and hosted.table.keeps(content.sender):
+            hosted.foreseen[content.sender] = {meta.digest for meta in content.blobs}
         for target in targets:
             hosted.post(target, Delivered(content.sender, message))
 

@@ -30,4 +30,6 @@ def sweep(hosted: Hosted) -> None:
         digests |= {meta.digest for meta in letter.content.blobs}
     for saving in [record.digests() for record in (*hosted.persisting.values(), *hosted.undone)]:
         digests |= saving
+    hosted.foreseen = {task: named for task, named in hosted.foreseen.items() if hosted.table.keeps(task)}
+    digests.update(*hosted.foreseen.values())
     hosted.refs.sweep(handles, digests, len(hosted.table.peers))

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import pytest
+from blake3 import blake3
+from msgspec.structs import replace
 
 from fog_agent.worker.rally import _host
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.host import Host
+from fog_common.runtime.sweep import sweep
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire import topics
+from fog_common.wire.messages import DesiredJob
 
 
 def carry(sender: Host, receiver: Host) -> int:
@@ -25,3 +29,15 @@ def test_a_message_is_one_letter_and_one_acknowledgement(size_bytes: int, chunks
     ping.on_ran(0.0, compute, {"blob": bytes(size_bytes)}, {})
     assert (carry(ping, pong), carry(pong, ping), carry(ping, pong)) == (1 + chunks, 1, 0)
     assert not ping.mail.under_way("ping")
+
+
+@pytest.mark.parametrize("buddy", [False, True])
+def test_a_buddy_keeps_the_newest_bytes_of_a_task_for_the_copy_of_its_save(buddy: bool):
+    ping, pong = _host("ping"), _host("pong")
+    for host in (ping, pong):
+        host.on_placement(0.0, DesiredJob("rally", {}, replace(host.table.placement, view=2, buddies={"ping": "pong"} if buddy else {})))
+    ping.on_ran(0.0, next(effect for effect in ping.take() if isinstance(effect, Compute)), {"blob": b"model"}, {})
+    carry(ping, pong)
+    pong.on_ran(0.0, next(effect for effect in pong.take() if isinstance(effect, Compute)), {"blob": b"update"}, {})
+    sweep(pong._hosted)
+    assert (blake3(b"model").hexdigest() in pong.refs.blobs) == buddy
