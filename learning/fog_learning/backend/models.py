@@ -28,7 +28,7 @@ class ModuleTensors(NamedTuple):
     trained: dict[str, Tensor]
     """The parameters that get gradients."""
     dense: DenseNetwork | None = None
-    """A shorter way to the gradients of the job's loss, if the module has one."""
+    """A shorter way to the gradients of the cross entropy, if the module has one."""
 
 
 class Models:
