@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import shutil
 import signal
 import subprocess
 import time
@@ -230,17 +231,29 @@ class ChaosFleet(LocalFleet):
 
     def _fill(self, folder: Path) -> None:
         if self.small_disks:
+            self._pin(folder)
             with contextlib.suppress(OSError), open(folder / "ballast", "ab", buffering=0) as file:
                 while True:
                     file.write(bytes(4096))
+            self._pin(folder)
         else:
             for path in [folder, *folder.rglob("*")]:
                 if path.is_dir():
                     path.chmod(0o500)
 
+    @staticmethod
+    def _pin(folder: Path) -> None:
+        """Give each file of a job a second name, as a backup does: otherwise Saves go on in the room of older ones, and none is refused."""
+        (folder / "pinned").mkdir(exist_ok=True)
+        for parent, _, names in os.walk(folder / "jobs"):
+            for path in (Path(parent, name) for name in names):
+                with contextlib.suppress(OSError):
+                    os.link(path, folder / "pinned" / str(path.stat().st_ino))
+
     def _empty(self, folder: Path) -> None:
         if self.small_disks:
             (folder / "ballast").unlink(missing_ok=True)
+            shutil.rmtree(folder / "pinned", ignore_errors=True)
         else:
             for path in [folder, *folder.rglob("*")]:
                 if path.is_dir():

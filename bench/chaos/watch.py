@@ -60,13 +60,13 @@ class Watch:
         now = time.monotonic()
         for node, folder in self._folders.items():
             try:
-                entries = [(int(Path(entry.name).stem), entry.inode()) for entry in os.scandir(folder) if entry.name.endswith(".save")]
+                entries = [(int(Path(entry.name).stem), entry.stat().st_mtime_ns) for entry in os.scandir(folder) if entry.name.endswith(".save")]
             except (OSError, ValueError):
                 continue
-            for label, inode in sorted(entries):
-                if (node, label, inode) in self._seen:
+            for label, written_ns in sorted(entries):
+                if (node, label, written_ns) in self._seen:
                     continue
-                self._seen.add((node, label, inode))
+                self._seen.add((node, label, written_ns))
                 with contextlib.suppress(FileNotFoundError):
                     content = (label, blake3((folder / f"{label}.save").read_bytes()).digest())
                     if content not in self._contents:  # else it is a copy that another node was given

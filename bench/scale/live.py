@@ -97,9 +97,10 @@ class LiveFleet:
 def live_fleet(nodes: int) -> Iterator[LiveFleet]:
     """The coordinator is up, and the agents begin to connect."""
     allow_files(nodes + 100)
+    queue = f"max_queued_messages {max(1000, 4 * nodes)}"
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
-        LocalFleet(Path(folder), 0, broker="mosquitto", backend="standin", start_agents=False) as fleet,
+        LocalFleet(Path(folder), 0, broker="mosquitto", backend="standin", start_agents=False, broker_lines=queue) as fleet,
     ):
         with fleet.client(timeout_s=PATIENCE_S) as client:
             client.ask(Ping())

@@ -17,8 +17,8 @@ ITERATIONS: Final = 101
 """Number of iterations of mosquitto_passwd; 192 random bits need no more."""
 QUOTAS: Final = """\
 # What one subscriber that reads slowly, or is away, may keep here; senders keep less than this on their way to it.
-# The coordinator gets up to four messages from every node at once, after a start of either.
-max_queued_messages 20000
+# Beyond 250 nodes, make it four for each node: the coordinator gets so many at once after a start (docs/scale.md).
+max_queued_messages 1000
 max_queued_bytes 268435456
 # foglearn leaves no sessions behind; those of others are removed.
 persistent_client_expiration 1h
@@ -87,8 +87,8 @@ def configuration(host: str, port: int, password_path: str, acl_path: str) -> st
     return f"""\
 # A broker for foglearn. Start: mosquitto -c <this file>. After adding users: kill -HUP <its pid>.
 listener {port} {host}
-# Two or more for each node: enough for 5 000. A service may open 1024 files: beyond 500 nodes, give it LimitNOFILE=16384.
-max_connections 12000
+# Two or more for each node. A service may open 1024 files: raise its LimitNOFILE together with this.
+max_connections 1000
 allow_anonymous false
 password_file {password_path}
 acl_file {acl_path}
