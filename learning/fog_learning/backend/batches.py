@@ -34,7 +34,7 @@ class Batches:
         """The slot's batch at `step` (0, 1, 2 …): x (B, *input_shape), y (B,). source: of rows that came from other nodes.
 
         The rows are shuffled anew for each pass, and the passes are read as one stream: all batches are of one size,
-        min(batch_size, rows), and every row comes once per pass.
+        min(batch_size, rows), and every row comes once per pass. A batch of all rows is not shuffled.
         """
         rows = (source or self._rows).train(slot)
         return rows.take(torch.from_numpy(self._chosen(slot, step, len(rows))).to(self._device.place))
@@ -43,6 +43,10 @@ class Batches:
         """The batches of `at` for these steps; small ones are taken together. row_values: input values of one row."""
         rows = (source or self._rows).train(slot)
         count, many = len(rows), max(1, TOGETHER // (self._job.train.batch_size * row_values))
+        if steps and count <= self._job.train.batch_size:
+            x, y = self.at(slot, steps[0], source)
+            yield from ((x.clone(), y) for _ in steps)  # a module may write to its input
+            return
         for first in range(0, len(steps), many):
             chosen = [self._chosen(slot, step, count) for step in steps[first : first + many]]
             x, y = rows.take(torch.from_numpy(np.concatenate(chosen)).to(self._device.place))
@@ -78,7 +82,9 @@ class Batches:
 
     def _chosen(self, slot: int, step: int, count: int) -> Index:
         """Rows of the batch at `step`, out of so many."""
-        size = min(self._job.train.batch_size, count)
+        size = self._job.train.batch_size
+        if count <= size:
+            return np.arange(count, dtype=np.int64)
         first, chosen = step * size, []
         while size:
             epoch, at = divmod(first, count)

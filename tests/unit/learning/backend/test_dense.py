@@ -36,8 +36,9 @@ def test_a_model_with_other_layers_is_left_to_autograd():
 
 
 @pytest.mark.parametrize("row_values", [64, 3000, 10**6])
-def test_batches_that_are_taken_together_are_those_of_their_steps(row_values: int):
-    batches, steps = backend_of({"name": "mlp"}, 7).batches, range(3, 25)
+@pytest.mark.parametrize("batch", [7, 1000])
+def test_batches_that_are_taken_together_are_those_of_their_steps(row_values: int, batch: int):
+    batches, steps = backend_of({"name": "mlp"}, batch).batches, range(3, 25)
     torch.testing.assert_close(list(batches.over(0, steps, row_values)), [batches.at(0, step) for step in steps], rtol=0, atol=0)
 
 
