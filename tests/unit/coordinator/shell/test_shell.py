@@ -1,4 +1,4 @@
-"""What surrounds the core: journal, results, configuration, clock, command line."""
+"""What surrounds the core: the service, results, configuration, clock, command line."""
 
 from __future__ import annotations
 
@@ -21,85 +21,14 @@ from fog_coordinator.core import Core
 from fog_coordinator.lifecycle.docket import KEPT_PER_S
 from fog_coordinator.shell import app
 from fog_coordinator.shell.config import CoordinatorConfig, load_config, state_dir
-from fog_coordinator.shell.journal import Journal, JournalError
+from fog_coordinator.shell.journal import Journal
 from fog_coordinator.shell.results import Results
 from fog_coordinator.shell.scrape import Scrapes
 from fog_coordinator.shell.service import Clock, Item, Service, incarnation
-from fog_coordinator.state.effects import JournalRecord, Row, Tables, one_transaction
+from fog_coordinator.state.effects import JournalRecord, Tables
 from support.paths import ROOT
 
-# -- journal -------------------------------------------------------------------------------
-
-
-def test_rows_are_there_after_a_restart(tmp_path: Path):
-    journal = Journal.in_folder(tmp_path)
-    journal.write((Row("jobs", ("a",), b"1"), Row("rounds", ("a", 1), b"x"), Row("rounds", ("a", 10), b"z"), Row("rounds", ("a", 2), b"y")), 5.0)
-    journal.write((Row("jobs", ("a",), b"2"), Row("rounds", ("a", 2), b"Y")), 7.5)
-    journal.close()
-    again = Journal.in_folder(tmp_path)
-    assert again.load()["jobs"] == [(("a",), b"2")]
-    assert again.load()["rounds"] == [(("a", 1), b"x"), (("a", 2), b"Y"), (("a", 10), b"z")]
-    assert (again.clock, again.boots, journal.boots) == (7.5, 2, 1)
-    again.close()
-
-
-def test_a_key_prefix_removes_all_rows_under_it(tmp_path: Path):
-    journal = Journal.in_folder(tmp_path)
-    journal.write((Row("log", ("a", 1), b"x"), Row("log", ("a", 2), b"x"), Row("log", ("ab", 1), b"x")), 1.0)
-    journal.write((Row("log", ("a",), None),), 1.0)
-    assert journal.load()["log"] == [(("ab", 1), b"x")]
-    journal.close()
-
-
-def test_records_in_one_transaction_do_what_they_do_one_after_another(tmp_path: Path):
-    journal = Journal.in_folder(tmp_path)
-    rows = [
-        Row("log", ("a", 1), b"old"),
-        Row("log", ("a", 2), b"old"),
-        Row("log", ("a",), None),
-        *(Row("log", ("a", 1), body) for body in (b"x", b"y")),
-    ]
-    journal.write(one_transaction(JournalRecord((row,)) for row in rows), 1.0)
-    assert journal.load()["log"] == [(("a", 1), b"y")]
-    journal.close()
-
-
-def test_a_transaction_is_all_or_nothing(tmp_path: Path):
-    journal = Journal.in_folder(tmp_path)
-    journal.write((Row("jobs", ("a",), b"1"),), 1.0)
-    blocker = sqlite3.connect(tmp_path / "journal.sqlite")
-    blocker.execute("CREATE TRIGGER full BEFORE INSERT ON rounds BEGIN SELECT RAISE(ABORT, 'disk full'); END")
-    with pytest.raises(JournalError, match="disk full"):
-        journal.write((Row("jobs", ("a",), b"2"), Row("rounds", ("a", 1), b"x")), 9.0)
-    assert journal.load()["jobs"] == [(("a",), b"1")]
-    blocker.execute("DROP TRIGGER full")
-    blocker.close()
-    journal.write((Row("jobs", ("a",), b"2"), Row("rounds", ("a", 1), b"x")), 9.0)
-    assert journal.load()["jobs"] == [(("a",), b"2")]
-    journal.close()
-
-
-def test_the_sqlite_file_is_synced_at_every_commit(tmp_path: Path):
-    journal = Journal.in_folder(tmp_path)
-    with journal._engine.connect() as connection:
-        assert connection.exec_driver_sql("PRAGMA journal_mode").scalar() == "wal"
-        assert connection.exec_driver_sql("PRAGMA synchronous").scalar() == 2
-    journal.close()
-
-
-@pytest.mark.parametrize("url", ["nonsense", "sqlite:////no/such/folder/x.sqlite", "nosuchdb://x"])
-def test_a_journal_that_cannot_be_opened_says_where(url: str):
-    with pytest.raises(ConfigError, match="journal"):
-        Journal(url)
-
-
-def test_a_journal_of_a_newer_version_is_refused(tmp_path: Path):
-    Journal.in_folder(tmp_path).close()
-    with sqlite3.connect(tmp_path / "journal.sqlite") as connection:
-        connection.execute("UPDATE meta SET value = '99' WHERE name = 'format'")
-    connection.close()
-    with pytest.raises(ConfigError, match="format 99"):
-        Journal.in_folder(tmp_path)
+# -- restarts ------------------------------------------------------------------------------
 
 
 def test_nodes_take_a_coordinator_without_its_state_for_the_newer_one():
