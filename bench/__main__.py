@@ -22,8 +22,10 @@ RESULTS: Final = Path(__file__).parent / "results" / "latest.json"
 BARS: Final[dict[str, tuple[str, float, str]]] = {
     "round_ratio": ("at most", 1.4, "FedAvg round / bare paho loop, 4 nodes x 1 M, wall"),
     "round_cpu_ratio": ("at most", 1.4, "the same by the CPU of all processes"),
+    "round_late_ratio": ("", 0.0, "by wall with late: accept, where an update waits for its Save"),
     "small_ratio": ("at most", 3.0, "FedAvg round / bare paho loop, 2 nodes x 0.1 M, wall"),
     "small_cpu_ratio": ("", 0.0, "the same by the CPU of all processes"),
+    "small_late_ratio": ("", 0.0, "by wall with late: accept, where an update waits for its Save"),
     "wire_ratio": ("at most", 1.05, "bytes that the broker received / ideal payload"),
     "daemon_rss_mb": ("at most", 40.0, "memory of an idle daemon, MB"),
     "worker_rss_mb": ("", 0.0, "memory of a worker, MB (shared pages included)"),
@@ -105,7 +107,7 @@ def table(results: dict[str, Any]) -> str:
         word, bar, what = BARS[name]
         value = float(result["value"])
         held = "" if not word else "ok" if (value <= bar if word == "at most" else value >= bar) else "MISSED"
-        lines.append(f"{name:<17} {value:>8.3f}   {f'{word} {bar:g}':<14} {held:<7} {what}")
+        lines.append(f"{name:<17} {value:>8.3f}   {f'{word} {bar:g}' if word else '':<14} {held:<7} {what}")
         parts = ", ".join(f"{key} {part:.4g}" if isinstance(part, float) else f"{key} {part}" for key, part in result.items() if key != "value")
         lines.append(f"{'':<17} {parts}")
     return "\n".join(lines) + "\n"

@@ -148,6 +148,9 @@ def _ratio(seconds: list[tuple[float, float]]) -> dict[str, float]:
 def measure() -> dict[str, dict[str, Any]]:
     results = {}
     for name, size in (("round", LARGE), ("small", SMALL)):
-        with running(size.nodes, {**JOB, "model": {"name": "mlp", "hidden": [size.width] * 2}}) as job:
+        spec = {**JOB, "model": {"name": "mlp", "hidden": [size.width] * 2}}
+        with running(size.nodes, spec) as job:
             results[f"{name}_ratio"], results[f"{name}_cpu_ratio"] = compare(job, size)
+        with running(size.nodes, {**spec, "stragglers": {"late": "accept"}}) as job:
+            results[f"{name}_late_ratio"], _ = compare(job, size)
     return results

@@ -1,7 +1,7 @@
 """Saves of a worker on their way to the disk, one at a time. Pure.
 
-A task's own Saves are written in order: an older one written after a newer one would undo it. Copies for other nodes have a queue of their own
-and are written while no own Save waits, so that a neighbour delays none by more than the copy that is being written. What a full disk refuses is
+A task's own Saves are written in order: an older one written after a newer one would undo it. Copies for other nodes have a queue of their own.
+While both wait they take turns: neighbours delay an own Save by one copy at most, and a busy disk still keeps copies. What a full disk refuses is
 tried again after RETRY_S, for ever; meanwhile no copy is written, and an own Save only if it was a copy that was refused.
 """
 
@@ -27,6 +27,8 @@ class Saving:
         self._since: float | None = None
         self._copy = False
         """It was a copy that the disk refused last."""
+        self._copy_next = False
+        """A copy has waited for the own Save that ended last."""
 
     def add(self, persist: Persist) -> None:
         (self._copies if persist.replica else self._own).append(persist)
@@ -35,7 +37,7 @@ class Saving:
         """The Save to be written now; None if one is being written, or none may be. needed: whether it is still to be written."""
         while (self._own or self._copies) and self._writing is None and (queue := self._ready()):
             if needed(persist := queue.pop(0)):
-                self._writing = persist
+                self._writing, self._copy_next = persist, False
                 return persist
             if self._copy:  # it may be the one that was refused
                 self.says, self._since, self._copy = "", None, False
@@ -43,6 +45,8 @@ class Saving:
 
     def _ready(self) -> list[Persist]:
         free = self.retry_at is None
+        if free and self._copy_next and self._copies:
+            return self._copies
         return self._own if self._own and (free or self._copy) else self._copies if free else []
 
     def ended(self) -> None:
@@ -50,6 +54,7 @@ class Saving:
         assert self._writing is not None
         if self._writing.replica or not self._copy:
             self.says, self._since = "", None
+        self._copy_next = bool(self._copies) and not self._writing.replica
         self._writing = None
 
     def refused(self, now: float, why: str) -> None:

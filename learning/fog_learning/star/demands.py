@@ -18,7 +18,9 @@ def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_exampl
     steps, batch, parameters = plan.local_steps, job.train.batch_size, spec.parameters
     weights = float(parameters * value_bytes(job))
     inner = steps * (len(spec.facts()) + 1) / STANDARD_BLOCKS  # drawing a batch counts as a block
-    trainer = Phase("trainer", (TRAIN * spec.flops * batch + UPDATE_FLOPS * parameters) * steps, to="server", bytes=weights, steps=inner, saves=1)
+    saves_first = job.stragglers.late == "accept" or bool(plan.layers) or job.data.shared is not None  # ADR 27
+    work = (TRAIN * spec.flops * batch + UPDATE_FLOPS * parameters) * steps
+    trainer = Phase("trainer", work, to="server", bytes=weights, steps=inner, saves=int(saves_first))
     chosen = None if job.participation is None else job.participation.among(slots)
     updates = chosen or slots
     kept = 0 if job.averaging.streams else updates

@@ -153,7 +153,13 @@ class Trainer(Machine):
         if self.late == "drop" and after and (self.newest, self.branch) != (number, branch):
             return [Measure("updates", 1, "late"), *after]  # the round is closed or called anew, so the update would not count
         keep = number + self.late_rounds if self.late == "accept" else number
-        return [Save(number if self.stock is None else 2 * number), Send(sender, update, keep=keep), *told, Measure("loss", numbers["loss"]), *after]
+        save, send = Save(number if self.stock is None else 2 * number), Send(sender, update, keep=keep)
+        return [*((send, save) if self._repeatable else (save, send)), *told, Measure("loss", numbers["loss"]), *after]
+
+    @property
+    def _repeatable(self) -> bool:
+        """Whether a call is all that it takes to make its update again, which then travels while it is saved (ADR 27)."""
+        return self.late == "drop" and not self.plan.layers and self.stock is None and self.sharer is None
 
     def _failed(self, what: str, why: str, now: float) -> list[Command]:
         assert self.doing is not None

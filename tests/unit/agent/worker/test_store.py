@@ -134,18 +134,18 @@ def test_a_copy_that_cannot_be_written_does_not_hold_up_the_disk(tmp_path: Path)
     assert isinstance(second, Saved) and second.persist.record == good
 
 
-def test_own_saves_go_before_copies_and_what_is_not_needed_any_more_is_not_written():
+def test_own_saves_and_copies_take_turns_and_what_is_not_needed_any_more_is_not_written():
     own = [Persist(record("server", label, ())[0]) for label in (1, 2)]
-    copies = [Persist(record(task, 1, ())[0], replica=True) for task in ("trainer-0", "trainer-1")]
+    copies = [Persist(record(task, 1, ())[0], replica=True) for task in ("trainer-0", "trainer-1", "trainer-2")]
     saving, written = Saving(), []
-    for persist in (copies[0], copies[1], *own):
+    for persist in (*copies, *own):
         saving.add(persist)
     saving.add(own[0])
     while (persist := saving.following(lambda each: each is not copies[1])) is not None:
         assert saving.following(lambda each: True) is None, "one at a time"
         written.append(persist)
         saving.ended()
-    assert written == [*own, own[0], copies[0]]
+    assert written == [own[0], copies[0], own[1], copies[2], own[0]]
 
 
 def test_a_refused_copy_does_not_hold_up_own_saves():

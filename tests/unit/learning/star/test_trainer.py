@@ -25,8 +25,10 @@ from fog_common.runtime.machine import (
 )
 from fog_learning.job.sections import JobFile, Stragglers
 from fog_learning.methods import METHODS, resolve_method
+from fog_learning.sharing.sharer import SampleSharer
 from fog_learning.star.messages import NoUpdate, RoundCall, Update
 from fog_learning.star.server import Server
+from fog_learning.star.settings import StarSettings
 from fog_learning.star.trainer import Trainer
 from support.fedavg_steps import ADA, BOB, BRANCH, CYD, SERVER, job, kinds, opened, update
 
@@ -50,9 +52,16 @@ def test_a_trainer_answers_who_asked_and_keeps_the_update_until_the_root_has_sav
     (run,) = machine.step(Delivered("server", RoundCall(1, Blob("w0", 4))), 1.0)
     assert isinstance(run, Run)
     assert run.numbers == {"slot": 0, "layers": "", "round": 1, "steps": 10, "prox_mu": 0.0}
-    save, send, _ = machine.step(TRAINED, 2.0)
+    send, save, _ = machine.step(TRAINED, 2.0)
     assert save == Save(1)
     assert send == Send("server", Update(1, Handle("h1"), 12, Slots.of(0), {"loss": 0.5}), keep=1)
+
+
+@pytest.mark.parametrize("state", [{"late": "accept"}, {"plan": StarSettings(layers=["f1"])}, {"sharer": SampleSharer(0)}])
+def test_an_update_that_a_call_would_not_make_again_is_saved_before_it_leaves(state: dict[str, Any]) -> None:
+    machine = msgspec.structs.replace(trainer(), **state)
+    machine.step(Delivered("server", RoundCall(1, Blob("w0", 4))), 1.0)
+    assert [type(command) for command in machine.step(TRAINED, 2.0)[:2]] == [Save, Send]
 
 
 def test_a_round_that_comes_twice_is_trained_once() -> None:

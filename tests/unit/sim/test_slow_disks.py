@@ -1,0 +1,31 @@
+"""Trainers whose disks are slower than their rounds: updates travel while they are saved, and nothing falls behind."""
+
+from __future__ import annotations
+
+import pytest
+
+from fog_common.runtime.saves import Record
+from fog_sim.costs import standin_backend
+from fog_sim.links import Fleet, LinkModel, NodeModel
+from fog_sim.world import Simulation
+
+ROUNDS = 30
+
+
+@pytest.mark.parametrize("late", ["drop", "accept"])
+def test_the_saves_of_trainers_and_the_copy_keep_up_with_the_server(late: str):
+    fleet = Fleet(link=LinkModel(up_bytes_s=1e7, down_bytes_s=1e7, latency_s=0.001), node=NodeModel(save_s=0.2))
+    world = Simulation(3, fleet, standin_backend)
+    newest = dict.fromkeys(["server", "copy", "trainer-0", "trainer-1", "trainer-2"], 0)
+    behind = dict(newest)
+
+    def saved(node: str, record: Record, replica: bool) -> None:
+        newest["copy" if replica else record.task] = record.label
+        behind.update({name: max(behind[name], newest["server"] - label) for name, label in newest.items()})
+
+    world.on_saved = saved
+    spec = {"name": "slow", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": ROUNDS}, "stragglers": {"late": late}}
+    status = world.run(world.submit(spec), 600.0)
+    assert [record["updates"] for record in status["history"]] == [3] * ROUNDS
+    assert behind.pop("copy") <= 2
+    assert max(behind.values()) == (1 if late == "drop" else 0)
