@@ -327,7 +327,7 @@ class Host:
 
     def _pump(self, now: float) -> None:
         """Handle letters and events until none is left."""
-        hosted = self._hosted
+        hosted, sent_and_saving = self._hosted, False
         while True:
             if arrivals := self.endpoint.arrivals():
                 self._take_letters(now, arrivals)
@@ -341,10 +341,12 @@ class Host:
             if task is None or task.epoch != epoch or task.finished:
                 continue
             hosted.stimuli.note(now, type(event).__name__, name, event)
+            saves = task.saves_begun
             self._stepping.step(now, task, event)
+            sent_and_saving |= task.saves_begun > saves and not task.held  # values that have left are not kept until the disk is done
             if task.back is not None:
                 self._placing.go_back(now, task)
-        if self.refs.grown:
+        if sent_and_saving or self.refs.grown:
             sweep(hosted)
 
     def _take_letters(self, now: float, outputs: list[Output]) -> bool:
