@@ -116,8 +116,9 @@ class Adoption:
         _note(self._part_since, table.job, self._part_since.get(table.job, now))
         if patient or now - self._part_since[table.job] <= SHOW_S:
             return
-        if (entry := docket.book.get(table.job)) is not None and entry.job.seats:
-            self._adopt(now, node, replace(table, placement=_merged(docket.desk.placement(entry.job), part)))
+        entry = docket.book.get(table.job)
+        if entry is not None and entry.job.seats and (whole := _merged(docket.desk.placement(entry.job), part)) is not None:
+            self._adopt(now, node, replace(table, placement=whole))
             return
         keepers = [*(peer.node for peer in part.tasks if peer.task == part.root), *filter(None, [part.buddies.get(part.root)])]
         _note(self.strange, table.job, f"it is taken over when {' or '.join(keepers)} is back with its table and its model")
@@ -178,9 +179,12 @@ def _note(known: dict[K, V], key: K, value: V) -> None:
         del known[next(iter(known))]
 
 
-def _merged(old: Placement, part: Placement) -> Placement:
-    """A whole table out of an older one and a part of a newer one, under a view of its own."""
+def _merged(old: Placement, part: Placement) -> Placement | None:
+    """A whole table out of an older one and a part of a newer one, under a view of its own; None if a slot in between is in neither."""
     rows = {peer.task: peer for peer in (*old.tasks, *part.tasks)}
+    slots = {peer.slot for peer in rows.values() if peer.slot >= 0}
+    if slots != set(range(len(slots))):
+        return None
     return replace(part, view=part.view + 1, tasks=tuple(rows.values()), buddies=old.buddies | part.buddies, partial=False)
 
 

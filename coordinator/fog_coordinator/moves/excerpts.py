@@ -69,7 +69,7 @@ class Excerpts:
         old, new = before.whole, self.whole
         if not old.view or (old.root, old.stop, old.ingress, old.terms, old.places) != (new.root, new.stop, new.ingress, new.terms, new.places):
             return {}
-        was, now = _entries(old), _entries(new)
+        was, now = before._entries(), self._entries()
         changed = {group for peer, *_ in was - now for group in before._contacts.groups_of(peer)}
         changed |= {group for peer, *_ in now - was for group in self._contacts.groups_of(peer)}
         if not changed:
@@ -101,7 +101,8 @@ class Excerpts:
             views={node: view for node in (*nodes, *others) if (view := self._views.get(node, 0)) > self._base_view},
         )
 
-
-def _entries(table: Placement) -> set[tuple[Peer, str | None, str | None]]:
-    """All that a table says of each task: (row, buddy, node with its Save)."""
-    return {(peer, table.buddies.get(peer.task), table.fetch.get(peer.task)) for peer in table.tasks}
+    def _entries(self) -> set[tuple[Peer, object, object]]:
+        """All that the table says of each task: its row, and its buddy and the node with its Save, each with site and tier."""
+        whole = self.whole
+        buddies, sources = ({task: (node, self._places.get(node)) for task, node in nodes.items()} for nodes in (whole.buddies, whole.fetch))
+        return {(peer, buddies.get(peer.task), sources.get(peer.task)) for peer in whole.tasks}

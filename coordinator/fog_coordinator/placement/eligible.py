@@ -174,7 +174,7 @@ def short(node: Node, task: TaskNeeds, job: Job) -> Refusal | None:
     ]
     there = 0
     if worker_of(job, node) is not None:
-        there = LIGHT_BYTES if job.is_light(node.node, [seat.role for seat in job.seats if seat.node == node.node]) else WORKER_BYTES
+        there = LIGHT_BYTES if job.is_light(node.node, [seat.role for seat in job.seating.on(node.node)]) else WORKER_BYTES
     need = worker_bytes([*coming, task.need, *([there] if there else [])]) - there
     return Refusal("memory", f"{need / 1e6:.0f} MB needed, {free / 1e6:.0f} MB free", need=need, free=free) if need > free else None
 

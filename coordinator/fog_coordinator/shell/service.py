@@ -143,6 +143,7 @@ class Service:
             unsaved, self._unsaved = self._unsaved, []
             for came in unsaved:
                 self._guarded(lambda came=came: self._exchange.on_result(now, came))  # type: ignore[misc]
+            self._perform(now)  # if the disk still refuses, no more counters are kept
         if now >= self._keep_at:
             self._keep(now)
         self._pulse.beat(now)

@@ -22,10 +22,11 @@ class Seal:
         self._key = blake3(secret.encode(), derive_key_context=CONTEXT).digest()
 
     def of(self, spec: dict[str, Any], submitted_at: float, placement: Placement, inputs: Inputs | None, user: str) -> str:
-        return str(blake3(_encoder.encode((spec, submitted_at, placement, inputs, user)), key=self._key).hexdigest())
+        file = msgspec.msgpack.encode(spec)  # it travels unchanged, and its keys need not be sortable
+        return str(blake3(_encoder.encode((file, submitted_at, placement, inputs, user)), key=self._key).hexdigest())
 
     def fits(self, table: DesiredJob) -> bool:
         """Whether a coordinator with this secret made the table."""
         return table.job == table.placement.job and hmac.compare_digest(
-            self.of(table.spec, table.submitted_at, table.placement, table.inputs, table.user), table.seal
+            self.of(table.spec, table.submitted_at, table.placement, table.inputs, table.user).encode(), table.seal.encode()
         )

@@ -6,9 +6,11 @@ import copy
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from fog_coordinator.core import Core
 from fog_coordinator.state.rules import Rules
+from fog_coordinator.state.seal import Seal
 from support.running_jobs import fleet, trained
 from support.stand_ins import StandIn, World
 
@@ -180,3 +182,27 @@ def test_a_part_of_a_newer_table_counts_when_the_whole_does_not_come():
     world.run(40.0)
     assert world.nodes["pi-4"].jobs["digits"].placement.view > view
     assert (world.live()["trainer-3"], workers(world)["pi-4"]) == ("pi-4", running)
+
+
+def test_a_part_that_would_leave_a_slot_without_its_task_does_not_count():
+    world = crowd()
+    rows = copy.deepcopy(world.rows)
+    world.nodes["pi-4"].restart_worker(world.now, "digits")
+    world.run(2.0)
+    told = world.nodes["pi-4"].jobs["digits"]
+    joined_later = tuple(replace(peer, task="trainer-40", slot=40) if peer.node == "pi-4" else peer for peer in told.placement.tasks)
+    part = replace(told.placement, tasks=joined_later, slots=41)
+    world.nodes["pi-4"].jobs["digits"] = replace(told, placement=part, seal=Seal("").of(told.spec, told.submitted_at, part, told.inputs, told.user))
+    world.kill_core()
+    for name in ("cloud-1", "pi-1", "pi-2"):
+        world.kill(name)
+    world.rows = rows
+    world.start_core()
+    world.run(40.0)
+    assert world.core is not None and not world.core.validate_state()
+
+
+@pytest.mark.parametrize("forged", [{"spec": {"a": {1: 2}}}, {"seal": "ä"}])
+def test_a_forged_table_does_not_fit_and_is_no_fault(forged: dict[str, Any]):
+    told = trained().nodes["pi-1"].jobs["digits"]
+    assert Seal("").fits(told) and not Seal("").fits(replace(told, **forged))

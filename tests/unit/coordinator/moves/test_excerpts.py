@@ -144,3 +144,9 @@ def test_a_node_that_missed_a_change_gets_the_whole_table():
         world.nodes[name].restart_worker(world.now, "digits")
         world.run(3.0)
     assert [peer.node for peer in root.jobs["digits"].placement.tasks if peer.incarnation == 2] == ["pi-020", "pi-021"]
+
+
+def test_a_node_learns_that_a_buddy_is_at_another_site():
+    """Its policy may forbid copies of its rows there."""
+    moved = replace(STAR, view=2, tasks=tuple(replace(peer, site="abroad") if peer.node == "pi-0" else peer for peer in STAR.tasks))
+    assert cut(moved, "fedavg", cut(STAR, "fedavg")).of("pi-3").placement.places["pi-0"] == ("abroad", "edge")

@@ -297,8 +297,8 @@ def test_who_looks_while_the_disk_is_full_is_answered_and_nothing_piles_up(tmp_p
     blocker.execute("CREATE TRIGGER full BEFORE INSERT ON nodes BEGIN SELECT RAISE(ABORT, 'disk full'); END")
     blocker.commit()
     for _ in range(50):
-        desk.now += 0.1
-        desk.hear("pi-1", Heartbeat("pi-1", "n", uptime_s=desk.now))
+        desk.now += 1.0
+        desk.hear("pi-1", Heartbeat("pi-1", "n", uptime_s=desk.now, counters={"ctl_sent_bytes": desk.now}))
         assert Scrapes(desk.turn).metrics().status == 200
     assert sum(isinstance(effect, JournalRecord) for effect in desk.service._waiting) < 5
     blocker.execute("DROP TRIGGER full")
