@@ -30,10 +30,13 @@ class WarmSpawner:
     def _keep(self, path: str) -> None:
         pause_s = FIRST_PAUSE_S
         while True:
+            began = time.monotonic()
             try:
                 why = exit_reason(self._run(path))
             except OSError as error:
                 why = f"cannot start: {error}"
+            if time.monotonic() - began > LONGEST_PAUSE_S:
+                pause_s = FIRST_PAUSE_S
             log.warning("spawner gone reason=%r again_in_s=%.0f", why, pause_s)
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)

@@ -1,8 +1,11 @@
 """Saves of a worker on their way to the disk, one at a time. Pure.
 
-A task's own Saves are written in order: an older one written after a newer one would undo it. Copies for other nodes have a queue of their own.
-While both wait they take turns: neighbours delay an own Save by one copy at most, and a busy disk still keeps copies. What a full disk refuses is
-tried again after RETRY_S, for ever; meanwhile no copy is written, and an own Save only if it was a copy that was refused.
+A task's own Saves are written in order: an older one written after a newer one would undo it, and so no copy overtakes one of its task.
+Copies for other nodes have a queue of their own. While both queues wait they take turns: neighbours delay an own Save by one copy at most,
+and a busy disk still keeps copies.
+
+What a full disk refuses is tried again after RETRY_S, for ever;
+meanwhile no copy is written, and an own Save only if it was a copy that was refused.
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ class Saving:
 
     def _ready(self) -> list[Persist]:
         free = self.retry_at is None
-        if free and self._copy_next and self._copies:
+        if free and self._copy_next and self._copies and all(own.record.task != self._copies[0].record.task for own in self._own):
             return self._copies
         return self._own if self._own and (free or self._copy) else self._copies if free else []
 

@@ -170,3 +170,14 @@ def test_copies_do_not_fill_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyP
         store.write(made, True, held.get)
     store.write(made, False, held.get)
     assert store.load().labels("server") == (1,)
+
+
+def test_a_copy_does_not_overtake_an_older_own_save_of_its_task():
+    """The task has moved away while the disk stood still; the older Save would remove the copy."""
+    waiting = [Persist(record("trainer-0", 1, ())[0]), Persist(record("server", 1, ())[0]), Persist(record("server", 2, ())[0], replica=True)]
+    saving = Saving()
+    for persist in waiting:
+        saving.add(persist)
+    for persist in waiting:
+        assert saving.following(lambda each: True) is persist
+        saving.ended()
