@@ -377,7 +377,7 @@ class Machine(Struct, kw_only=True):
     def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         """Root task only: commands that lead to a Finish, because the job must end (a budget is used up) with the model of this state.
 
-        The state is that of its newest Save; until the Finish all events but Woke still come. By default the result is the state's
+        The state is that of its newest Save; its alarm is off, and events come until the Finish. By default the result is the state's
         `weights`, the newest whole model; a method that keeps its model in parts, or elsewhere, overrides this. roster: as in Rewound.
         """
         weights: Ref | None = getattr(self, "weights", None)

@@ -172,13 +172,14 @@ def split_init(backend: TensorBackend, task: str, inputs: dict[str, Any], number
 def trunk_step(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """Forward and backward on the union of the rows: cut{slot} = dl/dz (B, Z); grads, which trunk_update finishes. Gives l, the mean over N.
 
-    total: N, if the rows are one micro-batch of the step; then it gives their part of l.
+    total: N, if the rows are one micro-batch of the step; then it gives their part of l. examples{slot}: a front's part of N; OpError if it is not true.
     """
     graph, labels = _union(backend, inputs, numbers)
     y = torch.cat(labels)
     total = int(numbers.get("total", len(y)))
-    if total < len(y):
-        raise OpError(f"the fronts counted {total} rows for this step and sent {len(y)} or more")
+    for slot, z in graph.inlets.items():
+        if (counted := numbers.get(f"examples{slot}", len(z))) != len(z):
+            raise OpError(f"slot {slot} counted {counted} rows for this step and sent {len(z)}")
     loss = backend.loss.mean(graph.output, y) * (len(y) / total)
     cuts, grads = backward(graph, loss)
     return {**_cuts(backend, cuts, total, bool(numbers["own"])), "grads": grads}, {"loss": finite(float(loss.detach()), backend)}

@@ -75,8 +75,8 @@ class RemoteRating(Struct):
         self.view = next((peer.since for peer in roster if peer.task == self.me), 0)
 
     def waiting(self, ledger: Ledger) -> Waiting | None:
-        """The wait for the rating of the last round; None before it."""
-        if ledger.over or all(request.round < ledger.rounds for request in self.requests):
+        """The wait for ratings once the last round is closed; None before it."""
+        if ledger.over or not self.requests or ledger.record(ledger.rounds) is None:
             return None
         return Waiting("the rating", 0, 1, (RATER,), self.since, self.since + ledger.evaluation.wait_s, "ends without it")
 

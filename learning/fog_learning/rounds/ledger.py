@@ -105,9 +105,13 @@ class Ledger(Struct):
 
     def reopen(self, number: int, now: float) -> list[Command]:
         """Wait for a rating of this closed round, the newest, once more, and for no other ratings."""
-        leaving: list[Command] = [Close(self.rated[each]) for each in sorted(self.rated) if each != number]
+        leaving: list[Command] = [Close(record) for each, record in sorted((self.rated | self.unrated).items()) if each != number]
         self.unrated, self.rated, self.held = {number: self.record(number) or RoundRecord(number, now)}, {}, {}
         return leaving
+
+    def skip_ratings(self) -> list[Command]:
+        """Wait for no rating any more: these rounds stay without one."""
+        return [command for number in sorted(self.unrated) for command in self.rate(number)]
 
     def waits_for(self, number: int) -> bool:
         """Whether that round waits for its rating."""

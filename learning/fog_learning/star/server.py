@@ -166,6 +166,9 @@ class Server(Machine):
         until = self.closing.until(have, len(self.trainers.called))
         return Waiting("updates", have, have + len(who), who, self.closing.opened_at, until)
 
+    def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
+        return [*(self.ledger.skip_ratings() if self.remote else ()), *super().stop(why, roster, now)]
+
     def note(self) -> str:
         return "; ".join(part for part in (self.conduct.note(), few(self.rules, self.few), self.remote and self.remote.note) if part)
 
@@ -296,9 +299,7 @@ class Server(Machine):
         self.stale = max([self.stale, *(self.round - update.round for update in late)])
         self.mixed += [(update.round, update.slots.members, update.branch) for update in late]
         ages = [self.round - update.round for update in late]
-        return [
-            self._add(update, stale_weight(update.examples, age, self.stragglers.staleness), -age) for update, age in zip(late, ages, strict=True)
-        ]
+        return [self._add(each, stale_weight(each.examples, age, self.stragglers.staleness), -age) for each, age in zip(late, ages, strict=True)]
 
     def _not_added(self, number: int, index: int, slot: int, why: str, now: float) -> list[Command]:
         if number == self.round and index < 0:

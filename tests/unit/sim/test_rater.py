@@ -103,3 +103,14 @@ def test_jobs_that_cannot_have_a_rater_are_refused(changes: dict[str, Any], why:
 def test_the_promises_of_the_campaign_hold_with_a_rater():
     scenarios = tuple(replace(each, job={**each.job, "evaluation": ELSEWHERE}) for each in (chaos.STAR, chaos.LATE, chaos.UPWARDS, chaos.AROUND))
     assert [(played.seed, played.violations) for played in chaos.campaign(0, 60, scenarios=scenarios) if played.violations] == []
+
+
+@pytest.mark.parametrize("method", ["fedavg", "fog", "gossip"])
+def test_a_stopped_job_shows_the_rounds_that_its_rater_still_owes(method: str, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(Rater, "step", lambda *_: [])
+    world, saved = fleet(torch_backend), {0}
+    world.on_saved = lambda node, record, replica: saved.add(record.label if node == "cloud-1" and not replica else 0)
+    job = world.submit(spec_of(method, rounds=100, wait_s=100, **ELSEWHERE))
+    world.kernel.run(100.0, lambda: 4 in saved)
+    world.coordinator.request("job.stop", job=job)
+    assert [record["round"] for record in world.run(job, 600.0)["history"]][:4] == [1, 2, 3, 4]

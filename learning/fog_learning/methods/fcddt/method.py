@@ -16,7 +16,7 @@ state: a front holds no state beyond a step, so it may die, return or move at an
 casts the step again. If a front leaves before it has sent its gradient, the step is repeated without its rows.
 
 The trunk takes large activations in up to four micro-batches of whole fronts, so that the first Cuts travel while it computes the others.
-Each gets total = N, and its share of the fronts, by which its FLOPs count.
+Each gets total = N, the examples{slot} that its fronts counted, and its share of the fronts, by which its FLOPs count.
 
 sync_every = s > 1: each node takes s - 1 steps of its own between two syncs (Cut names the next step, dl/dz is scaled to the node's
 own mean, N / B_i), then the weights are averaged by examples. This is not exact: fronts drift apart between syncs, and their optimiser

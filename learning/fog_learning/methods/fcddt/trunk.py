@@ -203,6 +203,7 @@ class Trunk(TrunkState):
         numbers: OpNumbers = {"step": self.number, "own": int(self.plan.own)}
         if self.micro_batches > 1:
             numbers |= {"total": sum(self.examples.values()), "share": len(slots) / len(rows)}
+            numbers |= {f"examples{slot}": self.examples[slot] for slot in slots}
         return Run("trunk_step", self._with_rows(rows, slots), ("stepped", *self._at()), numbers, {"grads": GRADS[index]})
 
     def _with_rows(self, rows: dict[int, Ref], slots: list[int]) -> dict[str, Ref]:

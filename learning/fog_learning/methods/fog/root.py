@@ -175,12 +175,13 @@ class Root(Alarm, kw_only=True):
 
     def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         """deep: put the newest weights and the deep blocks of the newest whole model together; otherwise as any root."""
+        closed = self.ledger.skip_ratings() if self.remote else []
         if self.weights is None or self.base in (None, self.weights):
-            return super().stop(why, roster, now)
+            return [*closed, *super().stop(why, roster, now)]
         self.phase = "stopping"
         total = Handle("whole")
         add = Run("accumulate", {"sum": total, "add": self.weights}, ("summed",), {"n": 1}, {"sum": total})
-        return [add, Run("mean", {"sum": total, "base": self.base}, ("whole",))]
+        return [*closed, add, Run("mean", {"sum": total, "base": self.base}, ("whole",))]
 
     def _stopped(self, event: Event) -> list[Command]:
         match event:

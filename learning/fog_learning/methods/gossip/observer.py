@@ -88,10 +88,11 @@ class Observer(Machine):
                 self._know(roster)
                 asked = [command for number in list(self.asked) for command in self._ask(number)]
                 # ops for rounds before the Save are lost, so these rounds stay without their numbers
+                awaited = {*self.asked, *(request.round for request in (self.remote.requests if self.remote else ()))}
                 lost = [
                     command
                     for number in list(self.ledger.unrated)
-                    if number < self.round and number not in self.asked
+                    if number < self.round and number not in awaited
                     for command in self._measured(number, None)
                 ]
                 return [*asked, *lost, *self._look(now)]

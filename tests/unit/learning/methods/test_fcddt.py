@@ -103,6 +103,7 @@ def test_large_gradients_leave_while_the_trunk_computes_the_others() -> None:
     trunk.step(Delivered("bob", FrontRows(LIFE, 1, 1, 1, Blob("~1", 10**6), 30)), 1.0)
     runs: list[Any] = trunk.step(Delivered("ada", FrontRows(LIFE, 1, 1, 0, Blob("~0", 10**6), 10)), 1.0)
     assert [(sorted(run.refs), run.numbers["total"]) for run in runs] == [(["rows0", "trunk"], 40), (["rows1", "trunk"], 40)]
+    assert (runs[0].numbers["examples0"], runs[1].numbers["examples1"]) == (10, 30)
     assert trunk.step(Ran(runs[0].tag, {"cut0": Handle("c0")}, {"loss": 0.25}), 2.0) == [Send("ada", Cut(LIFE, 1, 1, Handle("c0")), once=True)]
     assert trunk.step(Delivered("ada", Local(LIFE, 1, 1, 0, Blob("~g0", 4), 10)), 3.0) == []
     assert kinds(trunk.step(Ran(runs[1].tag, {"cut1": Handle("c1")}, {"loss": 0.5}), 4.0)) == ["Send", "trunk_gradients"]

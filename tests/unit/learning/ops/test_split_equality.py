@@ -327,3 +327,11 @@ def test_the_papers_counts() -> None:
 def paper_counts(spec: Any) -> tuple[int, int, int]:
     """Per node and step at B = 100: FCDDT, FL, CC."""
     return fcddt_traffic.paper(spec, 1, [100]), fedavg_traffic.paper(spec, 1), centralized_traffic.paper(spec, [100])
+
+
+@pytest.mark.parametrize("claimed", [0, 10**9])
+def test_a_front_cannot_scale_a_step_by_the_rows_that_it_claims(toy: Path, claimed: int) -> None:
+    backend = backend_of(job_for("cnn", "sgd", 2), toy, 2)
+    inputs, numbers = rows_of(backend)
+    with pytest.raises(OpError, match=f"slot 1 counted {claimed} rows"):
+        backend.run("trunk_step", "trunk", inputs, {**numbers, "total": 1000 + claimed, "examples1": claimed})
