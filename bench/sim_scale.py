@@ -4,6 +4,7 @@
 
 FedAvg of a small model. Every node has the same work at every size: 5 steps on 14 rows of digits, which is the share of one of 100 nodes; larger
 fleets get the rows repeatedly. The time includes the start of the fleet and of the job. A fleet of two runs before, so that it includes no imports.
+Short runs are repeated, and the one with the median time counts.
 """
 
 from __future__ import annotations
@@ -32,6 +33,8 @@ from fog_sim.world import Simulation
 SIZES: Final = (100, 1000, 10_000)
 ROUNDS: Final = 5
 ROWS: Final = 14
+REPEATS: Final = {100: 9, 1000: 3}
+"""Runs of fleets up to so many nodes."""
 BACKENDS: Final[dict[str, OpenBackend]] = {"torch": torch_backend, "standin": partial(standin_backend, size=1)}
 FLEET: Final = Fleet(link=LinkModel(up_bytes_s=3e6, down_bytes_s=4e6, latency_s=0.004), spread=0.3)
 CHUNK_BYTES: Final = 256 * 1024
@@ -48,7 +51,7 @@ BARS: Final = {
 
 def measure() -> dict[str, dict[str, Any]]:
     """The figures of BARS, each with `value` and its parts."""
-    runs = {nodes: in_fresh_process(nodes, ROUNDS, "torch") for nodes in SIZES}
+    runs = {nodes: median_run(nodes, ROUNDS, "torch") for nodes in SIZES}
     bare = in_fresh_process(1000, ROUNDS, "standin")
     times = {f"at_{nodes}": run["node_round_ms"] for nodes, run in runs.items()}
     return {
@@ -59,6 +62,11 @@ def measure() -> dict[str, dict[str, Any]]:
         "sim_10000_mb": {"value": runs[10_000]["peak_mb"]},
         "sim_10000_s": {"value": runs[10_000]["wall_s"], "cpu_s": runs[10_000]["cpu_s"]},
     }
+
+
+def median_run(nodes: int, rounds: int, backend: str) -> dict[str, float]:
+    repeats = next((count for most, count in REPEATS.items() if nodes <= most), 1)
+    return sorted((in_fresh_process(nodes, rounds, backend) for _ in range(repeats)), key=lambda run: run["cpu_s"])[repeats // 2]
 
 
 def in_fresh_process(nodes: int, rounds: int, backend: str) -> dict[str, float]:
@@ -120,7 +128,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     for backend in options.backend:
         times = []
         for nodes in options.nodes:
-            run = in_fresh_process(nodes, options.rounds, backend)
+            run = median_run(nodes, options.rounds, backend)
             times.append(run["node_round_ms"])
             sys.stdout.write(f"{backend:<8}{nodes:>6} nodes: {', '.join(f'{name} {value:.4g}' for name, value in run.items())}\n")
             sys.stdout.flush()
