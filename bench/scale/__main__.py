@@ -34,7 +34,9 @@ def main() -> int:
     parser.add_argument(
         "--nodes", type=int, nargs="+", default=[250, 1000, 2500, 5000], metavar="N", help="sizes of the fleet (default: %(default)s)"
     )
-    parser.add_argument("--method", nargs="+", default=["fedavg"], choices=["fedavg", "fog", "gossip"], help="of the job (default: fedavg)")
+    parser.add_argument(
+        "--method", nargs="+", default=["fedavg"], choices=["fedavg", "fog", "gossip", "network_aware"], help="of the job (default: fedavg)"
+    )
     options = parser.parse_args()
     if not all(2 <= nodes <= 10_000 for nodes in options.nodes):
         parser.error("--nodes: expected 2 to 10000")

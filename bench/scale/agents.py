@@ -30,6 +30,8 @@ WORKER_COUNTERS: Final = (
 
 def job_file(method: str, **sections: Any) -> dict[str, Any]:
     """A job on all edge nodes."""
+    if method == "network_aware":
+        sections = {"data": {"name": "digits", "arrive": {"intervals": 1000}}, "privacy": {"share_samples": True}, **sections}
     return {"name": JOB, "method": {"name": method}, "model": {"name": "mlp"}, "train": {"rounds": 1000}, **sections}
 
 
