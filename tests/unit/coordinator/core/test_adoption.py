@@ -168,18 +168,23 @@ def test_an_unknown_job_waits_for_a_node_with_the_whole_table_and_says_so():
     assert len(world.status()["tasks"]) == 5
 
 
-def test_a_part_of_a_newer_table_counts_when_the_whole_does_not_come():
-    world = crowd()
-    rows = copy.deepcopy(world.rows)
-    world.nodes["pi-4"].restart_worker(world.now, "digits")
-    world.run(2.0)
-    view, running = world.status()["view"], workers(world)["pi-4"]
+def restore_without_keepers(world: World, rows: Any) -> None:
+    """The coordinator begins with a backup while all nodes with the whole table are away."""
     world.kill_core()
     for name in ("cloud-1", "pi-1", "pi-2"):
         world.kill(name)
     world.rows = rows
     world.start_core()
     world.run(40.0)
+
+
+def test_a_part_of_a_newer_table_counts_when_the_whole_does_not_come():
+    world = crowd()
+    rows = copy.deepcopy(world.rows)
+    world.nodes["pi-4"].restart_worker(world.now, "digits")
+    world.run(2.0)
+    view, running = world.status()["view"], workers(world)["pi-4"]
+    restore_without_keepers(world, rows)
     assert world.nodes["pi-4"].jobs["digits"].placement.view > view
     assert (world.live()["trainer-3"], workers(world)["pi-4"]) == ("pi-4", running)
 
@@ -193,12 +198,7 @@ def test_a_part_that_would_leave_a_slot_without_its_task_does_not_count():
     joined_later = tuple(replace(peer, task="trainer-40", slot=40) if peer.node == "pi-4" else peer for peer in told.placement.tasks)
     part = replace(told.placement, tasks=joined_later, slots=41)
     world.nodes["pi-4"].jobs["digits"] = replace(told, placement=part, seal=Seal("").of(told.spec, told.submitted_at, part, told.inputs, told.user))
-    world.kill_core()
-    for name in ("cloud-1", "pi-1", "pi-2"):
-        world.kill(name)
-    world.rows = rows
-    world.start_core()
-    world.run(40.0)
+    restore_without_keepers(world, rows)
     assert world.core is not None and not world.core.validate_state()
 
 
