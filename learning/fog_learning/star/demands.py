@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec import Struct
 
 from fog_learning.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, evaluation, role_bytes, value_bytes
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
+from fog_learning.models.layers import Flatten, Linear, Relu
 from fog_learning.ops.row import combined
 from fog_learning.rater.messages import RATER
 from fog_learning.star.settings import StarSettings
+
+WITHOUT_GRAPH: Final = 0.4
+"""Overhead of a block that trains without autograd (fog_learning.backend.dense), in that of one with it; measured: 0.31 to 0.41."""
+
+
+def _block_overhead(job: JobFile, spec: ModelSpec) -> float:
+    dense = all(isinstance(layer, Linear | Relu | Flatten) for block in spec.blocks for layer in block.layers)
+    return WITHOUT_GRAPH if dense and not spec.factory and job.loss == "cross_entropy" else 1.0
 
 
 def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
@@ -17,7 +28,7 @@ def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_exampl
     assert isinstance(plan, StarSettings)
     steps, batch, parameters = plan.local_steps, job.train.batch_size, spec.parameters
     weights = float(parameters * value_bytes(job))
-    inner = steps * (len(spec.facts()) + 1) / STANDARD_BLOCKS  # drawing a batch counts as a block
+    inner = steps * (len(spec.facts()) * _block_overhead(job, spec) + 1) / STANDARD_BLOCKS  # drawing a batch counts as a block
     saves_first = job.stragglers.late == "accept" or bool(plan.layers) or job.data.shared is not None  # ADR 27
     work = (TRAIN * spec.flops * batch + UPDATE_FLOPS * parameters) * steps
     trainer = Phase("trainer", work, to="server", bytes=weights, steps=inner, saves=int(saves_first))

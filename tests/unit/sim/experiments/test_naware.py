@@ -110,4 +110,4 @@ def test_solvers_agree_and_one_that_is_too_slow_says_so():
     outcome = naware_scale.run(QUICK, nodes=(4,), intervals=(5,), limit_s=60)
     costs = [row.more["cost"] for row in outcome.rows if row.row.startswith("4") and row.column.endswith("linear")]
     assert len(costs) == 3 and max(costs) - min(costs) < 1e-6 * max(costs)
-    assert "more than 1 s" in str(alone("planned", "linear", 60, limit_s=1))
+    assert "more than 1 s" in str(alone("planned", "sqrt", 60, 100, 0, "highs", limit_s=1))  # needs over 15 s
