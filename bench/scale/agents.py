@@ -10,7 +10,8 @@ from fog_agent.core import AgentCore, Sample
 from fog_agent.exchange import AgentExchange, Outgoing
 from fog_common.runtime.machine import RoundRecord, Waiting
 from fog_common.telemetry.metrics import NODE_GAUGES, USES, joules
-from fog_common.wire.messages import DesiredJob, Heartbeat, Planes, Profile, TaskState, WorkerState
+from fog_common.wire.messages import DesiredJob, Heartbeat, Profile, TaskState, WorkerState
+from fog_common.wire.planes import Planes
 from fog_common.wire.usage import Mark, Usage
 
 FLEET: Final = "main"

@@ -14,7 +14,8 @@ import threading
 
 from fog_agent.worker import pipe
 from fog_agent.worker.frames import Assign, State, Stop, WorkerSetup
-from fog_common.wire.messages import Planes, WorkerState
+from fog_common.wire.messages import WorkerState
+from fog_common.wire.planes import Planes
 
 
 def main(fd: int) -> int:

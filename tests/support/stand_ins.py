@@ -21,7 +21,6 @@ from fog_common.wire.messages import (
     Heartbeat,
     Identify,
     Placement,
-    Planes,
     Presence,
     Profile,
     ReplicaState,
@@ -30,6 +29,7 @@ from fog_common.wire.messages import (
     TaskState,
     WorkerState,
 )
+from fog_common.wire.planes import Planes
 from fog_common.wire.table_delta import expanded
 from fog_common.wire.types import LARGEST
 from fog_coordinator.core import Core

@@ -37,8 +37,9 @@ from fog_common.runtime.host import Host
 from fog_common.runtime.machine import Numbers
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire import topics
-from fog_common.wire.messages import DesiredJob, Planes, WorkerState
+from fog_common.wire.messages import DesiredJob, WorkerState
 from fog_common.wire.parts import smallest
+from fog_common.wire.planes import Planes
 from fog_learning.methods import method_of
 from fog_learning.ops import Op
 

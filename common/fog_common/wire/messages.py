@@ -22,9 +22,10 @@ from fog_common.wire.contents import Contents
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_common.wire.logs import LogPiece, LogQuery
+from fog_common.wire.planes import Planes
+from fog_common.wire.serving import Deployment, ServingState, StoredFile
 from fog_common.wire.types import (
     FEW,
-    LARGEST,
     MANY,
     Amount,
     Builtins,
@@ -102,30 +103,6 @@ class Announce(Struct, frozen=True, tag="Announce"):
     """What the agent was told of the jobs that an Identify names."""
 
 
-class Planes(Struct, frozen=True):
-    """Payload bytes by plane since the process began."""
-
-    up: Whole = 0
-    down: Whole = 0
-    d2d: Whole = 0
-    cast: Whole = 0
-    ctl: Whole = 0
-
-    @property
-    def payload(self) -> int:
-        """Bytes of what tasks say to each other: all planes without control."""
-        return self.up + self.down + self.d2d + self.cast
-
-    @property
-    def with_control(self) -> int:
-        """Bytes of all planes, control included."""
-        return self.payload + self.ctl
-
-    def __add__(self, other: Planes) -> Planes:
-        pairs = zip(msgspec.structs.astuple(self), msgspec.structs.astuple(other), strict=True)
-        return Planes(*(min(one + more, LARGEST) for one, more in pairs))
-
-
 class TaskState(Struct, frozen=True):
     """One task as its host sees it."""
 
@@ -151,6 +128,7 @@ class TaskState(Struct, frozen=True):
     """The op for which it could do nothing in most rounds of this worker; None: all went well."""
     refusers: Annotated[tuple[Id, ...], Meta(max_length=FEW)] = ()
     """Nodes that were to keep copies of its Saves and did not."""
+    serving: ServingState | None = None
 
 
 class ReplicaState(Struct, frozen=True):
@@ -300,6 +278,10 @@ class DesiredJob(Struct, frozen=True):
     """Not empty: `placement` has the node's own rows only, and the agent makes the table out of this (fog_common.wire.table_delta)."""
     base: HashOrNone = ""
     """Seal of the table that `delta` changes; '' = it has all rows."""
+    files: Annotated[tuple[StoredFile, ...], Meta(max_length=FEW)] = ()
+    """Files that the agent fetches before it starts the worker."""
+    deployment: Deployment | None = None
+    """Of a job that serves. The agent fetches its files while the worker runs."""
 
 
 class Desired(Struct, frozen=True, tag="Desired"):

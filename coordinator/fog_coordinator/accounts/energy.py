@@ -18,7 +18,8 @@ from msgspec.structs import replace
 
 from fog_common.telemetry.metrics import PREPARE, SOURCES, TRAINING, UNDIVIDED, USES, joules
 from fog_common.wire.api.states import PREPARING, RUNNING
-from fog_common.wire.messages import Heartbeat, Planes, WorkerState
+from fog_common.wire.messages import Heartbeat, WorkerState
+from fog_common.wire.planes import Planes
 from fog_common.wire.types import LARGEST
 from fog_coordinator.state.jobs import Job, Reading
 

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.states import ENDED, FAILED, PLACED
-from fog_common.wire.messages import Planes
+from fog_common.wire.planes import Planes
 from fog_coordinator.state.counts import Tally
 from fog_coordinator.state.effects import Row, Tables
 from fog_coordinator.state.history import History, Log

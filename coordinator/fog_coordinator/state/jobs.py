@@ -15,7 +15,8 @@ from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, FINISHED, PLACE
 from fog_common.wire.consent import RowTerms
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import Inputs, Moments
-from fog_common.wire.messages import Placement, Planes
+from fog_common.wire.messages import Placement
+from fog_common.wire.planes import Planes
 from fog_common.wire.types import (
     FEW,
     LARGEST,

@@ -6,7 +6,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_common.wire.messages import Planes, WorkerState
+from fog_common.wire.messages import WorkerState
+from fog_common.wire.planes import Planes
 from fog_common.wire.types import LARGEST, Whole
 
 MOST_METERS: Final = 16

@@ -200,6 +200,8 @@ class Method(Struct, frozen=True):
     lockstep: bool = False
     """All tasks advance together: if one has lost steps, the root tells all to go back to a label that all have (the command Rewind). They keep
     their Saves since the one at which the root would begin again."""
+    serves: bool = False
+    """Its jobs answer requests with a model of the registry until they are stopped: no rounds, no result, and no task that the others need."""
 
     def judged_by(self, *losses: str) -> tuple[Headline, ...]:
         """The headline of jobs with one of these losses; without any: of all jobs."""

@@ -13,7 +13,8 @@ from fog_agent.supervisor import AgentLimits, Supervisor
 from fog_agent.warden import DAY_S
 from fog_common.runtime.machine import Peer
 from fog_common.wire.consent import Circle, RowPolicy
-from fog_common.wire.messages import DesiredJob, Placement, Planes
+from fog_common.wire.messages import DesiredJob, Placement
+from fog_common.wire.planes import Planes
 from support.agent_core import ready
 
 LEARNING = "averaging"

@@ -13,7 +13,8 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.verbs import Ping
 from fog_common.wire.findings import ClassSet
-from fog_common.wire.messages import Announce, Heartbeat, Planes, Profile, ReplicaState, TaskState, WorkerState
+from fog_common.wire.messages import Announce, Heartbeat, Profile, ReplicaState, TaskState, WorkerState
+from fog_common.wire.planes import Planes
 from fog_common.wire.types import LARGEST
 from fog_coordinator.core import Core
 from fog_coordinator.lifecycle import adoption

@@ -7,7 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fog_common.telemetry.metrics import SOURCES, USES, joules
-from fog_common.wire.messages import Heartbeat, Planes, WorkerState
+from fog_common.wire.messages import Heartbeat, WorkerState
+from fog_common.wire.planes import Planes
 from fog_coordinator.accounts.energy import forget_readings, share_energy
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.seats import Seat

@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 
 from fog_agent.worker.odometer import Odometer
 from fog_common.energy.model import Parts
-from fog_common.wire.messages import Planes, WorkerState
+from fog_common.wire.messages import WorkerState
+from fog_common.wire.planes import Planes
 from fog_common.wire.types import FEW, LARGEST
 from fog_common.wire.usage import Mark, Usage
 from fog_coordinator.state.usage import SPARE_SPANS, RoundUsage

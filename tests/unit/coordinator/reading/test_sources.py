@@ -12,7 +12,8 @@ from fog_common.runtime.machine import Numbers, Slots
 from fog_common.telemetry.exposition import render
 from fog_common.wire.api.jobs import SourceShown
 from fog_common.wire.api.verbs import ReadJob, ReadTop
-from fog_common.wire.messages import Heartbeat, Planes
+from fog_common.wire.messages import Heartbeat
+from fog_common.wire.planes import Planes
 from fog_coordinator.reading.exporter import Exporter
 from support.stand_ins import StandIn, World
 

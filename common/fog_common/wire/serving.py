@@ -1,0 +1,119 @@
+"""Models as nodes serve them: their files, what a node is to load, and what it tells of that (ADR 29)."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+
+from fog_common.ids import Id
+from fog_common.wire.inputs import Scale
+from fog_common.wire.types import FEW, Amount, Finite, Hash, Label, Names, Text, Whole, Word
+
+Precision = Literal["float32", "float16", "int8"]
+"""Type of a file's weights. Inputs and outputs are the same for all."""
+Datatype = Literal["BOOL", "UINT8", "UINT16", "UINT32", "UINT64", "INT8", "INT16", "INT32", "INT64", "FP16", "FP32", "FP64"]
+"""As the Open Inference Protocol names them."""
+
+
+class StoredFile(Struct, frozen=True):
+    """A file that the coordinator holds under the BLAKE3 of its bytes."""
+
+    digest: Hash
+    size_bytes: Whole
+
+
+class TensorSpec(Struct, frozen=True):
+    """An input or output of a model."""
+
+    name: Word
+    datatype: Datatype
+    shape: Annotated[tuple[Label, ...], Meta(max_length=32)]
+    """With the axis of the batch; -1: of any length."""
+
+
+class Signature(Struct, frozen=True):
+    """What a model takes and gives."""
+
+    inputs: Annotated[tuple[TensorSpec, ...], Meta(min_length=1, max_length=FEW)]
+    outputs: Annotated[tuple[TensorSpec, ...], Meta(min_length=1, max_length=FEW)]
+    classes: Names = ()
+    """Names of the first output's columns; () for a regression, or if they are unknown."""
+    features: Names = ()
+    """Names of the first input's columns; () for arrays and images."""
+    finite: bool = True
+    """Inputs with NaN or infinity are refused."""
+    batches: bool = True
+    """Rows along the first axis are independent, so that requests may be joined."""
+    own_scale: bool = False
+    """The graph has the further inputs `shift` and `divide` (FP64, one axis), which the node fills with `Release.scale`."""
+
+
+class Export(Struct, frozen=True):
+    """A version of a model as ONNX files of one precision."""
+
+    precision: Precision
+    whole: StoredFile
+    signature: Signature
+    memory_bytes: Whole = 0
+    """Estimate for a session, beyond the worker's own memory."""
+    flops: Amount = 0.0
+    """Of one row; 0: unknown."""
+    blocks: Annotated[dict[Word, StoredFile], Meta(max_length=FEW)] = {}
+    """Name -> file of each block, in order; their chain equals `whole`."""
+    lost: Annotated[dict[Word, Finite], Meta(max_length=FEW)] = {}
+    """Metric -> by how much it is worse than in float32, on held-out rows; {}: not measured."""
+
+
+class Release(Struct, frozen=True):
+    """One version as one node is to run it."""
+
+    version: Whole
+    export: Export
+    scale: Scale | None = None
+    """This node's numbers, for `Signature.own_scale`."""
+    present: bool = False
+    """Set by the agent: `export.whole` is in the node's store."""
+
+
+class Deployment(Struct, frozen=True):
+    """What one node is to serve; level-triggered. The version that answers does so until `active` is loaded and has passed its self-test."""
+
+    model: Id
+    active: Release
+    standby: Release | None = None
+    """Loaded beside it: the candidate of a rollout, or the version to which that may go back. It answers if `active` cannot be loaded and
+    `falls_back`."""
+    falls_back: bool = False
+    shadow: bool = False
+    """`standby` gets copies of requests, and its answers are compared and dropped."""
+    attempt: Whole = 0
+    """Number of the rollout. With a new one, the counts of shadowing begin anew and failed versions are tried again."""
+
+
+class ShadowCounts(Struct, frozen=True):
+    """Requests that both versions have computed, since the worker or the attempt began."""
+
+    requests: Whole = 0
+    agreed: Whole = 0
+    active_errors: Whole = 0
+    standby_errors: Whole = 0
+    active_p95_s: Amount = 0.0
+    standby_p95_s: Amount = 0.0
+    """Compute times of the same requests, measured in the same way."""
+    skipped: Whole = 0
+    """Further requests, for which the CPU budget had no room."""
+
+
+class ServingState(Struct, frozen=True):
+    """What a task that serves tells the coordinator."""
+
+    answering: Whole = 0
+    """Version; 0: none yet."""
+    loaded: Annotated[tuple[Whole, ...], Meta(max_length=8)] = ()
+    """Versions that have passed their self-test here."""
+    failed: Annotated[dict[Whole, Text], Meta(max_length=8)] = {}
+    """Version -> why it cannot run here."""
+    attempt: Whole = 0
+    """Of the Deployment to which all this belongs."""
+    shadow: ShadowCounts = ShadowCounts()
