@@ -117,3 +117,7 @@ class ServingState(Struct, frozen=True):
     attempt: Whole = 0
     """Of the Deployment to which all this belongs."""
     shadow: ShadowCounts = ShadowCounts()
+    url: Annotated[str, Meta(pattern=r"^(https?://[A-Za-z0-9.:_\[\]-]{1,270})?\Z")] = ""
+    """Of the worker's HTTP server, without a path; '': it answers over the broker only."""
+    why_no_url: Annotated[str, Meta(max_length=1000)] = ""
+    """For a person: 'port 8000 of 127.0.0.1 is in use; …'."""
