@@ -16,6 +16,7 @@ from fog_common.wire.table_delta import header
 from fog_common.wire.types import LARGEST
 from fog_coordinator.moves.contacts import Contacts
 from fog_coordinator.moves.excerpts import Excerpt, Excerpts
+from fog_coordinator.serving.deployment import deployment_of
 from fog_coordinator.state.book import Book, Entry
 from fog_coordinator.state.effects import Tell
 from fog_coordinator.state.jobs import Job
@@ -207,6 +208,8 @@ class Desk:
             light=job.is_light(node, [peer.role for peer in tables.own(node)]),
             payload_bytes=self._lengths[job.id],
             user=job.user,
+            files=job.files,
+            deployment=deployment_of(job, node),
         )
 
     def _released(self, job: Job, name: str) -> bool:

@@ -17,6 +17,7 @@ from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import Inputs, Moments
 from fog_common.wire.messages import Placement
 from fog_common.wire.planes import Planes
+from fog_common.wire.serving import StoredFile
 from fog_common.wire.types import (
     FEW,
     LARGEST,
@@ -39,6 +40,7 @@ from fog_common.wire.types import (
 )
 from fog_coordinator.placement.planner import Plan
 from fog_coordinator.placement.steady import Steady
+from fog_coordinator.serving.state import Serving
 from fog_coordinator.state.effects import Row
 from fog_coordinator.state.meters import MOST_METERS, Metering, SentMeter
 from fog_coordinator.state.seating import Seating
@@ -209,6 +211,14 @@ class Job(Struct, dict=True):
     starts: Annotated[dict[Id, Amount], Meta(max_length=MANY)] = {}
     """node -> seconds that its last worker took to start."""
     steady: Steady = field(default_factory=Steady)
+    pinned: tuple[Id, Whole] | None = None
+    """(name, version) of the model of the registry with which it was submitted."""
+    files: Annotated[tuple[StoredFile, ...], Meta(max_length=FEW)] = ()
+    """Files that its nodes fetch before their workers start."""
+    serves: bool = False
+    """See Method.serves."""
+    serving: Serving | None = None
+    """None for a job that does not serve, and while it waits for its model's export."""
 
     def heed(self, file: JobFile, method: Method) -> None:
         """Note which rows of others its nodes will see, and which tasks need no torch."""
@@ -216,6 +226,13 @@ class Job(Struct, dict=True):
         self.light = method.light_roles(file)
         self.insight = [role.name for role in method.roles if role.insight]
         self.moving = file.data.name if file.data.moves else ""
+        self.serves = method.serves
+
+    def model_versions(self) -> set[tuple[str, int]]:
+        """(name, version) of the models of the registry that it needs until it ends."""
+        if self.serving is not None:
+            return {(self.serving.model, served.version) for served in self.serving.held}
+        return set() if self.pinned is None else {self.pinned}
 
     def is_light(self, node: str, roles: Collection[str]) -> bool:
         """Whether the node's worker needs no torch. roles: of its tasks; without any, those count for which the node is prepared."""

@@ -18,6 +18,7 @@ from fog_common import config
 from fog_common.errors import ConfigError
 from fog_learning.data.known import known_shape
 from fog_learning.job.checks import check, refuse_idle
+from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import GivenScale, JobFile, Nodes, Partition, Select
 from fog_learning.job.views import unequal
 from fog_learning.methods import resolve_method
@@ -45,7 +46,7 @@ def job_in(document: config.Document, fit: bool = False) -> JobFile:
 
 def shape_unsaid(job: JobFile) -> str:
     """Lack of a model shape, for a person; '' unless each node has files of its own and neither their name nor the job gives the shape."""
-    if job.data.local and known_shape(job.data.name) is None and not job.shape_said:
+    if job.data.local and known_shape(job.data.name) is None and not job.shape_said and "registry" not in job.model:
         keys = "model.input_shape" if job.regression else "model.input_shape and model.classes"
         return f"each node has its own {job.data.name}, so its files cannot tell the shape of the model; say {keys}"
     return ""
@@ -54,7 +55,7 @@ def shape_unsaid(job: JobFile) -> str:
 def check_fit(job: JobFile) -> None:
     """ConfigError if the model does not fit a data set with known shape and classes."""
     known = known_shape(job.data.name, job.regression, job.data.view(job.data.plain))
-    if known is None:
+    if known is None or "registry" in job.model:
         return
     shape, classes = known
     if not classes:
@@ -79,7 +80,8 @@ def _checked(document: config.Document) -> JobFile:
     try:
         job = _with_slots(document.to(JobFile))
         check(job)
-        check_model(job.model)
+        if registered_model(job) is None:
+            check_model(job.model)
         method, _ = resolve_method(job)
         _check_views(job, method)
     except ConfigError as error:

@@ -25,6 +25,8 @@ from fog_learning.methods.base import Method, Section
 GROUP: Final = "foglearn.methods"
 OF_JOBS: Final = {"", *(metric.name for metric in METRICS if metric.labels == ("job",))}
 """Metrics that a headline number may have; '' = `fog_job_headline` alone."""
+OF_TRAINING: Final = ("loss", "privacy", "placement", "seed")
+"""Keys of the job file that hold for all methods but those that serve."""
 
 
 class Methods(Mapping[str, Method]):
@@ -112,6 +114,7 @@ def plan_of(job: JobFile) -> tuple[Method, Struct]:
 def resolve_method(job: JobFile) -> tuple[Method, Struct]:
     """The job's method and its checked plan. ConfigError names the key, the found value and the allowed ones."""
     method, plan = plan_of(job)
+    _check_model_source(job, method)
     _refuse_unread(job, method)
     method.check(job, plan)
     return method, plan
@@ -120,12 +123,20 @@ def resolve_method(job: JobFile) -> tuple[Method, Struct]:
 def rounds_of(job: JobFile) -> int:
     """Number of rounds of the job. ConfigError as of resolve_method."""
     method, plan = resolve_method(job)
-    return method.rounds(job, plan)
+    return 0 if method.serves else method.rounds(job, plan)
+
+
+def _check_model_source(job: JobFile, method: Method) -> None:
+    if (method.serves or method.registered) == ("registry" in job.model):
+        return
+    if "registry" in job.model:
+        raise ConfigError(f"model.registry: method {method.name} trains a model of its own; say `model: {{name: …}}`, see `fogctl models`")
+    raise ConfigError(f"model: method {method.name} takes a trained model; say `model: {{registry: NAME}}`, see `fogctl model list`")
 
 
 def _refuse_unread(job: JobFile, method: Method) -> None:
     """ConfigError if a section that the method does not read differs from its default, because it would have no effect."""
-    for section in get_args(Section):
+    for section in (*get_args(Section), *(OF_TRAINING if method.serves else ())):
         if section not in method.sections and getattr(job, section) != getattr(_PLAIN, section):
             raise ConfigError(f"{section}: method {method.name} does not read this section; remove it")
     if job.evaluation.by != "root" and not any(role.rates for role in method.roles):

@@ -202,6 +202,8 @@ class Method(Struct, frozen=True):
     their Saves since the one at which the root would begin again."""
     serves: bool = False
     """Its jobs answer requests with a model of the registry until they are stopped: no rounds, no result, and no task that the others need."""
+    registered: bool = False
+    """Its jobs work on a model of the registry, whose file their nodes are given. A method that serves need not say so."""
 
     def judged_by(self, *losses: str) -> tuple[Headline, ...]:
         """The headline of jobs with one of these losses; without any: of all jobs."""

@@ -1,0 +1,13 @@
+"""What each node of a serving job is told. Pure."""
+
+from __future__ import annotations
+
+from fog_common.wire.serving import Deployment
+from fog_coordinator.state.jobs import Job
+
+
+def deployment_of(job: Job, node: str) -> Deployment | None:
+    """None for a job that does not serve. It is asked at every heartbeat, so its cost must not grow with the job's nodes."""
+    if (serving := job.serving) is None:
+        return None
+    return Deployment(serving.model, serving.active.release(node))
