@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from math import isfinite
 
+from fog_common.files.store import FileStore, MemoryFiles
 from fog_common.runtime.effects import Result
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, PAUSED, PREPARING, WAITING
@@ -21,6 +22,7 @@ from fog_coordinator.accounts.intake import Intake
 from fog_coordinator.accounts.log_relay import LogRelay
 from fog_coordinator.accounts.reports import Ending
 from fog_coordinator.accounts.results import refusal, unfit
+from fog_coordinator.files.holdings import Holdings
 from fog_coordinator.lifecycle import admission, pausing
 from fog_coordinator.lifecycle.adoption import Adoption
 from fog_coordinator.lifecycle.docket import Docket
@@ -52,9 +54,10 @@ class Core:
         secret: str = "",
         nodes: Mapping[str, NodeRecord] | None = None,
         operators: Mapping[str, OperatorRole] | None = None,
+        files: FileStore | None = None,
     ) -> None:
         """tables: what the journal holds. check: see Check; by default that of fog_learning. secret: see Seal. nodes, operators: of the
-        configuration, see Records and Operators."""
+        configuration, see Records and Operators. files: by default in memory."""
         self.nonce = nonce
         self.rules = rules
         self.version = version
@@ -69,6 +72,7 @@ class Core:
         """aside: what of the journal cannot be read, for a person."""
         self.audit = Audit(body for _, body in read.get("audit", []))
         self._docket = Docket(nonce, read, rules, self.check, secret, nodes)
+        self.files = Holdings(files or MemoryFiles())
         self._settling = Settling(self._docket)
         self._watchdog = Watchdog(self._docket)
         self._intake = Intake(self._docket, self._watchdog)

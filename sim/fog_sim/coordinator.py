@@ -8,6 +8,7 @@ import msgspec
 
 from fog_common.bus.base import BusEvent
 from fog_common.errors import WireError
+from fog_common.files.store import MemoryFiles
 from fog_common.wire.api.shown import shown
 from fog_common.wire.api.verbs import Body, Question
 from fog_common.wire.messages import Reply, Request
@@ -35,7 +36,7 @@ class Surroundings(Protocol):
 
 
 class SimCoordinator:
-    """Rows and results survive kill()."""
+    """Rows, results and files survive kill()."""
 
     def __init__(self, world: Surroundings, rules: Rules = Rules()) -> None:
         self.world = world
@@ -45,6 +46,7 @@ class SimCoordinator:
         self.results: dict[str, bytes] = {}
         self.kept: dict[str, dict[int, bytes]] = {}
         """Job -> models of earlier rounds."""
+        self.files = MemoryFiles()
         self.replies: dict[str, Reply] = {}
         self.alive = False
         self.connection: Connection | None = None
@@ -59,7 +61,7 @@ class SimCoordinator:
         self.alive = True
         tables = {table: sorted(rows.items()) for table, rows in self.rows.items()}
         connection = self.connection = Connection(self.world.broker, self.port, self._bus_event)
-        core = self.core = Core(f"coordinator-{self._boots}", tables, self.rules)
+        core = self.core = Core(f"coordinator-{self._boots}", tables, self.rules, files=self.files)
         self._exchange = Exchange(self.world.fleet, core, self._boots, connection.publish)
         connection.subscribe(*filters(self.world.fleet))
         connection.start()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from fog_common.errors import WireError
+from fog_common.files.store import MemoryFiles
 from fog_common.runtime.saves import Record
 from fog_common.runtime.shelf import Shelf, kept
 
@@ -17,6 +18,7 @@ class SimDisk:
         self.submitted: dict[str, float] = {}
         self.blobs: dict[str, dict[str, memoryview]] = {}
         self.records: dict[str, list[tuple[Record, bool]]] = {}
+        self.files = MemoryFiles()
         self.full = False
 
     def view(self, job: str) -> JobDisk:

@@ -23,7 +23,7 @@ from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_common.wire.logs import LogPiece, LogQuery
 from fog_common.wire.planes import Planes
-from fog_common.wire.serving import Deployment, ServingState, StoredFile
+from fog_common.wire.serving import Deployment, FileState, ServingState, StoredFile
 from fog_common.wire.types import (
     FEW,
     MANY,
@@ -184,6 +184,8 @@ class WorkerState(Struct, frozen=True):
     """Of its job, as in DesiredJob; 0 = unknown."""
     partial: bool = False
     """Of its agent's table, as in Placement."""
+    fetching: Annotated[tuple[FileState, ...], Meta(max_length=FEW)] = ()
+    """Files of the job that the node lacks; set by the agent."""
 
 
 class Heartbeat(Struct, frozen=True, tag="Heartbeat"):

@@ -23,6 +23,25 @@ class StoredFile(Struct, frozen=True):
     size_bytes: Whole
 
 
+class FileState(Struct, frozen=True):
+    """A file that has not arrived yet, as its receiver tells."""
+
+    file: StoredFile
+    have_bytes: Whole = 0
+    why: Text = ""
+    """Not '': why the last try failed (a full disk, a missing or damaged file). A silent broker or coordinator is not a failure."""
+    failures: Whole = 0
+    """Failed tries in a row; they go on after growing pauses."""
+
+    @property
+    def text(self) -> str:
+        """For a person, after the receiver's name."""
+        name = f"file {self.file.digest[:12]}"
+        if self.why:
+            return f"cannot get {name}: {self.why}"
+        return f"fetches {name}: {self.have_bytes / 1e6:.1f} of {self.file.size_bytes / 1e6:.1f} MB"
+
+
 class TensorSpec(Struct, frozen=True):
     """An input or output of a model."""
 

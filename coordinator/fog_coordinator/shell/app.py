@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from fog_common.bus.access import password
 from fog_common.bus.mqtt import MqttBus
 from fog_common.errors import ConfigError, Refused
+from fog_common.files.folder import FileFolder
 from fog_common.ids import COORDINATOR, checked_id
 from fog_common.program import envelope, guard, streams
 from fog_common.program.broker import address
@@ -97,10 +98,20 @@ def serve(config: CoordinatorConfig) -> int:
     with _locked(folder):
         journal = _journal(config, folder)
         clock = Clock(journal.clock)
+        files = FileFolder.under(folder)
 
         def begin(tables: Tables) -> Core:
             secret = password(config.broker) or ""
-            return Core(secrets.token_hex(6), tables, config.rules, version=version(), secret=secret, nodes=config.nodes, operators=config.operators)
+            return Core(
+                secrets.token_hex(6),
+                tables,
+                config.rules,
+                version=version(),
+                secret=secret,
+                nodes=config.nodes,
+                operators=config.operators,
+                files=files,
+            )
 
         core = begin(journal.load())
         results = Results(folder / "results")

@@ -1,0 +1,88 @@
+"""A FileStore in a folder: `state_dir/files` of the coordinator and of an agent."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+from pathlib import Path
+from typing import Final
+
+from fog_common.files.store import stored_file
+from fog_common.wire.serving import StoredFile
+
+_NAME: Final = re.compile(r"[0-9a-f]{64}(\.[a-z0-9]+)?")
+
+
+class FileFolder:
+    """The folder is made by the first write. Any process or thread may read and `put`; files with other names are left alone."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+
+    @classmethod
+    def under(cls, state_dir: Path) -> FileFolder:
+        return cls(state_dir / "files")
+
+    def path(self, name: str) -> Path:
+        """ValueError for a name that does not begin with a digest."""
+        if not _NAME.fullmatch(name):
+            raise ValueError(f"not the name of a stored file: {name[:80]!r}")
+        return self.folder / name
+
+    def names(self) -> list[str]:
+        times = {}
+        with contextlib.suppress(OSError):
+            for name in filter(_NAME.fullmatch, os.listdir(self.folder)):
+                with contextlib.suppress(OSError):
+                    times[name] = self.path(name).stat().st_mtime_ns
+        return sorted(times, key=times.__getitem__)
+
+    def size(self, name: str) -> int | None:
+        try:
+            return self.path(name).stat().st_size
+        except OSError:
+            return None
+
+    def read(self, name: str, offset: int, length: int) -> bytes:
+        with open(self.path(name), "rb") as file:
+            file.seek(offset)
+            return file.read(min(length, os.fstat(file.fileno()).st_size))
+
+    def put(self, content: bytes | memoryview) -> StoredFile:
+        file = stored_file(content)
+        draft = f"{file.digest}.{os.urandom(4).hex()}"
+        try:
+            self.append(draft, content)
+            self.rename(draft, file.digest)
+        finally:
+            self.delete(draft)
+        return file
+
+    def append(self, name: str, content: bytes | memoryview) -> None:
+        self.folder.mkdir(parents=True, exist_ok=True)
+        with open(self.path(name), "ab") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+
+    def rename(self, name: str, to: str) -> None:
+        os.replace(self.path(name), self.path(to))
+        folder = os.open(self.folder, os.O_RDONLY)
+        try:
+            os.fsync(folder)
+        finally:
+            os.close(folder)
+
+    def touch(self, name: str) -> None:
+        with contextlib.suppress(OSError):
+            os.utime(self.path(name))
+
+    def delete(self, name: str) -> None:
+        with contextlib.suppress(OSError):
+            self.path(name).unlink()
+
+    def free_bytes(self) -> int:
+        self.folder.mkdir(parents=True, exist_ok=True)
+        return shutil.disk_usage(self.folder).free

@@ -1,0 +1,115 @@
+"""Files by the BLAKE3 of their bytes: what coordinator, agent and fogctl ask of a disk, and such a disk in memory. Pure."""
+
+from __future__ import annotations
+
+import errno
+from typing import Protocol
+
+from blake3 import blake3
+
+from fog_common.errors import FogError
+from fog_common.wire.serving import StoredFile
+
+
+class BadFile(FogError):
+    """A stored file is missing or unreadable, or its bytes do not match its digest."""
+
+
+class FileStore(Protocol):
+    """Files by name: a digest, or `partial_name(digest)` while the file arrives. Reads and writes raise OSError."""
+
+    def names(self) -> list[str]:
+        """All files, the one that was written or touched longest ago first."""
+
+    def size(self, name: str) -> int | None:
+        """Bytes; None without such a file."""
+
+    def read(self, name: str, offset: int, length: int) -> bytes:
+        """Fewer bytes at the end of the file."""
+
+    def put(self, content: bytes | memoryview) -> StoredFile:
+        """Store a whole file, durably."""
+
+    def append(self, name: str, content: bytes | memoryview) -> None:
+        """Extend or begin a file, durably."""
+
+    def rename(self, name: str, to: str) -> None: ...
+
+    def touch(self, name: str) -> None:
+        """Make the file, if it is there, the last of `names`."""
+
+    def delete(self, name: str) -> None:
+        """Delete the file, as far as possible."""
+
+    def free_bytes(self) -> int: ...
+
+
+def partial_name(digest: str) -> str:
+    return f"{digest}.part"
+
+
+def digest_in(name: str) -> str:
+    return name.partition(".")[0]
+
+
+def stored_file(content: bytes | memoryview) -> StoredFile:
+    """Digest and size of these bytes."""
+    return StoredFile(str(blake3(content).hexdigest()), len(content))
+
+
+def load_file(store: FileStore, file: StoredFile) -> bytes:
+    """The bytes of a file, checked against its digest. BadFile otherwise."""
+    try:
+        content = store.read(file.digest, 0, file.size_bytes + 1)
+    except OSError as error:
+        raise BadFile(f"file {file.digest[:12]} cannot be read: {error.strerror or error}") from None
+    if stored_file(content) != file:
+        raise BadFile(f"file {file.digest[:12]} is damaged: its bytes do not match its digest")
+    return content
+
+
+class MemoryFiles:
+    """A FileStore in a dict. capacity_bytes: size of its disk."""
+
+    def __init__(self, capacity_bytes: int = 1 << 50) -> None:
+        self.contents: dict[str, bytes | bytearray] = {}
+        self.capacity_bytes = capacity_bytes
+
+    def names(self) -> list[str]:
+        return list(self.contents)
+
+    def size(self, name: str) -> int | None:
+        return len(self.contents[name]) if name in self.contents else None
+
+    def read(self, name: str, offset: int, length: int) -> bytes:
+        if name not in self.contents:
+            raise FileNotFoundError(errno.ENOENT, "No such file or directory")
+        return bytes(memoryview(self.contents[name])[offset : offset + length])
+
+    def put(self, content: bytes | memoryview) -> StoredFile:
+        self._need(len(content))
+        file = stored_file(content)
+        self.contents[file.digest] = bytes(content)
+        return file
+
+    def append(self, name: str, content: bytes | memoryview) -> None:
+        self._need(len(content))
+        self.contents.setdefault(name, bytearray())
+        self.contents[name] += content
+
+    def rename(self, name: str, to: str) -> None:
+        self.contents[to] = self.contents.pop(name)
+
+    def touch(self, name: str) -> None:
+        if name in self.contents:
+            self.rename(name, name)
+
+    def delete(self, name: str) -> None:
+        self.contents.pop(name, None)
+
+    def free_bytes(self) -> int:
+        return max(0, self.capacity_bytes - sum(map(len, self.contents.values())))
+
+    def _need(self, size_bytes: int) -> None:
+        if size_bytes > self.free_bytes():
+            raise OSError(errno.ENOSPC, "No space left on device")
