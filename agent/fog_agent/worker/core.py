@@ -18,13 +18,13 @@ Saves go to the disk one at a time (fog_agent.worker.saving). Reports go to the 
 from __future__ import annotations
 
 from collections.abc import Callable
-from sys import intern
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from fog_agent.worker import hosting
 from fog_agent.worker.effects import Connect, Effect, Note, Prepare, Reslot, Subscribe, Trace, Unsubscribe
+from fog_agent.worker.figures import WorkerFigures
 from fog_agent.worker.frames import State, WorkerSetup
 from fog_agent.worker.hosting import Prepared
 from fog_agent.worker.odometer import Odometer
@@ -81,12 +81,8 @@ class WorkerCore:
         """Largest payload that the broker announces, in bytes; 0 = unknown."""
         self._denied: tuple[str, ...] = ()
         """Filters that the broker refuses on this connection."""
-        self._counters: dict[str, float] = {}
-        self._roles: dict[str, str] = {}
-        """task -> role, as placed here."""
-        self._step_s: float | None = None
-        """Seconds of one training step, by the last op that trained."""
-        self._rows: tuple[Op, ...] = ()
+        self._figures = WorkerFigures(setup.metrics)
+        self._rows: dict[str, Op] = {}
         """Ops of the job's method."""
         self._advanced = False
         """See WorkerState.advanced."""
@@ -94,8 +90,6 @@ class WorkerCore:
         """Task -> round in which its first op ended."""
         self._faults = 0
         """Errors of this program that ended neither the job nor the process."""
-        self._ops = 0
-        """Number of ops that were begun or wait."""
         self._saving = Saving()
         self._listening: tuple[str, ...] = ()
         self._report_at = now
@@ -134,7 +128,7 @@ class WorkerCore:
     def on_assign(self, now: float, desired: DesiredJob) -> None:
         """The job as the coordinator wants it here."""
         self.desired = desired
-        self._roles |= {peer.task: peer.role for peer in desired.placement.tasks if peer.node == self.setup.node}
+        self._figures.roles |= {peer.task: peer.role for peer in desired.placement.tasks if peer.node == self.setup.node}
         self._live = any(peer.node == self.setup.node and peer.incarnation == self.setup.incarnation for peer in desired.placement.tasks)
         if self.host is not None:
             self._place(now, self.host)
@@ -173,7 +167,7 @@ class WorkerCore:
             return
         self._move("prepared")
         self.host, self._prepared, self._refusals = host, prepared, ()
-        self._rows = method_of(prepared.job).ops
+        self._rows = {row.name: row for row in method_of(prepared.job).ops}
         self._effects.append(Connect(tuple(hosting.inbox(host, setup.fleet))))
         self._place(now, host)
 
@@ -184,35 +178,30 @@ class WorkerCore:
 
     def on_ran(self, now: float, compute: Compute, outputs: dict[str, Any], numbers: Numbers, seconds: float) -> None:
         """The op is done. outputs: its values by name; those of `compute.into` are in the host's refs already. seconds: its duration."""
-        self._ops -= 1
+        self._figures.ops -= 1
         if not self._advanced:
             number = self._hosted.rounds().get(compute.task, 0)
             if self._worked.setdefault(compute.task, number) != number:
                 self._advanced = self._urgent = True
-        self._add("op_seconds", seconds)
-        self._add(f"op_{compute.op}_seconds", seconds)
-        if (role := self._roles.get(compute.task)) is not None:
-            self._add(f"role_{role}_seconds", seconds)
-        row = next((row for row in self._rows if row.name == compute.op), None)
-        if row is not None and (steps := row.steps(compute.numbers)) > 0:
-            self._step_s = seconds / steps
+        row = self._rows.get(compute.op)
+        self._figures.ran(compute, row, seconds)
         self._hosted.on_ran(now, compute, outputs, {} if row is not None and row.tells in self.setup.withhold else numbers, seconds)
 
     def on_failed(self, now: float, compute: Compute, why: str) -> None:
         """The op raised an error. why: its text, for a person."""
-        self._ops -= 1
+        self._figures.ops -= 1
         self._hosted.on_failed(now, compute, why)
 
     def on_withdrawn(self, compute: Compute) -> None:
         """The op had not begun, and will not run."""
-        self._ops -= 1
+        self._figures.ops -= 1
         self._hosted.on_withdrawn(compute)
 
     def on_saved(self, now: float, persist: Persist, seconds: float) -> None:
         """The Save is durable. seconds: the time of its write."""
         self._saving.ended()
-        self._add("save_seconds", seconds)
-        self._add("saves", 1)
+        self._figures.add("save_seconds", seconds)
+        self._figures.add("saves", 1)
         if not (persist.replica or persist.again or self._advanced):
             self._advanced = self._urgent = True
         self._hosted.on_persisted(now, persist.record, persist.replica)
@@ -268,11 +257,11 @@ class WorkerCore:
         try:
             route = topics.parse(topic)
         except WireError as error:
-            self._add(f"rejected_{error.reason}_total", 1)
+            self._figures.add(f"rejected_{error.reason}_total", 1)
             return
         plane = hosting.plane_of(route, self._hosted, self.setup.tier)
         self.received[plane] += len(payload)
-        self._add(f"received_messages_{plane}", 1)
+        self._figures.add(f"received_messages_{plane}", 1)
         try:
             self._effects += hosting.blame(self._hosted, route.sender, self._hosted.on_frame(now, route, payload))
         except Exception as error:  # whatever a frame does, it does not end the worker
@@ -321,9 +310,9 @@ class WorkerCore:
                     if isinstance(effect, PublishFrame):
                         self.sent[effect.plane] += len(effect.payload)
                         self._odometer.on_sent(len(effect.payload))
-                        self._add(f"sent_messages_{effect.plane}", 1)
+                        self._figures.add(f"sent_messages_{effect.plane}", 1)
                     elif isinstance(effect, Compute):
-                        self._ops += 1
+                        self._figures.ops += 1
                         self._odometer.on_op()
                     self._effects.append(effect)
         if (persist := self._saving.following(self.host.needs)) is not None:
@@ -332,7 +321,7 @@ class WorkerCore:
     def _fault(self, where: str, error: Exception) -> None:
         """An error of this program cost no more than `where`. The log has the 1st, 2nd, 4th, 8th …"""
         self._faults += 1
-        self._add("rejected_fault_total", 1)
+        self._figures.add("rejected_fault_total", 1)
         if self._faults & (self._faults - 1) == 0:
             self._effects.append(Trace(f"error {self._faults} of this worker, in {where}", error))
 
@@ -344,10 +333,6 @@ class WorkerCore:
         if new := tuple(filter_ for filter_ in wanted if filter_ not in self._listening):
             self._effects.append(Subscribe(new))
         self._listening = wanted
-
-    def _add(self, name: str, by: float) -> None:
-        if self.setup.metrics:
-            self._counters[intern(name)] = self._counters.get(name, 0) + by
 
     # -- reports ---------------------------------------------------------------------------
 
@@ -361,7 +346,7 @@ class WorkerCore:
         backend = prepared.backend if prepared else None
         classes = backend.classes if backend else None
         classes = replace(classes, notes=()) if classes is not None and self._live else classes
-        counters, gauges = map(hosting.finite, self._measured()) if self.setup.metrics else ({}, {})
+        counters, gauges = self._figures.report(host)
         waited_s, retry_s = self._saving.waits(now)
         state = WorkerState(
             job=self.setup.job,
@@ -387,15 +372,3 @@ class WorkerCore:
             advanced=self._advanced,
         )
         self._effects.append(State(state, urgent))
-
-    def _measured(self) -> tuple[dict[str, float], dict[str, float]]:
-        """(counters, gauges) of the worker and its host."""
-        host, counters = self.host, dict(self._counters)
-        if host is None:
-            return counters, {}
-        gauges = {**host.measured, "spool_bytes": float(host.kept_bytes), "ops_queued": float(max(0, self._ops - 1))}
-        if host.mail.acks.bandwidth_bytes_per_second is not None:
-            gauges["bandwidth_bytes_per_second"] = host.mail.acks.bandwidth_bytes_per_second
-        if self._step_s is not None:
-            gauges["step_seconds"] = self._step_s
-        return counters | hosting.counters_of(host), gauges

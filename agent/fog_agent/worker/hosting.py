@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -156,19 +153,3 @@ def run(host: Host, job: JobFile, backend: Backend, compute: Compute) -> OpResul
     except Exception as error:
         raise OpError(f"{compute.op}: {error}") from error
     return outputs, numbers
-
-
-def counters_of(host: Host) -> dict[str, float]:
-    """Counters of the host and its endpoint."""
-    rejected: dict[str, Any] = host.endpoint.rejected
-    return {
-        **host.counters,
-        **host.mail.acks.counters,
-        **{f"rejected_{reason}_total": float(n) for reason, n in rejected.items()},
-        **{name: float(n) for name, n in host.endpoint.counters.items()},
-    }
-
-
-def finite(figures: Mapping[str, float]) -> dict[str, float]:
-    """Without those that are NaN or infinite, as the loss of a model that diverges: absent means unknown."""
-    return {name: value for name, value in figures.items() if math.isfinite(value)}

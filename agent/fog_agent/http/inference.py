@@ -1,0 +1,26 @@
+"""The worker, as its HTTP server may use it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+from fog_common.runtime.requests import Offering
+from fog_learning.inference.messages import InferReply, InferRequest
+
+
+class Inference(Protocol):
+    """For any thread."""
+
+    @property
+    def offering(self) -> Offering:
+        """The versions that take requests now. Takes no lock."""
+        ...
+
+    def ask(self, request: InferRequest, on_reply: Callable[[InferReply], None]) -> None:
+        """Hand a request to the task, which checks and counts it.
+
+        on_reply: is called exactly once, by the deadline or when the worker stops; from any thread, perhaps before this returns, and under the
+        worker's lock, so that it must neither block nor ask.
+        """
+        ...

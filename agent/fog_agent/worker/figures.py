@@ -1,0 +1,60 @@
+"""The counters and gauges of a worker's reports. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from sys import intern
+
+from fog_common.runtime.effects import Compute
+from fog_common.runtime.host import Host
+from fog_learning.ops import Op
+
+
+class WorkerFigures:
+    def __init__(self, wanted: bool) -> None:
+        """wanted: False for a worker that neither counts nor measures."""
+        self.roles: dict[str, str] = {}
+        """task -> role, as placed here."""
+        self.ops = 0
+        """Number of ops that were begun or wait."""
+        self._wanted = wanted
+        self._counters: dict[str, float] = {}
+        self._step_s: float | None = None
+        """Seconds of one training step, by the last op that trained."""
+
+    def add(self, name: str, by: float) -> None:
+        if self._wanted:
+            self._counters[intern(name)] = self._counters.get(name, 0) + by
+
+    def ran(self, compute: Compute, row: Op | None, seconds: float) -> None:
+        """An op is done. row: None if the method does not name it."""
+        self.add("op_seconds", seconds)
+        self.add(f"op_{compute.op}_seconds", seconds)
+        if (role := self.roles.get(compute.task)) is not None:
+            self.add(f"role_{role}_seconds", seconds)
+        if row is not None and (steps := row.steps(compute.numbers)) > 0:
+            self._step_s = seconds / steps
+
+    def report(self, host: Host | None) -> tuple[dict[str, float], dict[str, float]]:
+        """(counters, gauges) of the worker, its host and its endpoint."""
+        if host is None or not self._wanted:
+            return _finite(self._counters), {}
+        gauges = {**host.measured, "spool_bytes": float(host.kept_bytes), "ops_queued": float(max(0, self.ops - 1))}
+        if host.mail.acks.bandwidth_bytes_per_second is not None:
+            gauges["bandwidth_bytes_per_second"] = host.mail.acks.bandwidth_bytes_per_second
+        if self._step_s is not None:
+            gauges["step_seconds"] = self._step_s
+        counters = {
+            **self._counters,
+            **host.counters,
+            **host.mail.acks.counters,
+            **{f"rejected_{reason}_total": float(n) for reason, n in host.endpoint.rejected.items()},
+            **{name: float(n) for name, n in host.endpoint.counters.items()},
+        }
+        return _finite(counters), _finite(gauges)
+
+
+def _finite(figures: Mapping[str, float]) -> dict[str, float]:
+    """Without those that are NaN or infinite, as the loss of a model that diverges: absent means unknown."""
+    return {name: value for name, value in figures.items() if math.isfinite(value)}

@@ -1,0 +1,47 @@
+"""The further events and commands of a machine that serves (ADR 32). Such a machine makes no Saves."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec import Struct
+
+from fog_common.wire.serving import Deployment, Signature
+
+
+class Deployed(Struct, frozen=True, tag="Deployed"):
+    """Event: the node is to serve this. It comes after Started, and with every change."""
+
+    deployment: Deployment
+
+
+class Requested(Struct, frozen=True, tag="Requested", gc=False):
+    """Event: a request from this node itself, which needs exactly one Respond with its ticket."""
+
+    ticket: int
+    message: Any
+
+
+class Dismissed(Struct, frozen=True, tag="Dismissed"):
+    """Event: the task leaves the node, or its worker stops. This is its last chance to reply."""
+
+
+class Respond(Struct, frozen=True, tag="Respond", gc=False):
+    """Command, and effect of the host: the end of a Requested. message: None if no task could reply."""
+
+    ticket: int
+    message: Any
+
+
+class Offering(Struct, frozen=True, tag="Offering"):
+    """Command: these versions take requests from now on. The worker reports at once, and frees values that the state has dropped."""
+
+    model: str = ""
+    answering: int = 0
+    """Version for requests that name none; 0: not ready."""
+    signatures: dict[int, Signature] = {}
+    """Of each loaded version."""
+    request_bytes: int = 0
+    """Of the tensors of the largest request that is taken."""
+    settled: bool = False
+    """Each version of the Deployment is loaded or has failed."""

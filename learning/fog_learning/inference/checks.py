@@ -1,0 +1,67 @@
+"""Checks of tensors against a model's signature, without a look at their values. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import prod
+from typing import Final
+
+from fog_common.wire.serving import Datatype, Signature, TensorSpec
+from fog_common.wire.text import printable
+from fog_learning.inference.messages import InferRequest, InferTensor
+
+DTYPES: Final[dict[Datatype, str]] = {
+    "BOOL": "|b1",
+    "UINT8": "|u1",
+    "UINT16": "<u2",
+    "UINT32": "<u4",
+    "UINT64": "<u8",
+    "INT8": "|i1",
+    "INT16": "<i2",
+    "INT32": "<i4",
+    "INT64": "<i8",
+    "FP16": "<f2",
+    "FP32": "<f4",
+    "FP64": "<f8",
+}
+"""As numpy names them."""
+ITEM_BYTES: Final = {datatype: int(dtype[2]) for datatype, dtype in DTYPES.items()}
+
+
+def request_problem(request: InferRequest, signature: Signature) -> str:
+    """Why the model cannot take the request, for a person; '' if it can."""
+    given = {tensor.name: tensor for tensor in request.inputs}
+    for spec in signature.inputs:
+        if spec.name not in given or len(request.inputs) != len(signature.inputs):
+            return f"the model takes the inputs {_names(signature.inputs)}, got {_names(request.inputs)}"
+        if problem := _tensor_problem(given[spec.name], spec):
+            return f"input {spec.name!r} {problem}"
+    if signature.batches and len(given) > 1 and len({tensor.shape[:1] for tensor in request.inputs}) > 1:
+        return "all inputs must have the same number of rows"
+    if request.outputs:
+        if unknown := set(request.outputs) - {spec.name for spec in signature.outputs}:
+            return f"the model has no output {min(unknown)!r}, only {_names(signature.outputs)}"
+        if len(set(request.outputs)) < len(request.outputs):
+            return "an output is requested twice"
+    return ""
+
+
+def fits(shape: Sequence[int], wanted: Sequence[int]) -> bool:
+    """wanted: -1 for an axis of any length."""
+    return len(shape) == len(wanted) and all(want in (-1, length) for length, want in zip(shape, wanted, strict=True))
+
+
+def _tensor_problem(tensor: InferTensor, spec: TensorSpec) -> str:
+    if tensor.datatype != spec.datatype:
+        return f"has datatype {tensor.datatype}, the model takes {spec.datatype}"
+    if not fits(tensor.shape, spec.shape):
+        return f"has shape {list(tensor.shape)}, the model takes {list(spec.shape)}"
+    if tensor.shape and min(tensor.shape) < 1:
+        return f"has shape {list(tensor.shape)}, which holds no values"
+    if len(tensor.data) != (size := prod(tensor.shape) * ITEM_BYTES[spec.datatype]):
+        return f"has {len(tensor.data)} bytes, its shape {list(tensor.shape)} needs {size}"
+    return ""
+
+
+def _names(tensors: Sequence[InferTensor | TensorSpec]) -> str:
+    return printable(", ".join(repr(tensor.name) for tensor in tensors), 300) or "none"

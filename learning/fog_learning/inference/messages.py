@@ -1,0 +1,89 @@
+"""A request for inference and its two possible ends, the same over HTTP and over the bus (ADR 32).
+
+Each may arrive twice, late or never: a requester takes the first end that has the id and the digest of its request.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+import msgspec
+from blake3 import blake3
+from msgspec import Meta, Struct
+
+from fog_common.wire.serving import Datatype
+from fog_common.wire.types import FEW, Amount, Dims, HashOrNone, Text, Whole, Word, Words
+
+MAX_TENSOR_BYTES: Final = 32 << 20
+"""Of all tensors of a request, and of an answer. A job may allow less."""
+
+RefusalReason = Literal["bad_input", "not_found", "too_large", "not_ready", "queue_full", "deadline", "failed"]
+STATUS: Final[dict[RefusalReason, int]] = {
+    "bad_input": 400,
+    "not_found": 404,
+    "too_large": 413,
+    "failed": 500,
+    "not_ready": 503,
+    "queue_full": 503,
+    "deadline": 504,
+}
+"""Reason -> status of HTTP."""
+
+
+class InferTensor(Struct, frozen=True, gc=False):
+    """data: the values in row-major order, little endian; BOOL takes a byte."""
+
+    name: Word
+    datatype: Datatype
+    shape: Dims
+    data: Annotated[bytes, Meta(max_length=MAX_TENSOR_BYTES)]
+
+    def __repr__(self) -> str:
+        """Without the values, which no log may contain."""
+        return f"InferTensor({self.name!r}, {self.datatype}, {list(self.shape)})"
+
+
+InferTensors = Annotated[tuple[InferTensor, ...], Meta(max_length=FEW)]
+
+
+class InferRequest(Struct, frozen=True, tag="InferRequest", gc=False):
+    """Requester -> a task that serves."""
+
+    inputs: InferTensors
+    id: Word = ""
+    """A repeat with the same id and digest gets the same answer, while the node remembers it; '': none is remembered."""
+    version: Whole = 0
+    """0: the one that answers."""
+    outputs: Words = ()
+    """Names of the outputs to return, in this order; (): all."""
+    deadline_s: Amount = 0.0
+    """From its arrival at the node; 0: the job's, which is also the longest."""
+
+    def digest(self) -> str:
+        """BLAKE3 of all that decides the answer."""
+        return str(blake3(msgspec.msgpack.encode((self.inputs, self.version, self.outputs))).hexdigest())
+
+
+class InferAnswer(Struct, frozen=True, tag="InferAnswer", gc=False):
+    """id, digest: of the request; '' for one without an id. version: that computed the outputs."""
+
+    outputs: InferTensors
+    version: Whole
+    id: Word = ""
+    digest: HashOrNone = ""
+    queue_s: Amount = 0.0
+    compute_s: Amount = 0.0
+    """Until its batch began, and of that batch; both 0 for a remembered answer."""
+
+
+class InferRefusal(Struct, frozen=True, tag="InferRefusal", gc=False):
+    """why: for a person, without values of the inputs. id, digest: as in InferAnswer."""
+
+    reason: RefusalReason
+    why: Text
+    id: Word = ""
+    digest: HashOrNone = ""
+
+
+InferReply = InferAnswer | InferRefusal
+MESSAGES: Final = (InferRequest, InferAnswer, InferRefusal)
