@@ -140,3 +140,5 @@ class ServingState(Struct, frozen=True):
     """Of the worker's HTTP server, without a path; '': it answers over the broker only."""
     why_no_url: Annotated[str, Meta(max_length=1000)] = ""
     """For a person: 'port 8000 of 127.0.0.1 is in use; …'."""
+    loading: Whole = 0
+    """Version whose load has begun and not ended, even if it is no longer wanted; 0: none. It tells a load that hangs from a slow download."""

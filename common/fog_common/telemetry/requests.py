@@ -1,0 +1,36 @@
+"""The counters by which a worker tells of inference requests. Their names are closed sets, so that none can hold an input. Pure."""
+
+from __future__ import annotations
+
+import math
+from typing import Final, Literal, get_args
+
+from fog_common.telemetry.metrics import bucket
+
+RequestStage = Literal["queue", "compute", "network"]
+"""queue: until the request's batch begins; compute: of that batch; network: the rest of its time on the node (read, decode, encode, write)."""
+STAGES: Final[tuple[RequestStage, ...]] = get_args(RequestStage)
+ERROR_REASONS: Final = ("bad_input", "unauthorized", "not_found", "too_large", "unsupported", "not_ready", "queue_full", "deadline", "failed")
+"""Reasons for which a request gets no answer."""
+REQUEST_LE: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
+
+REQUESTS: Final = "requests"
+ERRORS: Final = {reason: f"errors/{reason}" for reason in (*ERROR_REASONS, "other")}
+BUCKETS: Final = {stage: tuple(f"{stage}_le_{bound:g}" for bound in (*REQUEST_LE, math.inf)) for stage in STAGES}
+"""Each counter holds its own bucket only."""
+SECONDS: Final = {stage: f"request_{stage}_seconds" for stage in STAGES}
+
+
+def count_request(counters: dict[str, float], reason: str = "") -> None:
+    """Count a request that has ended. reason: of its error; '' if it was answered."""
+    counters[REQUESTS] = counters.get(REQUESTS, 0.0) + 1.0
+    if reason:
+        name = ERRORS.get(reason, ERRORS["other"])
+        counters[name] = counters.get(name, 0.0) + 1.0
+
+
+def observe(counters: dict[str, float], stage: RequestStage, seconds: float) -> None:
+    """Count the time of one request in a stage."""
+    name, total = BUCKETS[stage][bucket(REQUEST_LE, seconds)], SECONDS[stage]
+    counters[name] = counters.get(name, 0.0) + 1.0
+    counters[total] = counters.get(total, 0.0) + max(0.0, seconds)
