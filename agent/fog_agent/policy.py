@@ -9,8 +9,9 @@
       datasets: {gait: {rows_to: {}}}        # the same for one data set
       withhold: [class_counts, rating]       # figures about its rows that do not leave the node
       day: {bytes: 2e9, hours: 8}
+      modules: {keys: [ssh-ed25519 AAAA…]}   # whose shipped code may run here
 
-A key that is left out allows all. Operators, sites and tables are the coordinator's word: the policy protects from jobs, not from a forged coordinator.
+A key that is left out allows all, except `modules`, which alone also holds against a forged coordinator: operators, sites and tables are its word.
 """
 
 from __future__ import annotations
@@ -22,9 +23,12 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta, Struct
 
+from fog_agent.module_trust import ModuleTrust
+from fog_common.errors import ConfigError
 from fog_common.ids import Id
 from fog_common.wire.consent import RowPolicies, RowPolicy, RowTerms, Sharer, Statistic, row_refusal
 from fog_common.wire.messages import DesiredJob
+from fog_common.wire.modules import pinned_module
 from fog_common.wire.text import printable
 
 Pattern = Annotated[str, Meta(pattern=r"^[a-z0-9*-]{1,32}\Z", description="the name of a job, in which * stands for any letters")]
@@ -56,6 +60,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     day: DayLimits = DayLimits()
     logs: bool = True
     """Whether operators may read the logs of this node's workers over the bus."""
+    modules: ModuleTrust = ModuleTrust()
+    """Shipped modules that may run here."""
 
     def refusal(self, node: str, desired: DesiredJob) -> str:
         """The first reason for which the job may not run on this node as it is placed now; '' if it may."""
@@ -66,7 +72,16 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             return f"this node takes only jobs named {_list(self.jobs)} ({HEADS})"
         if self.methods is not None and method not in self.methods:
             return f"this node takes only jobs of the methods {_list(self.methods)} ({HEADS})"
+        if why := self._module_refusal(desired):
+            return why
         return self._row_refusal(node, desired) if self.rows != RowPolicies() and _section(desired.spec, "privacy").get("share_samples") else ""
+
+    def _module_refusal(self, desired: DesiredJob) -> str:
+        try:
+            module = pinned_module(_section(desired.spec, "model"))
+        except ConfigError as error:
+            return str(error)
+        return "" if module is None else self.modules.refusal(module, verify=False)
 
     def _row_refusal(self, node: str, desired: DesiredJob) -> str:
         """Why rows may not move as the job needs it. Where they move by pairs of nodes, the job does without the pairs that are refused."""
@@ -99,7 +114,9 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         said += [*_circles(self), *(f"{text} for {name}" for name, own in self.datasets.items() for text in _circles(own))]
         said += [f"{value:g} {name} a day" for name in DayLimits.__struct_fields__ if (value := getattr(self.day, name)) is not None]
         said += [f"withholds {_list(self.withhold)}"] if self.withhold else []
-        return "; ".join(said) or "all jobs of the coordinator"
+        keys, digests = len(self.modules.keys), len(self.modules.digests)
+        trusted = [f"modules of {keys} key(s) and {digests} digest(s)"] if keys or digests else []
+        return "; ".join([*(said or ["all jobs of the coordinator"]), *trusted])
 
 
 def _circles(policy: RowPolicy) -> list[str]:

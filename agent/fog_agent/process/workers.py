@@ -104,6 +104,7 @@ class Workers:
             datasets=self._datasets,
             weights=config.weights,
             allow_models=config.allow_models,
+            modules=config.policy.modules,
             methods=config.methods,
             chunk_bytes=config.chunk_bytes,
             memory_bytes=config.memory_mb * 1_000_000 or memory_bytes()[0],

@@ -6,13 +6,18 @@ import gc
 import logging
 import os
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any, Final
 
 from fog_agent.worker.frames import WorkerSetup
 from fog_agent.worker.hosting import slots_of
+from fog_common.errors import Refused
+from fog_common.files.folder import FileFolder
 from fog_common.wire.messages import DesiredJob
+from fog_common.wire.modules import pinned_module
 from fog_learning.backend.base import Backend, open_backend
 from fog_learning.job.sections import JobFile
+from fog_learning.models.shipped import admit_module
 
 log = logging.getLogger(__name__)
 
@@ -21,7 +26,11 @@ UNFIT: Final = 4
 
 
 def first_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
-    """Before its preflight. ConfigError without a library or a file that it needs."""
+    """Before its preflight. ConfigError without a library or a file that it needs. Refused: a shipped module that may not run here."""
+    if (module := pinned_module(job.model)) is not None:
+        if why := setup.modules.refusal(module):
+            raise Refused(why)
+        admit_module(module, FileFolder.under(Path(setup.state_dir)).path(module.file.digest))
     gc.disable()  # imports make many objects, and all of them stay
     try:
         return _chosen(setup, job, desired)

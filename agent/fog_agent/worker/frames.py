@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from fog_agent.module_trust import ModuleTrust
 from fog_common.bus.base import BrokerConfig
 from fog_common.energy.model import EnergyConfig, PowerModel
 from fog_common.wire.consent import RowPolicies, Statistic
@@ -25,6 +26,7 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     datasets: dict[str, str] = {}
     weights: dict[str, str] = {}
     allow_models: tuple[str, ...] = ()
+    modules: ModuleTrust = ModuleTrust()
     methods: tuple[str, ...] = ()
     """Names of methods of installed packages that the worker may load."""
     chunk_bytes: int = 256 * 1024

@@ -12,6 +12,7 @@ from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node, Registry
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import Method
+from fog_learning.models import is_own
 
 
 def replan(job: Job, file: JobFile, method: Method, registry: Registry, taken: Mapping[str, str]) -> str:
@@ -19,7 +20,7 @@ def replan(job: Job, file: JobFile, method: Method, registry: Registry, taken: M
 
     A job with a user's own module gets its first plan here, because a worker has reported its blocks by now.
     """
-    if not job.blocks and "import" in file.model:
+    if not job.blocks and is_own(file.model):
         workers = (worker_of(job, registry.get(name)) for name in sorted(job.participants()))
         job.blocks = next((worker.blocks for worker in workers if worker is not None and worker.blocks), ())
     if job.replanned or (job.plan is None and not planner.can_plan(file, job.blocks)):

@@ -33,7 +33,7 @@ from fog_learning.costs.place import Place
 from fog_learning.job.sections import JobFile, Placing
 from fog_learning.methods import method_of, resolve_method
 from fog_learning.methods.base import Method
-from fog_learning.models import BlockFacts, ModelSpec, resolve_model
+from fog_learning.models import BlockFacts, ModelSpec, is_own, model_name, resolve_model
 
 Told = Sequence[BlockReport]
 
@@ -76,7 +76,7 @@ class Planned(Struct, frozen=True):
 
 def can_plan(file: JobFile, told: Told = ()) -> bool:
     """told: what a worker has found out about a user's own module, whose costs nobody knows before."""
-    return method_of(file).demands is not None and ("import" not in file.model or bool(told))
+    return method_of(file).demands is not None and (not is_own(file.model) or bool(told))
 
 
 def is_automatic(file: JobFile) -> bool:
@@ -136,7 +136,7 @@ def model_of(file: JobFile, told: Told = ()) -> ModelSpec:
     from fog_learning.data.known import known_shape
 
     shape, classes = known_shape(file.data.name, file.regression, file.data.view(file.data.plain)) or (None, 1 if file.regression else None)
-    if "import" not in file.model or not told:
+    if not is_own(file.model) or not told:
         return resolve_model(file.model, shape, classes)
     outputs = file.model.get("classes") or classes or prod(told[-1].output_shape)
     size = 8 if file.train.dtype == "float64" else 4
@@ -146,7 +146,7 @@ def model_of(file: JobFile, told: Told = ()) -> ModelSpec:
         )
         for each in told
     )
-    return ModelSpec(str(file.model["import"]), told[0].input_shape, outputs, factory=str(file.model["import"]), told=facts)
+    return ModelSpec(model_name(file.model), told[0].input_shape, outputs, factory=model_name(file.model), told=facts)
 
 
 def test_examples(file: JobFile) -> int:

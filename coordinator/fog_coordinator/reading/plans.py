@@ -26,6 +26,7 @@ from fog_coordinator.state.jobs import Job
 from fog_learning.data.known import known_value_bytes
 from fog_learning.job.sections import JobFile, Placing
 from fog_learning.methods import resolve_method
+from fog_learning.models import is_own
 
 
 def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
@@ -130,7 +131,7 @@ def step_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> StepB
 
     error: (measured - formula) / formula; tensors: of what was measured, the tensors alone.
     """
-    if not records or "import" in file.model:
+    if not records or is_own(file.model):
         return None
     fixed = replace(file, method={**file.method, **job.settled})
     method, plan = resolve_method(fixed)

@@ -29,7 +29,10 @@ def predict(
     ],
     node: Annotated[str, typer.Option(metavar="NODE", help="Whose rows they are, if each node had a scale of its own (data.scale: per_node).")] = "",
     allow_model: Annotated[
-        list[str] | None, typer.Option(metavar="MODULE", help="Python module of your own that the result may run here, if its model is one.")
+        list[str] | None,
+        typer.Option(
+            metavar="MODULE", help="Python module of your own that the result may run here, if its model is one; of a shipped module its FILE.py."
+        ),
     ] = None,
 ) -> None:
     """Ask the model of a finished job about the rows of a file."""

@@ -140,6 +140,7 @@ def simulate(setting: SimSetting, show: Callable[..., None], trace: TextIO | Non
     whose module is not allowed. Errors of `checked_end` for a job that does not finish."""
     from fog_learning.job.reading import job_from
     from fog_learning.models import is_allowed
+    from fog_learning.models.shipped import NOT_SUBMITTED
     from fog_sim.costs import torch_backend
     from fog_sim.faults import load_schedule
     from fog_sim.links import fleet
@@ -149,6 +150,8 @@ def simulate(setting: SimSetting, show: Callable[..., None], trace: TextIO | Non
 
     began, job = time.perf_counter(), job_from(setting.spec, "the job")
     places = load_shape(Path(setting.topology)) if setting.topology else shape_for(job, setting.nodes)
+    if "module" in job.model:
+        raise ConfigError(NOT_SUBMITTED)
     factory = str(job.model.get("import", ""))
     if factory and not is_allowed(factory, setting.allow_models):
         raise Refused(f"model.import: {factory} is code that would run here; if you trust it, allow it: --allow-model {factory.partition(':')[0]}")

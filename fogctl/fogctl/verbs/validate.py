@@ -24,10 +24,11 @@ def validate(
     """Check a job file completely, as far as that is possible without the nodes."""
     from fog_learning.job.sections import job_spec
     from fog_learning.methods import rounds_of
+    from fog_learning.models import model_name
 
     session.allow_methods()
     job = read_job(file, name=name, sets=sets)
     shares = f"{len(job.data.views)} views of" if job.data.views else f"{job.data.partition.kind} partition of"
     where = "each node's own" if job.data.local else shares
-    line = f"{file}: ok: {job.name}, {job.method['name']} over {job.model.get('name', job.model.get('import'))}, {where} {job.data.name}, {rounds_of(job)} rounds"
+    line = f"{file}: ok: {job.name}, {job.method['name']} over {model_name(job.model)}, {where} {job.data.name}, {rounds_of(job)} rounds"
     session.out.result({"file": str(file), "job": job_spec(job)}, [line])

@@ -21,7 +21,7 @@ from fog_learning.data import NoData, load_dataset
 from fog_learning.job.reading import shape_unsaid
 from fog_learning.job.sections import JobFile
 from fog_learning.methods import method_of
-from fog_learning.models import ModelSpec, Shape
+from fog_learning.models import ModelSpec, Shape, is_own, model_name
 from fog_learning.models.drawn import first_weights
 from fog_learning.ops.arrays import TYPE_NAMES, Arrays
 from fog_learning.ops.row import Engine
@@ -50,7 +50,7 @@ class PlainBackend:
     @property
     def knows_model(self) -> bool:
         """False for a user's own module, unless `model.weights` names a file of `fogctl models init`. ConfigError if that file is missing."""
-        return "import" not in self._job.model or (self._stored is not None and self._stored.untrained is not None)
+        return not is_own(self._job.model) or (self._stored is not None and self._stored.untrained is not None)
 
     # -- Backend ---------------------------------------------------------------------------
 
@@ -91,14 +91,14 @@ class PlainBackend:
     def first_arrays(self) -> Arrays:
         """Made anew each time, since a job asks once."""
         stored = self._stored
-        drawn = stored.arrays if stored is not None and "import" in self._job.model else first_weights(self._spec, seed=self._job.seed)
+        drawn = stored.arrays if stored is not None and is_own(self._job.model) else first_weights(self._spec, seed=self._job.seed)
         state = Arrays.packed({name: (self.dtype_of(name), array.shape) for name, array in drawn.items()})
         for name, array in drawn.items():
             state[name][...] = array
         return state if stored is None else fitted(self._job.model["weights"], stored, state, self._name, self.untrained)
 
     def dtype_of(self, name: str) -> np.dtype[Any]:
-        own = self._stored.arrays.get(name) if self._stored is not None and "import" in self._job.model else None
+        own = self._stored.arrays.get(name) if self._stored is not None and is_own(self._job.model) else None
         return np.dtype(self._job.train.dtype if own is None or own.dtype.kind == "f" else own.dtype)
 
     def count_rows(self, slot: int) -> int:
@@ -108,7 +108,7 @@ class PlainBackend:
 
     @property
     def _name(self) -> str:
-        return str(self._job.model.get("import") or self._spec.name)
+        return model_name(self._job.model)
 
     @cached_property
     def _spec(self) -> ModelSpec:

@@ -19,7 +19,7 @@ def check(job: JobFile) -> None:
     """Check keys against each other. A ConfigError begins with the key at fault."""
     for section in ("method", "model"):
         table = getattr(job, section)
-        if "name" not in table and not (section == "model" and table.keys() & {"import", "registry"}):
+        if "name" not in table and not (section == "model" and table.keys() & {"import", "module", "registry"}):
             raise ConfigError(f"{section}: key 'name' is missing; `fogctl {section}s` lists what there is")
     if job.model.get("classes") == 1 and not job.regression:
         raise ConfigError("model.classes: expected at least 2, got 1; a model that learns numbers needs `loss: mse`")

@@ -7,6 +7,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from fog_common import config
+from fog_common.wire.modules import ShippedModule
 from fog_common.wire.serving import Precision
 from fog_learning.job.sections import JobFile
 
@@ -15,6 +16,8 @@ class RegisteredModel(Struct, frozen=True, forbid_unknown_fields=True):
     registry: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}(:[a-z0-9][a-z0-9-]{0,31})?\Z", description="NAME, NAME:N or NAME:TAG")]
     """NAME alone is its newest version. The coordinator fixes the number at submit."""
     precision: Precision = "float32"
+    module: ShippedModule | None = None
+    """Set by the coordinator: the code of the version's model, if the job runs it."""
 
     @property
     def name(self) -> str:

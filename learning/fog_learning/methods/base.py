@@ -17,7 +17,7 @@ from fog_common.runtime.machine import Machine, Peer, RoundRecord
 from fog_learning.costs.demands import Demands
 from fog_learning.costs.traffic import Count
 from fog_learning.job.sections import JobFile
-from fog_learning.models import ModelSpec
+from fog_learning.models import ModelSpec, is_own
 from fog_learning.ops.row import Op
 from fog_learning.rounds.ledger import Ledger
 
@@ -212,7 +212,7 @@ class Method(Struct, frozen=True):
 
     def light_roles(self, job: JobFile) -> list[str]:
         """Roles whose tasks need no torch in this job. Of a user's own module they know only what the file of `model.weights` says."""
-        if "import" in job.model and not job.model.get("weights"):
+        if is_own(job.model) and not job.model.get("weights"):
             return []
         rates = "evaluation" in self.sections and job.evaluation.at_root
         return [role.name for role in self.roles if role.light and not (rates and role.name == self.root)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import importlib.util
 import re
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from fog_common.errors import ConfigError, Refused
 from fog_common.ids import is_id
+from fog_common.wire.modules import pinned_module
 from fog_learning.models.layers import Shape
 from fog_learning.models.spec import Block, BlockFacts, ModelSpec
 from fog_learning.models.zoo import CnnParameters, LeafParameters, MlpParameters, NoParameters, VggParameters, cnn, leaf_cnn, lenet5, mlp, vgg16
@@ -41,6 +42,19 @@ MODELS: dict[str, ModelEntry] = {
 }
 
 _FACTORY = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
+_REFERENCE = re.compile(r"[a-z0-9][a-z0-9-]{0,31}(:[a-z0-9][a-z0-9-]{0,31})?")
+
+
+def is_own(model: Mapping[str, Any]) -> bool:
+    """Whether a `model:` section names a user's own module, installed (`import`) or shipped (`module`)."""
+    return "import" in model or "module" in model
+
+
+def model_name(model: Mapping[str, Any]) -> str:
+    """'mlp', 'pkg.mod:Factory' or, of a shipped module, 'gait:2'."""
+    if (module := pinned_module(model)) is not None:
+        return module.reference
+    return str(model.get("name") or model.get("import") or model.get("module") or "")
 
 
 def check_model(model: dict[str, Any]) -> None:
@@ -51,7 +65,7 @@ def check_model(model: dict[str, Any]) -> None:
 def resolve_model(model: dict[str, Any], input_shape: Shape | None, classes: int | None, allow_models: Sequence[str] | None = None) -> ModelSpec:
     """The spec of a job's `model:` section on data of this shape.
 
-    model: {name: mlp, …parameters} or {import: "pkg.mod:Factory", arguments: {…}}; both may hold `classes` and
+    model: {name: mlp, …parameters}, {import: "pkg.mod:Factory", arguments: {…}} or {module: …, arguments: {…}}; all may hold `classes` and
         `input_shape`, which replace those of the data (and are needed without data), and `weights`.
     allow_models: "pkg.mod:Factory" or "pkg.mod" that this node may import; None: no check. Nothing is imported here.
     ConfigError: unknown name or parameter, a shape that does not fit or is unknown. Refused: import not on the list.
@@ -60,6 +74,9 @@ def resolve_model(model: dict[str, Any], input_shape: Shape | None, classes: int
     shape, outputs = own_shape or input_shape, own_classes or classes
     if shape is None or outputs is None:
         raise ConfigError("the shape of the data is not known here; say model.input_shape and model.classes in the job file")
+    if "module" in model:  # whether it may run is asked when it is built
+        name = model_name(model)
+        return ModelSpec(name, shape, outputs, factory=name, arguments=dict(parameters), shipped=pinned_module(model) or name)
     if entry is None:
         factory = str(model["import"])
         if allow_models is not None and not is_allowed(factory, allow_models):
@@ -109,14 +126,17 @@ def _parse(model: dict[str, Any]) -> tuple[ModelEntry | None, Any, Shape | None,
     if input_shape is not None and not _is_shape(input_shape):
         raise ConfigError(f"model.input_shape must be 1 to 3 whole numbers of at least 1, such as [1, 28, 28], got {input_shape!r}")
     shape = tuple(input_shape) if input_shape is not None else None
-    if "import" in rest:
-        factory, arguments = rest.pop("import"), rest.pop("arguments", {})
-        if not isinstance(factory, str) or not _FACTORY.fullmatch(factory):
+    if is_own(rest):
+        kind = "import" if "import" in rest else "module"
+        factory, arguments = rest.pop(kind), rest.pop("arguments", {})
+        if kind == "module" and pinned_module(model) is None and not _REFERENCE.fullmatch(factory):
+            raise ConfigError(f"model.module must be NAME, NAME:N or NAME:TAG, got {factory!r}; `fogctl model push --module` gives a file a name")
+        if kind == "import" and not (isinstance(factory, str) and _FACTORY.fullmatch(factory)):
             raise ConfigError(f'model.import must look like "package.module:Factory", got {factory!r}')
         if not isinstance(arguments, dict) or any(not isinstance(key, str) for key in arguments):
             raise ConfigError("model.arguments must be a mapping of names to values")
         if rest:
-            raise ConfigError(f"model.{min(rest)} is unknown beside model.import; allowed: arguments, classes, input_shape, weights")
+            raise ConfigError(f"model.{min(rest)} is unknown beside model.{kind}; allowed: arguments, classes, input_shape, weights")
         return None, arguments, shape, classes
     name = rest.pop("name", None)
     if not isinstance(name, str) or name not in MODELS:

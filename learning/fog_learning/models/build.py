@@ -14,6 +14,7 @@ from fog_common.errors import ConfigError
 from fog_learning.models.drawn import first_weights
 from fog_learning.models.layers import Conv, Flatten, GroupNorm, Layer, Linear, MaxPool, Relu, Shape
 from fog_learning.models.own import complete
+from fog_learning.models.shipped import NOT_SUBMITTED, run_module
 from fog_learning.models.spec import ModelSpec
 
 
@@ -21,7 +22,7 @@ def build(spec: ModelSpec, first: int = 0, last: int | None = None, seed: int = 
     """Blocks first..last-1 of a model (last None: to the end), on the CPU, with their first weights.
 
     Parameter names are `{block}.{layer}.weight` for any range. torch's global generator is neither read nor moved. ConfigError for an
-    impossible range, or a user's own module that cannot be imported, built or cut.
+    impossible range, or a user's own module that cannot be imported, built or cut. Refused: a shipped module that was not admitted.
     """
     if spec.factory:
         module = _imported(spec, seed).to(dtype)
@@ -72,9 +73,16 @@ def _makes_models(factory: Any, module_name: str) -> bool:
     return isinstance(factory, FunctionType) and factory.__module__.partition(".")[0] == module_name.partition(".")[0]
 
 
-def _imported(spec: ModelSpec, seed: int) -> nn.Module:
-    """A user's own module: Factory(input_shape=…, classes=…, **arguments). The caller has checked the node's allow-list."""
+def _factory(spec: ModelSpec) -> Any:
+    """The class or function that makes a user's own module. For an installed one the caller has checked the node's allow-list."""
     module_name, _, factory_name = spec.factory.partition(":")
+    if isinstance(spec.shipped, str):
+        raise ConfigError(NOT_SUBMITTED)
+    if spec.shipped is not None:
+        code = run_module(spec.shipped)
+        module_name, factory_name = code.__name__, spec.shipped.factory
+        if factory_name not in vars(code):
+            raise ConfigError(f"module {spec.shipped.title} has no {factory_name}; push it with another --factory")
     try:
         factory = getattr(importlib.import_module(module_name), factory_name)
     except (ImportError, AttributeError) as error:
@@ -83,6 +91,12 @@ def _imported(spec: ModelSpec, seed: int) -> nn.Module:
         raise ConfigError(
             f"model {spec.factory} is neither a torch.nn.Module nor a function of that module's own package; write one that returns the model"
         )
+    return factory
+
+
+def _imported(spec: ModelSpec, seed: int) -> nn.Module:
+    """A user's own module: Factory(input_shape=…, classes=…, **arguments)."""
+    factory = _factory(spec)
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         try:

@@ -14,11 +14,13 @@ from fog_common.errors import ConfigError, Refused, WireError
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD, ModelCard
 from fog_common.wire.inputs import Inputs
+from fog_common.wire.modules import ShippedModule
 from fog_learning.job.views import View
 from fog_learning.models import is_allowed, resolve_model
 from fog_learning.models.build import build
 from fog_learning.models.joint import network
 from fog_learning.models.layers import Shape
+from fog_learning.models.shipped import admit_module, is_admitted
 from fog_learning.models.sources import JointSpec, branch, check_ours
 from fog_learning.models.spec import ModelSpec
 from fog_learning.ops.values import Weights, decode
@@ -109,7 +111,8 @@ def load(path: str | Path, node: str = "", allow_models: Collection[str] = ()) -
     """The model of JOB.safetensors. node: whose scale it has, if each node had its own (data.scale: per_node); '': of several sources each has
     that of its node.
 
-    allow_models: "pkg.mod" or "pkg.mod:Factory" that the file may name as its model. Such code runs here with arguments out of the file.
+    allow_models: "pkg.mod" or "pkg.mod:Factory" that the file may name as its model, or "FILE.py" with the source of its shipped module,
+        which stays allowed in this process. Such code runs here with arguments out of the file.
     ConfigError: no such file, not a result, a node without a scale, a module of the user's own that cannot be imported here.
     Refused: a module that is not allowed.
     """
@@ -128,7 +131,9 @@ def load(path: str | Path, node: str = "", allow_models: Collection[str] = ()) -
 
 def _plain(path: str | Path, card: ModelCard, inputs: Inputs, weights: Weights, dtype: torch.dtype, allow_models: Collection[str]) -> nn.Module:
     spec = resolve_model(card.model, inputs.shape, card.outputs)
-    if spec.factory and not is_allowed(spec.factory, allow_models):
+    if isinstance(spec.shipped, ShippedModule):
+        _consent(path, spec.shipped, allow_models)
+    elif spec.factory and not is_allowed(spec.factory, allow_models):
         name = spec.factory.partition(":")[0]
         raise Refused(
             f"{path} has a model of somebody's own, {spec.factory}, and opening it runs that code here; if you trust both, allow it: "
@@ -139,11 +144,26 @@ def _plain(path: str | Path, card: ModelCard, inputs: Inputs, weights: Weights, 
     try:
         module = build(spec, dtype=dtype)
     except ConfigError as error:
-        hint = "; put the folder of that module on PYTHONPATH" if spec.factory else ""
+        hint = "; put the folder of that module on PYTHONPATH" if spec.factory and not spec.shipped else ""
         raise ConfigError(f"{path}: {error}{hint}") from None
     if spec.factory:
         _check_shapes(path, spec, {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}, weights)
     return module
+
+
+def _consent(path: str | Path, module: ShippedModule, allow_models: Collection[str]) -> None:
+    """Refused unless the module was admitted in this process, or one of the allowed files is its source."""
+    refusal = Refused(
+        f"{path} has a model of somebody's own, module {module.title}, and opening it runs that code here; get it by `fogctl model pull "
+        f"{module.reference}`, and if you trust both, allow it: --allow-model FILE.py, in Python allow_models=['FILE.py']"
+    )
+    for file in (name for name in allow_models if name.endswith(".py")):
+        try:
+            admit_module(module, Path(file).expanduser())
+        except Refused as error:
+            refusal = error
+    if not is_admitted(module):
+        raise refusal
 
 
 def _joint(path: str | Path, card: ModelCard, sources: Mapping[str, Inputs], weights: Weights, dtype: torch.dtype) -> nn.Module:

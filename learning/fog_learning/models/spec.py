@@ -8,6 +8,7 @@ from typing import Any
 from msgspec import Struct
 
 from fog_common.errors import ConfigError
+from fog_common.wire.modules import ShippedModule
 from fog_learning.models.layers import Layer, Shape
 
 
@@ -33,7 +34,7 @@ class BlockFacts(Struct, frozen=True):
 
 
 class ModelSpec(Struct, frozen=True):
-    """A classifier. factory: "pkg.mod:Factory" of a user's own module, whose `blocks` are empty, because only torch knows them."""
+    """A classifier. factory: "pkg.mod:Factory" or "NAME:N" of a user's own module, whose `blocks` are empty, because only torch knows them."""
 
     name: str
     input_shape: Shape
@@ -43,6 +44,8 @@ class ModelSpec(Struct, frozen=True):
     arguments: dict[str, Any] = {}
     told: tuple[BlockFacts, ...] = ()
     """Facts of the blocks of a user's own module, as measured by a worker."""
+    shipped: ShippedModule | str | None = None
+    """The module of the registry that `factory` names; only its name in a job that was not submitted."""
 
     @property
     def block_names(self) -> tuple[str, ...]:

@@ -18,6 +18,7 @@ from fog_common.wire.inputs import Inputs, Scale
 from fog_learning.models import ModelSpec, is_allowed, resolve_model
 from fog_learning.models.build import build
 from fog_learning.ops.values import Weights, encode
+from support.shipped import module_file, ran_in
 
 MLP: dict[str, Any] = {"name": "mlp", "hidden": [4]}
 
@@ -136,3 +137,18 @@ def test_a_module_may_be_allowed_by_the_digest_of_its_file(tmp_path: Path, monke
     assert not is_allowed("dated:Net", [f"dated@{digest}"])
     with pytest.raises(Refused, match=f"not the one .* SHA-256 is {hashlib.sha256(file.read_bytes()).hexdigest()}"):
         resolve_model({"import": "dated:Net"}, (2,), 2, [f"dated@{digest}"])
+
+
+def test_a_shipped_module_runs_only_if_its_very_file_is_allowed(tmp_path: Path):
+    source, module = module_file(tmp_path)
+    weights = Weights({"first.1.weight": torch.zeros(16, 64), "first.1.bias": torch.zeros(16), "last.weight": torch.zeros(2, 16)})
+    weights["last.bias"] = torch.tensor([1.0, 2.0])
+    card = ModelCard(job="j", model={"module": msgspec.to_builtins(module)}, outputs=2, inputs=Inputs((64,), (0.0,), (1.0,)))
+    file, other = tmp_path / "j.safetensors", tmp_path / "other.py"
+    file.write_bytes(b"".join(tensors.labelled(encode(weights), {CARD: msgspec.json.encode(card).decode()})))
+    other.write_bytes(source.read_bytes() + b"\n")
+    for allowed, why in (([], "model pull gait:1"), (["gait", "gait:1", "gait:Net"], "--allow-model FILE.py"), ([str(other)], "altered")):
+        with pytest.raises(Refused, match=why):
+            fog_learning.load(file, allow_models=allowed)
+    assert not ran_in(tmp_path)
+    assert fog_learning.load(file, allow_models=[str(other), str(source)])(torch.ones(1, 64)).tolist() == [[1.0, 2.0]]

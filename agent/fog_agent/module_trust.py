@@ -1,0 +1,38 @@
+"""Which shipped modules may run on a node: the section `policy.modules` of its agent. Pure."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+from fog_common.signing import is_signed
+from fog_common.wire.modules import PUBLIC_KEY, ShippedModule
+
+KeyLine = Annotated[str, Meta(pattern=rf"^{PUBLIC_KEY}( .*)?\Z", description="a line 'ssh-ed25519 AAAA…', as `fogctl model key` prints it")]
+FileDigest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z", description="all 64 hex digits of a digest, as `fogctl model show` prints it")]
+WHERE: Final = "policy.modules in its agent's configuration"
+
+
+class ModuleTrust(Struct, frozen=True, forbid_unknown_fields=True):
+    """Nothing is trusted by default."""
+
+    keys: tuple[KeyLine, ...] = ()
+    """Public keys, each with a comment if wanted: all modules that one of them has signed may run."""
+    digests: tuple[FileDigest, ...] = ()
+    """BLAKE3 of files whose models may run, signed or not."""
+
+    def refusal(self, module: ShippedModule, verify: bool = True) -> str:
+        """Why a file with the module's digest may not run; '' if it may.
+
+        verify: check the signature, which imports cryptography (ConfigError without it). The daemon leaves that to the worker.
+        """
+        if module.file.digest in self.digests:
+            return ""
+        if not module.key:
+            return f"module {module.title} is unsigned, and this node does not trust its digest ({WHERE})"
+        if not any(line.startswith(module.key) for line in self.keys):
+            return f"module {module.title} is signed by a key that this node does not trust, {module.key} ({WHERE})"
+        if verify and not is_signed(module):
+            return f"module {module.title} does not match its signature: file, name or factory were altered after signing; push it again"
+        return ""

@@ -1,0 +1,59 @@
+"""The code of shipped modules that this process may run. No torch.
+
+A file is read once: the bytes whose digest was checked stay in memory, and are the ones that are compiled.
+"""
+
+from __future__ import annotations
+
+import linecache
+import sys
+from importlib.util import decode_source
+from pathlib import Path
+from types import ModuleType
+from typing import Final
+
+from blake3 import blake3
+
+from fog_common.errors import ConfigError, Refused
+from fog_common.wire.modules import MAX_MODULE_BYTES, ShippedModule
+
+NOT_SUBMITTED: Final = 'model.module: only a job that is submitted gets a module of the registry; here say `import: "FILE:Factory"` instead'
+
+_admitted: dict[ShippedModule, bytes] = {}
+
+
+def admit_module(module: ShippedModule, path: Path) -> None:
+    """Let this process run the module from now on; the caller has decided to trust it. Refused unless the file has the module's digest."""
+    try:
+        with path.open("rb") as file:
+            source = file.read(MAX_MODULE_BYTES + 1)
+    except OSError as error:
+        raise Refused(f"module {module.title} does not run: {path} cannot be read: {error.strerror}") from None
+    if (digest := blake3(source).hexdigest()) != module.file.digest:
+        raise Refused(f"module {module.title} does not run: {path} is altered or another file, its digest is {digest[:12]}")
+    _admitted[module] = source
+
+
+def is_admitted(module: ShippedModule) -> bool:
+    return module in _admitted
+
+
+def run_module(module: ShippedModule) -> ModuleType:
+    """The namespace of the module's code, which runs once. Refused unless it was admitted; ConfigError if the code raises an error.
+
+    Its name is made of its digest, and `sys.path` stays as it is, so that it takes the place of no installed module.
+    """
+    if module not in _admitted:
+        raise Refused(f"module {module.title} is not trusted here")
+    name = f"_foglearn_module_{module.file.digest}"
+    if name not in sys.modules:
+        source, filename = _admitted[module], f"<module {module.title}>"
+        namespace = sys.modules[name] = ModuleType(name)  # dataclasses and torch's tracers look a class's module up
+        namespace.__file__ = filename
+        try:
+            linecache.cache[filename] = (len(source), None, decode_source(source).splitlines(keepends=True), filename)  # for inspect and tracebacks
+            exec(compile(source, filename, "exec", dont_inherit=True), namespace.__dict__)
+        except (Exception, SystemExit) as error:
+            del sys.modules[name]
+            raise ConfigError(f"module {module.title} cannot be imported here: {type(error).__name__}: {error}") from None
+    return sys.modules[name]

@@ -1,0 +1,49 @@
+"""A module as a user ships it, which leaves a mark in every process that runs it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from blake3 import blake3
+
+from fog_common.wire.modules import ShippedModule
+from fog_common.wire.serving import StoredFile
+
+SOURCE = """\
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from os import system
+
+open(f"{folder}/ran-{{os.getpid()}}", "w").close()
+
+from torch import nn
+
+
+@dataclass
+class Sizes:
+    hidden: int
+
+
+class Net(nn.Module):
+    def __init__(self, input_shape, classes, hidden=16):
+        super().__init__()
+        self.first = nn.Sequential(nn.Flatten(), nn.Linear(64, Sizes(hidden).hidden), nn.Tanh())
+        self.last = nn.Linear(hidden, classes)
+
+    def forward(self, x):
+        return self.last(self.first(x))
+"""
+
+
+def module_file(folder: Path, more: str = "") -> tuple[Path, ShippedModule]:
+    """gait.py, and the unsigned module gait:1. more: further lines."""
+    path, source = folder / "gait.py", (SOURCE.format(folder=folder) + more).encode()
+    path.write_bytes(source)
+    return path, ShippedModule(name="gait", version=1, factory="Net", file=StoredFile(blake3(source).hexdigest(), len(source)))
+
+
+def ran_in(folder: Path) -> set[int]:
+    """Ids of the processes that have run the module of this folder."""
+    return {int(mark.name.removeprefix("ran-")) for mark in folder.glob("ran-*")}
