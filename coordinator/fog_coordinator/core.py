@@ -73,6 +73,7 @@ class Core:
         self.audit = Audit(body for _, body in read.get("audit", []))
         self._docket = Docket(nonce, read, rules, self.check, secret, nodes)
         self.files = Holdings(files or MemoryFiles())
+        self.models = self._docket.models
         self._settling = Settling(self._docket)
         self._watchdog = Watchdog(self._docket)
         self._intake = Intake(self._docket, self._watchdog)

@@ -13,6 +13,7 @@ from typing import Final
 from fog_common.wire.api.states import ENDED, PAUSED, PLACED
 from fog_common.wire.api.trust import NodeRecord
 from fog_coordinator.accounts.reports import Ending
+from fog_coordinator.models.registry import ModelRegistry
 from fog_coordinator.moves.desired import Desk
 from fog_coordinator.state.book import Book, Check
 from fog_coordinator.state.effects import EffectQueue, Erase, Tables
@@ -42,6 +43,7 @@ class Docket:
         self.registry = Registry(rules.silent_s, [body for _, body in tables.get("nodes", [])], records)
         self.book = Book(check, tables)
         self.out = EffectQueue()
+        self.models = ModelRegistry(tables, self.out)
         self.desk = Desk(nonce, self.registry, self.book, rules, Seal(secret))
         self.ending = Ending(rules.closing_s)
         self.admit_at: float | None = None

@@ -1,0 +1,88 @@
+"""Versions of models as the registry keeps them, and the replies about them."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+from fog_common.errors import ConfigError
+from fog_common.ids import Id
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.serving import Export, Precision, StoredFile
+
+_TAG: Final = r"[a-z][a-z0-9-]{0,31}"
+_REFERENCE: Final = re.compile(rf"([a-z0-9][a-z0-9-]{{0,31}})(?::(?:([1-9][0-9]{{0,8}})|({_TAG})))?")
+_FORMS: Final = "NAME, NAME:NUMBER or NAME:TAG, as in digits:3; names and tags are 1 to 32 of a-z, 0-9 and '-'"
+LATEST: Final = "latest"
+"""Stands for the newest version, as a name alone does."""
+
+Reference = Annotated[str, Meta(pattern=rf"^{_REFERENCE.pattern}\Z", description=_FORMS)]
+VersionTag = Annotated[str, Meta(pattern=rf"^{_TAG}\Z", description="1 to 32 of a-z, 0-9 and '-', beginning with a letter")]
+ModelFormat = Literal["safetensors", "onnx"]
+
+
+def split_reference(text: str) -> tuple[str, int | str]:
+    """(name, number or tag) of `NAME[:N|:TAG]`; a name alone has the tag LATEST. ConfigError for any other text."""
+    match = _REFERENCE.fullmatch(text)
+    if match is None:
+        raise ConfigError(f"model {text[:80]!r}: expected {_FORMS}")
+    name, number, tag = match.groups()
+    return name, int(number) if number else tag or LATEST
+
+
+class ModelVersion(Struct, frozen=True, kw_only=True):
+    """One version of a model. Only its tags and exports ever change."""
+
+    name: Id
+    number: int = 0
+    """From 1; the registry gives it, and never gives it again."""
+    source: StoredFile
+    """The job's weights, or the file that was pushed."""
+    format: ModelFormat = "safetensors"
+    created_at: float = 0.0
+    user: str = ""
+    job: str = ""
+    """The job whose result it is; '' for a pushed file, as are `method` and `data`."""
+    method: str = ""
+    data: str = ""
+    rounds: int = 0
+    metrics: dict[str, float] = {}
+    """The method's headline numbers come first."""
+    card: ModelCard | None = None
+    """Architecture, classes and scaling; null for a pushed ONNX file."""
+    tags: tuple[str, ...] = ()
+    exports: dict[Precision, Export] = {}
+    failed: dict[Precision, str] = {}
+    """Why the last attempt at an export has failed."""
+
+    @property
+    def ref(self) -> str:
+        return f"{self.name}:{self.number}"
+
+    @property
+    def files(self) -> list[StoredFile]:
+        return [self.source, *(file for export in self.exports.values() for file in files_of(export))]
+
+
+def files_of(export: Export) -> list[StoredFile]:
+    return [export.whole, *export.blocks.values()]
+
+
+class ModelUse(Struct, frozen=True, kw_only=True):
+    """A job that has not ended needs a version."""
+
+    job: str
+    purpose: Literal["deployed", "candidate", "way_back", "input"]
+    """candidate: of a rollout; way_back: the version to which one may return; input: the job reads it."""
+    nodes: tuple[str, ...] = ()
+    """Nodes on which it answers now."""
+
+
+class ModelDetails(Struct, frozen=True, kw_only=True):
+    now: float
+    version: ModelVersion
+    uses: tuple[ModelUse, ...] = ()
+    pending: tuple[Precision, ...] = ()
+    """Exports that the coordinator is writing or checking."""
