@@ -5,24 +5,19 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
-import msgspec
 import torch
-from msgspec.structs import replace
 from torch import Tensor, nn
 
 from fog_common.errors import ConfigError, Refused, WireError
-from fog_common.wire import tensors
-from fog_common.wire.api.jobs import CARD, ModelCard
+from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.inputs import Inputs
 from fog_common.wire.modules import ShippedModule
-from fog_learning.job.views import View
 from fog_learning.models import is_allowed, resolve_model
 from fog_learning.models.build import build
+from fog_learning.models.card import check_shapes, class_names, joint_spec, node_inputs, read_card, source_inputs
 from fog_learning.models.joint import network
 from fog_learning.models.layers import Shape
 from fog_learning.models.shipped import admit_module, is_admitted
-from fog_learning.models.sources import JointSpec, branch, check_ours
-from fog_learning.models.spec import ModelSpec
 from fog_learning.ops.values import Weights, decode
 
 
@@ -92,7 +87,7 @@ class LoadedModel(nn.Module):
         """Names of the columns, in the order in which the model takes them; () for arrays and images."""
         self.sources = dict(sources)
         """Name -> inputs of each source; {}: the model takes no rows by source."""
-        self.classes = inputs.classes or tuple(str(number) for number in range(card.outputs or 0 if card.loss == "cross_entropy" else 0))
+        self.classes = class_names(card, inputs)
         """Names of the classes, in the order of the outputs; () for a regression."""
         for name, values in (("target_shift", inputs.target_shift), ("target_divide", inputs.target_divide)):
             self.register_buffer(name, torch.tensor(values, dtype=torch.float64))
@@ -116,20 +111,27 @@ def load(path: str | Path, node: str = "", allow_models: Collection[str] = ()) -
     ConfigError: no such file, not a result, a node without a scale, a module of the user's own that cannot be imported here.
     Refused: a module that is not allowed.
     """
-    card, weights = _read(Path(path))
-    if card.inputs is None:
-        raise ConfigError(f"{path}: its job had no data, so the shape of its inputs is unknown")
+    path = str(path)
+    try:
+        content = bytearray(Path(path).read_bytes())
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
+    card, inputs = read_card(path, content)
+    try:
+        weights = decode(content)
+    except WireError as error:
+        raise ConfigError(f"{path} is not the result of a job: {error}") from None
     dtype = next((tensor.dtype for tensor in weights.values() if tensor.is_floating_point()), torch.float32)
-    sources = _sources(path, card, card.inputs, node)
+    sources = source_inputs(path, card, inputs, node)
     if sources:
-        module, inputs = _joint(path, card, sources, weights, dtype), card.inputs
+        module = network(joint_spec(path, card, sources, weights), dtype)
     else:
-        module, inputs = _plain(path, card, card.inputs, weights, dtype, allow_models), _scaled(card, card.inputs, node)
+        module, inputs = _plain(path, card, inputs, weights, dtype, allow_models), node_inputs(path, card, inputs, node)
     module.load_state_dict(weights)
     return LoadedModel(module, card, inputs, sources, dtype).eval()
 
 
-def _plain(path: str | Path, card: ModelCard, inputs: Inputs, weights: Weights, dtype: torch.dtype, allow_models: Collection[str]) -> nn.Module:
+def _plain(path: str, card: ModelCard, inputs: Inputs, weights: Weights, dtype: torch.dtype, allow_models: Collection[str]) -> nn.Module:
     spec = resolve_model(card.model, inputs.shape, card.outputs)
     if isinstance(spec.shipped, ShippedModule):
         _consent(path, spec.shipped, allow_models)
@@ -140,18 +142,18 @@ def _plain(path: str | Path, card: ModelCard, inputs: Inputs, weights: Weights, 
             f"--allow-model {name}, in Python allow_models=[{name!r}]"
         )
     if not spec.factory:  # before memory is taken for it
-        _check_shapes(path, spec, spec.parameter_shapes(), weights)
+        check_shapes(path, spec, spec.parameter_shapes(), weights)
     try:
         module = build(spec, dtype=dtype)
     except ConfigError as error:
         hint = "; put the folder of that module on PYTHONPATH" if spec.factory and not spec.shipped else ""
         raise ConfigError(f"{path}: {error}{hint}") from None
     if spec.factory:
-        _check_shapes(path, spec, {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}, weights)
+        check_shapes(path, spec, {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}, weights)
     return module
 
 
-def _consent(path: str | Path, module: ShippedModule, allow_models: Collection[str]) -> None:
+def _consent(path: str, module: ShippedModule, allow_models: Collection[str]) -> None:
     """Refused unless the module was admitted in this process, or one of the allowed files is its source."""
     refusal = Refused(
         f"{path} has a model of somebody's own, module {module.title}, and opening it runs that code here; get it by `fogctl model pull "
@@ -164,70 +166,3 @@ def _consent(path: str | Path, module: ShippedModule, allow_models: Collection[s
             refusal = error
     if not is_admitted(module):
         raise refusal
-
-
-def _joint(path: str | Path, card: ModelCard, sources: Mapping[str, Inputs], weights: Weights, dtype: torch.dtype) -> nn.Module:
-    """The model over several sources. Blocks whose tensors have their usual names are shared."""
-    model = {key: value for key, value in card.model.items() if key != "input_shape"}
-    plain = next((name for name, source in card.sources.items() if not (source.data or source.model)), "")
-    if not plain:
-        raise ConfigError(f"{path}: each of its sources has a model of its own, so the shared blocks are unknown")
-    whole = resolve_model(model, sources[plain].shape, card.outputs)
-    check_ours(whole)
-    there = {name.partition(".")[0] for name in weights}
-    first = max(1, next((at for at, name in enumerate(whole.block_names) if name in there), 0))
-    branches = (branch(View(model=source.model), model, whole, sources[name].shape, first) for name, source in card.sources.items())
-    spec = JointSpec(tuple(branches), whole, first, junction="junction" in there)
-    _check_shapes(path, whole, spec.parameter_shapes(), weights)
-    return network(spec, dtype)
-
-
-def _check_shapes(path: str | Path, spec: ModelSpec, shapes: Mapping[str, Shape], weights: Weights) -> None:
-    """ConfigError unless the file has exactly the tensors of its model."""
-    if lacking := sorted({name.split(".")[0] for name in shapes.keys() - weights.keys()}):
-        raise ConfigError(f"{path} lacks blocks of model {spec.name}: {', '.join(lacking)}; each node of the job has kept its own")
-    there = {name: tuple(tensor.shape) for name, tensor in weights.items()}
-    if wrong := next((name for name in sorted(there) if there[name] != shapes.get(name)), None):
-        raise ConfigError(
-            f"{path}: its weights do not fit model {spec.name} here: {wrong} is {there[wrong]}, the model has {shapes.get(wrong, 'none')}"
-        )
-
-
-def _read(path: Path) -> tuple[ModelCard, Weights]:
-    try:
-        content = bytearray(path.read_bytes())
-        text = tensors.metadata(content).get(CARD)
-        if text is None:
-            raise ConfigError(f"{path} does not describe its model; `fogctl job result JOB` writes files that do")
-        return msgspec.json.decode(text, type=ModelCard), decode(content)
-    except OSError as error:
-        raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
-    except msgspec.MsgspecError as error:
-        raise ConfigError(f"{path} describes its model as another version of foglearn does: {error}") from None
-    except WireError:
-        raise ConfigError(f"{path} is not the result of a job, or not all of it; give JOB.safetensors as `fogctl job result` wrote it") from None
-
-
-def _sources(path: str | Path, card: ModelCard, inputs: Inputs, node: str) -> dict[str, Inputs]:
-    """By name: inputs of each source of a model over several."""
-    seen = {}
-    for name, source in card.sources.items():
-        if (own := inputs.of(source.data)) is None:
-            raise ConfigError(f"{path}: its source {name} sees {source.data}, which the file does not describe")
-        view, whole = View(channels=list(source.channels)), _scaled(card, own, node or source.node)
-        if lack := view.misfit(whole.shape):
-            raise ConfigError(f"{path}: its source {name} sees {lack}")
-        if {len(whole.shift), len(whole.divide), len(whole.features) or 1} - {1, whole.shape[0]}:
-            raise ConfigError(f"{path}: its scale or its columns are not those of examples of shape {whole.shape}")
-        seen[name] = view.inputs(whole)
-    return seen
-
-
-def _scaled(card: ModelCard, inputs: Inputs, node: str) -> Inputs:
-    """With the scale of that node, if each had its own."""
-    if card.scale != "per_node":
-        return inputs
-    if node not in card.scales:
-        known = ", ".join(card.scales) or "none"
-        raise ConfigError(f"each node of {card.job} scaled its rows in its own way (data.scale: per_node): say whose they are; known: {known}")
-    return replace(inputs, shift=card.scales[node].shift, divide=card.scales[node].divide)

@@ -1,0 +1,70 @@
+"""The files of one export, each checked before it counts."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import psutil
+from msgspec import Struct
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError
+from fog_common.files.folder import FileFolder
+from fog_common.files.store import stored_file
+from fog_common.wire.serving import Export, Precision
+from fog_learning.export.blocks import block_models
+from fog_learning.export.graph import BlockModel
+from fog_learning.export.screening import screen
+from fog_learning.export.trial import TrialSession, tried_signature
+
+COPIES: Final = 3
+"""Of the weights while a session opens: the file, the parsed model, the packed tensors."""
+BATCH_ROWS: Final = 32
+MEASURED_STEP_BYTES: Final = 64 << 20
+"""Measured memory counts in such steps, so that the estimate for a usual model is the same each time."""
+
+
+class ExportFiles(Struct, frozen=True):
+    """An export with its bytes."""
+
+    export: Export
+    contents: dict[str, bytes]
+    """Digest -> bytes of the whole model and of each block."""
+
+    @property
+    def whole(self) -> bytes:
+        return self.contents[self.export.whole.digest]
+
+    def write(self, folder: Path) -> None:
+        """Write each file as folder/DIGEST; a file of such a name is complete."""
+        for content in self.contents.values():
+            FileFolder(folder).put(content)
+
+
+def checked_file(content: bytes) -> ExportFiles:
+    """Any ONNX file as an export without blocks. ConfigError if it may not be served."""
+    constant_bytes, row_bytes = screen(content)
+    before = psutil.Process().memory_info().rss
+    session = TrialSession(content)
+    signature = tried_signature(session)
+    grown = psutil.Process().memory_info().rss - before
+    estimate = COPIES * max(constant_bytes, len(content)) + row_bytes * (BATCH_ROWS if signature.batches else 1)
+    export = Export("float32", stored_file(content), signature, max(estimate, grown - grown % MEASURED_STEP_BYTES))
+    try:
+        msgspec.json.decode(msgspec.json.encode(export), type=Export)
+    except msgspec.ValidationError as error:
+        raise ConfigError(f"the model is beyond what can be served: {error}") from None
+    return ExportFiles(export, {export.whole.digest: content})
+
+
+def model_files(model: BlockModel, precision: Precision = "float32") -> ExportFiles:
+    """The files of a model and of its blocks. ConfigError as of `checked_file`."""
+    whole = checked_file(model.proto.SerializeToString(deterministic=True))
+    blocks, contents = {}, dict(whole.contents)
+    for name, block in block_models(model):
+        content = block.SerializeToString(deterministic=True) if len(model.borders) > 1 else whole.whole
+        blocks[name] = stored_file(content)
+        contents[blocks[name].digest] = content
+    return ExportFiles(replace(whole.export, precision=precision, flops=float(model.flops), blocks=blocks), contents)

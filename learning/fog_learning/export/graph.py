@@ -1,0 +1,84 @@
+"""An ONNX graph while it is written, and the finished model with the borders of its blocks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Final
+
+import numpy as np
+from msgspec import Struct
+from onnx import GraphProto, ModelProto, NodeProto, TensorProto, ValueInfoProto, helper, numpy_helper
+
+from fog_learning.models.layers import Shape
+
+OPSET: Final = 18
+IR_VERSION: Final = 8
+"""Both are fixed, so that a newer package `onnx` writes the same bytes, which onnxruntime 1.20 loads."""
+INPUT: Final = "input"
+OUTPUT: Final = "output"
+
+
+class BlockModel(Struct, frozen=True):
+    """A whole model that can be cut."""
+
+    proto: ModelProto
+    borders: dict[str, ValueInfoProto]
+    """Block -> its output, in order; the last one is the model's output."""
+    flops: float = 0.0
+    """Of one row; 0: unknown."""
+
+
+class GraphWriter:
+    """Adds nodes to a model. A node has the name of its one output."""
+
+    def __init__(self) -> None:
+        self.proto = ModelProto(ir_version=IR_VERSION, producer_name="foglearn", opset_import=[helper.make_opsetid("", OPSET)])
+        self.graph = self.proto.graph
+        self.graph.name = "model"
+        self.borders: dict[str, ValueInfoProto] = {}
+
+    def constant(self, name: str, values: Any, dtype: Any = np.float32) -> str:
+        """Add a tensor; its name."""
+        self.graph.initializer.append(numpy_helper.from_array(np.asarray(values, dtype), name))
+        return name
+
+    def node(self, op: str, inputs: Sequence[str], name: str, **attributes: Any) -> str:
+        """Add a node; the name of its output."""
+        self.graph.node.append(helper.make_node(op, inputs, [name], name, **attributes))
+        return name
+
+    def reshape(self, value: str, shape: Shape, name: str) -> str:
+        """Give each row this shape."""
+        return self.node("Reshape", [value, self.constant(f"{name}.shape", (0, *shape), np.int64)], name)
+
+    def border(self, block: str, value: str, shape: Shape) -> str:
+        """End a block with this value, whose rows have this shape."""
+        self.borders[block] = rows_info(value, TensorProto.FLOAT, shape)
+        return value
+
+
+def rows_info(name: str, element: int, shape: Shape) -> ValueInfoProto:
+    """A tensor of any number of rows of this shape."""
+    return helper.make_tensor_value_info(name, element, ["batch", *shape])
+
+
+def subgraphs(node: NodeProto) -> Iterator[GraphProto]:
+    """Branches of a condition, the body of a loop."""
+    for attribute in node.attribute:
+        if attribute.HasField("g"):
+            yield attribute.g
+        yield from attribute.graphs
+
+
+def all_nodes(nodes: Iterable[NodeProto]) -> Iterator[NodeProto]:
+    """These nodes and those of their subgraphs."""
+    for node in nodes:
+        yield node
+        for graph in subgraphs(node):
+            yield from all_nodes(graph.node)
+
+
+def fed_inputs(graph: GraphProto) -> list[ValueInfoProto]:
+    """Inputs that a caller has to give; old files list their weights as inputs, too."""
+    weights = {tensor.name for tensor in graph.initializer}
+    return [info for info in graph.input if info.name not in weights]

@@ -1,0 +1,81 @@
+"""The result of a job as one ONNX model in float32, which takes raw rows. Imports no torch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import msgspec
+import numpy as np
+
+from fog_common.errors import ConfigError, Refused
+from fog_common.ids import is_id
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.inputs import Inputs
+from fog_common.wire.tensors import Buffer
+from fog_common.wire.types import FEW, MANY
+from fog_learning.export.graph import INPUT, BlockModel, GraphWriter
+from fog_learning.export.scale import write_input, write_output
+from fog_learning.export.zoo import joint_flops, write_blocks, write_joint
+from fog_learning.models import resolve_model
+from fog_learning.models.card import check_shapes, class_names, joint_spec, node_inputs, read_card, source_inputs
+from fog_learning.models.spec import ModelSpec
+from fog_learning.ops.arrays import Array, Arrays, widened
+
+SUBJECT: Final = "the file"
+"""Errors call the result so."""
+ModuleWriter = Callable[[GraphWriter, str, ModelSpec, Buffer], tuple[str, int]]
+"""(writer, name of the scaled rows, spec, result) -> (name of the output, FLOPs of a row): adds the blocks of a user's own module."""
+
+
+def result_model(content: Buffer, card: ModelCard | None = None, write_module: ModuleWriter | None = None) -> BlockModel:
+    """The model of a result. card: replaces that of the file.
+
+    ConfigError: not a result, blocks are missing, card and weights do not fit. Refused: a user's own module without `write_module`.
+    """
+    card, inputs = read_card(SUBJECT, content, card)
+    if len(card.sources) > FEW or not all(map(is_id, card.sources)):
+        raise ConfigError(f"{SUBJECT} may have {FEW} sources, with names of small letters, digits and -")
+    writer, arrays = GraphWriter(), Arrays.decode(content)
+    if sources := source_inputs(SUBJECT, card, inputs, ""):
+        joint = joint_spec(SUBJECT, card, sources, arrays)
+        spec, flops, features = joint.whole, joint_flops(joint), next(iter(sources.values())).features
+        value = write_joint(writer, [write_input(writer, name, [each]) for name, each in sources.items()], joint, _float32(arrays))
+    else:
+        value = write_input(writer, INPUT, _scales(card, inputs), card.scale == "per_node")
+        spec, features = resolve_model(card.model, inputs.shape, card.outputs), inputs.features
+        if spec.input_shape != inputs.shape:
+            raise ConfigError(f"{SUBJECT}: its model takes examples of shape {spec.input_shape}, its rows have {inputs.shape}")
+        if not spec.factory:
+            check_shapes(SUBJECT, spec, spec.parameter_shapes(), arrays)
+            value, flops = write_blocks(writer, value, spec, _float32(arrays)), spec.flops
+        elif write_module is None:
+            raise Refused(f"model {spec.factory} is a module of your own, which only a node with torch can export")
+        else:
+            value, flops = write_module(writer, value, spec, content)
+    if not 0 < spec.classes <= MANY or len(writer.borders) > FEW:
+        raise ConfigError(f"{SUBJECT} has {spec.classes} outputs and {len(writer.borders)} blocks; allowed are 1 to {MANY} and {FEW}")
+    write_output(writer, value, inputs, spec.classes)
+    if classes := class_names(msgspec.structs.replace(card, outputs=spec.classes), inputs):
+        classes += tuple(map(str, range(len(classes), spec.classes)))  # model.classes may exceed those of the data
+    for key, names in (("classes", classes), ("features", features)):
+        if names:
+            writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(names).decode())
+    return BlockModel(writer.proto, writer.borders, flops)
+
+
+def _scales(card: ModelCard, inputs: Inputs) -> list[Inputs]:
+    """The job's one scale, or that of each node."""
+    if card.scale != "per_node":
+        return [node_inputs(SUBJECT, card, inputs, "")]
+    if not card.scales:
+        raise ConfigError(f"each node of {card.job} scaled its rows in its own way (data.scale: per_node), and none has told its numbers")
+    return [node_inputs(SUBJECT, card, inputs, node) for node in card.scales]
+
+
+def _float32(arrays: Mapping[str, Array]) -> dict[str, Array]:
+    with np.errstate(all="ignore"):
+        weights = {name: array if array.dtype == np.float32 else widened(array).astype(np.float32) for name, array in arrays.items()}
+    if broken := next((name for name, array in weights.items() if not np.isfinite(array).all()), None):
+        raise ConfigError(f"{SUBJECT}: {broken} is not finite in float32; train the model again, with a lower learning rate")
+    return weights

@@ -1,0 +1,133 @@
+"""The trial run of a screened ONNX file, from which its Signature follows. All errors are ConfigError."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+import numpy as np
+import onnxruntime
+
+from fog_common.errors import ConfigError
+from fog_common.wire.serving import Datatype, Signature, TensorSpec
+from fog_common.wire.types import Names
+from fog_learning.export.scale import SCALE_INPUTS
+from fog_learning.ops.arrays import Array
+
+_TYPES: Final[dict[str, tuple[Datatype, str]]] = {
+    "tensor(bool)": ("BOOL", "?"),
+    "tensor(uint8)": ("UINT8", "u1"),
+    "tensor(uint16)": ("UINT16", "u2"),
+    "tensor(uint32)": ("UINT32", "u4"),
+    "tensor(uint64)": ("UINT64", "u8"),
+    "tensor(int8)": ("INT8", "i1"),
+    "tensor(int16)": ("INT16", "i2"),
+    "tensor(int32)": ("INT32", "i4"),
+    "tensor(int64)": ("INT64", "i8"),
+    "tensor(float16)": ("FP16", "f2"),
+    "tensor(float)": ("FP32", "f4"),
+    "tensor(double)": ("FP64", "f8"),
+}
+ROWS: Final = 5
+
+
+class TrialSession:
+    """A model in onnxruntime, on one thread."""
+
+    def __init__(self, content: bytes) -> None:
+        options = onnxruntime.SessionOptions()
+        options.intra_op_num_threads, options.log_severity_level = 1, 4
+        options.add_session_config_entry("session.load_model_format", "ONNX")
+        try:
+            self._session = onnxruntime.InferenceSession(content, options, providers=["CPUExecutionProvider"], enable_fallback=0)
+            self.inputs = tuple(_spec("input", each) for each in self._session.get_inputs())
+            self.outputs = tuple(_spec("output", each) for each in self._session.get_outputs())
+            self.metadata: dict[str, str] = self._session.get_modelmeta().custom_metadata_map
+        except ConfigError:
+            raise
+        except Exception as error:  # those of onnxruntime have no common base
+            raise ConfigError(f"onnxruntime cannot load the model: {error}") from None
+        self.dtypes = {each.name: np.dtype(_TYPES[each.type][1]) for each in self._session.get_inputs()}
+        self.own_scale = self.inputs[1:] == tuple(TensorSpec(name, "FP64", (-1,)) for name in SCALE_INPUTS)
+
+    def run(self, values: Mapping[str, Any]) -> list[Array]:
+        """All outputs. values: at least the inputs, by name, of any type of numbers."""
+        try:
+            return list(self._session.run(None, {name: np.asarray(values[name], dtype) for name, dtype in self.dtypes.items()}))
+        except Exception as error:
+            raise ConfigError(f"the model fails on a trial input: {error}") from None
+
+
+def tried_signature(session: TrialSession) -> Signature:
+    """What a model takes and gives, as runs on random values show it. Axes of any length have length 1 in them, but for that of the batch."""
+    inputs = session.inputs[:1] if session.own_scale else session.inputs
+    if not (inputs and session.outputs):
+        raise ConfigError("the model needs at least one input and one output")
+    example = _drawn(session, inputs, 1, 0)
+    results = session.run(example)
+    for spec, result, again in zip(session.outputs, results, session.run(example), strict=True):
+        if result.size and not np.isfinite(result).any():
+            raise ConfigError(f"output {spec.name!r} of the model is not finite on a trial input")
+        if not np.array_equal(result, again, equal_nan=True):
+            raise ConfigError(f"output {spec.name!r} of the model differs from run to run; export the model in evaluation mode")
+    batches = all(spec.shape[:1] == (-1,) and -1 not in spec.shape[1:] for spec in inputs) and _batches(session, inputs)
+    outputs = tuple(_observed(spec, result, batches) for spec, result in zip(session.outputs, results, strict=True))
+    classes, features = _names(session, "classes", outputs[0].shape[-1:]), _names(session, "features", inputs[0].shape[1:2])
+    return Signature(inputs, outputs, classes, features, batches=batches, own_scale=session.own_scale)
+
+
+def _spec(kind: str, argument: Any) -> TensorSpec:
+    if argument.type not in _TYPES:
+        raise ConfigError(f"{kind} {argument.name!r} of the model is a {argument.type}; only tensors of numbers or booleans can be served")
+    if not (argument.name.isprintable() and len(argument.name) <= 128):
+        raise ConfigError(f"{kind} {argument.name[:128]!r} of the model needs a name of at most 128 printable characters")
+    return TensorSpec(argument.name, _TYPES[argument.type][0], tuple(n if isinstance(n, int) and n >= 0 else -1 for n in argument.shape))
+
+
+def _observed(spec: TensorSpec, result: Array, batches: bool) -> TensorSpec:
+    """An output as it really is: onnxruntime does not hold a file to the shapes that it declares."""
+    declared = spec.shape if len(spec.shape) == result.ndim else (-1,) * result.ndim
+    shape = tuple(length if length == real else -1 for length, real in zip(declared, result.shape, strict=True))
+    return TensorSpec(spec.name, spec.datatype, (-1, *result.shape[1:]) if batches else shape)
+
+
+def _drawn(session: TrialSession, inputs: tuple[TensorSpec, ...], rows: int, seed: int) -> dict[str, Array]:
+    """Positive numbers, which grow with the seed; whole ones are 0 or 1, as they may be indices."""
+    random = np.random.default_rng(seed)
+    values: dict[str, Array] = dict(zip(SCALE_INPUTS, (np.zeros(1), np.ones(1)), strict=True))
+    for spec in inputs:
+        drawn = random.random([rows if length < 0 else length for length in spec.shape], np.float32)
+        values[spec.name] = drawn * 4**seed if session.dtypes[spec.name].kind == "f" else drawn > 0.5
+    return values
+
+
+def _batches(session: TrialSession, inputs: tuple[TensorSpec, ...]) -> bool:
+    """Whether each row gets its own answer: nearly the same as alone, and exactly the same among other rows."""
+    batch = _drawn(session, inputs, ROWS, 0)
+    try:
+        together = session.run(batch)
+        if any(result.shape[:1] != (ROWS,) for result in together):
+            return False
+        for row in range(ROWS):
+            at, others = slice(row, row + 1), _drawn(session, inputs, ROWS, row + 1)
+            for spec in inputs:
+                others[spec.name][at] = batch[spec.name][at]
+            single = session.run(batch | {spec.name: batch[spec.name][at] for spec in inputs})
+            for joined, alone, among in zip(together, single, session.run(others), strict=True):
+                if alone.shape != joined[at].shape or not np.array_equal(joined[at], among[at]):
+                    return False
+                if not np.allclose(joined[at], alone, rtol=0, atol=1e-3 * float(np.abs(joined).max(initial=0))):
+                    return False
+    except ConfigError:
+        return False
+    return True
+
+
+def _names(session: TrialSession, key: str, length: tuple[int, ...]) -> tuple[str, ...]:
+    """A JSON list in the file's metadata; () if it has none that fits."""
+    try:
+        names: tuple[str, ...] = msgspec.json.decode(session.metadata.get(key, "[]"), type=Names)
+    except msgspec.MsgspecError:
+        return ()
+    return names if (len(names),) == length else ()

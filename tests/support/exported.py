@@ -1,0 +1,34 @@
+"""Small results and their exports, made without torch and without a job."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from fog_common.wire.api.jobs import CARD, ModelCard
+from fog_common.wire.inputs import Inputs
+from fog_learning.export.files import ExportFiles
+from fog_learning.export.source import export_source
+from fog_learning.models import resolve_model
+from fog_learning.models.drawn import first_weights
+from fog_learning.ops.arrays import Arrays
+
+
+def with_card(weights: dict[str, Any], card: ModelCard) -> bytes:
+    return bytes(Arrays(weights).encode({CARD: msgspec.json.encode(card).decode()}))
+
+
+def small_result(
+    seed: int = 0, shape: tuple[int, ...] = (4,), classes: tuple[str, ...] = ("a", "b", "c"), dtype: str = "float32", **fields: Any
+) -> bytes:
+    """JOB.safetensors of an untrained model. fields: of the card, such as model={"name": "cnn"}, or scale="per_node" with scales={node: Scale}."""
+    inputs = Inputs(shape, (0.5,), (2.0,), classes=classes)
+    card = ModelCard(**{"job": "small", "model": {"name": "mlp", "hidden": [8]}, "outputs": len(classes), "inputs": inputs, **fields})
+    weights = first_weights(resolve_model(card.model, shape, card.outputs), seed=seed)
+    return with_card({name: array.astype(dtype) for name, array in weights.items()}, card)
+
+
+def small_export(seed: int = 0, **options: Any) -> ExportFiles:
+    """The export of `small_result`; by default `input` FP32 (B, 4) -> `output` FP32 (B, 3)."""
+    return export_source(small_result(seed, **options))
