@@ -54,6 +54,7 @@ class Slot(Struct):
     killed: bool = False
     connecting_since: float | None = None
     """Time since which the worker tries to reach the broker, while this daemon has it; None: it does not try."""
+    serves: bool = False
 
 
 def worker_state(slot: Slot, now: float) -> WorkerState:
@@ -81,11 +82,13 @@ def _state(slot: Slot, now: float) -> WorkerState:
     return WorkerState(slot.job, slot.incarnation, "queued", problems=(slot.reason,) if slot.reason else (), waited_s=waited_s)
 
 
-def memory_need_mb(desired: DesiredJob | None) -> int:
-    """Memory of a worker by the job file, in MB; 0 if the file does not give it."""
+def memory_need_mb(desired: DesiredJob | None, estimated: bool = False) -> int:
+    """Memory of a worker by the job file, in MB; 0 if the file does not give it. estimated: then the coordinator's estimate counts."""
     resources: Any = {} if desired is None else desired.spec.get("resources", {})
     need = resources.get("memory_mb") if isinstance(resources, dict) else None
-    return need if isinstance(need, int) else 0
+    if isinstance(need, int):
+        return need
+    return desired.memory_bytes // 1_000_000 if estimated and desired is not None else 0
 
 
 def exit_reason(code: int, hint: str = "") -> str:

@@ -3,6 +3,7 @@
 A job never has two workers: a new one is started only after the exit of the old one, with an incarnation that is on disk before the
 start. Jobs wait in the order in which they came, for a free place and for memory; a worker that crashes is started again after a
 growing pause, MOST_ENDS times at most unless one of them does lasting work (WorkerState.advanced); then the node refuses the job.
+A job that serves never ends, so it takes no place: it shares the node by memory alone.
 """
 
 from __future__ import annotations
@@ -124,7 +125,7 @@ class Supervisor:
             other = slot.desired is not None and (slot.desired.spec, slot.desired.submitted_at) != (job.spec, job.submitted_at)
             renewed = slot.desired is None or other  # a new view alone must not undo the backoff of a crash loop
             replaced = other or slot.incarnation <= job.stale
-            slot.desired = job
+            slot.desired, slot.serves = job, job.deployment is not None
             if renewed and not slot.running:
                 slot.retry_at, slot.failures, slot.refused, slot.ends, slot.given_up = 0.0, 0, False, 0, False
             elif slot.barred and not slot.running:  # perhaps the job is placed otherwise now
@@ -300,12 +301,14 @@ class Supervisor:
         need, limit = memory_need_mb(slot.desired), self.limits.memory_mb
         if limit and need > limit:
             return f"needs {need} MB, this node's workers may use {limit} MB (memory_mb in the agent's configuration)", True
-        if len(others) >= self.limits.max_workers:
-            names = ", ".join(other.job for other in others)
+        training = [other for other in others if not other.serves]
+        if not slot.serves and len(training) >= self.limits.max_workers:
+            names = ", ".join(other.job for other in training)
             return f"waits for {names}: this node runs {self.limits.max_workers} worker(s) at a time (max_workers)", False
-        used = sum(memory_need_mb(other.desired) for other in others)
+        shared = bool(others) and any(each.serves for each in (slot, *others))
+        need, used = memory_need_mb(slot.desired, shared), sum(memory_need_mb(other.desired, shared) for other in others)
         if limit and used + need > limit:
-            return f"waits for memory: needs {need} MB, {limit - used} of {limit} MB are free (memory_mb)", False
+            return f"waits for memory: needs {need} MB, {max(0, limit - used)} of {limit} MB are free (memory_mb)", False
         return "", False
 
     def _keeps_place(self, slot: Slot, now: float) -> bool:

@@ -57,6 +57,8 @@ class NodeFacts(NodeLink, frozen=True, gc=True):
     memory_free_bytes: Whole = 0
     torch: bool = True
     """False: torch is not installed, so the node takes light tasks only."""
+    onnx: bool = False
+    """ONNX Runtime is installed, so the node can serve models."""
     flops: Amount | None = None
     """FLOP/s on the standard op."""
     op_s: Amount | None = None

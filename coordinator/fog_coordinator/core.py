@@ -8,6 +8,7 @@ Requests of people are answered above the core, by fog_coordinator.reading.verbs
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import chain
 from math import isfinite
 
 from fog_common.files.store import FileStore, MemoryFiles
@@ -28,6 +29,7 @@ from fog_coordinator.lifecycle.adoption import Adoption
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.lifecycle.settling import Settling
 from fog_coordinator.lifecycle.watchdog import BY_USER, Watchdog
+from fog_coordinator.serving.life import admit_services
 from fog_coordinator.state.aside import readable
 from fog_coordinator.state.audit import Audit
 from fog_coordinator.state.book import Book, Check
@@ -222,6 +224,7 @@ class Core:
         if self._watchdog.sweep_at is not None and now >= self._watchdog.sweep_at:
             self._watchdog.sweep(now)
         for job, nodes in self._docket.due(now):
+            self.adoption.gather(now, self.book[job.id])
             self._watchdog.welcome(now, self.book[job.id])
             self._settling.settle(now, job, nodes)
         if self._measure_at is not None and now >= self._measure_at:
@@ -276,7 +279,7 @@ class Core:
         job.state, job.since, job.why = WAITING, now, "submitted"
         self.book.add(job)
         self._docket.index(job)
-        self._docket.log(now, job, f"submitted by {job.user}: {job.method}, {job.rounds} rounds")
+        self._docket.log(now, job, f"submitted by {job.user}: {job.method}, {job.spec['model'].get('registry') or f'{job.rounds} rounds'}")
         self._docket.prune()
         self._admit(now)
         self._docket.write(job)
@@ -289,7 +292,7 @@ class Core:
     def cancel(self, now: float, job: Job, keep: bool = False) -> None:
         """End a job; keep: one that is under way hands in its present model first."""
         self._story.add(now, "cancel", job=job.id, text="keep" if keep else "")
-        if keep and job.under_way:
+        if keep and job.under_way and not job.serves:
             job.cancel_by = job.cancel_by or now + self.rules.cancel_s
             self._stop(now, job, BY_USER)
             self._docket.write(job)
@@ -375,7 +378,7 @@ class Core:
     def _admit(self, now: float) -> None:
         """Start waiting jobs in the order of submission; a job that still waits keeps its claim on the nodes that it needs."""
         self._docket.admit_at = None
-        for job, news in admission.admit(now, self.book, self.registry, self.rules):
+        for job, news in chain(admit_services(now, self._docket), admission.admit(now, self.book, self.registry, self.rules)):
             self._docket.log(now, job, news)
             self._docket.write(job)
             if job.state == PREPARING:

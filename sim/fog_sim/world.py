@@ -81,7 +81,7 @@ class Simulation:
         self.nodes: dict[str, SimNode] = {}
         self._limits = AgentLimits(heartbeat_s=heartbeat_s, probe_bytes=16 * 1024)
         self._chunk_bytes = chunk_bytes
-        cloud = Profile(tier="cloud", site="cloud", cores=8, memory_bytes=16 << 30, memory_free_bytes=16 << 30, torch=True)
+        cloud = Profile(tier="cloud", site="cloud", cores=8, memory_bytes=16 << 30, memory_free_bytes=16 << 30, torch=True, onnx=True)
         self._add("cloud-1", cloud, fleet.cloud, Port(fleet.cloud_link or WIRED))
         where = [NodePlace(place.name, *tiers(index)) for index, place in enumerate(uniform(nodes))] if isinstance(nodes, int) else nodes
         with rare_collections(len(where)):
@@ -106,6 +106,7 @@ class Simulation:
             memory_bytes=4 << 30,
             memory_free_bytes=4 << 30,
             torch=True,
+            onnx=True,
             **asdict(port.link.facts()),
         )
         if local is not None and fleet.bridge is not None and place.site not in self.broker.bridges:

@@ -77,7 +77,7 @@ class StandIn:
 
     @property
     def profile(self) -> Profile:
-        return Profile(tier=self.tier, site=self.site, cores=4, memory_bytes=1 << 30, memory_free_bytes=1 << 29, torch=True)
+        return Profile(tier=self.tier, site=self.site, cores=4, memory_bytes=1 << 30, memory_free_bytes=1 << 29, torch=True, onnx=True)
 
     def boot(self, now: float) -> list[Control]:
         self.up, self.born, self.desired = True, now, 0

@@ -21,7 +21,7 @@ if TYPE_CHECKING:  # a worker starts sooner without it
     from fog_agent.config import AgentConfig
 
 SPEED_FILE: Final = "speed.json"
-LIBRARIES: Final = ("torch", "numpy")
+LIBRARIES: Final = ("torch", "numpy", "onnxruntime")
 
 
 def profile(config: AgentConfig, folder: Path, datasets: Iterable[str], energy_source: str, root: Path = Path("/")) -> Profile:
@@ -42,6 +42,7 @@ def profile(config: AgentConfig, folder: Path, datasets: Iterable[str], energy_s
         version=version(),
         libraries={name: found for name in LIBRARIES if (found := version(name))},
         torch=can_train(config),
+        onnx=can_serve(config),
         battery=battery_level(root),
         datasets=tuple(sorted(datasets)),
         energy_source=energy_source,
@@ -92,6 +93,11 @@ def cpu_quota(root: Path = Path("/")) -> float | None:
 def can_train(config: AgentConfig) -> bool:
     """Whether a worker can train and rate here. torch is looked for, not imported."""
     return config.backend == "standin" or importlib.util.find_spec("torch") is not None
+
+
+def can_serve(config: AgentConfig) -> bool:
+    """Whether a worker can run ONNX files here."""
+    return config.backend == "standin" or importlib.util.find_spec("onnxruntime") is not None
 
 
 def cores() -> int:

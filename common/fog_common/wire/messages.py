@@ -284,6 +284,8 @@ class DesiredJob(Struct, frozen=True):
     """Files that the agent fetches before it starts the worker."""
     deployment: Deployment | None = None
     """Of a job that serves. The agent fetches its files while the worker runs."""
+    memory_bytes: Whole = 0
+    """Estimate for the node's worker; 0 = unknown."""
 
 
 class Desired(Struct, frozen=True, tag="Desired"):

@@ -189,13 +189,16 @@ class Intake:
             entry.usage.update(node, worker, len(entry.history.rounds))
 
     def _goes_on(self, now: float, entry: Entry, seat: Seat, why: str) -> bool:
-        """Whether the job goes on without a task with data that has failed: other nodes have data, too."""
+        """Whether the job goes on without a task with data that has failed: other nodes have data, too, or it serves, and the worker is replaced."""
         job = entry.job
         if _failure(seat) not in job.warned:
             job.warned = {*(name for name in job.warned if not name.startswith(f"{seat.task} failed")), _failure(seat)}
             self._quote(now, job, seat.node, f"the {seat.role} on {{}} has failed", with_nodes(why.removeprefix(f"{seat.task} "), job.owners))
             self._docket.touch(now, job, seat.node)
-        return any(_failure(other) not in job.warned for other in job.seats if other.slot >= 0)
+            if job.serves:
+                job.stale[seat.node] = seat.incarnation
+                self._docket.desk.changed(seat.node, renew=True)
+        return job.serves or any(_failure(other) not in job.warned for other in job.seats if other.slot >= 0)
 
     def _quote(self, now: float, job: Job, node: str, lead: str, words: str) -> None:
         """A line of the job's log with a node's words, see Quotes.add."""
@@ -209,7 +212,7 @@ class Intake:
         if not count:
             return
         self._quote(now, job, node.node, "{} gave the job up" if worker.given_up else "the worker on {} ended", why)
-        if job.state == PREPARING and not job.under_way and count >= MAX_CRASHES:
+        if job.state == PREPARING and not (job.under_way or job.serves) and count >= MAX_CRASHES:
             job.problems = [cut(f"{node.node}: its worker ended {count} times: {why}")]
             self._docket.end(now, job, FAILED, job.problems[0])
 

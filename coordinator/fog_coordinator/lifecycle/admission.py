@@ -24,6 +24,8 @@ from fog_coordinator.placement.eligible import (
 )
 from fog_coordinator.placement.free import FreeTask, free_tasks, worker_bytes
 from fog_coordinator.placement.places import most_alike
+from fog_coordinator.serving.members import first_seats
+from fog_coordinator.serving.state import Serving
 from fog_coordinator.state.book import Book
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node, Registry
@@ -52,7 +54,7 @@ def admit(now: float, book: Book, registry: Registry, rules: Rules) -> Iterator[
 
     Yields each job whose state or reason has changed, with a line for its log.
     """
-    waiting = [entry for entry in book if entry.job.state in {WAITING, QUEUED}]
+    waiting = [entry for entry in book if entry.job.state in {WAITING, QUEUED} and not entry.job.serves]
     taken = dict(occupied(book.jobs, rules)) if waiting else {}
     for entry in sorted(waiting, key=lambda entry: entry.job.order):
         job, file, method = entry.job, entry.file, entry.method
@@ -90,7 +92,7 @@ def roster(job: Job, file: JobFile, method: Method, registry: Registry, taken: M
     return nodes, short_of_memory(task, job, registry, full) or "; ".join([why, *shut])
 
 
-def trial(file: JobFile, method: Method, registry: Registry, slots: Sequence[str] = ()) -> Job:
+def trial(file: JobFile, method: Method, registry: Registry, slots: Sequence[str] = (), serving: Serving | None = None) -> Job:
     """The job as it would be placed now if no other job were there; without seats, `why` says what is missing. slots: nodes that it has already."""
     job = Job(
         id="plan",
@@ -105,8 +107,12 @@ def trial(file: JobFile, method: Method, registry: Registry, slots: Sequence[str
         submitted_at=0.0,
         order=0,
         roster=list(slots),
+        serving=serving,
     )
-    if job.roster or chosen_slots(job, file, method, registry, {}):
+    if method.serves:
+        job.heed(file, method)
+        job.why = first_seats(job, file, method, registry, ())
+    elif job.roster or chosen_slots(job, file, method, registry, {}):
         _, job.why = place(job, file, method, registry, {})
     return job
 

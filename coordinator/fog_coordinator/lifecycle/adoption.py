@@ -5,6 +5,8 @@ live task was heard of, so that no task seems lost; nodes that are away hold thi
 
 Few nodes have the whole table (ADR 23). If none of them shows it within SHOW_S, the part that another node shows replaces those rows of the older
 table that is here; a job that is unknown here waits for one of them.
+
+No node has the whole table of a serving job. Each shows its own row, and the newest view says which version is served.
 """
 
 from __future__ import annotations
@@ -24,11 +26,15 @@ from fog_coordinator.lifecycle.alike import agree
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.placement.eligible import role_needs
 from fog_coordinator.placement.free import free_tasks
+from fog_coordinator.serving.members import add_seat
+from fog_coordinator.serving.state import ServedVersion, Serving
+from fog_coordinator.state.book import Entry
 from fog_coordinator.state.effects import Tell
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.rules import READY
 from fog_coordinator.state.seats import Seat
+from fog_coordinator.state.troubles import listed
 from fog_learning.job.sections import JobFile
 from fog_learning.methods import rounds_of
 from fog_learning.methods.base import Method
@@ -45,7 +51,7 @@ class Adoption:
     def __init__(self, docket: Docket) -> None:
         self._docket = docket
         self._asked: dict[tuple[str, bool], float] = {}
-        """(job, whether the node has only a part of its table) -> time of the last question for that."""
+        """(job, whether the node has only a part of its table) -> time of the last question for that; `job/node` if it serves."""
         self._part_since: dict[str, float] = {}
         """Job -> time since which nodes show parts of a newer table, and none the whole."""
         self._since: dict[tuple[str, str], float] = {}
@@ -61,7 +67,7 @@ class Adoption:
                 entry.abreast.add(node.node)
         jobs = []
         for job in self._docket.desk.untouched(node):
-            question = (job, node.workers[job].partial)
+            question = (f"{job}/{node.node}" if job in book and book[job].job.serves else job, node.workers[job].partial)
             if now - self._asked.get(question, float("-inf")) < rules.resend_s:
                 continue
             jobs.append(job)
@@ -103,6 +109,8 @@ class Adoption:
                 docket.raise_view(now, entry.job, f"{node.node} still ran an earlier job of this name")
                 if node.workers[table.job].view > entry.job.view:
                     entry.doubted.add(node.node)
+            elif table.deployment is not None:
+                self._take_row(now, node, table)
             elif entry is not None and table.placement.view <= entry.job.view:  # an old table: what the node says of its view is not true
                 entry.doubted.add(node.node)
             elif table.placement.partial:
@@ -124,6 +132,30 @@ class Adoption:
         _note(self.strange, table.job, f"it is taken over when {' or '.join(keepers)} is back with its table and its model")
         if entry is not None:
             entry.doubted.add(node.node)
+
+    def _take_row(self, now: float, node: Node, table: DesiredJob) -> None:
+        """A node has shown its part of a serving job."""
+        docket, entry = self._docket, self._docket.book.get(table.job)
+        news = entry is None or table.placement.view > entry.job.view or docket.desk.lacks_seat(entry.job, node.node)
+        if not news or [peer.node for peer in table.placement.tasks] != [node.node]:
+            if entry is not None:
+                entry.doubted.add(node.node)
+        elif entry is None or entry.job.state != RUNNING:
+            self._adopt(now, node, table)
+        else:
+            entry.shown[node.node] = table
+            docket.touch(now, entry.job)
+
+    def gather(self, now: float, entry: Entry) -> None:
+        """Take over the rows that nodes of a serving job have shown, all at once."""
+        shown, entry.shown = entry.shown, {}
+        if shown and entry.job.state == RUNNING:
+            for table in sorted(shown.values(), key=lambda table: -table.placement.view):
+                _seat_row(now, entry.job, table, entry.method)
+            self._docket.log(now, entry.job, f"taken over from {listed(sorted(shown))}")
+            self._docket.desk.forget_tables(entry.job)
+            self._docket.index(entry.job)
+            self._docket.write(entry.job)
 
     def unknown(self, node: Node) -> list[str]:
         """Jobs that the coordinator does not know and a node runs, one line each, for a person."""
@@ -209,15 +241,18 @@ def new_job(now: float, table: DesiredJob, file: JobFile, method: Method) -> Job
 def seat_tasks(now: float, job: Job, table: DesiredJob, file: JobFile, method: Method) -> None:
     """Give the job the table's tasks, as if this coordinator had placed them."""
     told = table.placement
-    live = any(peer.live for peer in told.tasks)
+    live = method.serves or any(peer.live for peer in told.tasks)
     if job.state != RUNNING:
         job.state, job.since, job.why = (RUNNING if live else PREPARING), now, ""
         job.started_at = now - table.age_s if live else None
         job.paused_at, job.paused_s = None, 0.0
     index = {task.task: task.index for task in free_tasks(file, method)}
     job.spec, job.settled, job.needs = table.spec, {}, dict(role_needs(file, method))
-    job.adopted = True
+    job.adopted, job.files = True, table.files
     job.heed(file, method)
+    if job.serves:
+        _seat_row(now, job, table, method)
+        return
     job.seats = [_seat(now, peer, method, told.fetch, index) for peer in told.tasks]
     mark_heirs(job.seats, file, method)
     nodes = {peer.slot: peer.node for peer in told.tasks if peer.slot >= 0}
@@ -225,6 +260,23 @@ def seat_tasks(now: float, job: Job, table: DesiredJob, file: JobFile, method: M
     job.view, job.buddies, job.terms, job.stop = told.view, dict(told.buddies), dict(told.terms), told.stop
     job.ingress, job.ingress_told, job.inputs = dict(told.ingress), dict(told.ingress), table.inputs
     job.note_workers()
+
+
+def _seat_row(now: float, job: Job, table: DesiredJob, method: Method) -> None:
+    """Give a serving job the one task of a node's table. A rollout that was under way ends with the version that answers by the newest table."""
+    assert table.deployment is not None
+    (peer,), release = table.placement.tasks, table.deployment.active
+    if job.serving is None or (table.placement.view > job.view and job.serving.active.export != release.export):
+        job.serving = Serving(table.deployment.model, ServedVersion(release.version, release.export))
+    if release.scale is not None and job.serving.active.export == release.export:
+        job.serving.active.scales[peer.node] = release.scale
+    seat = _seat(now, peer, method, {}, {})
+    if (known := job.seat(peer.task)) is None:
+        add_seat(job, seat)
+    else:
+        known.incarnation, known.since, known.last = seat.incarnation, seat.since, seat.last
+    job.adopted, job.view = True, max(job.view, table.placement.view)
+    job.tops[peer.node] = max(job.tops.get(peer.node, 0), peer.incarnation)
 
 
 def _seat(now: float, peer: Peer, method: Method, fetch: Mapping[str, str], index: Mapping[str, int]) -> Seat:

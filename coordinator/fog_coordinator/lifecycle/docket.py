@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import Final
 
-from fog_common.wire.api.states import ENDED, PAUSED, PLACED
+from fog_common.wire.api.states import ENDED, FINISHED, PAUSED, PLACED
 from fog_common.wire.api.trust import NodeRecord
 from fog_coordinator.accounts.reports import Ending
 from fog_coordinator.models.registry import ModelRegistry
@@ -136,8 +136,11 @@ class Docket:
         self.write(job)
 
     def stop(self, now: float, job: Job, why: str) -> None:
-        """Ask the root of a job that has begun for its present model, with which the job ends."""
-        if not job.stop:
+        """Ask the root of a job that has begun for its present model, with which the job ends. A serving job ends at once."""
+        if job.serves:
+            job.stop = why
+            self.end(now, job, FINISHED, why)
+        elif not job.stop:
             job.stop = why
             self.raise_view(now, job, f"{why}; {job.root} hands in the model that it has")
 

@@ -16,7 +16,7 @@ from fog_coordinator.state.rules import Rules
 
 def free_slots(entry: Entry, registry: Registry, rules: Rules, now: float) -> list[int]:
     """Slots whose node never came or is gone for long, in order. A slot whose node owns its data stays, once its task has run."""
-    if entry.file.nodes.select.names:
+    if entry.file.nodes.select.names or entry.job.serves:
         return []
     gone = [
         seat

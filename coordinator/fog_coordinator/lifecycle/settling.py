@@ -14,6 +14,7 @@ from fog_coordinator.lifecycle.replan import replan
 from fog_coordinator.moves.recovery import newest_label
 from fog_coordinator.moves.view import settle
 from fog_coordinator.placement.eligible import occupied
+from fog_coordinator.serving.life import begin_service
 from fog_coordinator.state.book import Entry
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.troubles import cut
@@ -31,7 +32,7 @@ class Settling:
             return
         seats = job.seating.in_order([*entry.watched, *(seat for node in nodes for seat in job.seating.on(node))])
         note_scales(job, docket.registry, {seat.node for seat in seats})
-        if job.state == RUNNING and (why := deserted(job, self._docket.registry)):
+        if job.state == RUNNING and not job.serves and (why := deserted(job, self._docket.registry)):
             docket.end(now, job, FAILED, why)
             return
         busy = occupied(self._docket.book.jobs, self._docket.rules, but=job.id)
@@ -62,8 +63,8 @@ class Settling:
         job, docket = entry.job, self._docket
         if not job.view:
             return True
-        if job.under_way:
-            go_on(now, job, docket)
+        if job.serves or job.under_way:
+            (begin_service if job.serves else go_on)(now, job, docket)
             return True
         pending, problems = preflight(job, self._docket.registry)
         if problems and not any(item.online for item in pending):

@@ -10,6 +10,7 @@ from fog_coordinator.lifecycle import join
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.lifecycle.replan import relocate
 from fog_coordinator.placement.eligible import is_there, occupied, worker_of
+from fog_coordinator.serving.members import review
 from fog_coordinator.state.book import Entry
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node, Registry
@@ -83,7 +84,7 @@ class Watchdog:
         job, docket = entry.job, self._docket
         nodes = [node for name in sorted(entry.newcomers) if (node := docket.registry.get(name)) is not None]
         entry.newcomers.clear()
-        if (left := self._join(now, entry, nodes)) and (watchers := sorted(left.difference(job.watching))):
+        if nodes and (left := self._join(now, entry, nodes)) and (watchers := sorted(left.difference(job.watching))):
             job.watching = [*(name for name in job.watching if docket.registry.get(name)), *watchers]
             for name in watchers:
                 docket.log(now, job, f"{name} is here, but no slot is free: it watches, and takes the next one")
@@ -92,7 +93,10 @@ class Watchdog:
     def _join(self, now: float, entry: Entry, nodes: list[Node]) -> set[str]:
         """Give slots to the eligible ones of these nodes, all in one view; returns those for which none is free."""
         job, docket = entry.job, self._docket
-        if not nodes or job.state not in PLACED or not job.view or docket.desk.is_behind(job):
+        if not (nodes or job.serves) or job.state not in PLACED or not job.view or docket.desk.is_behind(job):
+            return set()
+        if job.serves:
+            review(now, entry, nodes, docket)
             return set()
         claimed = {name for other in docket.book.jobs if other.state in {WAITING, QUEUED} for name in other.roster}
         fit = join.newcomers(entry, (node for node in nodes if node.node not in claimed), occupied(docket.book.jobs, docket.rules, but=job.id))

@@ -8,6 +8,7 @@ Rows belong to named groups, and a node needs whole groups. It knows
 
 The whole table goes to the root's node, its buddy and a few witnesses, from which a coordinator without state takes the job over; to heads of
 heads, which check whose slots an aggregate names; to a node that looks for a Save; and to nodes that check the consent of others to move rows.
+A node of a serving job knows its own row only.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Contacts:
             if buddy := table.buddies.get(peer.task):
                 needs[peer.node].add(("node", buddy))
                 needs.setdefault(buddy, {PUBLIC}).add(ALL if self._gathers(peer) else ("node", peer.node))
-        for node in self._witnesses()[:witnesses]:
+        for node in self._witnesses()[: 0 if method.serves else witnesses]:
             needs[node].add(ALL)
         self.needs = {node: WHOLE if ALL in groups else frozenset(groups) for node, groups in needs.items() if node}
         """Node -> its groups. Nodes of one cluster or crew have equal sets, and so share a table."""

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from fog_common.ids import CLOUD_SITE
-from fog_common.wire.api.states import ENDED
+from fog_common.wire.api.states import ENDED, PLACED
 from fog_common.wire.messages import Desired, DesiredJob, Placement, WorkerState
 from fog_common.wire.parts import smallest
 from fog_common.wire.table_delta import header
@@ -49,11 +51,15 @@ class Desk:
         for name, jobs in self._wanted.items():
             if job.id in jobs and name not in nodes:
                 jobs.remove(job.id)
+                if (node := self._registry.get(name)) is not None:
+                    node.reserved.pop(job.id, None)
                 self._stale.add(name)
         for name in sorted(nodes):
             jobs = self._wanted.setdefault(name, [])
             if job.id not in jobs:
                 jobs.append(job.id)
+            if job.serves and (node := self._registry.get(name)) is not None:
+                node.reserved[job.id] = job.serving_bytes()
         self._stale |= nodes | self._paused.pop(job.id, set())
         if job.under_way and job.paused_at is not None:
             self._paused[job.id] = job.visited()
@@ -87,10 +93,14 @@ class Desk:
             or (
                 (entry := book.get(worker.job)) is not None
                 and entry.job.state not in ENDED
-                and worker.view > entry.job.view
+                and (worker.view > entry.job.view or self.lacks_seat(entry.job, node.node))
                 and node.node not in entry.doubted
             )
         )
+
+    def lacks_seat(self, job: Job, node: str) -> bool:
+        """Whether the node's seat may have been lost with the journal: no other node of a serving job knows of it."""
+        return job.adopted and job.serves and job.state in PLACED and node not in job.tops and not job.seating.on(node)
 
     def is_obsolete(self, node: Node, worker: WorkerState) -> bool:
         """Whether a worker is of a removed job, or of one whose name another job has now. Its reports count nowhere."""
@@ -171,7 +181,7 @@ class Desk:
         release = node.leaving and not jobs and not untouched
         paused = tuple(sorted(name for name, nodes in self._paused.items() if node.node in nodes))
         excerpts = {job.id: self._excerpts(job).of(node.node) for job in jobs}
-        content = tuple((name, excerpt.placement.view) for name, excerpt in excerpts.items()), release, untouched, paused
+        content = tuple((job.id, excerpts[job.id].placement.view, deployment_of(job, node.node)) for job in jobs), release, untouched, paused
         if content == node.told and node.node not in self._renew and (not self.lags(node) or now - node.told_at < self._rules.resend_s):
             return None
         sent = self._sent.pop(node.node, {})
@@ -190,27 +200,30 @@ class Desk:
         """base: the table of the job that the node is known to have."""
         tables = self._excerpts(job)
         excerpt = tables.of(node)
-        excerpt.seal = excerpt.seal or self.seal.of(job.told_spec, job.submitted_at, excerpt.placement, job.inputs, job.user)
-        packed = len(excerpt.placement.tasks) > self._rules.inline_rows
-        return DesiredJob(
+        told = DesiredJob(
             job=job.id,
             spec=job.told_spec,
-            placement=header(excerpt.placement, tables.own(node)) if packed else excerpt.placement,
-            delta=excerpt.delta_from(base) if packed else b"",
-            base=base.seal if packed and base is not None else "",
+            placement=excerpt.placement,
             floor=min(job.tops.get(node, 0) + 1, LARGEST),
             stale=job.stale.get(node, 0),
             history_seen=self._book[job.id].history.seen,
             age_s=job.age_s(now),
             inputs=job.inputs,
             submitted_at=job.submitted_at,
-            seal=excerpt.seal,
             light=job.is_light(node, [peer.role for peer in tables.own(node)]),
             payload_bytes=self._lengths[job.id],
             user=job.user,
             files=job.files,
             deployment=deployment_of(job, node),
+            memory_bytes=job.memory_on(node),
         )
+        if job.serves:  # one row, and a deployment that may change under one view
+            return replace(told, seal=self.seal.of(told))
+        excerpt.seal = excerpt.seal or self.seal.of(told)
+        if len(excerpt.placement.tasks) > self._rules.inline_rows:
+            own = header(excerpt.placement, tables.own(node))
+            told = replace(told, placement=own, delta=excerpt.delta_from(base), base=base.seal if base is not None else "")
+        return replace(told, seal=excerpt.seal)
 
     def _released(self, job: Job, name: str) -> bool:
         """Whether a leaving node needs no worker of the job, because it has only tasks that wait for it."""

@@ -22,6 +22,7 @@ from fog_coordinator.lifecycle.alike import misfit
 from fog_coordinator.placement import planner
 from fog_coordinator.placement.free import worker_bytes
 from fog_coordinator.placement.places import described
+from fog_coordinator.serving.state import ServedVersion
 from fog_coordinator.state.jobs import Job, Refuser
 from fog_coordinator.state.nodes import Node, Registry
 from fog_coordinator.state.rules import READY, REFUSED, Rules
@@ -33,7 +34,7 @@ from fog_learning.job.sections import JobFile, Placing, Where
 from fog_learning.methods import method_of
 from fog_learning.methods.base import Method
 
-Kind = Literal["unseen", "offline", "leaving", "unheard", "busy", "record", "torch", "constraint", "memory", "refused", "data"]
+Kind = Literal["unseen", "offline", "leaving", "unheard", "busy", "record", "torch", "onnx", "scale", "constraint", "memory", "refused", "data"]
 Bound = Literal["slot", "free", "tree"]
 
 
@@ -65,6 +66,8 @@ class TaskNeeds(Struct, frozen=True):
     """free, tree: what the job's `placement` section says of the role; None: it has none."""
     task: str = ""
     """Its id, if it is placed already: its own need does not count twice."""
+    promised: int = 0
+    """Bytes that are free on the node, and that workers of other jobs are about to take."""
 
 
 def task_of(job: Job, seat: Seat) -> TaskNeeds:
@@ -133,10 +136,25 @@ def barred(node: Node, role: str, bound: Bound, job: Job) -> Refusal | None:
 
 
 def unable(node: Node, role: str, job: Job) -> Refusal | None:
-    """The node lacks torch or the data, and a task of this role needs it."""
+    """The node lacks a library, the data or its scale, and a task of this role needs it."""
+    if job.serves and not node.profile.onnx:
+        return Refusal("onnx", "has no onnxruntime; install foglearn with the extra `serve` there, and restart its agent")
+    if job.serving is not None and (unscaled := _unscaled(node, job.serving.active)) is not None:
+        return unscaled
     if not node.profile.torch and role not in job.light:
         return Refusal("torch", f"has no torch, which {role} needs")
     return Refusal("constraint", "has no data of the job") if job.rating and role == job.rating and node.node not in job.roster else None
+
+
+def unfit_for(node: Node, served: ServedVersion, job: Job) -> Refusal | None:
+    """A node of a serving job cannot load this version beside the one that answers."""
+    need = served.export.memory_bytes - (job.serving.active.export.memory_bytes if job.serving is not None else 0)  # the rest is kept for it
+    return _unscaled(node, served) or (None if node.free_bytes is None else _too_little(need, node.free_bytes))
+
+
+def _unscaled(node: Node, served: ServedVersion) -> Refusal | None:
+    text = f"version {served.version} was trained with data.scale: per_node, and lacks the numbers of this node"
+    return None if served.fits(node.node) else Refusal("scale", text)
 
 
 def keeps_copies(node: Node | None, role: str, job: Job) -> bool:
@@ -176,6 +194,10 @@ def short(node: Node, task: TaskNeeds, job: Job) -> Refusal | None:
     if worker_of(job, node) is not None:
         there = LIGHT_BYTES if job.is_light(node.node, [seat.role for seat in job.seating.on(node.node)]) else WORKER_BYTES
     need = worker_bytes([*coming, task.need, *([there] if there else [])]) - there
+    return _too_little(need, max(0, free - task.promised))
+
+
+def _too_little(need: int, free: int) -> Refusal | None:
     return Refusal("memory", f"{need / 1e6:.0f} MB needed, {free / 1e6:.0f} MB free", need=need, free=free) if need > free else None
 
 
@@ -218,7 +240,7 @@ def _changed(before: Refuser, node: Node, worker: WorkerState | None) -> bool:
 
 def _made_of(profile: Profile) -> str:
     """Digest of the parts of a profile that only a repair changes; measured figures are left out."""
-    names = ("tier", "site", "cores", "memory_bytes", "arch", "python", "version", "libraries", "torch", "datasets", "labels")
+    names = ("tier", "site", "cores", "memory_bytes", "arch", "python", "version", "libraries", "torch", "onnx", "datasets", "labels")
     return str(blake3(msgspec.json.encode({name: getattr(profile, name) for name in names}, order="sorted")).hexdigest())
 
 
@@ -226,8 +248,11 @@ def _made_of(profile: Profile) -> str:
 
 
 def occupied(jobs: Iterable[Job], rules: Rules, but: str = "") -> Mapping[str, str]:
-    """Nodes that have as many workers as they may -> a job that has one there. A node is looked up when it is asked for."""
-    return _Occupied([job for job in jobs if job.state in PLACED and job.id != but], rules.jobs_per_node)
+    """Nodes that have as many workers as they may -> a job that has one there. A node is looked up when it is asked for.
+
+    Serving jobs do not count: they take memory only (Node.reserved).
+    """
+    return _Occupied([job for job in jobs if job.state in PLACED and job.id != but and not job.serves], rules.jobs_per_node)
 
 
 class _Occupied(Mapping[str, str]):

@@ -13,8 +13,10 @@ from fog_common.wire.api.verbs import (
     SubmitJob,
 )
 from fog_coordinator.core import Core
+from fog_coordinator.lifecycle.pinning import pin, unpinned
 from fog_coordinator.placement import planner
 from fog_coordinator.reading import status
+from fog_coordinator.serving.life import check_service
 from fog_coordinator.state.jobs import Job
 from fog_learning.job.sections import job_spec
 from fog_learning.methods import rounds_of
@@ -32,12 +34,14 @@ def submit(core: Core, now: float, user: str, id: str, question: SubmitJob) -> S
         raise ConfigError(f"spec: larger than {MAX_SPEC_BYTES // 1024} KiB: too large for a job file")
     file, method = core.check(question.spec)
     planner.check(file, method)
-    spec = job_spec(file)
     for job in core.book.jobs:
         if job.token == token:
-            if job.spec != spec:
+            if unpinned(job.spec) != unpinned(job_spec(file)):
                 raise ConfigError(f"token: it was used for another job ({job.id}); choose a new one")
             return Submitted(job=job.id, state=status.shown_state(core, job), repeated=True)
+    file, files = pin(file, method, core.models)
+    if method.serves:
+        check_service(file, core.book, core.models, core.registry)
     live = next((job for job in core.book.jobs if job.name == file.name and job.state not in ENDED), None)
     if live is not None:
         raise Refused(f"a job named {file.name!r} is {live.state.replace('_', ' ')}; cancel it, wait for its end, or choose another name")
@@ -48,7 +52,8 @@ def submit(core: Core, now: float, user: str, id: str, question: SubmitJob) -> S
         name=file.name,
         user=user,
         token=token,
-        spec=spec,
+        spec=job_spec(file),
+        files=files,
         method=method.name,
         root_role=method.root,
         lockstep=method.lockstep,
@@ -56,6 +61,7 @@ def submit(core: Core, now: float, user: str, id: str, question: SubmitJob) -> S
         submitted_at=now,
         order=0,
     )
+    job.heed(file, method)
     earlier = core.book.get(job.id)
     if earlier is not None:
         core.remove_job(now, earlier.job)
@@ -75,14 +81,14 @@ def _free_id(core: Core, name: str, user: str) -> str:
 
 def _is_failed_try(core: Core, job: Job, name: str, user: str) -> bool:
     """Whether the job ended without a round and without a model, so that only its log is lost with it."""
-    empty = not job.digest and not core.book[job.id].history.newest
+    empty = not job.digest and not core.book[job.id].history.newest and not (job.serves and job.started_at is not None)
     return empty and (job.name, job.user) == (name, user) and status.shown_state(core, job) in (FAILED, CANCELLED)
 
 
 def stop(core: Core, now: float, job: Job) -> JobNow:
     if job.state in ENDED and not job.stop:
         raise Refused(f"{job.id} is {job.state} already; nothing to stop")
-    if job.state not in ENDED and not job.under_way:
+    if job.state not in ENDED and not (job.under_way or job.serves):
         raise Refused(f"{job.id} is {job.state.replace('_', ' ')} and has no model yet; `fogctl job cancel {job.id}` ends it")
     if not job.stop:  # a repeated stop is the same stop
         core.stop(now, job)

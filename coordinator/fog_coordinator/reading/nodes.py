@@ -28,6 +28,7 @@ def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
         memory_bytes=profile.memory_bytes,
         memory_free_bytes=profile.memory_free_bytes,
         torch=profile.torch,
+        onnx=profile.onnx,
         datasets=profile.datasets,
         version=profile.version,
         note="; ".join(filter(None, [_note(core, now, node), *node.troubles(now), core.senders.trouble(now, node.node)])),

@@ -13,6 +13,7 @@ from fog_common.wire.api.plans import DryRun, Measured, PlannedTask, PlanPart, P
 from fog_common.wire.api.states import FINISHED
 from fog_coordinator.core import Core
 from fog_coordinator.lifecycle import admission
+from fog_coordinator.lifecycle.pinning import pin
 from fog_coordinator.placement import choice, planner
 from fog_coordinator.placement.consent import rows_stay
 from fog_coordinator.placement.eligible import TaskNeeds, eligible, occupied, where_of
@@ -21,6 +22,7 @@ from fog_coordinator.placement.planner import Plan
 from fog_coordinator.placement.tree import heads_with_data
 from fog_coordinator.reading.rows import row_places
 from fog_coordinator.reading.usage import RoundSums, energy
+from fog_coordinator.serving.life import check_service
 from fog_coordinator.state.history import History
 from fog_coordinator.state.jobs import Job
 from fog_learning.data.known import known_value_bytes
@@ -33,11 +35,13 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
     """The body of `job.plan`: what the coordinator would do with this job now. ConfigError, or Refused if nothing could run it."""
     file, method = core.check(spec)
     planner.check(file, method)
-    job = admission.trial(file, method, core.registry)
+    file, _ = pin(file, method, core.models)
+    serving = check_service(file, core.book, core.models, core.registry) if method.serves else None
+    job = admission.trial(file, method, core.registry, serving=serving)
     if job.why:
         raise Refused(f"nobody could run it now: {job.why}")
     faster = _with_placement(core, job) if job.plan is not None and file.placement is None else None
-    busy = occupied(core.book.jobs, core.rules)
+    busy = {} if job.serves else occupied(core.book.jobs, core.rules)
     return DryRun(
         now=now,
         name=file.name,
@@ -51,11 +55,18 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
         with_placement=None if faster is None else plan_body(faster, job.rounds),
         waits_for=tuple(sorted({busy[seat.node] for seat in job.seats if seat.node in busy})),
         unknown=tuple(sorted({seat.node for seat in job.seats if core.registry.get(seat.node) is None})),
-        note="" if job.plan is not None else f"the costs of {method.name} on this model are not known here: tasks are placed by tier",
+        note=_note(job),
         heads_with_data=heads_with_data(job),
         rows_stay=rows_stay(job, core.registry),
         rows=row_places(job, file, core.registry) if file.data.arrive is not None else (),
     )
+
+
+def _note(job: Job) -> str:
+    if job.serves:
+        more = "" if job.serving is not None else " and room for two versions, whose size the export will tell"
+        return f"serves {job.spec['model']['registry']} until it is stopped; each node keeps {job.serving_bytes() / 1e6:.0f} MB for it{more}"
+    return "" if job.plan is not None else f"the costs of {job.method} on this model are not known here: tasks are placed by tier"
 
 
 def _with_placement(core: Core, job: Job) -> Plan | None:

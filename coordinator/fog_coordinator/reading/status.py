@@ -23,6 +23,7 @@ from fog_coordinator.reading import plans
 from fog_coordinator.reading.headline import figures
 from fog_coordinator.reading.nodes import ago
 from fog_coordinator.reading.rows import rows_moved
+from fog_coordinator.reading.servers import abridged, serving_line, serving_shown
 from fog_coordinator.reading.slots import data_slots
 from fog_coordinator.reading.sources import sources
 from fog_coordinator.reading.usage import RoundSums, by_round, energy
@@ -45,13 +46,16 @@ LINGER_S = 300.0
 # -- jobs ----------------------------------------------------------------------------------
 
 
-def summary(core: Core, now: float, job: Job) -> JobSummary:
+def summary(core: Core, now: float, job: Job, whole: bool = False) -> JobSummary:
+    """whole: with all nodes of a serving job."""
+    serving = serving_shown(core, job)
     return JobSummary(
         job=job.id,
         name=job.name,
         method=job.method,
         state=shown_state(core, job),
-        line=line(core, now, job),
+        line=line(core, now, job) if serving is None else serving_line(job, serving),
+        serving=serving if whole or serving is None else abridged(serving),
         round=current_round(core, job),
         rounds=job.rounds,
         nodes=len(job.roster),
@@ -76,7 +80,7 @@ def is_recent(job: Job, now: float) -> bool:
 
 def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
     entry, sent = core.book[job.id], job.sent()
-    short = summary(core, now, job)
+    short = summary(core, now, job, whole=True)
     slots = sorted(seat.slot for seat in job.seats if seat.slot >= 0)
     sums = by_round(core, job)
     return JobStatus(
@@ -97,7 +101,7 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         step_bytes=_step_bytes(core, job),
         plan=plans.report(job, entry.history, sums),
         sources=sources(entry),
-        slots=data_slots(entry),
+        slots=() if job.serves else data_slots(entry),
         spec=job.spec,
         budgets=tuple(use.body() for use in uses(core, job, now)),
         buddies=dict(job.buddies),

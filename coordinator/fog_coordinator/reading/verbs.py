@@ -191,6 +191,8 @@ def _ping(core: Core, now: float) -> Pong:
 
 
 def _result(core: Core, now: float, job: Job, wanted: str) -> JobResult:
+    if job.serves:
+        raise Refused(f"{job.id} is a serving job and has no result; `fogctl model pull {job.spec['model']['registry']}` fetches its model")
     if job.state != FINISHED and not (job.state in ENDED and job.digest):  # a job that was cancelled, or failed at its end, may have a model
         raise Refused(f"{job.id} is {job.state.replace('_', ' ')} and has no result{': ' + job.why if job.why else ''}")
     history, round_ = core.book[job.id].history, _kept_round(core, job, wanted)
@@ -240,7 +242,7 @@ def _remove_node(core: Core, now: float, name: str) -> None:
     node = core.registry.get(name) if name in core.registry.records else _known(core, name)
     if node is not None and node.state != OFFLINE:
         raise Refused(f"{name} {'is' if node.online else 'may still be'} online; stop its agent, and remove it once it is shown as offline")
-    for job in (entry.job for entry in core.book.live):
+    for job in (entry.job for entry in core.book.live if not entry.job.serves):
         if name in job.roster or any(name in (seat.node, seat.fetch) for seat in job.seats):
             raise Refused(f"{name} has a task of {job.id}, which is {job.state.replace('_', ' ')}; remove it when that job has ended")
     core.remove_node(now, name)

@@ -55,6 +55,8 @@ def waits(core: Core, now: float, job: Job) -> list[Said]:
         return [Said(f"waiting for nodes: {job.why}", since=job.since)]
     if job.state == QUEUED:
         return [Said(f"queued{' to hand in its model' if job.stop else ''}: {job.why}", since=job.since)]
+    if job.serves:  # it waits for none of its nodes; reading.servers tells of each
+        return list(_of_unsent(core, job))
     if job.state == PREPARING:
         return [*_of_unsent(core, job), *_of_preflight(core, now, job)]
     found = list(_of_unsent(core, job))

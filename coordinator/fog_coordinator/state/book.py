@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.states import ENDED, FAILED, PLACED
+from fog_common.wire.messages import DesiredJob
 from fog_common.wire.planes import Planes
 from fog_coordinator.state.counts import Tally
 from fog_coordinator.state.effects import Row, Tables
@@ -51,6 +52,7 @@ class Entry:
         "newcomers",
         "quotes",
         "reported",
+        "shown",
         "tally",
         "unsettled",
         "usage",
@@ -81,6 +83,8 @@ class Entry:
         """Nodes that have shown a view that is known here: they cannot have heard of a newer one, whatever they say later."""
         self.doubted: set[str] = set()
         """Nodes that say that they know a newer table, and have not shown it."""
+        self.shown: dict[str, DesiredJob] = {}
+        """Node -> what it runs of a serving job, until that is taken over."""
         self._check = check
         self._read: tuple[JobFile, Method] | None = None
 
@@ -173,6 +177,10 @@ class Book:
     def placed(self) -> list[Entry]:
         """Entries whose job has nodes of its own."""
         return [entry for entry in self._entries.values() if entry.job.state in PLACED]
+
+    def serving(self, model: str) -> Entry | None:
+        """The one job that serves a model of this name, or is about to."""
+        return next((entry for entry in self.live if entry.job.serves and entry.job.pinned and entry.job.pinned[0] == model), None)
 
     def add(self, job: Job) -> Entry:
         """Add a new job, last in the order of submission."""

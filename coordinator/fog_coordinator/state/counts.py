@@ -99,13 +99,15 @@ class Tally:
 
     def of(self, node: str, name: str) -> float | None:
         """Sum of one counter over all workers of a node; None without this node."""
-        totals = self._workers.get(node)
-        return totals.sums().get(name) if totals is not None else None
+        return self.on(node).get(name)
+
+    def on(self, node: str) -> dict[str, float]:
+        """Sums over all workers of a node."""
+        return self._workers[node].sums() if node in self._workers else {}
 
     def received(self, node: str) -> float:
         """Payload bytes on all planes that came to the workers of a node."""
-        totals = self._workers.get(node)
-        sums = totals.sums() if totals is not None else {}
+        sums = self.on(node)
         return sum(sums.get(f"received_bytes/{plane}", 0.0) for plane in PLANES)
 
     def nodes(self) -> list[str]:

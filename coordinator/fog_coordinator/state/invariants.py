@@ -24,7 +24,7 @@ def _of_entry(entry: Entry) -> Iterator[str]:
         yield f"a task has two seats: {sorted(tasks)}"
     if job.state in PLACED and entry.seats != {seat.task: seat for seat in job.seats}:
         yield f"the index of seats ({sorted(entry.seats)}) differs from the table ({sorted(tasks)})"
-    if job.state in PLACED and not job.seats:
+    if job.state in PLACED and not (job.seats or job.serves):
         yield "the job is placed, and has no seats"
     if job.state == RUNNING and job.started_at is None:
         yield "the job runs, and never started"

@@ -38,6 +38,7 @@ from fog_common.wire.types import (
     Word,
     Words,
 )
+from fog_coordinator.placement.free import worker_bytes
 from fog_coordinator.placement.planner import Plan
 from fog_coordinator.placement.steady import Steady
 from fog_coordinator.serving.state import Serving
@@ -45,6 +46,8 @@ from fog_coordinator.state.effects import Row
 from fog_coordinator.state.meters import MOST_METERS, Metering, SentMeter
 from fog_coordinator.state.seating import Seating
 from fog_coordinator.state.seats import Seat
+from fog_learning.costs.demands import SERVING_BYTES
+from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import Method
 
@@ -221,12 +224,25 @@ class Job(Struct, dict=True):
     """None for a job that does not serve, and while it waits for its model's export."""
 
     def heed(self, file: JobFile, method: Method) -> None:
-        """Note which rows of others its nodes will see, and which tasks need no torch."""
+        """Note which rows of others its nodes will see, which tasks need no torch, and which model it takes."""
         self.rating = next((role.name for role in method.roles if role.rates), "")
         self.light = method.light_roles(file)
         self.insight = [role.name for role in method.roles if role.insight]
         self.moving = file.data.name if file.data.moves else ""
-        self.serves = method.serves
+        self.serves, self.root_role = method.serves, "" if method.serves else method.root
+        self.pinned = (model.name, model.version) if (model := registered_model(file)) is not None else None
+
+    def serving_bytes(self) -> int:
+        """Memory of a worker that serves, with room for the second version of a rollout."""
+        if (told := self.spec["resources"]["memory_mb"]) is not None:
+            return int(told) * 1_000_000
+        sessions = [served.export.memory_bytes for served in self.serving.held] if self.serving is not None else [0]
+        return SERVING_BYTES + 2 * max(sessions)
+
+    def memory_on(self, node: str) -> int:
+        """Bytes that the job's worker on a node is expected to need; 0: unknown, or the node has no task."""
+        seats = self.seating.on(node)
+        return min(LARGEST, self.serving_bytes() if self.serves and seats else worker_bytes(self.needs.get(seat.role, 0) for seat in seats))
 
     def model_versions(self) -> set[tuple[str, int]]:
         """(name, version) of the models of the registry that it needs until it ends."""

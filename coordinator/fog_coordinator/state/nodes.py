@@ -93,6 +93,8 @@ class Node(Struct):
     """This connection has sent no heartbeat yet: `workers` are those of an earlier connection."""
     workers: dict[str, WorkerState] = {}
     """job -> its worker on this node, from the last heartbeat."""
+    reserved: dict[str, int] = {}
+    """Serving job that runs here -> bytes of memory that are kept for it."""
     desired_heard: int = 0
     """Number of the last Desired that the node has applied."""
     number: int = 0
@@ -129,7 +131,13 @@ class Node(Struct):
         free = int(told) if 0 < told < float("inf") else self.profile.memory_free_bytes
         if not free:
             return None
-        return min(free, self.profile.memory_bytes) if self.profile.memory_bytes else free
+        free -= sum(self.unused(job, need) for job, need in self.reserved.items())
+        return max(1, min(free, self.profile.memory_bytes - sum(self.reserved.values())) if self.profile.memory_bytes else free)
+
+    def unused(self, job: str, need: int) -> int:
+        """Those of the bytes that a job needs here which its worker has not taken yet."""
+        taken = self.workers[job].gauges.get("rss_bytes", 0.0) if job in self.workers else 0.0
+        return max(0, need - max(0, int(taken)))
 
     @property
     def facts(self) -> NodeFacts:

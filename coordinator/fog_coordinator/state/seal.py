@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import hmac
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from blake3 import blake3
+from msgspec.structs import replace
 
-from fog_common.wire.inputs import Inputs
-from fog_common.wire.messages import DesiredJob, Placement
+from fog_common.wire.messages import DesiredJob
+from fog_common.wire.serving import Deployment
 
 CONTEXT: Final = "foglearn: tables of a coordinator"
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
@@ -21,12 +22,17 @@ class Seal:
     def __init__(self, secret: str) -> None:
         self._key = blake3(secret.encode(), derive_key_context=CONTEXT).digest()
 
-    def of(self, spec: dict[str, Any], submitted_at: float, placement: Placement, inputs: Inputs | None, user: str) -> str:
-        file = msgspec.msgpack.encode(spec)  # it travels unchanged, and its keys need not be sortable
-        return str(blake3(_encoder.encode((file, submitted_at, placement, inputs, user)), key=self._key).hexdigest())
+    def of(self, table: DesiredJob) -> str:
+        """table: with all rows that its node knows."""
+        file = msgspec.msgpack.encode(table.spec)  # it travels unchanged, and its keys need not be sortable
+        model = (table.files, _as_told(table.deployment)) if table.files or table.deployment else ()
+        return str(blake3(_encoder.encode((file, table.submitted_at, table.placement, table.inputs, table.user, *model)), key=self._key).hexdigest())
 
     def fits(self, table: DesiredJob) -> bool:
         """Whether a coordinator with this secret made the table."""
-        return table.job == table.placement.job and hmac.compare_digest(
-            self.of(table.spec, table.submitted_at, table.placement, table.inputs, table.user).encode(), table.seal.encode()
-        )
+        return table.job == table.placement.job and hmac.compare_digest(self.of(table).encode(), table.seal.encode())
+
+
+def _as_told(deployment: Deployment | None) -> object:
+    """What a coordinator takes over of a deployment, without the agent's own mark."""
+    return None if deployment is None else (deployment.model, replace(deployment.active, present=False))

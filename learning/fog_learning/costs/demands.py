@@ -24,6 +24,8 @@ WORKER_BYTES: Final = 250_000_000
 """Memory of a worker that has imported torch, without a model."""
 LIGHT_BYTES: Final = 60_000_000
 """The same without torch."""
+SERVING_BYTES: Final = 110_000_000
+"""The same with ONNX Runtime and an HTTP server in place of torch."""
 UPDATE_FLOPS: Final = 8.0
 """FLOPs per parameter of an operation that touches the weights once (an optimiser step, a mean); bound by memory, hence more than its
 arithmetic."""

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
-from msgspec import Meta, Struct
+from fog_common.wire.api.models import Reference, split_reference
+from msgspec import Struct
 
 from fog_common import config
 from fog_common.wire.modules import ShippedModule
@@ -13,7 +12,7 @@ from fog_learning.job.sections import JobFile
 
 
 class RegisteredModel(Struct, frozen=True, forbid_unknown_fields=True):
-    registry: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}(:[a-z0-9][a-z0-9-]{0,31})?\Z", description="NAME, NAME:N or NAME:TAG")]
+    registry: Reference
     """NAME alone is its newest version. The coordinator fixes the number at submit."""
     precision: Precision = "float32"
     module: ShippedModule | None = None
@@ -21,13 +20,13 @@ class RegisteredModel(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def name(self) -> str:
-        return self.registry.partition(":")[0]
+        return split_reference(self.registry)[0]
 
     @property
     def version(self) -> int:
         """0 unless a number is given."""
-        number = self.registry.partition(":")[2]
-        return int(number) if number.isdecimal() else 0
+        number = split_reference(self.registry)[1]
+        return number if isinstance(number, int) else 0
 
 
 def registered_model(job: JobFile) -> RegisteredModel | None:

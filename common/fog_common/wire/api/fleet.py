@@ -41,6 +41,7 @@ class NodeSummary(Struct, frozen=True, kw_only=True):
     memory_bytes: int
     memory_free_bytes: int
     torch: bool
+    onnx: bool = False
     datasets: tuple[str, ...]
     version: str
     note: str

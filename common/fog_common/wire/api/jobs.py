@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from fog_common.wire.api.plans import PlanReport, RowsStay, StepBytes
 from fog_common.wire.api.rows import RowsMoved
+from fog_common.wire.api.serving import ServingShown
 from fog_common.wire.api.slots import SlotShown
 from fog_common.wire.inputs import Inputs, Scale
 from fog_common.wire.types import Whole
@@ -170,6 +171,8 @@ class JobSummary(Struct, frozen=True, kw_only=True):
     """Seconds since started_at in which the job was paused, or waited to go on after that."""
     why: str
     headline: tuple[Figure, ...] = ()
+    serving: ServingShown | None = None
+    """Null for a job that does not serve."""
 
 
 class JobStatus(JobSummary, frozen=True, kw_only=True):

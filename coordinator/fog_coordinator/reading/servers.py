@@ -1,0 +1,110 @@
+"""A serving job and its nodes as a person reads them. Pure; changes nothing."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from typing import Final
+
+from msgspec.structs import replace
+
+from fog_common.telemetry.requests import ERRORS, REQUESTS
+from fog_common.wire.api.serving import ServerShown, ServerState, ServingShown
+from fog_common.wire.api.states import ENDED, PAUSED, PLACED
+from fog_common.wire.text import printable
+from fog_common.wire.types import LARGEST
+from fog_coordinator.core import Core
+from fog_coordinator.placement.eligible import Refusal, absent, worker_of
+from fog_coordinator.serving.members import applicants
+from fog_coordinator.serving.reports import serving_state
+from fog_coordinator.state.jobs import Job
+from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.rules import READY, REFUSED
+from fog_coordinator.state.troubles import listed
+
+MOST_LISTED: Final = 20
+"""Nodes of one job in a list of jobs."""
+LONGEST: Final = 400
+"""Characters of a node's own words."""
+_URL: Final = re.compile(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\]):[0-9]{1,5}")
+"""People paste a node's URL into a shell."""
+_AWAY: Final[dict[str, ServerState]] = {"unseen": "offline", "offline": "offline", "unheard": "offline", "leaving": "draining"}
+
+
+def serving_shown(core: Core, job: Job) -> ServingShown | None:
+    """With all nodes; None for a job that does not serve."""
+    if not job.serves or job.pinned is None:
+        return None
+    sums, active = core.book[job.id].tally.sums, job.serving.active if job.serving is not None else None
+    return ServingShown(
+        model=job.pinned[0],
+        version=active.version if active else job.pinned[1],
+        precision=active.export.precision if active else job.spec["model"].get("precision", "float32"),
+        requests=_count(sums, REQUESTS),
+        errors=_count(sums, *ERRORS.values()),
+        nodes=tuple(sorted(_servers(core, job), key=lambda server: server.node)) if job.state in PLACED else (),
+        signature=active.export.signature if active else None,
+    )
+
+
+def abridged(shown: ServingShown) -> ServingShown:
+    """For a list of jobs."""
+    return replace(shown, nodes=shown.nodes[:MOST_LISTED], nodes_hidden=max(0, len(shown.nodes) - MOST_LISTED), signature=None)
+
+
+def serving_line(job: Job, shown: ServingShown) -> str:
+    """'digits:3 answers on pi-1, pi-2; 1 offline; 120 requests'."""
+    requests = f"{shown.requests} request{'s' * (shown.requests != 1)}" + (f" ({shown.errors} failed)" if shown.errors else "")
+    if job.state in ENDED:
+        return f"{job.why if job.stop or job.why.startswith(job.state) else f'{job.state}: {job.why}'}; {requests}"
+    if job.state == PAUSED:
+        return f"{job.why}, no node answers; `fogctl job resume {job.id}` goes on"
+    if job.state not in PLACED:
+        return f"{job.state.replace('_', ' ')}: {job.why}"
+    nodes: dict[int, list[str]] = {}
+    for server in shown.nodes:
+        if server.version:
+            nodes.setdefault(server.version, []).append(server.node)
+    versions = [f"{shown.model}:{version} answers on {listed(names, 4)}" for version, names in sorted(nodes.items())]
+    others = [f"{count} {state}" for state, count in Counter(server.state for server in shown.nodes if not server.version).items()]
+    return "; ".join([*(versions[:4] or [f"no node answers with {shown.model}:{shown.version}"]), *others, requests])
+
+
+def _servers(core: Core, job: Job) -> list[ServerShown]:
+    entry = core.book[job.id]
+    servers = [_member(job, node) for node in map(core.registry.get, job.roster) if node is not None]
+    if entry.file.nodes.count is None or len(job.roster) < entry.file.nodes.count:
+        others = applicants(job, entry.file, entry.method, core.registry, [other.job for other in core.book.placed])
+        servers += [_left_out(node.node, reasons[0] if reasons else None) for node, reasons in others]
+        servers += [_left_out(name, absent(None)) for name in entry.file.nodes.select.names if core.registry.get(name) is None]
+    counted = ((server, entry.tally.on(server.node)) for server in servers)
+    return [replace(server, requests=_count(sums, REQUESTS), errors=_count(sums, *ERRORS.values())) for server, sums in counted]
+
+
+def _left_out(node: str, reason: Refusal | None) -> ServerShown:
+    if reason is None:
+        return ServerShown(node=node, state="starting", note="is about to join")
+    state = _AWAY.get(reason.kind, "refused")
+    return ServerShown(node=node, state=state, note=printable(reason.text.removeprefix(state).removeprefix(": "), LONGEST))
+
+
+def _member(job: Job, node: Node) -> ServerShown:
+    if (gone := absent(node)) is not None:
+        return _left_out(node.node, gone)
+    worker, report = worker_of(job, node), serving_state(job, node)
+    if worker is None:
+        return ServerShown(node=node.node, state="starting", note="its worker is not started yet")
+    failed = [f"version {version}: {why}" for version, why in report.failed.items()] if report is not None else []
+    notes = [*worker.problems, *failed, *(file.text for file in worker.fetching)]
+    if report is not None and report.answering:
+        url, note = report.url if _URL.fullmatch(report.url) else "", "; ".join(filter(None, [*notes, report.why_no_url]))
+        return ServerShown(node=node.node, state="answering", version=report.answering, url=url, note=printable(note, LONGEST))
+    broken = failed or worker.phase == "exited" or any(file.failures >= 2 for file in worker.fetching)
+    note = "; ".join(notes) or ("loads the model" if worker.phase == READY else "its worker starts")
+    return ServerShown(
+        node=node.node, state="refused" if worker.phase == REFUSED else "failed" if broken else "starting", note=printable(note, LONGEST)
+    )
+
+
+def _count(sums: dict[str, float], *names: str) -> int:
+    return int(min(LARGEST, sum(sums.get(name, 0.0) for name in names)))

@@ -1,0 +1,94 @@
+"""The nodes of a serving job. Pure.
+
+Every node that the job selects and that is eligible gets a seat, whenever it comes. It keeps the seat while it is away, because it may still answer
+there. With `nodes.count`, a node that drains, refuses or is gone for long gives its seat to a spare one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+
+from fog_common.wire.api.states import OFFLINE
+from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.placement import simple
+from fog_coordinator.placement.eligible import Refusal, TaskNeeds, note_refusal, refusals, refused
+from fog_coordinator.state.book import Entry
+from fog_coordinator.state.jobs import Job
+from fog_coordinator.state.nodes import Node, Registry
+from fog_coordinator.state.seats import Seat
+from fog_coordinator.state.troubles import listed, merged
+from fog_learning.job.sections import JobFile
+from fog_learning.methods.base import Method
+
+
+def applicants(job: Job, file: JobFile, method: Method, nodes: Iterable[Node], jobs: Sequence[Job]) -> list[tuple[Node, tuple[Refusal, ...]]]:
+    """Those of the nodes that the job selects and that have no seat, each with the reasons against it. jobs: all that are placed."""
+    training, need = [other for other in jobs if not other.serves], job.serving_bytes()
+
+    def against(node: Node) -> tuple[Refusal, ...]:
+        promised = sum(node.unused(other.id, other.memory_on(node.node)) for other in training)
+        return refusals(node, TaskNeeds(method.root, "slot", need, promised=promised), job, {})
+
+    return [(node, against(node)) for node in simple.matching(file.nodes, nodes) if not job.seating.on(node.node)]
+
+
+def first_seats(job: Job, file: JobFile, method: Method, registry: Registry, jobs: Sequence[Job]) -> str:
+    """Seat the nodes with which the job begins, or goes on after a pause; returns why there is none, or ''."""
+    job.seats, job.roster = [], []
+    nodes = applicants(job, file, method, registry, jobs)
+    for node in [node for node, reasons in nodes if not reasons][: file.nodes.count]:
+        add_seat(job, _new_seat(node, method))
+    reasons = merged((node.node, reason.text) for node, reasons in nodes for reason in reasons)
+    return "" if job.seats else "; ".join(reasons) or f"no node is known that is {simple.described(file.nodes)}"
+
+
+def review(now: float, entry: Entry, nodes: Iterable[Node], docket: Docket) -> None:
+    """Seat those of these nodes that may join, and let go those that the job may not use any more; all in one view."""
+    job, file, registry = entry.job, entry.file, docket.registry
+    members = [node for node in simple.matching(file.nodes, filter(None, map(registry.get, job.roster))) if not node.shut]
+    gone = set(job.roster) - {node.node for node in members}
+    if job.adopted:  # a node may run the job already, and keeps its task then
+        nodes = [node for node in nodes if not node.held and job.id not in docket.desk.untouched(node)]
+    jobs = [other.job for other in docket.book.placed]
+    coming = [node for node, reasons in applicants(job, file, entry.method, nodes, jobs) if not reasons]
+    if (count := file.nodes.count) is not None:
+        lapsed = [node for node in members if _has_lapsed(now, job, node, docket)]
+        coming = coming[: max(0, count - len(members) + len(lapsed))]
+        for node in lapsed[: max(0, len(members) + len(coming) - count)]:
+            note_refusal(node, job)
+            gone.add(node.node)
+    if not gone and not coming:
+        return
+    _drop_seats(job, gone)
+    for node in coming:
+        add_seat(job, _new_seat(node, entry.method))
+    changes = (("joined", [node.node for node in coming]), ("left", sorted(gone)))
+    docket.raise_view(now, job, "; ".join(f"{listed(names)} {verb} the job" for verb, names in changes if names))
+    docket.touch(now, job)
+
+
+def add_seat(job: Job, seat: Seat) -> None:
+    """The seat gets the next slot. Slots only number the seats of a serving job, and change when one is dropped."""
+    seat.slot = len(job.roster)
+    job.roster.append(seat.node)
+    job.seating.append(seat)
+
+
+def _new_seat(node: Node, method: Method) -> Seat:
+    return Seat(f"{method.root}-{node.node}", method.root, 0, node.node, node.profile.site, node.profile.tier)
+
+
+def _drop_seats(job: Job, nodes: Collection[str]) -> None:
+    """The last seats fill the gaps, so that few rows change."""
+    seats = list(job.seats)
+    for slot in reversed([seat.slot for seat in seats if seat.node in nodes]):
+        last = seats.pop()
+        if slot < len(seats):
+            seats[slot], last.slot = last, slot
+    job.seats, job.roster = seats, [seat.node for seat in seats]
+
+
+def _has_lapsed(now: float, job: Job, node: Node, docket: Docket) -> bool:
+    if node.state == OFFLINE:
+        return now - node.since >= docket.rules.orphan_after_s
+    return node.leaving or refused(node, job) is not None

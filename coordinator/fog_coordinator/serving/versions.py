@@ -1,0 +1,20 @@
+"""From a version of the registry to what a job serves. Pure."""
+
+from __future__ import annotations
+
+from fog_common.wire.api.models import ModelVersion
+
+from fog_common.errors import Refused
+from fog_common.wire.serving import Precision
+from fog_coordinator.models.registry import ModelRegistry, NoExport
+from fog_coordinator.serving.state import ServedVersion
+
+
+def served_version(models: ModelRegistry, version: ModelVersion, precision: Precision, start: bool = True) -> ServedVersion | None:
+    """None while its export is pending; Refused if none will come. start: see ModelRegistry.export."""
+    export = models.export(version, precision, start)
+    if isinstance(export, NoExport):
+        if export.pending:
+            return None
+        raise Refused(export.why)
+    return ServedVersion(version.number, export, version.card.scales if version.card is not None and export.signature.own_scale else {})
