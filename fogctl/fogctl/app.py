@@ -13,7 +13,7 @@ import typer
 from fog_common.program import streams
 from fog_common.program.version import version
 from fogctl.show.output import Output
-from fogctl.verbs import audit, broker, doctor, history, jobs, logs, methods, models, nodes, plan, predict, top, topology, validate
+from fogctl.verbs import audit, broker, doctor, history, jobs, logs, methods, models, nodes, plan, predict, serving, top, topology, validate
 
 app = typer.Typer(
     name="fogctl",
@@ -32,6 +32,7 @@ app.add_typer(methods.app, name="methods")
 app.add_typer(models.app, name="models")
 validate.register(app)
 predict.register(app)
+serving.register(app)
 plan.register(app)
 topology.register(app)
 top.register(app)

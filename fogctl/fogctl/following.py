@@ -9,16 +9,19 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from fog_common.errors import ConfigError, JobFailed, TimedOut, Unreachable
+from fog_common.errors import ConfigError, JobFailed, Refused, TimedOut, Unreachable
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.states import CANCELLED, ENDED, FINISHED, PREPARING, QUEUED
 from fog_common.wire.api.verbs import Body, Question, ReadJob
 from fogctl.show.output import Output
+from fogctl.show.servers import server_notes
 from fogctl.show.watch import Watch
 
 POLL_S: Final = 0.5
 PATIENCE_S: Final = 60.0
 """Longest silence of the coordinator during a watch; it may restart while the job goes on."""
+STRAGGLE_S: Final = 15.0
+"""Longest wait for the other nodes of a serving job, once one answers."""
 
 
 class Asks(Protocol):
@@ -56,6 +59,37 @@ def follow(
                     f"{status.job} is still {status.state} after {at_most_s:g} s ({status.line}); it goes on, `fogctl job watch {status.job}`"
                 )
             pause(POLL_S)
+
+
+def until_answering(
+    client: Asks,
+    job: str,
+    note: Callable[[str], None],
+    at_most_s: float | None = None,
+    clock: Callable[[], float] = time.monotonic,
+    pause: Callable[[float], None] = time.sleep,
+) -> JobStatus:
+    """The status of a serving job once its nodes answer. note: told what the job waits for.
+
+    JobFailed if it ends first, Refused if all nodes that are there refuse it or fail, TimedOut after at_most_s; the last two leave it as it is.
+    """
+    until, enough, said = math.inf if at_most_s is None else clock() + at_most_s, math.inf, ""
+    while True:
+        status = insist(client, ReadJob(job), until, clock, pause)
+        if status.state in ENDED or status.serving is None:
+            raise JobFailed(f"{job}: {status.line}")
+        states, why = {server.state for server in status.serving.nodes}, "; ".join(server_notes(status.serving)[:3]) or status.line
+        if "answering" in states:
+            enough = min(enough, until, clock() + STRAGGLE_S)
+            if "starting" not in states or clock() >= enough:
+                return status
+        elif "starting" not in states and states & {"refused", "failed"}:
+            raise Refused(f"no node answers: {why}; the job waits for one that can, `fogctl job stop {job}` ends it")
+        elif clock() >= until:
+            raise TimedOut(f"no node answers after {at_most_s:g} s ({why}); the job goes on, `fogctl job watch {job}` shows it")
+        elif (text := "the nodes fetch and load the model" if "starting" in states else why) != said:
+            note(f"{job}: {(said := text)}")
+        pause(POLL_S)
 
 
 def insist(
@@ -99,10 +133,20 @@ def whole_status(client: Asks, job: str) -> JobStatus:
     return replace(status, history=tuple(history))
 
 
+def with_rounds(client: Asks, job: str) -> JobStatus:
+    """As whole_status. Refused for a serving job."""
+    status = whole_status(client, job)
+    if status.serving is not None:
+        raise Refused(f"{job} is a serving job and has no rounds; `fogctl job status {job}` counts its requests")
+    return status
+
+
 def checked_end(status: JobStatus) -> JobStatus:
     """The status of a finished job. JobFailed if it ended otherwise, ConfigError if the nodes' preflight refused it."""
     if status.state == FINISHED:
         return status
+    if status.serving is not None:
+        raise JobFailed(f"{status.job}: {status.line}")
     why = status.why or "; ".join(status.problems) or "no reason is known"
     if status.state == CANCELLED:
         raise JobFailed(f"{status.job} was cancelled in round {status.round} of {status.rounds}")

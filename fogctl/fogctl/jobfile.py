@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 if TYPE_CHECKING:
+    from fog_common.config import Document
     from fog_learning.job.sections import JobFile
 
 NameOption = Annotated[str | None, typer.Option("--name", metavar="NAME", help="Name of the job, in place of the file's.")]
@@ -20,15 +21,32 @@ SetOption = Annotated[
 def read_job(path: Path, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None) -> JobFile:
     """The checked job. sets: `KEY=VALUE`, applied in order, before name and seed. ConfigError names the line of the file, or the option."""
     from fog_common import config
+
+    return changed_job(config.read(path), name=name, sets=sets, seed=seed)
+
+
+def changed_job(document: Document, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None) -> JobFile:
+    """As read_job, of a file that is read already."""
+    from fog_common import config
     from fog_learning.job.reading import job_in
 
-    document = config.read(path)
     for text in sets or ():
         document = document.overridden("--set", *config.assignment(text, "--set"))
     for key, value in (("name", name), ("seed", seed)):
         if value is not None:
             document = document.overridden(f"--{key}", key, value)
     return job_in(document, fit=True)
+
+
+def refuse_registered(spec: dict[str, Any]) -> None:
+    """ConfigError for a job that needs a registry, in a command that starts a new fleet."""
+    from fog_common.errors import ConfigError
+
+    if "registry" in spec["model"]:
+        raise ConfigError(
+            f"model.registry: this command starts a new fleet, which has no {spec['model']['registry']}; "
+            "`fogctl demo --stay` trains a model and leaves its fleet running for `fogctl submit`"
+        )
 
 
 def read_spec(path: Path, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None) -> dict[str, Any]:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from fog_common.wire.api.models import ModelVersion
-
 from fog_common.errors import Refused
+from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.serving import Precision
 from fog_coordinator.models.registry import ModelRegistry, NoExport
 from fog_coordinator.serving.state import ServedVersion

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from fog_common.program import envelope, streams
-from fog_common.wire.api.jobs import Figure
+from fog_common.wire.api.jobs import Figure, JobSummary
 from fog_common.wire.api.shown import shown
 from fog_common.wire.api.states import ONLINE
 from fog_common.wire.text import printable
@@ -138,6 +138,11 @@ def state_text(state: str, draining: bool, stopped: bool = False) -> str:
     if stopped:
         return "stopped"
     return "draining" if draining and state == ONLINE else state
+
+
+def rounds_text(job: JobSummary) -> str:
+    """'3/30'; '-' for a serving job."""
+    return "-" if job.serving is not None else f"{job.round}/{job.rounds}"
 
 
 def literal(value: Any) -> str:

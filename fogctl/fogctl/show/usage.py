@@ -21,11 +21,11 @@ def joules_text(joules: float | None) -> str:
     return "-" if joules is None else f"{joules:.3g} J" if joules < 10 else f"{joules:.1f} J"
 
 
-def energy_rows(energy: Energy) -> list[tuple[str, str]]:
-    """Rows of a job's summary: the energy of training, then the other uses."""
+def energy_rows(energy: Energy, work: str = "training") -> list[tuple[str, str]]:
+    """Rows of a job's summary: the energy of its work, then the other uses."""
     if energy.value is None:
         return [("energy", "unknown")]
     source = energy.source if energy.source == "modelled" or not energy.idle else f"{energy.source}, less the modelled idle power"
     uses = {"preparing": energy.preparing, "idle": energy.idle, "radio tail": energy.tail}
     others = ", ".join(f"{joules_text(joules)} {use}" for use, joules in uses.items() if joules)
-    return [("energy of training", f"{joules_text(energy.value)} ({source})"), *([("other energy", others)] if others else [])]
+    return [(f"energy of {work}", f"{joules_text(energy.value)} ({source})"), *([("other energy", others)] if others else [])]

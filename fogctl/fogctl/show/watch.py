@@ -13,10 +13,12 @@ from typing import TYPE_CHECKING, Final, Self
 
 from fog_common.wire.api.jobs import JobStatus, RoundShown, TaskShown, WaitShown
 from fog_common.wire.api.plans import PlanReport, StepBytes
+from fog_common.wire.api.serving import ServingShown
 from fog_common.wire.api.states import ENDED, FAILED, FINISHED, PAUSED, PREPARING, QUEUED, RUNNING, WAITING
 from fog_common.wire.text import gist
 from fogctl.show.output import Output, aligned, duration, figure_text, label, listing, size, step_time, visible, write
 from fogctl.show.rows import moved_rows
+from fogctl.show.servers import server_lines
 from fogctl.show.slots import participation_rows
 from fogctl.show.sources import source_rows
 from fogctl.show.usage import bytes_so_far, energy_rows, joules_text
@@ -75,6 +77,9 @@ class Watch:
         if self._live is not None:
             self._live.update(self.picture(status))
             return
+        if status.serving is not None:
+            self._say_serving(status, status.serving)
+            return
         changed, self._state = status.state != self._state, status.state
         if changed and self._state not in ENDED:
             self._say("training goes on" if self._state == RUNNING and status.paused_s else BEGINNINGS.get(self._state, self._state))
@@ -88,6 +93,13 @@ class Watch:
 
     def _say(self, line: str) -> None:
         write(line)
+
+    def _say_serving(self, status: JobStatus, serving: ServingShown) -> None:
+        """Print the job's line when a node changes; further requests alone do not count."""
+        facts = repr((status.state, status.why, [(server.node, server.state, server.version) for server in serving.nodes]))
+        if facts != self._said and (status.state == FINISHED or status.state not in ENDED):
+            self._say(status.line)
+        self._said = facts
 
     def _say_waits(self, status: JobStatus) -> None:
         """Print the slow waits when their words change; other seconds alone do not count."""
@@ -104,6 +116,8 @@ class Watch:
         from rich.progress_bar import ProgressBar
         from rich.table import Table
 
+        if status.serving is not None:
+            return Group(*map(visible, [f"{status.job}: {status.line}", *server_lines(status.serving)]))
         head = Table.grid(padding=(0, 2))
         head.add_row(
             visible(f"{status.job} {status.method}", style="bold"),
@@ -138,7 +152,11 @@ def summary(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
     known = [(figure, status.metrics.get(figure.name)) for figure in status.headline]
     rows = [(figure.title, figure_text(value, figure.unit)) for figure, value in known if value is not None]
     rows += source_rows(status.sources, status.headline, details)
-    rows += [("rounds", f"{status.round} of {status.rounds}"), ("nodes", str(status.nodes)), ("wall time", duration(status.wall_s))]
+    if (serving := status.serving) is not None:
+        rows += [("model", f"{serving.model}:{serving.version}, {serving.precision}"), ("requests", f"{serving.requests}, {serving.errors} failed")]
+    else:
+        rows.append(("rounds", f"{status.round} of {status.rounds}"))
+    rows += [("nodes", str(status.nodes)), ("wall time", duration(status.wall_s))]
     rows += [("note", status.heads_with_data)] if status.heads_with_data else []
     rows += participation_rows(status)
     rows += moved_rows(status.rows_moved)
@@ -154,7 +172,7 @@ def summary(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
         amount = joules_text if "joules" in use.budget else size if "bytes" in use.budget else duration
         used = "unknown" if use.used is None else f"{amount(use.used)} of {amount(use.limit)} ({use.ratio or 0.0:.0%})"
         rows.append((f"budget {use.budget}", f"{used}, with preparing and idle" if "joules" in use.budget and use.used else used))
-    return [*rows, *energy_rows(status.energy_j)]
+    return [*rows, *energy_rows(status.energy_j, "serving" if status.serving else "training")]
 
 
 def predicted_lines(plan: PlanReport | None) -> list[tuple[str, str]]:
@@ -190,6 +208,11 @@ def summary_lines(status: JobStatus, details: bool = True, *more: tuple[str, str
 
 def details(status: JobStatus) -> Iterator[str]:
     """The lines of `job status`."""
+    if status.serving is not None:
+        yield f"{status.job} ({status.method}): {status.line}"
+        yield from (f"  {line}" for line in (*(_wait_line(wait) for wait in status.waits if wait.who), *summary_lines(status)))
+        yield from ("", *server_lines(status.serving, "  ")) if status.serving.nodes else ()
+        return
     said = "; ".join(status.problems)
     if status.state in ENDED or not status.waits:
         head = status.line.removesuffix(f": {said}") if said else status.line

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import shutil
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -15,9 +17,12 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.shown import shown
 from fog_common.wire.api.verbs import SubmitJob
-from fogctl.jobfile import NameOption, SetOption, read_spec
+from fogctl.jobfile import NameOption, SetOption, read_spec, refuse_registered
 from fogctl.session import Session, command
 from fogctl.stopping import stoppable
+
+if TYPE_CHECKING:
+    from fogctl.fleet.local_fleet import LocalFleet
 
 JOBS: Final = Path(__file__).parents[1] / "jobs"
 """Job files of the package, equal to those of examples/ with the same names."""
@@ -45,6 +50,9 @@ def register(app: typer.Typer) -> None:
             bool, typer.Option("--details", help="Add predicted figures, bytes by formula and by the paper's count to the closing table.")
         ] = False,
         keep: Annotated[bool, typer.Option("--keep", help="Leave the folder with state, logs and result.")] = False,
+        stay: Annotated[
+            bool, typer.Option("--stay", help="Leave the fleet running until Ctrl-C, to try other commands on it and its model.")
+        ] = False,
     ) -> None:
         """Train on several agents on this machine, through a real MQTT broker."""
         from fog_agent.config import text_path
@@ -56,20 +64,37 @@ def register(app: typer.Typer) -> None:
         try:
             session.allow_methods()
             spec = read_spec(job or (FOG if sites else DIGITS), name=name, sets=sets, seed=seed)
-            with stoppable():
-                data, lines = run_demo(session, folder, spec, agents or spec["nodes"]["count"] or 4, broker, sites, details, unequal)
-            if keep:
-                lines.append(f"kept in {folder}")
+            refuse_registered(spec)
+            with stoppable(), run_demo(session, folder, spec, agents or spec["nodes"]["count"] or 4, broker, sites, details, unequal) as ran:
+                fleet, data, lines = ran
+                lines += [f"kept in {folder}"] if keep else []
+                if stay:
+                    _stay(session, fleet, spec["name"], data, lines)
+                    return
             session.out.result(data, lines)
         finally:
             if not keep:
                 shutil.rmtree(folder, ignore_errors=True)
 
 
+def _stay(session: Session, fleet: LocalFleet, model: str, data: dict[str, Any], lines: list[str]) -> None:
+    """Print the result, and wait for a signal. JobFailed if a process of the fleet ends."""
+    from fogctl.verbs.serving import VERB
+
+    address = f"{fleet.broker_config.host}:{fleet.broker_config.port}"
+    commands = [f"  export FOGLEARN_BROKER={address}", f"  fogctl {VERB} {model} --on tier=edge"]
+    with contextlib.suppress(KeyboardInterrupt):
+        session.out.result({**data, "broker_address": address}, [*lines, "", "the fleet runs until Ctrl-C; in another terminal:", *commands])
+        while True:
+            fleet.check()
+            time.sleep(1.0)
+
+
+@contextlib.contextmanager
 def run_demo(
     session: Session, folder: Path, spec: dict[str, Any], agents: int, broker: str, sites: int = 0, details: bool = False, unequal: bool = False
-) -> tuple[dict[str, Any], list[str]]:
-    """Run a job on a local fleet; returns (data for --json, closing table for a person). JobFailed with the job's reason, ConfigError for a
+) -> Iterator[tuple[LocalFleet, dict[str, Any], list[str]]]:
+    """Run a job on a local fleet; gives (the fleet, data for --json, closing table for a person). JobFailed with the job's reason, ConfigError for a
     job or options that the fleet cannot serve."""
     from fog_common.errors import ConfigError
     from fogctl.fleet.local_fleet import LocalFleet
@@ -101,13 +126,13 @@ def run_demo(
         label = fleet.broker.name
         passed = {name: dict(tap.bytes) for name, tap in fleet.taps.items()}
         strays = sum(tap.strays for tap in fleet.taps.values())
-    data = summary(status, label, agents)
-    data["total_s"] = round(time.monotonic() - began, 3)
-    lines = ["", *summary_lines(status, details, ("broker", label)), *broker_lines(passed)]
-    if passed:
-        data |= {"broker_bytes": passed, "stray_bytes": strays}
-        lines.append(f"{strays} bytes of a site's own traffic (d2d, casts of the site) were seen at another broker")
-    return data, lines
+        data = summary(status, label, agents)
+        data["total_s"] = round(time.monotonic() - began, 3)
+        lines = ["", *summary_lines(status, details, ("broker", label)), *broker_lines(passed)]
+        if passed:
+            data |= {"broker_bytes": passed, "stray_bytes": strays}
+            lines.append(f"{strays} bytes of a site's own traffic (d2d, casts of the site) were seen at another broker")
+        yield fleet, data, lines
 
 
 def check_nodes(spec: dict[str, Any], places: dict[str, tuple[str, str]]) -> None:

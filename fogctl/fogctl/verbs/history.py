@@ -34,7 +34,7 @@ def history(
     follow: Annotated[bool, typer.Option("--follow", help="Go on logging until the job ends.")] = False,
 ) -> None:
     """The closed rounds of a job: as a table, as CSV, or logged to TensorBoard or MLflow."""
-    from fogctl.following import whole_status
+    from fogctl.following import with_rounds
     from fogctl.show.history import csv_lines, history_lines
 
     logs = tensorboard is not None or mlflow is not None
@@ -46,7 +46,7 @@ def history(
     if follow:
         raise ConfigError(f"--follow needs --tensorboard or --mlflow; `fogctl job watch {job}` shows the rounds as they close")
     with session.client() as client:
-        status = whole_status(client, job)
+        status = with_rounds(client, job)
     if csv:
         for line in csv_lines(status):
             write(line)
@@ -56,7 +56,7 @@ def history(
 
 
 def _log(session: Session, job: str, logdir: Path | None, uri: str | None, follows: bool) -> None:
-    from fogctl.following import follow, whole_status
+    from fogctl.following import follow, with_rounds
     from fogctl.loggers.base import require
 
     for extra, place in (("tensorboard", logdir), ("mlflow", uri)):
@@ -73,7 +73,7 @@ def _log(session: Session, job: str, logdir: Path | None, uri: str | None, follo
             logger.log(newer)
 
     with session.client(watching=follows) as client, ExitStack() as stack:
-        status = whole_status(client, job)
+        status = with_rounds(client, job)
         if uri is not None:
             from fogctl.loggers.mlflow import MlflowLogger
 
@@ -97,21 +97,25 @@ def compare(
     ] = None,
 ) -> None:
     """Jobs side by side: results, costs at equal quality, and the keys in which their files differ."""
-    from fogctl.following import whole_status
+    from fogctl.following import with_rounds
     from fogctl.show.comparison import compared, comparison_lines
 
     if len(set(jobs)) < 2:
         raise ConfigError("name two or more different jobs; `fogctl job list` shows them")
     with session.client() as client:
-        comparison = compared([whole_status(client, job) for job in dict.fromkeys(jobs)], target)
+        comparison = compared([with_rounds(client, job) for job in dict.fromkeys(jobs)], target)
     session.out.result(comparison, comparison_lines(comparison))
 
 
 def nodes(session: Session, job: Name) -> None:
     """The nodes with data: their share of the rounds, the model's accuracy on their rows, their classes."""
     from fogctl.following import brief
+    from fogctl.show.servers import server_lines
     from fogctl.show.slots import slot_lines
 
     with session.client() as client:
         status = brief(client, job)
+    if (serving := status.serving) is not None:
+        session.out.result({"job": job, "serving": msgspec.to_builtins(serving)}, server_lines(serving) or [status.line])
+        return
     session.out.result({"job": job, "slots": msgspec.to_builtins(status.slots)}, slot_lines(status))

@@ -17,7 +17,7 @@ from fog_common.wire.api.verbs import CancelJob, ListJobs, PauseJob, ReadJob, Re
 from fogctl.completion import job_names
 from fogctl.jobfile import NameOption, SetOption, read_spec
 from fogctl.session import Session, command
-from fogctl.show.output import duration, number
+from fogctl.show.output import duration, number, rounds_text
 
 if TYPE_CHECKING:
     from fogctl.client import Client
@@ -26,7 +26,9 @@ app = typer.Typer(no_args_is_help=True, help="The jobs of the fleet.")
 LINE: Final = 160
 """Longest sentence in the list, characters; `fogctl job status` has the whole."""
 Name = Annotated[str, typer.Argument(metavar="JOB", help="As `fogctl submit` printed it.", autocompletion=job_names)]
-WaitOption = Annotated[bool, typer.Option("--wait", help="Watch the job until it ends; the exit code tells its end.")]
+WaitOption = Annotated[
+    bool, typer.Option("--wait", help="Watch the job until it ends (a serving job: until it answers); the exit code tells its end.")
+]
 AtMost = Annotated[float | None, typer.Option(min=0.0, metavar="SECONDS", help="Stop waiting after this long (exit 5); the job goes on.")]
 
 
@@ -45,6 +47,7 @@ def submit(
 ) -> None:
     """Check a job file as `fogctl validate` does, then submit it to the coordinator."""
     from fog_common.errors import ConfigError
+    from fog_learning.methods import METHODS
 
     session.allow_methods()
     spec = read_spec(file, name=name, sets=sets)
@@ -61,7 +64,7 @@ def submit(
             session.out.result(body, [f"{body.job}: {body.state}{again}"])
             return
         session.out.note(f"{body.job}: submitted{again}")
-        _follow(session, client, body.job, at_most)
+        (show_answering if METHODS[spec["method"]["name"]].serves else _follow)(session, client, body.job, at_most)
 
 
 @command(app, "list")
@@ -69,7 +72,7 @@ def list_(session: Session, active: Annotated[bool, typer.Option("--active", hel
     """All jobs, newest first."""
     with session.client() as client:
         body = client.ask(ListJobs(active))
-    rows = [(job.job, job.method, job.state, f"{job.round}/{job.rounds}", str(job.nodes), _age(job, body.now), _note(job)) for job in body.jobs]
+    rows = [(job.job, job.method, job.state, rounds_text(job), str(job.nodes), _age(job, body.now), _note(job)) for job in body.jobs]
     session.out.table(body, ("job", "method", "state", "round", "nodes", "time", "note"), rows, "no jobs: `fogctl submit FILE`", ("nodes", "time"))
 
 
@@ -92,7 +95,7 @@ def watch(session: Session, job: Name, at_most: AtMost = None) -> None:
 
 @command(app, "stop")
 def stop(session: Session, job: Name, at_most: AtMost = None) -> None:
-    """Finish a job now, with the model that it has."""
+    """Finish a job now, with the model that it has; a serving job stops answering."""
     from fogctl.following import brief
 
     with session.client() as client:
@@ -115,14 +118,15 @@ def cancel(
         now = brief(client, job)
         if now.state not in ENDED and not yes and not session.out.json and sys.stdin.isatty():
             model = "lose its model" if discard else "keep its newest model"
-            typer.confirm(f"{job} is in round {now.round} of {now.rounds}. Cancel it and {model}?", abort=True, err=True)
+            question = f"{job}: {now.line}. Cancel it?" if now.serving else f"{job} is in round {now.round} of {now.rounds}. Cancel it and {model}?"
+            typer.confirm(question, abort=True, err=True)
         client.ask(CancelJob(job, keep=not discard))
         end = until_ended(client, job)
     if end.state not in ENDED:
         later = f"it ends once it has handed in its model; `fogctl job cancel {job} --discard` ends it now, without the model"
         session.out.result({"job": job, "state": end.state, "why": end.why, "digest": ""}, [f"{job}: {end.line}", later])
         return
-    model = f"its model is kept: `fogctl job result {job}`" if end.digest else "it has no model"
+    model = f"its model is kept: `fogctl job result {job}`" if end.digest else "the registry keeps its model" if end.serving else "it has no model"
     session.out.result({"job": job, "state": end.state, "why": end.why, "digest": end.digest}, [f"{job}: {end.line}; {model}"])
 
 
@@ -142,7 +146,9 @@ def resume(session: Session, job: Name, wait: WaitOption = False, at_most: AtMos
     with session.client() as client:
         before = brief(client, job)
         body = client.ask(ResumeJob(job))
-        if wait:
+        if wait and before.serving is not None:
+            show_answering(session, client, job, at_most)
+        elif wait:
             _follow(session, client, job, at_most, before)
         else:
             session.out.result(body, [f"{job}: {brief(client, job).line if body.state == QUEUED else body.state}"])
@@ -185,14 +191,33 @@ def plot(
     out: Annotated[Path, typer.Option(metavar="FILE", help="The picture: .png, .svg or .pdf.")],
 ) -> None:
     """Draw the headline numbers, bytes and energy of each round (needs the extra `plot`)."""
-    from fogctl.following import whole_status
+    from fogctl.following import with_rounds
     from fogctl.show.plot import checked, draw
 
     file = checked(out.expanduser())
     with session.client() as client:
-        status = whole_status(client, job)
+        status = with_rounds(client, job)
     draw(status, file)
     session.out.result({"job": job, "file": str(file), "rounds": len(status.history)}, [f"{file}"])
+
+
+def show_answering(session: Session, client: Client, job: str, at_most_s: float | None) -> None:
+    """Wait until a serving job answers, then print its nodes and how to ask them."""
+    from fogctl.following import until_answering
+    from fogctl.show.output import write
+    from fogctl.show.servers import asking_lines, server_lines
+
+    client.on_silence = session.out.note
+    try:
+        status = until_answering(client, job, session.out.note, at_most_s)
+    except KeyboardInterrupt:
+        raise KeyboardInterrupt(f"{job} goes on; `fogctl job status {job}` shows it, `fogctl job stop {job}` ends it") from None
+    serving = status.serving
+    assert serving is not None
+    head = f"{serving.model}:{serving.version} ({serving.precision}) answers until `fogctl job stop {job}`"
+    session.out.result(status, [head, *server_lines(serving, "  ")])
+    for line in () if session.out.json else asking_lines(serving):
+        write(line)  # unbroken, to be copied
 
 
 def _follow(session: Session, client: Client, job: str, at_most_s: float | None, known: JobStatus | None = None) -> None:
@@ -209,6 +234,8 @@ def _follow(session: Session, client: Client, job: str, at_most_s: float | None,
 
 def _note(job: JobSummary) -> str:
     """The job's sentence without its state and its round, which have columns."""
+    if job.serving is not None and (urls := list(dict.fromkeys(server.url for server in job.serving.nodes if server.url))):
+        return shorten(f"{job.line}; {', '.join(urls)}", LINE, placeholder=" …")
     return shorten(re.sub(rf"^(round \d+|{job.state}( after \d+ of \d+ rounds)?)([:,] |$)", "", job.line), LINE, placeholder=" …")
 
 

@@ -45,9 +45,14 @@ def show(session: Session, name: Annotated[str, typer.Argument(metavar="NAME", h
     lines = [f"{name}: {method.title}", f"  {method.source}", "", "roles"]
     lines += [
         "  " + line
-        for line in aligned([(role.name, _PLACES[role.bound] + (", the root" if role.name == method.root else "")) for role in method.roles])
+        for line in aligned(
+            [
+                (role.name, "on every chosen node" if method.serves else _PLACES[role.bound] + ", the root" * (role.name == method.root))
+                for role in method.roles
+            ]
+        )
     ]
-    lines += ["", "judged by"]
+    lines += ["", "judged by"] if headline else []
     lines += [f"  {each.title}{f', in {each.unit}' if each.unit else ''}: {each.better} is better" for each in method.judged_by()]
     lines += ["", "sections of the job file that it reads", "  " + (", ".join(method.sections) or "none")]
     lines += ["", "keys of the `method` section"]

@@ -99,6 +99,8 @@ def init(
     from fog_learning.models import is_allowed
 
     job = load_job(file)
+    if "registry" in job.model:
+        raise ConfigError(f"the job takes a trained model; `fogctl model pull {job.model['registry']}` fetches its weights")
     if "import" in job.model and not is_allowed(job.model["import"], allow_model or ()):
         raise ConfigError(f"the job runs the code of {job.model['import']}; if you trust it, say --allow-model {job.model['import']}")
     if "" not in sys.path:

@@ -103,8 +103,11 @@ def node_lines(body: NodeDetails) -> list[str]:
     lines = [
         f"{body.node}: {body.state}, tier {body.tier}, site {body.site}{', draining' if body.draining else ''}",
         f"  {body.cores} cores, {size(body.memory_bytes or None)} memory ({size(body.memory_free_bytes or None)} free), "
-        f"{body.profile.arch or 'unknown architecture'}, torch {'yes' if body.torch else 'no'}, foglearn {body.version or 'unknown'}",
+        f"{body.profile.arch or 'unknown architecture'}, torch {'yes' if body.torch else 'no'}, "
+        f"onnxruntime {'yes' if body.onnx else 'no'}, foglearn {body.version or 'unknown'}",
     ]
+    if body.onnx and not body.torch:
+        lines.append("  serves models like any other node; training needs torch")
     if body.rights is not None:
         lines.append(f"  {_allowed(body.rights)}")
     if body.note:

@@ -19,7 +19,7 @@ from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.states import ENDED
 from fog_common.wire.api.verbs import ReadJob
 from fog_learning.job.sections import MAX_NODES
-from fogctl.jobfile import NameOption, SetOption, read_spec
+from fogctl.jobfile import NameOption, SetOption, read_spec, refuse_registered
 from fogctl.session import Session, command
 from fogctl.show.output import duration, figure_text, label, listing, size
 from fogctl.show.progress import ProgressView
@@ -102,6 +102,7 @@ def register(app: typer.Typer) -> None:
             raise ConfigError("--parallel runs seeds side by side, one simulation uses one core; add --seeds K")
         session.allow_methods()
         spec = read_spec(job, name=name, sets=sets)
+        refuse_registered(spec)
         count = nodes or spec["nodes"]["count"] or 4
         allowed = tuple(allow_model or ()), tuple(session.methods())
         setting = SimSetting(spec, count, str(topology or ""), links, level, str(faults or ""), seed, limit, *allowed)

@@ -15,7 +15,8 @@ from fog_common.wire.api.states import FAILED, OFFLINE, ONLINE, RUNNING, UNKNOWN
 from fog_common.wire.api.verbs import ReadTop
 from fogctl.session import Session, command
 from fogctl.show.layout import PROSE, wrapped
-from fogctl.show.output import figure_text, label, listing, screen_width, size, state_text, visible
+from fogctl.show.output import figure_text, label, listing, rounds_text, screen_width, size, state_text, visible
+from fogctl.show.servers import server_lines
 from fogctl.show.sources import extremes_text
 from fogctl.show.usage import joules_text
 
@@ -177,7 +178,7 @@ def job_row(job: TopJob, rates: Rates) -> tuple[str, ...]:
     return (
         job.job,
         job.state.replace("_", " "),
-        f"{job.round}/{job.rounds}",
+        rounds_text(job),
         "-" if figure is None or newest is None else f"{label(figure)} {figure_text(newest, figure.unit)}",
         sparkline(values),
         _rate(sum(known) if known else None),
@@ -220,6 +221,10 @@ def _styled(screen: Screen, trouble: str = "") -> Iterator[tuple[str, str]]:
         yield f"and {body.jobs_hidden} more jobs", "dim"
     if notes := [f"{job.job}: {text}" for job in body.jobs if (text := job_note(job))]:
         yield from ((line, "") for line in ("", *notes))
+    for job in body.jobs:
+        if job.serving is not None and job.serving.nodes:
+            head_line, *rows = server_lines(job.serving)
+            yield from (("", ""), (head_line, "dim"), *((row, "") for row in rows))
 
 
 def _by_state(table: Sequence[str], items: Sequence[TopNode | TopJob]) -> Iterator[tuple[str, str]]:

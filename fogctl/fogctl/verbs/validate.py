@@ -31,4 +31,6 @@ def validate(
     shares = f"{len(job.data.views)} views of" if job.data.views else f"{job.data.partition.kind} partition of"
     where = "each node's own" if job.data.local else shares
     line = f"{file}: ok: {job.name}, {job.method['name']} over {model_name(job.model)}, {where} {job.data.name}, {rounds_of(job)} rounds"
+    if "registry" in job.model:
+        line = f"{file}: ok: {job.name}, {job.method['name']} {job.model['registry']}; `fogctl plan` also asks the registry and the nodes"
     session.out.result({"file": str(file), "job": job_spec(job)}, [line])

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from fog_common.wire.api.models import Reference, split_reference
 from msgspec import Struct
 
 from fog_common import config
+from fog_common.wire.api.models import Reference, split_reference
 from fog_common.wire.modules import ShippedModule
 from fog_common.wire.serving import Precision
 from fog_learning.job.sections import JobFile

@@ -14,7 +14,19 @@ TAKEN: Final = frozenset(
     {
         *RoundShown.__struct_fields__,
         *TopJob.__struct_fields__,
-        *("broker", "broker_bytes", "events", "history", "log_digest", "real_s", "simulated", "step_bytes", "stray_bytes", "total_s"),
+        *(
+            "broker",
+            "broker_address",
+            "broker_bytes",
+            "events",
+            "history",
+            "log_digest",
+            "real_s",
+            "simulated",
+            "step_bytes",
+            "stray_bytes",
+            "total_s",
+        ),
     }
 )
 """Keys of JSON beside which headline numbers stand, those of `fogctl demo` and `fogctl sim` included: no headline number has such a name."""

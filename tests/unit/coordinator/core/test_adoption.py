@@ -197,7 +197,7 @@ def test_a_part_that_would_leave_a_slot_without_its_task_does_not_count():
     told = world.nodes["pi-4"].jobs["digits"]
     joined_later = tuple(replace(peer, task="trainer-40", slot=40) if peer.node == "pi-4" else peer for peer in told.placement.tasks)
     part = replace(told.placement, tasks=joined_later, slots=41)
-    world.nodes["pi-4"].jobs["digits"] = replace(told, placement=part, seal=Seal("").of(told.spec, told.submitted_at, part, told.inputs, told.user))
+    world.nodes["pi-4"].jobs["digits"] = replace(told, placement=part, seal=Seal("").of(replace(told, placement=part)))
     restore_without_keepers(world, rows)
     assert world.core is not None and not world.core.validate_state()
 

@@ -1,0 +1,65 @@
+"""The nodes of a serving job, and a first request to one of them."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from math import prod
+from typing import Final
+from urllib.parse import urlsplit
+
+from fog_common.wire.api.serving import ServingShown
+from fog_common.wire.serving import Signature
+from fogctl.show.output import listing
+
+MOST_WRITTEN: Final = 64
+"""Values of an input that a command line spells out."""
+MOST_VALUES: Final = 20_000
+"""Values that surely fit into one argument of a command."""
+LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
+
+
+def server_lines(serving: ServingShown, indent: str = "") -> list[str]:
+    """A table of the nodes, and their notes below it; [] without nodes."""
+    rows = [
+        (each.node, each.state, f"{serving.model}:{each.version}" if each.version else "-", each.url or "-", str(each.requests), str(each.errors))
+        for each in serving.nodes
+    ]
+    table = listing(("node", "state", "version", "URL", "requests", "errors"), rows, ("errors",), indent) if rows else []
+    more = [f"and {serving.nodes_hidden} more nodes"] if serving.nodes_hidden else []
+    return [*table, *(indent + line for line in (*more, *server_notes(serving)))]
+
+
+def server_notes(serving: ServingShown) -> list[str]:
+    """'pi-1, pi-2: has no onnxruntime', each text once."""
+    nodes: dict[str, list[str]] = {}
+    for server in serving.nodes:
+        nodes.setdefault(server.note, []).append(server.node)
+    return [f"{', '.join(names[:3])}{f' and {len(names) - 3} more' if names[3:] else ''}: {note}" for note, names in nodes.items() if note]
+
+
+def asking_lines(serving: ServingShown) -> list[str]:
+    """How to get a first answer. The indented lines are for a shell."""
+    lines = ["from anywhere, over the broker:", f"  fogctl infer {serving.model} FILE"]
+    server = next((server for server in serving.nodes if server.url), None)
+    if server is None or serving.signature is None:
+        return lines
+    token = "" if urlsplit(server.url).hostname in LOOPBACK else ' -H "Authorization: Bearer $TOKEN"'
+    model, body = f"{server.url}/v2/models/{serving.model}", _zeros(serving.signature)
+    if not body:
+        return [*lines, f"on {server.node}, the model's inputs and outputs:", f"  curl {shlex.quote(model)}{token}"]
+    return [*lines, f"on {server.node}, with a row of zeros:", f"  curl {shlex.quote(f'{model}/infer')}{token} -d {body}"]
+
+
+def _zeros(signature: Signature) -> str:
+    """A request as one word of a shell; '' for inputs that are too large for that, or cannot be JSON."""
+    words, values = [], 0
+    for spec in signature.inputs:
+        shape, zero = [abs(length) for length in spec.shape], "false" if spec.datatype == "BOOL" else "0"
+        values += (count := prod(shape))
+        if values > MOST_VALUES or spec.datatype == "FP16":
+            return ""
+        head = json.dumps({"name": spec.name, "datatype": spec.datatype, "shape": shape}, separators=(",", ":"))[:-1].replace("'", r"\u0027")
+        data = ",".join([zero] * count) if count <= MOST_WRITTEN else f"'$(yes {zero} | head -n {count} | paste -sd, -)'"
+        words.append(f'{head},"data":[{data}]}}')
+    return "'" + f'{{"inputs":[{",".join(words)}]}}' + "'"

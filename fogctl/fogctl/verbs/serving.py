@@ -1,0 +1,70 @@
+"""`fogctl serve`: let nodes answer requests with a model of the registry."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from typing import Annotated, Any, Final
+
+import typer
+
+from fog_common.errors import ConfigError
+from fog_common.wire.api.verbs import PlanJob, SubmitJob
+from fogctl.jobfile import SetOption
+from fogctl.session import Session, command
+from fogctl.verbs.jobs import AtMost, show_answering
+
+VERB: Final = "serve"
+"""Also the name of the method whose job file the command writes."""
+SELECTORS: Final = {"tier": "tier", "site": "site", "node": "names"}
+"""Key of --on -> key of `nodes.select`."""
+
+
+def register(app: typer.Typer) -> None:
+    command(app, VERB)(serve)
+
+
+def serve(
+    session: Session,
+    model: Annotated[str, typer.Argument(metavar="NAME[:N]", help="A version of `fogctl model list`; NAME alone is the newest.")],
+    on: Annotated[
+        list[str] | None,
+        typer.Option("--on", metavar="KEY=VALUE", help="tier=edge, site=hall-2 or node=pi-1,pi-2; all must hold (default: tier=thing,edge)."),
+    ] = None,
+    precision: Annotated[str, typer.Option(help="float32, or float16 or int8 after `fogctl model export`.")] = "float32",
+    name: Annotated[str | None, typer.Option("--name", metavar="NAME", help=f"Name of the job (default: {VERB}-NAME).")] = None,
+    sets: SetOption = None,
+    at_most: AtMost = None,
+) -> None:
+    """Let nodes answer requests with a model, until `fogctl job stop`. Waits until they answer, and says how to ask."""
+    spec = serving_spec(model, on or (), precision, name, sets or ())
+    with session.client() as client:
+        client.ask(PlanJob(spec))  # refused if no node could take it now
+        job = client.ask(SubmitJob(spec, secrets.token_hex(16))).job
+        show_answering(session, client, job, at_most)
+
+
+def serving_spec(model: str, on: Sequence[str], precision: str, name: str | None, sets: Sequence[str]) -> dict[str, Any]:
+    """The job file that the options stand for. ConfigError names the option."""
+    from fog_common import config
+    from fog_common.wire.api.models import split_reference
+    from fog_learning.job.sections import job_spec
+    from fogctl.jobfile import changed_job
+
+    document = config.Document({"name": f"{VERB}-{split_reference(model)[0]}"[:32], "method": {"name": VERB}, "model": {"registry": model}}, "")
+    document = document.overridden("--precision", "model.precision", precision)
+    for key, values in _selection(on).items():
+        document = document.overridden("--on", f"nodes.select.{key}", values)
+    return job_spec(changed_job(document, name=name, sets=sets))
+
+
+def _selection(on: Sequence[str]) -> dict[str, list[str]]:
+    select: dict[str, list[str]] = {}
+    for text in on:
+        key, _, values = text.partition("=")
+        if key not in SELECTORS or not values:
+            raise ConfigError(f"--on: expected tier=…, site=… or node=…, got {text!r}")
+        select.setdefault(SELECTORS[key], []).extend(values.split(","))
+    if {"tier", "names"} <= select.keys():
+        raise ConfigError("--on: node= names the nodes, whatever their tier; leave tier= out")
+    return select
