@@ -1,0 +1,69 @@
+"""Fleets that serve: a simulated one with stand-in models, and what a test needs to let a live one serve."""
+
+from __future__ import annotations
+
+import struct
+from typing import Any
+
+from fog_common.files.store import stored_file
+from fog_common.wire.api.models import ModelVersion
+from fog_common.wire.api.serving import ServerShown
+from fog_common.wire.api.verbs import ReadJob, SubmitJob
+from fog_common.wire.serving import Export, Signature, TensorSpec
+from fog_learning.inference.messages import InferAnswer, InferReply, InferRequest, InferTensor
+from fogctl.client import Client
+from fogctl.following import until_answering
+from support.operated import Operated
+
+SIGNATURE = Signature((TensorSpec("input", "FP32", (-1, 4)),), (TensorSpec("output", "FP32", (-1, 3)),), classes=("a", "b", "c"))
+REQUEST = InferRequest((InferTensor("input", "FP32", (1, 4), struct.pack("<4f", 1, 2, 3, 4)),))
+
+
+def serving_job(model: str = "m", name: str = "s", **sections: Any) -> dict[str, Any]:
+    return {"name": name, "method": {"name": "serve"}, "model": {"registry": model}, **sections}
+
+
+def standin_version(content: bytes, name: str = "m", signature: Signature = SIGNATURE, memory_bytes: int = 0, **fields: Any) -> ModelVersion:
+    """content: see fog_learning.backend.standin_sessions."""
+    file = stored_file(content)
+    return ModelVersion(name=name, source=file, format="onnx", exports={"float32": Export("float32", file, signature, memory_bytes)}, **fields)
+
+
+class ServingWorld(Operated):
+    """`ServingWorld().serve()`: the job `s` serves `m:1` on node-1 to node-3."""
+
+    def add_model(self, content: bytes = b"first", name: str = "m", **fields: Any) -> str:
+        """Returns NAME:N. fields: of standin_version."""
+        assert self.coordinator.core is not None
+        self.coordinator.files.put(content)
+        return self.coordinator.core.models.add(standin_version(content, name, **fields)).ref
+
+    def serve(self, model: str = "", name: str = "s", **sections: Any) -> ServingWorld:
+        """Submit a job, and wait until none of its nodes is starting. model: '' adds one."""
+        job = self.submit(serving_job(model or self.add_model(), name, **sections))
+        self.until(lambda: (servers := self.servers(job).values()) and all(server.state != "starting" for server in servers))
+        return self
+
+    def servers(self, job: str = "s") -> dict[str, ServerShown]:
+        serving = self.coordinator.ask(ReadJob(job)).serving
+        assert serving is not None
+        return {server.node: server for server in serving.nodes}
+
+    def infer(self, node: str, request: InferRequest = REQUEST, job: str = "s") -> InferReply | None:
+        """As over HTTP on the node; None: no connection."""
+        replies: list[InferReply | None] = []
+        self.nodes[node].ask(job, request, replies.append)
+        self.kernel.run(self.kernel.now + 100.0, lambda: bool(replies))
+        return replies[0]
+
+    def answering(self, job: str = "s") -> dict[str, int]:
+        """Node -> the version that answers a request there now."""
+        return {node: reply.version for node in self.nodes if isinstance(reply := self.infer(node, job=job), InferAnswer)}
+
+
+def serve_live(client: Client, model: str, name: str = "s", **sections: Any) -> dict[str, str]:
+    """Serve a model of a live fleet's registry; returns node -> URL of those that answer."""
+    job = client.ask(SubmitJob(serving_job(model, name, **sections))).job
+    serving = until_answering(client, job, lambda text: None, 300.0).serving
+    assert serving is not None
+    return {server.node: server.url for server in serving.nodes if server.version}
