@@ -55,7 +55,15 @@ def run(config: AgentConfig) -> int:
         policy=config.policy,
     )
     core = AgentCore(
-        config.node, nonce, measure(), limits, state.incarnations(), seed=secrets.randbits(32), now=time.monotonic(), submitted=state.submitted
+        config.node,
+        nonce,
+        measure(),
+        limits,
+        state.incarnations(),
+        seed=secrets.randbits(32),
+        now=time.monotonic(),
+        submitted=state.submitted,
+        files=state.files,
     )
     exchange = AgentExchange(config.fleet, core)
     if config.metrics_port:

@@ -6,8 +6,9 @@ Only messages that the user `coordinator` published are obeyed. Workers go on wh
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from random import Random
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -36,9 +37,13 @@ from fog_common.wire.messages import (
     WorkerState,
     dropping,
 )
+from fog_common.wire.parts import smallest
 from fog_common.wire.table_delta import expanded
 from fog_common.wire.text import printable
 from fog_common.wire.types import LARGEST
+
+if TYPE_CHECKING:
+    from fog_common.files.store import FileStore
 
 HIGHEST: Final = LARGEST // 2
 """Incarnation from which a job may be told to go on: there must be room for those that follow."""
@@ -65,7 +70,9 @@ class AgentCore:
         seed: int = 0,
         now: float = 0.0,
         submitted: dict[str, float] | None = None,
+        files: Callable[[], FileStore] | None = None,
     ) -> None:
+        """files: opens the node's store when a job first names a file; None: a store in memory."""
         self.node, self.nonce, self.profile = node, nonce, profile
         self.rejected = 0
         """Number of messages whose sender was not the coordinator."""
@@ -76,8 +83,9 @@ class AgentCore:
         self._withhold = limits.policy.withhold
         self._probe = LinkProbe(limits.probe_bytes, limits.chunk_bytes, self._effects)
         self._supervisor = Supervisor(limits, dict(incarnations or {}), random, self._effects, self._herald.changed, node, submitted or {})
+        self._open_store = files
         self._born = now
-        self._desired = 0
+        self._desired = self._max_payload = 0
         self._coordinator = ""
         self._superseded: tuple[str, ...] = ()
         self._asked_for: set[str] = set()
@@ -95,7 +103,8 @@ class AgentCore:
         """Time at which on_timer() is due; None without a timer."""
         if self.exited:
             return None
-        times = (self._supervisor.next_timer(self.connected), self._herald.next_timer())
+        files = self._supervisor.files
+        times = (self._supervisor.next_timer(self.connected), self._herald.next_timer(), files.next_timer() if files is not None else None)
         return earliest(times)
 
     @property
@@ -131,6 +140,9 @@ class AgentCore:
         """max_payload: largest payload that the broker announces, in bytes; 0 = unknown."""
         self._herald.on_connected(now)
         self._probe.on_connected(max_payload)
+        self._max_payload = max_payload
+        if (files := self._supervisor.files) is not None:
+            files.on_connected(now)
 
     def on_disconnected(self, now: float, why: str = "") -> None:
         """The connection is lost: workers go on, and a drain waits for the broker, up to its limit."""
@@ -156,6 +168,11 @@ class AgentCore:
             self._herald.asked(now)
         elif isinstance(message, LogQuery):
             self._effects.append(self._log_answer(message))
+
+    def on_file_frame(self, payload: bytes, now: float) -> None:
+        """A payload of the coordinator about a stored file. WireError for a malformed one."""
+        if (files := self._supervisor.files) is not None and files.on_frame(now, payload):
+            self._supervisor.on_files(now)
 
     def on_worker_state(self, job: str, state: WorkerState, urgent: bool, now: float) -> None:
         if self._supervisor.on_state(job, state, urgent, now, self.connected):
@@ -230,6 +247,10 @@ class AgentCore:
         """Call when next_timer() is reached, or at any other time."""
         if self.exited:
             return
+        if (files := self._supervisor.files) is not None:
+            files.payload_bytes = smallest(self._max_payload, self.profile.payload_bytes)
+            if files.on_timer(now):
+                self._supervisor.on_files(now)
         self._supervisor.on_timer(now, self.connected)
         if self._herald.announces(now):
             self._announce(now)
@@ -259,6 +280,10 @@ class AgentCore:
         self._desired = desired.number
         if self.draining and (desired.release or not wanted):
             self._supervisor.leave(now, "released")
+        if self._supervisor.files is None and any(job.all_files for job in wanted.values()):
+            from fog_agent.file_cache import FileCache
+
+            self._supervisor.files = FileCache(self._open_store() if self._open_store is not None else None, self._effects)
         news |= self._supervisor.on_desired(wanted, now, desired.paused, desired.removed)
         if news or self.draining:
             self._herald.changed(now)

@@ -179,7 +179,7 @@ class Daemon:
                     case do.Forget(job):
                         self._state.forget(job)
                         self._save_incarnations()
-                    case do.Speak() | do.ShowPresence() | do.ProbeLink():
+                    case do.Speak() | do.ShowPresence() | do.ProbeLink() | do.SendFileFrame():
                         self._publish(effect)
                     case do.SendLog(query, running):
                         self._publish(do.Speak(LogFile(self._state.folder, query.job).piece(self._config.node, query, running)))

@@ -68,6 +68,12 @@ class ProbeLink(Struct, frozen=True, tag=True):
     probe: Probe
 
 
+class SendFileFrame(Struct, frozen=True, tag=True):
+    """A payload of the transfer of a stored file, for the coordinator."""
+
+    payload: bytes
+
+
 class SendLog(Struct, frozen=True, tag=True):
     """Answer a query with a piece of the job's log. running: a worker of the job runs."""
 
@@ -86,4 +92,18 @@ class Exit(Struct, frozen=True, tag=True):
     """End the daemon in order; all workers are gone."""
 
 
-Effect = SaveIncarnation | StartWorker | AssignWorker | StopWorker | KillWorker | Forget | Speak | ShowPresence | ProbeLink | SendLog | Say | Exit
+Effect = (
+    SaveIncarnation
+    | StartWorker
+    | AssignWorker
+    | StopWorker
+    | KillWorker
+    | Forget
+    | Speak
+    | ShowPresence
+    | ProbeLink
+    | SendFileFrame
+    | SendLog
+    | Say
+    | Exit
+)

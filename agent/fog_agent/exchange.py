@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from fog_agent.core import AgentCore
-from fog_agent.effects import ProbeLink, ShowPresence, Speak
+from fog_agent.effects import ProbeLink, SendFileFrame, ShowPresence, Speak
 from fog_common.bus.base import BusEvent, Connected, Disconnected, Received, Will
 from fog_common.ids import COORDINATOR
 from fog_common.wire import messages, topics
@@ -17,7 +17,7 @@ from fog_common.wire.logs import LogPiece
 from fog_common.wire.messages import Control, Heartbeat, Presence, Probe
 from fog_common.wire.parts import ControlCodec, smallest
 
-Spoken = Speak | ShowPresence | ProbeLink
+Spoken = Speak | ShowPresence | ProbeLink | SendFileFrame
 """Effects of the core that are messages."""
 
 
@@ -41,8 +41,13 @@ class AgentExchange:
         """Largest payload that the broker announces, in bytes; 0 = unknown."""
         self._presence = topics.PRESENCE.at(fleet=fleet, node=node)
         self._outbox = topics.to_coordinator(fleet, node)
+        self._files = topics.to_coordinator(fleet, node, topics.FILES)
         self._own = topics.inbox(fleet, site, node, node, site, topics.CONTROL)
-        self.filters = (*topics.inbox_filters(fleet, site, node, topics.CONTROL), self._presence)
+        self.filters = (
+            *topics.inbox_filters(fleet, site, node, topics.CONTROL),
+            topics.from_coordinator(fleet, site, node, topics.FILES),
+            self._presence,
+        )
         """Topic filters of the agent's inbox, for QoS 1."""
 
     @property
@@ -59,6 +64,8 @@ class AgentExchange:
                 return self._outgoing(self._outbox, message, qos=0 if isinstance(message, Heartbeat | LogPiece) else 1)
             case ShowPresence(presence):
                 return self._outgoing(self._presence, presence, qos=1, retain=True)
+            case SendFileFrame(payload):
+                return [Outgoing(self._files, payload, 0, False)]
             case ProbeLink(probe):
                 return [Outgoing(self._own, messages.encode(probe), 0, False)]  # in one piece, because its length matters
 
@@ -79,6 +86,9 @@ class AgentExchange:
             return  # someone cleared a retained message
         if route.sender not in (COORDINATOR, self._core.node):  # nothing of it is read: decoding can take much more memory than the message
             self._core.rejected += 1
+            return
+        if route.kind == topics.FILES and route.sender == COORDINATOR:
+            self._core.on_file_frame(payload, now)
             return
         message = self._codec.message(route.sender, route.kind, payload)
         if message is None or (retain and isinstance(message, Presence) and message.online):

@@ -8,6 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.wire.messages import DesiredJob, WorkerState
+from fog_common.wire.serving import FileState
 from fog_common.wire.text import printable
 
 SIGNALS: Final = {4: "SIGILL", 6: "SIGABRT", 7: "SIGBUS", 8: "SIGFPE", 9: "SIGKILL", 11: "SIGSEGV", 15: "SIGTERM"}
@@ -57,11 +58,13 @@ class Slot(Struct):
     serves: bool = False
 
 
-def worker_state(slot: Slot, now: float) -> WorkerState:
+def worker_state(slot: Slot, now: float, fetching: tuple[FileState, ...] = ()) -> WorkerState:
     """State of one job in the heartbeat: the worker's own report while it runs, otherwise the agent's. Problems are cut: a job's own module may
     raise an error of any length, and no broker takes a heartbeat with a thousand of them."""
     submitted_at = slot.submitted_at if slot.running or slot.desired is None else slot.desired.submitted_at
-    state = replace(_state(slot, now), submitted_at=submitted_at, partial=slot.desired is not None and slot.desired.placement.partial)
+    state = replace(
+        _state(slot, now), submitted_at=submitted_at, partial=slot.desired is not None and slot.desired.placement.partial, fetching=fetching
+    )
     if all(len(problem) <= PROBLEM and problem.isprintable() for problem in state.problems[:PROBLEMS]) and len(state.problems) <= PROBLEMS:
         return state
     more = (f"and {len(state.problems) - PROBLEMS} more",) if len(state.problems) > PROBLEMS else ()
@@ -80,6 +83,11 @@ def _state(slot: Slot, now: float) -> WorkerState:
     if slot.retry_at > now:
         return WorkerState(slot.job, slot.incarnation, "exited", problems=(slot.reason,), waited_s=waited_s, retry_s=slot.retry_at - now)
     return WorkerState(slot.job, slot.incarnation, "queued", problems=(slot.reason,) if slot.reason else (), waited_s=waited_s)
+
+
+def failed_versions(state: WorkerState | None) -> set[int]:
+    """Versions of a model that the worker could not load."""
+    return {version for task in (state.tasks if state is not None else ()) if task.serving is not None for version in task.serving.failed}
 
 
 def memory_need_mb(desired: DesiredJob | None, estimated: bool = False) -> int:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from random import Random
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -19,9 +19,13 @@ from fog_agent.effects import AssignWorker, Effect, Exit, KillWorker, Say, Start
 from fog_agent.policy import Policy
 from fog_agent.presence import earliest
 from fog_agent.remains import Remains
-from fog_agent.supervised import Slot, exit_reason, memory_need_mb, worker_state
+from fog_agent.supervised import Slot, exit_reason, failed_versions, memory_need_mb, worker_state
 from fog_agent.warden import Warden
 from fog_common.wire.messages import DesiredJob, WorkerState
+from fog_common.wire.serving import FileState
+
+if TYPE_CHECKING:
+    from fog_agent.file_cache import FileCache
 
 BACKOFF_S: Final = 1.0
 BACKOFF_MAX_S: Final = 60.0
@@ -72,6 +76,8 @@ class Supervisor:
         self.slots: dict[str, Slot] = {}
         """Slots in the order in which the jobs came, which is the queue."""
         self.warden = Warden(node, limits.policy)
+        self.files: FileCache | None = None
+        """Set by the core when a job first names a file."""
         self.draining = False
         self.leaving = False
         self.exited = False
@@ -96,7 +102,7 @@ class Supervisor:
 
     def states(self, now: float) -> tuple[WorkerState, ...]:
         """One state per job, for the heartbeat; the marks of past rounds are returned once."""
-        states = tuple(worker_state(slot, now) for slot in self.slots.values())
+        states = tuple(worker_state(slot, now, self._lacking(slot)) for slot in self.slots.values())
         for slot in self.slots.values():
             if slot.state is not None:
                 slot.state = replace(slot.state, usage=slot.state.usage.newest(1))
@@ -113,6 +119,9 @@ class Supervisor:
     def on_desired(self, wanted: dict[str, DesiredJob], now: float, paused: Collection[str] = (), removed: Mapping[str, float] = {}) -> bool:
         """Take over all jobs that should run here; returns whether there is a change. paused, removed: as in Desired."""
         news = False
+        if self.files is not None:
+            self.files.on_desired(now, [job for job in wanted.values() if not self.warden.refusal(job)])
+            wanted = {name: self.files.marked(job) for name, job in wanted.items()}
         for name, slot in self.slots.items():
             if name not in wanted and slot.desired is not None:
                 slot.desired = None
@@ -141,12 +150,24 @@ class Supervisor:
         self._reconcile(now)
         return news
 
+    def on_files(self, now: float) -> None:
+        """A file has come, has failed, or was found damaged."""
+        for slot in self.slots.values():
+            if self.files is not None and slot.desired is not None and (job := self.files.marked(slot.desired)) != slot.desired:
+                slot.desired = job
+                if slot.running and slot.stop_by is None:
+                    self._effects.append(AssignWorker(slot.job, job))
+        self._reconcile(now)
+        self._changed(now)
+
     def on_state(self, job: str, state: WorkerState, urgent: bool, now: float, connected: bool = True) -> bool:
         """Take a worker's report; returns False for a worker that is no longer the job's. connected: this daemon reaches the broker."""
         slot = self.slots.get(job)
         if slot is None or not slot.running or state.incarnation != slot.incarnation:
             return False
         phase = slot.state.phase if slot.state is not None else ""
+        if failed_versions(state) - failed_versions(slot.state):
+            self._doubt_files(slot, now)
         slot.state = state if slot.state is None else replace(state, usage=state.usage.after(slot.state.usage))
         slot.state_at = now
         self.warden.on_worker(state)
@@ -188,6 +209,7 @@ class Supervisor:
 
     def _failed(self, slot: Slot, code: int, hint: str, now: float) -> None:
         """A worker has ended by itself, or was killed by this agent: plan the next start, or give the job up."""
+        self._doubt_files(slot, now)
         slot.failures += 1
         slot.ends += code != CANNOT_START
         if slot.refused and slot.state is not None:
@@ -309,7 +331,15 @@ class Supervisor:
         need, used = memory_need_mb(slot.desired, shared), sum(memory_need_mb(other.desired, shared) for other in others)
         if limit and used + need > limit:
             return f"waits for memory: needs {need} MB, {max(0, limit - used)} of {limit} MB are free (memory_mb)", False
-        return "", False
+        return self.files.blocked(slot.desired) if self.files is not None and slot.desired is not None else ("", False)
+
+    def _lacking(self, slot: Slot) -> tuple[FileState, ...]:
+        return self.files.lacking(slot.desired.all_files) if self.files is not None and slot.desired is not None else ()
+
+    def _doubt_files(self, slot: Slot, now: float) -> None:
+        """A damaged file may be the reason for a worker's failure."""
+        if self.files is not None and slot.desired is not None:
+            self.files.doubt(now, slot.desired.all_files)
 
     def _keeps_place(self, slot: Slot, now: float) -> bool:
         """Whether a job whose worker has crashed keeps its place before the queue; after PATIENCE crashes it does not."""

@@ -74,7 +74,9 @@ class Core:
         """aside: what of the journal cannot be read, for a person."""
         self.audit = Audit(body for _, body in read.get("audit", []))
         self._docket = Docket(nonce, read, rules, self.check, secret, nodes)
-        self.files = Holdings(files or MemoryFiles())
+        self.files = Holdings(files or MemoryFiles(), self._docket.desk.files_of, self._docket.out)
+        if self.aside:  # the rows that cannot be read may claim any file
+            self.files.claims.append(self.files.store.names)
         self.models = self._docket.models
         self._settling = Settling(self._docket)
         self._watchdog = Watchdog(self._docket)
@@ -234,11 +236,12 @@ class Core:
         if self._docket.admit_at is not None and now >= self._docket.admit_at:
             self._admit(now)
         self.ending.overdue(now)
+        self.files.on_timer(now)
         self._docket.tell_changed(now)
 
     def next_timer(self) -> float | None:
         """None: only another event can change anything."""
-        times = (self._docket.next_timer(), self._watchdog.sweep_at, self.ending.next_timer(), self._measure_at)
+        times = (self._docket.next_timer(), self._watchdog.sweep_at, self.ending.next_timer(), self._measure_at, self.files.next_timer())
         return min((time for time in times if time is not None), default=None)
 
     def take(self) -> list[Effect]:

@@ -21,6 +21,8 @@ from fog_common.wire.messages import Announce, Goodbye, Heartbeat, Presence, Rep
 from fog_common.wire.parts import MAX_MESSAGE_BYTES, ControlCodec, smallest
 from fog_coordinator.accounts.ration import Ration
 from fog_coordinator.core import Core
+from fog_coordinator.files.holdings import NOT_NAMED
+from fog_coordinator.files.uploads import FilePeer
 from fog_coordinator.letters import Came, Letters
 from fog_coordinator.reading import verbs
 from fog_coordinator.state.effects import Answer, Erase, SendResult, Tell
@@ -74,10 +76,13 @@ class Exchange:
         """boots: grows with every start of the coordinator. publish: takes every frame of letters, as (topic, payload), for QoS 0."""
         self._core = core
         self._fleet = fleet
+        self._publish = publish
         self._codec = ControlCodec(f"coordinator-{boots}")
         self._ration = Ration(BYTES_AT_ONCE, BYTES_PER_S)
         self._max_payload = 0
         """Largest payload that the broker announces, in bytes; 0 = unknown."""
+        self._file_limit = (0.0, 0)
+        """(time until which it holds, `_longest` for frames of files)."""
         self._letters = Letters(fleet, boots, publish, self._place_of)
         self._out: list[Effect] = []
         self._asked: tuple[str, str, str] | None = None
@@ -150,13 +155,17 @@ class Exchange:
                 try:
                     self._receive(now, route, payload)
                 except WireError as error:
-                    self._core.senders.refuse(route.sender, error.reason)
+                    if error.reason != NOT_NAMED:
+                        self._core.senders.refuse(route.sender, error.reason)
                     raise
 
     def on_timer(self, now: float) -> None:
         at = self._core.next_timer()
         if at is not None and at <= now:
+            if self._core.files.uploads.under_way():
+                self._core.files.uploads.payload_bytes = self._longest
             self._core.on_timer(now)
+            self._send_files(self._core.files.uploads.take())
         at = self._letters.next_timer()
         if at is not None and at <= now:
             for came in self._letters.on_timer(now):
@@ -221,8 +230,30 @@ class Exchange:
             for came in self._letters.on_frame(now, route, payload):
                 self.on_result(now, came)
             return
+        kind, _, session = route.kind.partition("~")
+        if kind == topics.FILES and core.files.uploads.on_frame(now, FilePeer(route.sender, session), payload):
+            self._send_files(core.files.uploads.take())
+            return
         if not self._ration.take(now, route.sender, amount=len(payload)):
             raise WireError(f"{route.sender!r} sends more than {BYTES_PER_S // 1_000_000} MB of control messages a second", "too_many_bytes")
+        if kind == topics.FILES:
+            self._serve_file(now, FilePeer(route.sender, session), payload)
+        else:
+            self._control(now, route, payload)
+
+    def _serve_file(self, now: float, peer: FilePeer, payload: bytes) -> None:
+        if now >= self._file_limit[0]:
+            self._file_limit = (now + 1.0, self._longest)  # not for each frame: it looks at all nodes
+        self._send_files([(peer, frame) for frame in self._core.files.on_frame(now, peer, payload, self._file_limit[1])])
+
+    def _send_files(self, frames: list[tuple[FilePeer, bytes]]) -> None:
+        for peer, payload in frames:
+            node = self._core.registry.get(peer.user)
+            site = node.profile.site if node is not None else CLOUD_SITE
+            self._publish(topics.from_coordinator(self._fleet, site, peer.user, topics.files_kind(peer.session)), payload)
+
+    def _control(self, now: float, route: topics.Route, payload: bytes) -> None:
+        core = self._core
         message = self._codec.message(route.sender, f"{route.plane} {route.kind}", payload)
         if message is None:
             return

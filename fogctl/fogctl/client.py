@@ -62,6 +62,8 @@ class Client:
         """Subscriptions that the broker refuses us."""
         self.on_bulk: Callable[[topics.Route, bytes], None] = lambda route, payload: None
         """Gets the frames of transfers to this session, on the caller's thread, while a request waits or `pump` runs."""
+        self.on_file: Callable[[bytes], None] = lambda payload: None
+        """The same for the coordinator's payloads about stored files."""
         self.on_silence: Callable[[str], None] | None = None
         """Gets a line for a person when broker or coordinator falls silent during a wait, and when answers come again."""
         self._silence: AnswerWait | None = None
@@ -70,7 +72,7 @@ class Client:
         """The party that on_silence was last told of."""
 
     def __enter__(self) -> Self:
-        kinds = (self._reply_kind, self.bulk_kind)
+        kinds = (self._reply_kind, self.bulk_kind, topics.files_kind(self.session))
         inbox = [filter for kind in kinds for filter in topics.inbox_filters(self.settings.fleet, CLOUD_SITE, self.user, kind)]
         self._bus.subscribe(*inbox)
         self._bus.start()
@@ -156,6 +158,10 @@ class Client:
         except TooLarge as error:
             raise ConfigError(f"{request.verb}: the job file takes {error.size_bytes} B, more than the {error.limit_bytes} B of a message") from None
 
+    def now(self) -> float:
+        """Seconds of the clock of `pump`."""
+        return time.monotonic()
+
     def pump(self, until: float) -> None:
         """Take in one event, or none until that moment (monotonic)."""
         self._handle(self._next(until))
@@ -227,6 +233,8 @@ class Client:
                     if route.kind == self.bulk_kind:
                         self.on_bulk(route, payload)
                         return None
+                    if route.sender == COORDINATOR and route.kind == topics.files_kind(self.session):
+                        self.on_file(payload)
                     if route.sender != COORDINATOR or route.kind != self._reply_kind:
                         return None
                     message = self._codec.message(route.sender, route.kind, payload)

@@ -15,7 +15,7 @@ from fog_common.wire.messages import Reply, Request
 from fog_coordinator.core import Core
 from fog_coordinator.exchange import Accept, Exchange, Store, Turned, Unsent, filters
 from fog_coordinator.reading import verbs
-from fog_coordinator.state.effects import Answer, Erase, JournalRecord, Row, SendResult, Tell
+from fog_coordinator.state.effects import Answer, Erase, EraseFiles, JournalRecord, Row, SendResult, Tell
 from fog_coordinator.state.rules import Rules
 from fog_sim.kernel import Kernel, Wakeup
 from fog_sim.lane import Port
@@ -125,6 +125,8 @@ class SimCoordinator:
                     case Erase(job):
                         self.results.pop(job, None)
                         self.kept.pop(job, None)
+                    case EraseFiles() if self.core is not None:
+                        self.core.files.erase(now, effect)
                     case Accept(came):
                         exchange.on_accepted(came)
                     case SendResult(job, round=number):

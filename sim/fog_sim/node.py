@@ -94,7 +94,17 @@ class SimNode:
         nonce = f"{self.name}-{self._boots}"
         now = self.world.kernel.now
         self._booted, self._own, self._reported = (now, self.port.tail_j(now)), Parts(), {}
-        self.core = AgentCore(self.name, nonce, self._measured(), self._limits, self.disk.incarnations, self._boot_seed(), now, self.disk.submitted)
+        self.core = AgentCore(
+            self.name,
+            nonce,
+            self._measured(),
+            self._limits,
+            self.disk.incarnations,
+            self._boot_seed(),
+            now,
+            self.disk.submitted,
+            lambda: self.disk.files,
+        )
         exchange = self._exchange = AgentExchange(self.world.fleet, self.core)
         self.connection = Connection(
             self.world.broker, self.port, partial(self.when_awake, None, self._bus_event), will=exchange.farewell, payer=self._own
@@ -207,7 +217,7 @@ class SimNode:
         assert connection is not None
         for effect in core.take():
             match effect:
-                case agent_effects.Speak() | agent_effects.ShowPresence() | agent_effects.ProbeLink():
+                case agent_effects.Speak() | agent_effects.ShowPresence() | agent_effects.ProbeLink() | agent_effects.SendFileFrame():
                     for message in exchange.messages(effect):
                         connection.publish(*message)
                 case agent_effects.SaveIncarnation(job, incarnation, submitted_at):

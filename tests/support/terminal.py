@@ -6,15 +6,25 @@ import io
 import re
 import shlex
 import time
+from collections.abc import Callable
 from contextlib import redirect_stderr, redirect_stdout
+from functools import cached_property
 from typing import Any, Self
 
 import pytest
 
+from fog_common.bus.base import Received
+from fog_common.ids import CLOUD_SITE
+from fog_common.wire import topics
 from fog_common.wire.api.verbs import Body, Question
+from fog_sim.coordinator import USER
+from fog_sim.lane import Port
+from fog_sim.links import WIRED
+from fog_sim.network import Connection
 from fog_sim.world import Simulation
 from fogctl import app
 from fogctl.session import Session
+from fogctl.settings import Settings
 
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 
@@ -31,6 +41,30 @@ class SimClient:
 
     def __init__(self, world: Simulation) -> None:
         self.world, self.pace_s = world, 0.0
+        self.user, self.session, self.settings = USER, "terminal", Settings(fleet=world.fleet)
+        self.on_file: Callable[[bytes], None] = lambda payload: None
+        self._came: list[Received] = []
+
+    @cached_property
+    def connection(self) -> Connection:
+        """For frames; questions go past the broker."""
+        connection = Connection(self.world.broker, Port(WIRED), lambda event: self._came.append(event) if isinstance(event, Received) else None)
+        connection.subscribe(topics.from_coordinator(self.world.fleet, CLOUD_SITE, self.user, topics.files_kind(self.session)))
+        connection.start()
+        self.world.kernel.run(self.now() + 60.0, lambda: connection.online)
+        return connection
+
+    def now(self) -> float:
+        return self.world.kernel.now
+
+    def publish(self, topic: str, payload: bytes) -> None:
+        self.connection.publish(topic, payload)
+
+    def pump(self, until: float) -> None:
+        if self.connection.open and not self._came:
+            self.world.kernel.run(until, lambda: bool(self._came))
+        if self._came:
+            self.on_file(self._came.pop(0).payload)
 
     def __enter__(self) -> Self:
         return self

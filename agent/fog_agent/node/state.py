@@ -8,12 +8,15 @@ import logging
 import os
 import shutil
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
 from fog_agent.node.logfile import LogFile
 from fog_common.errors import ConfigError, Refused
+
+if TYPE_CHECKING:
+    from fog_common.files.store import FileStore
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +51,12 @@ class StateDir:
         self._lock = lock
         self.submitted = _read(folder / SUBMITTED, dict[str, float]) or {}
         """Job -> time of submission of the one whose files are here."""
+
+    def files(self) -> FileStore:
+        """The stored files; imported here, because most agents never need any."""
+        from fog_common.files.folder import FileFolder
+
+        return FileFolder.under(self.folder)
 
     def incarnations(self) -> dict[str, int]:
         """Job -> highest incarnation ever started here. A damaged file is set aside; the coordinator's floor still holds."""

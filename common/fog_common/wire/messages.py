@@ -287,6 +287,12 @@ class DesiredJob(Struct, frozen=True):
     memory_bytes: Whole = 0
     """Estimate for the node's worker; 0 = unknown."""
 
+    @property
+    def all_files(self) -> tuple[StoredFile, ...]:
+        """The files that the node needs, and may read, for this job; the most urgent first."""
+        releases = (self.deployment.active, self.deployment.standby) if self.deployment is not None else ()
+        return (*self.files, *(release.export.whole for release in releases if release is not None))
+
 
 class Desired(Struct, frozen=True, tag="Desired"):
     """Coordinator -> agent: all that should run there; what is not named stops. Level-triggered: repeated until confirmed."""

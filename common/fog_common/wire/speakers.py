@@ -28,6 +28,7 @@ from fog_common.wire.messages import (
     Reply,
     Request,
 )
+from fog_common.wire.pieces import NoPiece, PieceMessage, PieceQuery
 
 Party = Literal["node", "coordinator", "operator", "host"]
 """A node: its agent. A host: the worker of a job on a node."""
@@ -62,6 +63,14 @@ RULES: Final = (
     Speech(Request, "operator", "with the right to that verb", "coordinator", "what the verb does"),
     Speech(Reply, "coordinator", "", "operator", "the answer to a request of that session"),
     Speech(MessagePart, "all", "as for the whole message", "all", "none before the last part"),
+    Speech(
+        PieceQuery,
+        "node",
+        "whose last `Desired` names the file; an operator after `file.open`",
+        "coordinator",
+        "a piece of that file is sent; in an upload the coordinator asks the operator",
+    ),
+    Speech(NoPiece, "all", "who was asked for a piece", "all", "this try to fetch the file fails"),
     Speech(Offer, "host", "of a node that the job's table names", "host", "a letter; its blobs are taken in, within the node's budget"),
     Speech(Chunk, "host", "that offered the blob", "host", "a piece of that blob"),
     Speech(StateProbe, "host", "of a node that the job's table names", "host", "an acknowledgement of a bounded length"),
@@ -82,7 +91,7 @@ RULES: Final = (
 
 def kinds() -> tuple[type[Any], ...]:
     """All that travels, beside the messages of a learning method, which tasks send in letters."""
-    return (*get_args(Control), *get_args(Message), Chunk, *get_args(HostMessage), Result)
+    return (*get_args(Control), *get_args(PieceMessage), *get_args(Message), Chunk, *get_args(HostMessage), Result)
 
 
 def lines() -> Iterator[str]:

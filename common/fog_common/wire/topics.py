@@ -2,7 +2,8 @@
 
 The last level of an inbox is its kind: `ctl` (control messages, daemon and coordinator), `bulk~{job}` (frames of
 fog_common.transfer for the job's worker on that node; for the coordinator, of any job), `reply~{session}` and
-`bulk~{session}` (fogctl). {sender} is the connection's user: the broker's ACL enforces it.
+`bulk~{session}` (fogctl), `files` and `files~{session}` (stored files, see fog_common.files).
+{sender} is the connection's user: the broker's ACL enforces it.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ REQUEST = Topic(PREFIX + "/{fleet}/ctl/{sender}/{kind}")
 """fogctl to the coordinator; the kind is `request~{session}`."""
 
 BULK: Final = "bulk"
+FILES: Final = "files"
 CONTROL: Final = "ctl"
 ALL_SITES: Final = "all"
 
@@ -85,6 +87,11 @@ def to_coordinator(fleet: str, sender: str, kind: str = CONTROL) -> str:
 
 def from_coordinator(fleet: str, site: str, node: str, kind: str = CONTROL) -> str:
     return TO.at(fleet=fleet, site=site, node=node, sender=COORDINATOR, kind=kind)
+
+
+def files_kind(session: str = "") -> str:
+    """The kind on which stored files travel between the coordinator and a session of fogctl, or an agent ('')."""
+    return f"{FILES}~{session}" if session else FILES
 
 
 def seat(fleet: str, user: str) -> str:

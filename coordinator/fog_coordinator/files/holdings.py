@@ -1,19 +1,137 @@
-"""The files that the coordinator holds: which are sound, and which may go. Pure."""
+"""The files that the coordinator holds: who may read them, and which may go. Pure, apart from the store that it is given."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
+from typing import Final
 
-from fog_common.files.store import FileStore
+from fog_common.errors import FogError, WireError
+from fog_common.files.sending import PieceSender
+from fog_common.files.store import FileStore, digest_in
+from fog_common.wire.api.files import UploadState
+from fog_common.wire.pieces import PieceLack
 from fog_common.wire.serving import StoredFile
+from fog_coordinator.accounts.ration import Ration
+from fog_coordinator.files.scrubber import Scrubber
+from fog_coordinator.files.uploads import FilePeer, Uploads
+from fog_coordinator.state.effects import EffectQueue, EraseFiles
+
+SWEEP_S: Final = 60.0
+UNCLAIMED_S: Final = 3600.0
+"""Time after which a new file goes that nothing claims."""
+ORPHAN_S: Final = 7 * 86_400.0
+"""The same for a file that is there at the start: the journal may be lost, and come back from a backup."""
+MOST_READERS: Final = 100
+"""Sessions of operators that may read at a time; one that is forgotten asks again."""
+COPIES: Final = 8
+"""Times that a peer is sent a file at once; later once in COPY_EVERY_S."""
+COPY_EVERY_S: Final = 60.0
+NOT_NAMED: Final = "file_not_named"
+"""Reason for which a query is dropped. Honest nodes meet it, too, while a new Desired is on its way."""
 
 
 class Holdings:
-    def __init__(self, store: FileStore) -> None:
-        self.store = store
+    def __init__(self, store: FileStore, named: Callable[[str], Collection[str]], out: EffectQueue) -> None:
+        """named: node -> digests that its last Desired names."""
+        self.store, self._named, self._out = store, named, out
         self.claims: list[Callable[[], Iterable[str]]] = []
         """Each gives digests of files that must stay."""
+        self.sender = PieceSender()
+        self.uploads = Uploads(store)
+        self._scrubber = Scrubber(store)
+        self._readers: dict[FilePeer, str] = {}
+        self._ration = Ration(COPIES, 1 / COPY_EVERY_S)
+        self._expires: dict[str, float] = {}
+        """Digest -> time from which the file goes unless it is claimed."""
+        self._sweep_at: float | None = None
 
     def has(self, file: StoredFile) -> bool:
         """Whether the file is here, and not known to be damaged."""
-        return self.store.size(file.digest) == file.size_bytes
+        return self.store.size(file.digest) == file.size_bytes and file.digest not in self._scrubber.damaged
+
+    def troubles(self) -> list[str]:
+        """For a person."""
+        return [f"files/{digest} in the coordinator's state folder is damaged: restore it from a backup" for digest in sorted(self._scrubber.damaged)]
+
+    # -- operators ---------------------------------------------------------------------------
+
+    def open(self, peer: FilePeer, digest: str) -> StoredFile:
+        """Let a session read a file. FogError if that is not here."""
+        size = self.store.size(digest)
+        if size is None:
+            raise FogError(f"file {digest[:12]} is missing on the disk of the coordinator")
+        self._readers.pop(peer, None)
+        self._readers[peer] = digest
+        if len(self._readers) > MOST_READERS:
+            del self._readers[next(iter(self._readers))]
+        return StoredFile(digest, size)
+
+    def receive(self, now: float, peer: FilePeer, file: StoredFile) -> UploadState:
+        """Fetch a file from a session. Errors as of Uploads.begin."""
+        self.uploads.begin(now, peer, file)
+        self._expires[file.digest] = now + UNCLAIMED_S
+        return UploadState(state="receiving")
+
+    # -- events ------------------------------------------------------------------------------
+
+    def on_frame(self, now: float, peer: FilePeer, payload: bytes, payload_bytes: int) -> list[bytes]:
+        """A payload of a peer that reads; as PieceSender.on_frame."""
+        return self.sender.on_frame(now, peer, payload, partial(self._read, now, peer), payload_bytes)
+
+    def next_timer(self) -> float | None:
+        times = (self._sweep_at, self._scrubber.next_timer(), self.uploads.next_timer())
+        return min((time for time in times if time is not None), default=None)
+
+    def on_timer(self, now: float) -> None:
+        self._scrubber.on_timer(now)
+        for digest in self.uploads.on_timer(now):
+            self._scrubber.forget(digest)
+            self._expires[digest] = now + UNCLAIMED_S
+        if self._sweep_at is None or now >= self._sweep_at:
+            self.sender.drop_idle(now)
+            self.sweep(now)
+            self._sweep_at = now + SWEEP_S
+
+    def sweep(self, now: float) -> None:
+        """Claims may have changed. A file that was claimed at the last sweep and is no longer goes now."""
+        lifetime_s = ORPHAN_S if self._sweep_at is None else UNCLAIMED_S
+        names = self.store.names()
+        digests, claimed = {*map(digest_in, names)}, self._claimed() if names else set[str]()
+        self._expires = {digest: now if digest in claimed else self._expires.get(digest, now + lifetime_s) for digest in digests}
+        self.uploads.still_unclaimed(digests - claimed)
+        if expired := self._expired(now, names, claimed):
+            self._out.emit(EraseFiles(expired))
+
+    def erase(self, now: float, effect: EraseFiles) -> None:
+        """Performs the effect. A file that was claimed or uploaded while the effect waited stays."""
+        for name in self._expired(now, effect.names, self._claimed()):
+            self.store.delete(name)
+            self._scrubber.forget(name)
+            self._expires.pop(name, None)
+
+    # -- inside ------------------------------------------------------------------------------
+
+    def _claimed(self) -> set[str]:
+        return {digest for claim in self.claims for digest in claim()}
+
+    def _expired(self, now: float, names: Iterable[str], claimed: set[str]) -> tuple[str, ...]:
+        due = {digest for digest, at in self._expires.items() if now >= at} - claimed - self.uploads.under_way()
+        return tuple(name for name in names if digest_in(name) in due)
+
+    def _read(self, now: float, peer: FilePeer, digest: str, offset: int, length: int) -> bytes | PieceLack:
+        if not (self._readers.get(peer) == digest if peer.session else digest in self._named(peer.user)):
+            raise WireError(f"{peer.user} asks for file {digest[:12]}, which is not named to it", NOT_NAMED)
+        size = self.store.size(digest)
+        if size is None:
+            return "missing"
+        if offset == 0 or digest in self._scrubber.damaged:
+            self._scrubber.look_at(now, digest)
+        if digest in self._scrubber.damaged or offset >= size:
+            return "damaged"
+        if not self._ration.take(now, *peer, digest, amount=min(length, size - offset) / size):
+            return "too_often"
+        try:
+            return self.store.read(digest, offset, length)
+        except OSError:
+            return "damaged"

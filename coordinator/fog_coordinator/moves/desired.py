@@ -6,7 +6,7 @@ each table (fog_coordinator.moves.excerpts); a long one as its difference from t
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
@@ -39,6 +39,7 @@ class Desk:
         self._tables: dict[str, Excerpts] = {}  # by job
         self._indexed: set[str] = set()  # jobs whose tables may be out of date
         self._sent: dict[str, dict[str, Excerpt]] = {}  # node -> job -> table of the node's last Desired
+        self._files: dict[str, set[str]] = {}  # node -> digests that its last Desired names
         self._lengths: dict[str, int] = {}  # job -> longest message that passes all brokers on its way
         self._ahead: dict[str, set[str]] = {}  # job -> nodes whose last heartbeat showed more of it than is known here
         self._paused: dict[str, set[str]] = {}  # job -> nodes that keep its Saves
@@ -114,6 +115,11 @@ class Desk:
     def wants(self, node: str, job: str) -> bool:
         """Whether the node is to run a worker of the job."""
         return job in self._wanted.get(node, ())
+
+    def files_of(self, node: str) -> Collection[str]:
+        """Digests of the stored files that the node may read: those of its last Desired, while it is online."""
+        known = self._registry.get(node)
+        return self._files.get(node, ()) if known is not None and known.online else ()
 
     def is_behind(self, job: Job) -> bool:
         """Whether a node may know a newer table of the job."""
@@ -194,6 +200,9 @@ class Desk:
         self._renew.discard(node.node)
         node.told, node.told_at = content, now
         tables = tuple(self._job(now, job, node.node, confirmed.get(job.id)) for job in jobs)
+        self._files.pop(node.node, None)
+        if digests := {file.digest for table in tables for file in table.all_files}:
+            self._files[node.node] = digests
         return Tell(node.node, node.profile.site, Desired(node.number, self._nonce, tables, release, untouched, paused, node.removed))
 
     def _job(self, now: float, job: Job, node: str, base: Excerpt | None) -> DesiredJob:

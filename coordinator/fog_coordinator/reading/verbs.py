@@ -21,9 +21,11 @@ from fog_common.wire.api.verbs import (
     FetchResult,
     ListJobs,
     ListNodes,
+    OpenFile,
     PauseJob,
     Ping,
     PlanJob,
+    PutFile,
     Question,
     ReadAudit,
     ReadJob,
@@ -31,6 +33,7 @@ from fog_common.wire.api.verbs import (
     ReadNode,
     ReadTop,
     ReadTree,
+    ReadUpload,
     ReadWorkerLog,
     RemoveJob,
     RemoveNode,
@@ -40,7 +43,9 @@ from fog_common.wire.api.verbs import (
     SubmitJob,
 )
 from fog_common.wire.messages import Reply, Request
+from fog_common.wire.serving import StoredFile
 from fog_coordinator.core import Core
+from fog_coordinator.files.uploads import FilePeer
 from fog_coordinator.reading import changes, plans, status, topology
 from fog_coordinator.reading.card import card
 from fog_coordinator.reading.headline import best_round
@@ -81,6 +86,7 @@ def _answered(core: Core, now: float, user: str, session: str, request: Request)
     if question.needs != "read":
         subject = body.job if isinstance(body, Submitted) else _subject(request)  # a name that was used before gets a number
         core.note(core.audit.changed(now, user, request.id, request.verb, subject))
+        core.files.sweep(now)
     return Reply(request.id, body), SendResult(body.job, user, session, body.digest, body.round) if isinstance(
         body, JobResult
     ) and body.digest else None
@@ -104,10 +110,10 @@ def _admit(core: Core, user: str, request: Request) -> None:
 
 def _subject(request: Request) -> str:
     """What a request is about, for the audit log: 'digits', 'pi-1 tier=fog'."""
-    said = {name: value for name, value in request.arguments.items() if value and name not in ("spec", "token")}
+    said = {name: value for name, value in request.arguments.items() if value and name not in ("spec", "token", "session")}
     if "discard" in said:
         said["discard"] = "model"  # its digest would fill the line
-    subject = said.pop("job", "") or said.pop("node", "")
+    subject = said.pop("job", "") or said.pop("node", "") or str(said.pop("digest", ""))[:12]
     if isinstance(spec := request.arguments.get("spec"), dict):
         subject = spec.get("name", "")
     return " ".join(
@@ -149,6 +155,12 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
             body = worker_log(core, now, user, _job(core, question.job), _known(core, question.node), question)
         case FetchResult():
             body = _result(core, now, _job(core, question.job), question.round)
+        case OpenFile():
+            body = core.files.open(FilePeer(user, question.session), question.digest)
+        case PutFile():
+            body = core.files.receive(now, FilePeer(user, question.session), StoredFile(question.digest, question.size_bytes))
+        case ReadUpload():
+            body = core.files.uploads.state(now, FilePeer(user, question.session), question.digest)
         case ListNodes():
             body = NodeList(now=now, nodes=tuple(node_summary(core, now, node) for node in core.registry))
         case ReadTop():
@@ -186,7 +198,11 @@ def _ping(core: Core, now: float) -> Pong:
         denied=core.denied,
         unknown=tuple(f"{node.node} {text}" for node in core.registry for text in core.adoption.unknown(node)),
         open=tuple(name for name, there in (("nodes", not core.registry.records.open), ("operators", not core.operators.open)) if not there),
-        troubles=(*core.aside, *merged([*((node.node, text) for node in core.registry for text in node.troubles(now)), *core.senders.troubles(now)])),
+        troubles=(
+            *core.aside,
+            *core.files.troubles(),
+            *merged([*((node.node, text) for node in core.registry for text in node.troubles(now)), *core.senders.troubles(now)]),
+        ),
     )
 
 

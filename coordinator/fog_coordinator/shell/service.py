@@ -26,7 +26,7 @@ from fog_coordinator.shell.faults import Blame
 from fog_coordinator.shell.journal import Journal, JournalError
 from fog_coordinator.shell.results import Results
 from fog_coordinator.shell.scrape import Look, LookAsked
-from fog_coordinator.state.effects import Answer, Erase, JournalRecord, SendResult, Tables, Tell, one_transaction
+from fog_coordinator.state.effects import Answer, Erase, EraseFiles, JournalRecord, SendResult, Tables, Tell, one_transaction
 
 log = logging.getLogger(__name__)
 
@@ -275,6 +275,8 @@ class Service:
                 self._send_result(now, effect)
             case Erase(job):
                 self._results.forget(job)
+            case EraseFiles():
+                self._core.files.erase(now, effect)
             case Accept(came):
                 self._exchange.on_accepted(came)
 

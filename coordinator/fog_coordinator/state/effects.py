@@ -66,7 +66,13 @@ class Erase(Struct, frozen=True):
     job: str
 
 
-Effect = JournalRecord | Tell | Answer | SendResult | Erase
+class EraseFiles(Struct, frozen=True):
+    """Call Holdings.erase: nothing in the journal needs these stored files any more."""
+
+    names: tuple[str, ...]
+
+
+Effect = JournalRecord | EraseFiles | Tell | Answer | SendResult | Erase
 
 Tables = dict[str, list[tuple[tuple[str | int, ...], bytes]]]
 """A loaded journal: table -> rows (key, body), sorted by key."""

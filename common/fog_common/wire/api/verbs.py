@@ -11,12 +11,16 @@ from typing import Any, ClassVar, Final, Generic, TypeVar
 
 from msgspec import Struct
 
+from fog_common.ids import Id
+from fog_common.wire.api.files import UploadState
 from fog_common.wire.api.fleet import Drained, NodeDetails, NodeList, NodeRemoved, Pong, Top, TreeReply
 from fog_common.wire.api.jobs import JobList, JobLog, JobNow, JobRemoved, JobResult, JobStatus, Submitted
 from fog_common.wire.api.logs import WorkerLog
 from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.trust import AuditLog, NodeSet, OperatorRole, Right
 from fog_common.wire.logs import LineCount, LogCursor
+from fog_common.wire.serving import StoredFile
+from fog_common.wire.types import Hash, Whole
 
 Body = TypeVar("Body", bound=Struct)
 
@@ -128,6 +132,29 @@ class FetchResult(Question[JobResult], frozen=True):
     """'best' or a number: the model of an earlier round, if the job kept it; '' = the last one."""
 
 
+class OpenFile(Question[StoredFile], frozen=True):
+    """The user's session may fetch this file (fog_common.files)."""
+
+    verb, body = "file.open", StoredFile
+    digest: Hash
+    session: Id
+
+
+class PutFile(Question[UploadState], frozen=True):
+    """The coordinator fetches this file from the user's session, as long as that keeps asking ReadUpload."""
+
+    verb, body, needs = "file.put", UploadState, "submit"
+    digest: Hash
+    size_bytes: Whole
+    session: Id
+
+
+class ReadUpload(Question[UploadState], frozen=True):
+    verb, body = "file.upload", UploadState
+    digest: Hash
+    session: Id
+
+
 class ListNodes(Question[NodeList], frozen=True):
     verb, body = "node.list", NodeList
 
@@ -199,6 +226,9 @@ QUESTIONS: Final[dict[str, type[Question[Any]]]] = {
         ReadLog,
         ReadWorkerLog,
         FetchResult,
+        OpenFile,
+        PutFile,
+        ReadUpload,
         ListNodes,
         ReadTop,
         ReadNode,

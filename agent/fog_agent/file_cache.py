@@ -1,0 +1,175 @@
+"""The stored files of a node, for all its jobs: which is fetched next, when one is checked again, and which go. Pure, apart from the store.
+
+The agent imports this module when a job first names a file. A file counts as present once this process has checked it. Files are fetched one
+at a time, in the order in which the jobs name them; a file that fails does not hold up the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec.structs import replace
+
+from fog_agent.effects import Effect, Say, SendFileFrame
+from fog_common.files.fetch import FileFetch
+from fog_common.files.store import FileStore, MemoryFiles, digest_in
+from fog_common.wire.messages import DesiredJob
+from fog_common.wire.serving import FileState, Release, StoredFile
+
+KEEP_UNUSED: Final = 4
+"""Files that stay although no job names them, the last used ones: a rollback fetches nothing. They go when the disk is full."""
+PATIENCE: Final = 3
+"""Failed tries in a row after which the node refuses a job whose worker needs the file to start."""
+BACKOFF_S: Final = 2.0
+BACKOFF_MAX_S: Final = 3600.0
+FREE_BACKOFF_MAX_S: Final = 60.0
+"""Longest pause after a try that has moved no bytes."""
+
+
+@dataclass(slots=True)
+class _Wanted:
+    state: FileState
+    fetch: FileFetch | None = None
+    due: float | None = None
+    """Time of the next try."""
+    present: bool = False
+    damages: int = 0
+
+
+class FileCache:
+    def __init__(self, store: FileStore | None, effects: list[Effect]) -> None:
+        """store: None: one in memory. effects: list to which effects are appended."""
+        self._store, self._effects = store or MemoryFiles(), effects
+        self._wanted: dict[StoredFile, _Wanted] = {}
+        self._attempts: dict[str, tuple[float, int]] = {}
+        self._fetching: _Wanted | None = None
+        """The file whose pieces are asked for; checks of others go on beside it."""
+        self.payload_bytes = 0
+        """As in PieceQuery."""
+
+    # -- out ---------------------------------------------------------------------------------
+
+    def lacking(self, files: Iterable[StoredFile]) -> tuple[FileState, ...]:
+        """The state of those that are wanted and not present."""
+        absent = (wanted for file in files if (wanted := self._wanted.get(file)) is not None and not wanted.present)
+        return tuple(each.state if each.fetch is None else replace(each.state, have_bytes=each.fetch.have_bytes) for each in absent)
+
+    def blocked(self, job: DesiredJob) -> tuple[str, bool]:
+        """(why the job's worker cannot start yet, or ''; True if the node refuses the job for that)."""
+        if lacking := self.lacking(job.files):
+            worst = max(lacking, key=lambda state: state.failures)
+            return (
+                worst.text if worst.why else f"fetches file {worst.file.digest[:12]} of {worst.file.size_bytes / 1e6:.1f} MB",
+                worst.failures >= PATIENCE,
+            )
+        doubted = any(wanted.present and wanted.fetch is not None for wanted in filter(None, map(self._wanted.get, job.all_files)))
+        return "checks its files" if doubted else "", False
+
+    def marked(self, job: DesiredJob) -> DesiredJob:
+        """The job with `Release.present` as it is here."""
+        if (deployment := job.deployment) is None:
+            return job
+        standby = self._marked(deployment.standby) if deployment.standby is not None else None
+        return replace(job, deployment=replace(deployment, active=self._marked(deployment.active), standby=standby))
+
+    def next_timer(self) -> float | None:
+        times = (
+            each.fetch.next_timer() if each.fetch is not None else each.due if self._fetching is None else None for each in self._wanted.values()
+        )
+        return min((time for time in times if time is not None), default=None)
+
+    # -- in ----------------------------------------------------------------------------------
+
+    def on_desired(self, now: float, jobs: Sequence[DesiredJob]) -> None:
+        """All jobs that may run here. For a new job or rollout, files are checked again, and their failures are forgotten."""
+        self._want(now, [file for job in jobs for file in job.all_files])
+        attempts = {job.job: (job.submitted_at, job.deployment.attempt if job.deployment is not None else 0) for job in jobs}
+        for file in [file for job in jobs if attempts[job.job] != self._attempts.get(job.job) for file in job.all_files]:
+            wanted = self._wanted[file]
+            wanted.state, wanted.due, wanted.damages = FileState(file), None if wanted.due is None else now, 0
+            self.doubt(now, [file])
+        self._attempts = attempts
+
+    def _want(self, now: float, files: Iterable[StoredFile]) -> None:
+        before = self._wanted
+        self._wanted = {file: before.get(file) or _Wanted(FileState(file), due=now) for file in files}
+        if self._wanted.keys() == before.keys():
+            return
+        if self._fetching is not None and self._fetching.state.file not in self._wanted:
+            self._fetching = None
+        for file in before:
+            self._store.touch(file.digest)
+        self._delete_unused(KEEP_UNUSED)
+        self.doubt(now, [file for file in self._wanted if file not in before])
+
+    def doubt(self, now: float, files: Iterable[StoredFile]) -> None:
+        """Check those of the files that should be on the disk; a present one stays present meanwhile."""
+        for file in files:
+            wanted = self._wanted.get(file)
+            if wanted is not None and wanted.fetch is None and (wanted.present or self._store.size(file.digest) is not None):
+                wanted.fetch, wanted.due = FileFetch(now, self._store, file, check_first=True), None
+
+    def on_connected(self, now: float) -> None:
+        if self._fetching is not None and self._fetching.fetch is not None:
+            self._fetching.fetch.on_connected(now)
+
+    def on_frame(self, now: float, payload: bytes) -> bool:
+        """A payload of the coordinator; returns whether a try has ended. WireError for a malformed one."""
+        if (wanted := self._fetching) is None or wanted.fetch is None:
+            return False
+        wanted.fetch.on_frame(now, payload)
+        return self._settle(now, wanted, wanted.fetch)
+
+    def on_timer(self, now: float) -> bool:
+        """Returns whether a try or a check has ended."""
+        ended = False
+        for file, wanted in self._wanted.items():
+            if self._fetching is None and wanted.due is not None and now >= wanted.due:
+                self._fetching, wanted.fetch, wanted.due = wanted, FileFetch(now, self._store, file), None
+            if (fetch := wanted.fetch) is not None:
+                fetch.payload_bytes = self.payload_bytes
+                fetch.on_timer(now)
+                ended |= self._settle(now, wanted, fetch)
+        return ended
+
+    # -- inside ------------------------------------------------------------------------------
+
+    def _marked(self, release: Release) -> Release:
+        wanted = self._wanted.get(release.export.whole)
+        return replace(release, present=wanted is not None and wanted.present)
+
+    def _settle(self, now: float, wanted: _Wanted, fetch: FileFetch) -> bool:
+        self._effects += map(SendFileFrame, fetch.take())
+        if not (fetch.ended or fetch.found_damaged):
+            return False
+        wanted.fetch, wanted.present = None, fetch.done
+        if self._fetching is wanted:
+            self._fetching = None
+        if fetch.done:
+            wanted.state = FileState(fetch.file)
+            if fetch.came_bytes:
+                self._effects.append(Say(f"file fetched digest={fetch.file.digest[:12]} bytes={fetch.came_bytes}"))
+        elif fetch.found_damaged:
+            wanted.damages += 1
+            self._fail(now, wanted, FileState(fetch.file, 0, "it was damaged or lost on this node's disk", wanted.damages), BACKOFF_MAX_S)
+        elif fetch.disk_full and self._delete_unused(0):
+            wanted.due = now
+        else:
+            state = FileState(fetch.file, fetch.have_bytes, fetch.why, wanted.state.failures + 1)
+            self._fail(now, wanted, state, BACKOFF_MAX_S if fetch.came_bytes else FREE_BACKOFF_MAX_S)
+        return True
+
+    def _fail(self, now: float, wanted: _Wanted, state: FileState, longest_s: float) -> None:
+        if state.why != wanted.state.why:
+            self._effects.append(Say(f"{state.text}; trying again", warning=True))
+        wanted.state, wanted.due = state, now + min(longest_s, BACKOFF_S * 2 ** min(state.failures - 1, 16))
+
+    def _delete_unused(self, keep: int) -> bool:
+        """Returns whether a file has gone."""
+        used = {file.digest for file in self._wanted}
+        surplus = [name for name in reversed(self._store.names()) if digest_in(name) not in used][keep:]
+        for name in surplus:
+            self._store.delete(name)
+        return any(self._store.size(name) is None for name in surplus)

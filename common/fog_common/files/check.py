@@ -1,0 +1,28 @@
+"""The comparison of a file's bytes with its digest, in steps that keep no thread busy for long. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from blake3 import blake3
+
+from fog_common.files.store import FileStore, digest_in
+
+STEP_BYTES: Final = 2 << 20
+
+
+class DigestCheck:
+    def __init__(self, store: FileStore, name: str) -> None:
+        self._store, self.name = store, name
+        self._hash = blake3()
+        self.read_bytes = 0
+
+    def step(self) -> bool | None:
+        """Whether the file can be read and matches; None while more is to be read."""
+        try:
+            content = self._store.read(self.name, self.read_bytes, STEP_BYTES)
+        except OSError:
+            return False
+        self._hash.update(content)
+        self.read_bytes += len(content)
+        return None if len(content) == STEP_BYTES else self._hash.hexdigest() == digest_in(self.name)

@@ -1,0 +1,159 @@
+"""One try to get a file into a store: by an agent, by fogctl, and by the coordinator for an upload. Pure.
+
+The receiver asks for one piece at a time and appends it to a partial file, whose length is all that a later try needs to go on. The file gets
+its name once all of it matches the digest. A file that is there already is checked in the same way.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import Final
+
+from fog_common.files.check import DigestCheck
+from fog_common.files.piece import IncomingPiece, next_serial
+from fog_common.files.store import FileStore, partial_name
+from fog_common.wire import pieces
+from fog_common.wire.pieces import LEAST_PIECE_BYTES, MOST_PIECE_BYTES, NoPiece, PieceLack, PieceQuery
+from fog_common.wire.serving import StoredFile
+
+FIRST_PIECE_BYTES: Final = 64 << 10
+PIECE_S: Final = 1.0
+"""Time that a piece should take: control messages on the same connection wait behind it."""
+REPEAT_S: Final = 2.0
+"""Time without new bytes after which the query is repeated; it grows with the silence up to REPEAT_MAX_S."""
+REPEAT_MAX_S: Final = 10.0
+STALL_S: Final = 20.0
+"""Time without new bytes after which the shortest piece is asked for instead; doubled each time, for a link that is only slow."""
+SPARE_BYTES: Final = 32_000_000
+"""Room on the disk that is left to journal, Saves and logs."""
+LACKS: Final[dict[PieceLack, str]] = {
+    "missing": "it is missing on the disk of {}",
+    "damaged": "it is damaged on the disk of {}",
+    "too_often": "{} has sent it too often in the last minutes",
+}
+
+
+class FileFetch:
+    """Publish what `take()` returns to the sender; call `on_timer` when `next_timer()` is reached. It ends `done`, or with `why`."""
+
+    def __init__(self, now: float, store: FileStore, file: StoredFile, sender: str = "the coordinator", check_first: bool = False) -> None:
+        """sender: as `why` names it. check_first: the file should be there, so that its absence counts as damage."""
+        self._store, self.file, self._sender = store, file, sender
+        self._partial = partial_name(file.digest)
+        self.payload_bytes = 0
+        """As in PieceQuery; set by the owner."""
+        self.have_bytes = 0
+        self.came_bytes = 0
+        """In this try."""
+        self.progress_at = now
+        """When bytes last came, or were checked."""
+        self.done = False
+        self.why = ""
+        self.disk_full = False
+        self.found_damaged = False
+        """A file of this name was there, did not match, and is deleted."""
+        self._check = DigestCheck(store, file.digest) if check_first or store.size(file.digest) is not None else None
+        self._piece: IncomingPiece | None = None
+        self._length, self._ticket, self._stall_s = FIRST_PIECE_BYTES, 0, STALL_S
+        self._due = now
+        self._out: list[bytes] = []
+
+    @property
+    def ended(self) -> bool:
+        return self.done or bool(self.why)
+
+    def take(self) -> list[bytes]:
+        payloads, self._out = self._out, []
+        return payloads
+
+    def next_timer(self) -> float | None:
+        return None if self.ended else self._due
+
+    def on_connected(self, now: float) -> None:
+        self._due = now
+
+    def on_timer(self, now: float) -> None:
+        if self.ended or now < self._due:
+            return
+        try:
+            if self._check is not None:
+                self._check_on(now, self._check)
+            elif self._piece is None:
+                self._begin(now)
+            elif now >= self._piece.progress_at + self._stall_s or self._piece.query.payload_bytes != self.payload_bytes:
+                self._length, self._stall_s = LEAST_PIECE_BYTES, 2 * self._stall_s
+                self._go_on(now)
+            else:
+                self._ask(now, self._piece)
+        except OSError as error:
+            self._unwritable(error)
+
+    def on_frame(self, now: float, payload: bytes) -> None:
+        """Any payload of the sender. WireError for a malformed message."""
+        piece, message = self._piece, pieces.decode(payload)
+        if piece is None or self.ended:
+            return
+        if message is not None:
+            if isinstance(message, NoPiece) and message.ticket == piece.query.ticket:
+                self.why = LACKS[message.lack].format(self._sender)
+            return
+        content = piece.on_frame(now, payload)
+        self._out += piece.take()
+        if content is not None or piece.progress_at > max(self.progress_at, piece.asked_at):
+            self.progress_at, self._due = now, now + REPEAT_S
+        if content is not None:
+            self.came_bytes += len(content)
+            rate = len(content) / max(now - piece.asked_at, 1e-6)
+            self._length, self._stall_s = int(max(LEAST_PIECE_BYTES, min(rate * PIECE_S, 4 * self._length, MOST_PIECE_BYTES))), STALL_S
+            try:
+                self._store.append(self._partial, content)
+                self._go_on(now)
+            except OSError as error:
+                self._unwritable(error)
+
+    def _begin(self, now: float) -> None:
+        self.have_bytes = self._store.size(self._partial) or 0
+        needed, free = self.file.size_bytes - self.have_bytes + SPARE_BYTES, self._store.free_bytes()
+        if needed > free:
+            self.disk_full, self.why = True, f"the disk is full: {needed / 1e6:.0f} MB must be free, {free / 1e6:.0f} MB are"
+            return
+        if not self.file.size_bytes:
+            self._store.append(self._partial, b"")
+        self._go_on(now)
+
+    def _go_on(self, now: float) -> None:
+        """Ask for the next piece, or begin the check."""
+        self.have_bytes = self._store.size(self._partial) or 0
+        if self.have_bytes >= self.file.size_bytes:
+            self._piece, self._check, self._due = None, DigestCheck(self._store, self._partial), now
+            return
+        self._ticket = next_serial(now, self._ticket)
+        self._piece = IncomingPiece(now, PieceQuery(self._ticket, self.file.digest, self.have_bytes, self._length, self.payload_bytes))
+        self._ask(now, self._piece)
+
+    def _ask(self, now: float, piece: IncomingPiece) -> None:
+        self._out.append(pieces.encode(piece.query))
+        self._due = now + min(max(REPEAT_S, (now - self.progress_at) / 2), REPEAT_MAX_S)
+
+    def _check_on(self, now: float, check: DigestCheck) -> None:
+        matches, self.progress_at = check.step(), now
+        if matches is None:
+            return
+        self._check = None
+        if not matches:
+            self._store.delete(check.name)
+            self.have_bytes = 0
+            if check.name == self._partial:
+                self.why = "the bytes that came do not match its digest"
+            else:
+                self.found_damaged = True
+        elif check.read_bytes != self.file.size_bytes:
+            self.why = f"it has {check.read_bytes} B, not {self.file.size_bytes} B"
+        else:
+            if check.name == self._partial:
+                self._store.rename(self._partial, self.file.digest)
+            self.done, self.have_bytes = True, self.file.size_bytes
+
+    def _unwritable(self, error: OSError) -> None:
+        self.disk_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+        self.why = "the disk is full" if self.disk_full else f"it cannot be written: {error.strerror or error}"

@@ -1,0 +1,90 @@
+"""One piece of a file on its way: a letter between two endpoints that exist for this piece only. Pure.
+
+Both ends give payloads without topics. Their owners know the peer, and hand in frames of that peer only.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from fog_common.files.store import stored_file
+from fog_common.ids import CLOUD_SITE
+from fog_common.transfer.blobs import MemoryBlobs
+from fog_common.transfer.endpoint import Address, Arrived, BlobMeta, Content, Endpoint, PublishFrame, TransferLimits
+from fog_common.wire import topics
+from fog_common.wire.parts import smallest
+from fog_common.wire.pieces import MAX_QUERY_BYTES, MOST_PIECE_BYTES, PieceQuery
+
+_PEER: Final = Address("peer", CLOUD_SITE, "cloud", topics.FILES)
+_ME: Final = replace(_PEER, node="me")
+_ROUTE: Final = topics.Route("to", CLOUD_SITE, _ME.node, _PEER.node, topics.FILES)
+_LIMITS: Final = TransferLimits(max_letter_bytes=MAX_QUERY_BYTES, max_blob_bytes=MOST_PIECE_BYTES, peer_bytes=2 * MOST_PIECE_BYTES, guest_bytes=0)
+
+
+def next_serial(now: float, last: int) -> int:
+    """A ticket or an incarnation that is higher than the last one, and than those of an earlier process with this clock."""
+    return max(last + 1, int(now * 1e6))
+
+
+class OutgoingPiece:
+    def __init__(self, now: float, query: PieceQuery, content: bytes, incarnation: int, payload_bytes: int) -> None:
+        """payload_bytes: longest message that the sender's broker passes on; 0 = of any length."""
+        self.query, self.size_bytes = query, len(content)
+        self.heard_at = now
+        self.sent_bytes = 0
+        """Of all frames, repairs included."""
+        blobs, digest = MemoryBlobs(), stored_file(content).digest
+        blobs.put(digest, content)
+        limits = _LIMITS.within(smallest(_LIMITS.chunk_bytes, payload_bytes, query.payload_bytes))
+        self._endpoint = Endpoint(_ME, topics.FILES, topics.FILES, incarnation, blobs, limits)
+        self._endpoint.send(now, _PEER, Content("", "", b"%d" % query.ticket, (BlobMeta(digest, len(content)),)), query.ticket)
+
+    @property
+    def answered(self) -> bool:
+        return not self._endpoint.has(self.query.ticket)
+
+    def on_frame(self, now: float, payload: bytes) -> None:
+        if not self._endpoint.on_frame(now, _ROUTE, payload):
+            self.heard_at = now
+
+    def on_repeated(self, now: float) -> None:
+        """The receiver asks again: find out which frames it lacks."""
+        self.heard_at = now
+        self._endpoint.connected(now)
+
+    def take(self) -> list[bytes]:
+        frames = _frames(self._endpoint)
+        self.sent_bytes += sum(map(len, frames))
+        return frames
+
+
+class IncomingPiece:
+    def __init__(self, now: float, query: PieceQuery) -> None:
+        self.query = query
+        self.asked_at = self.progress_at = now
+        self._blobs = MemoryBlobs()
+        self._endpoint = Endpoint(_ME, topics.FILES, topics.FILES, query.ticket, self._blobs, _LIMITS, {_PEER.node: _PEER}.get)
+
+    def on_frame(self, now: float, payload: bytes) -> memoryview | None:
+        """The piece, if this frame completes it."""
+        endpoint, content = self._endpoint, None
+        before = endpoint.received(_PEER.node)
+        endpoint.on_frame(now, _ROUTE, payload)
+        if endpoint.received(_PEER.node) > before:
+            self.progress_at = now
+        for letter in (output.letter for output in endpoint.arrivals() if isinstance(output, Arrived)):
+            endpoint.accept(letter)
+            blobs = letter.content.blobs
+            if letter.content.body == b"%d" % self.query.ticket and len(blobs) == 1 and 0 < blobs[0].size <= self.query.length:
+                content = self._blobs[blobs[0].digest]
+        self._blobs.clear()
+        return content
+
+    def take(self) -> list[bytes]:
+        return _frames(self._endpoint)
+
+
+def _frames(endpoint: Endpoint) -> list[bytes]:
+    return [bytes(output.payload) for output in endpoint.take() if isinstance(output, PublishFrame)]

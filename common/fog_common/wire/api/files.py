@@ -1,0 +1,14 @@
+"""Replies about stored files."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import Struct
+
+
+class UploadState(Struct, frozen=True, kw_only=True):
+    state: Literal["unknown", "receiving", "stored", "failed"]
+    """unknown: the upload was given up, or the coordinator has restarted; `file.put` goes on with it."""
+    have_bytes: int = 0
+    why: str = ""

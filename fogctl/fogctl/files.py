@@ -1,0 +1,118 @@
+"""Upload of a file to the coordinator's store, and download from it. Both go on where an earlier try has stopped."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from blake3 import blake3
+
+from fog_common.errors import ConfigError, FogError, TimedOut
+from fog_common.files.check import STEP_BYTES
+from fog_common.files.fetch import FileFetch
+from fog_common.files.folder import FileFolder
+from fog_common.files.sending import PieceSender
+from fog_common.files.store import FileStore
+from fog_common.wire import topics
+from fog_common.wire.api.verbs import OpenFile, PutFile, ReadUpload
+from fog_common.wire.pieces import PieceLack
+from fog_common.wire.serving import StoredFile
+from fogctl.client import Client
+
+STALL_S: Final = 60.0
+"""Time without new bytes after which a transfer is given up; the whole transfer has no limit."""
+POLL_S: Final = 0.1
+REOPEN_S: Final = 3.0
+"""Silence after which a download asks for the file again: a coordinator that has restarted does not know the session."""
+
+
+def upload(client: Client, source: bytes | Path) -> StoredFile:
+    """Hand a file to the coordinator, which keeps it for an hour unless a request claims it. Needs the role submit.
+
+    ConfigError if it cannot be read or is too large; FogError if the coordinator cannot store it; TimedOut if the transfer stalls.
+    """
+    try:
+        with open(source, "rb") if isinstance(source, Path) else io.BytesIO(source) as stream:
+            return _upload(client, stream)
+    except OSError as error:
+        raise ConfigError(f"cannot read {source!s}: {error.strerror or error}") from None
+
+
+def download(client: Client, file: StoredFile, to: Path) -> None:
+    """Write a file of the coordinator, whole or not at all; meanwhile it is DIGEST.part in the same folder. Errors as of `fetch_into`."""
+    folder = FileFolder(to.parent)
+    fetch_into(client, file.digest, folder)
+    try:
+        folder.path(file.digest).replace(to)
+    except OSError as error:
+        folder.delete(file.digest)
+        raise ConfigError(f"cannot write {to}: {error.strerror}") from None
+
+
+def fetch_into(client: Client, digest: str, store: FileStore) -> None:
+    """FogError if the file is missing or damaged at the coordinator, or cannot be written here; TimedOut if the transfer stalls."""
+    question = OpenFile(digest, client.session)
+    file = client.ask(question)
+    opened_at = client.now()
+    fetch = FileFetch(opened_at, store, file)
+    with _hearing(client, lambda payload: fetch.on_frame(client.now(), payload)):
+        while (due := fetch.next_timer()) is not None:
+            client.pump(due)
+            now = client.now()
+            if now >= fetch.progress_at + STALL_S:
+                raise _stalled(file, fetch.have_bytes)
+            if now >= max(opened_at, fetch.progress_at) + REOPEN_S:
+                client.ask(question)
+                opened_at = client.now()
+            fetch.on_timer(now)
+            _publish(client, fetch.take())
+    if fetch.why:
+        raise FogError(f"cannot get file {digest[:12]}: {fetch.why}")
+
+
+def _upload(client: Client, stream: BinaryIO) -> StoredFile:
+    hasher, sender = blake3(), PieceSender()
+    while content := stream.read(STEP_BYTES):
+        hasher.update(content)
+    file = StoredFile(str(hasher.hexdigest()), stream.tell())
+
+    def read(digest: str, offset: int, length: int) -> bytes | PieceLack:
+        stream.seek(offset)
+        return stream.read(length) if digest == file.digest else "missing"
+
+    with _hearing(client, lambda payload: _publish(client, sender.on_frame(client.now(), None, payload, read))):
+        state, progress_at = client.ask(PutFile(file.digest, file.size_bytes, client.session)), client.now()
+        while state.state not in ("stored", "failed"):
+            until, before = client.now() + POLL_S, state
+            while client.now() < until:
+                client.pump(until)
+            known = state.state == "receiving"
+            state = client.ask(ReadUpload(file.digest, client.session) if known else PutFile(file.digest, file.size_bytes, client.session))
+            if state != before:
+                progress_at = client.now()
+            elif client.now() >= progress_at + STALL_S:
+                raise _stalled(file, state.have_bytes)
+    if state.why:
+        raise FogError(f"the coordinator cannot store the file: {state.why}")
+    return file
+
+
+@contextlib.contextmanager
+def _hearing(client: Client, on_payload: Callable[[bytes], None]) -> Iterator[None]:
+    client.on_file = on_payload
+    try:
+        yield
+    finally:
+        client.on_file = lambda payload: None
+
+
+def _publish(client: Client, payloads: list[bytes]) -> None:
+    for payload in payloads:
+        client.publish(topics.to_coordinator(client.settings.fleet, client.user, topics.files_kind(client.session)), payload)
+
+
+def _stalled(file: StoredFile, have_bytes: int) -> TimedOut:
+    return TimedOut(f"the transfer stopped {STALL_S:g} s ago, at {have_bytes} of {file.size_bytes} B; try again, `fogctl doctor` checks the way")
