@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from fog_common.files.store import stored_file
 from fog_common.wire import messages
 from fog_common.wire.api.shown import shown
 from fog_common.wire.api.states import ENDED, JOB_STATES
@@ -17,9 +18,11 @@ from fog_common.wire.api.verbs import (
     FetchResult,
     ListJobs,
     ListNodes,
+    OpenFile,
     PauseJob,
     Ping,
     PlanJob,
+    PutFile,
     Question,
     ReadAudit,
     ReadJob,
@@ -27,6 +30,7 @@ from fog_common.wire.api.verbs import (
     ReadNode,
     ReadTop,
     ReadTree,
+    ReadUpload,
     ReadWorkerLog,
     RemoveJob,
     RemoveNode,
@@ -48,6 +52,9 @@ ASKED: list[Question[Any]] = [
     ReadJob("digits"),
     ReadLog("digits"),
     ReadWorkerLog("digits", "pi-1"),
+    OpenFile(stored_file(b"stored").digest, "s"),
+    PutFile("d" * 64, 1, "s"),
+    ReadUpload("d" * 64, "s"),
     ListNodes(),
     ReadTop(),
     ReadNode("pi-1"),
@@ -71,6 +78,7 @@ ASKED: list[Question[Any]] = [
 def world() -> World:
     world = World(MeasuringNode("cloud-1", "cloud", "cloud"), MeasuringNode("pi-1"), MeasuringNode("pi-2"))
     world.run(1.0)
+    world.core.files.store.put(b"stored")
     world.submit(budgets={"time_s": 500})
     world.run(2.0)
     for _ in range(3):
