@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from fog_learning.backend.base import Backend
+from fog_learning.backend.base import Backend, open_backend
 from fog_learning.job.sections import JobFile
 from fog_learning.methods import method_of, resolve_method
 from fog_learning.methods.base import Method
@@ -44,6 +44,8 @@ OpenBackend = Callable[[JobFile, dict[str, int], int], tuple[Backend, Costs]]
 
 def torch_backend(job: JobFile, slots: dict[str, int], roster_size: int, allow_models: tuple[str, ...] = ()) -> tuple[Backend, Costs]:
     """The real ops and their costs. allow_models: modules and factories that `model.import` may name."""
+    if method_of(job).serves:
+        return open_backend("onnx", job, slots, roster_size, simulated=True), nominal_costs(job, 0)
     from fog_sim.exact import ExactBackend
 
     backend = ExactBackend(job, slots, roster_size, device="cpu", threads=1, evaluates=True, allow_models=allow_models)
@@ -52,6 +54,8 @@ def torch_backend(job: JobFile, slots: dict[str, int], roster_size: int, allow_m
 
 def standin_backend(job: JobFile, slots: dict[str, int], roster_size: int, **options: Any) -> tuple[Backend, Costs]:
     """Ops on exact integers instead of tensors, for fault schedules. options: of StandinBackend."""
+    if method_of(job).serves:
+        return open_backend("standin_sessions", job, slots, roster_size), nominal_costs(job, 0)
     from fog_learning.backend.standin import StandinBackend
 
     backend = StandinBackend(job, slots, roster_size, **options)

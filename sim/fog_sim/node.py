@@ -22,6 +22,7 @@ from fog_common.telemetry.metrics import USES, joules
 from fog_common.telemetry.speed import Speed, speed_facts
 from fog_common.wire.logs import LogPiece
 from fog_common.wire.messages import Placement, Profile, WorkerState
+from fog_learning.inference.messages import InferReply, InferRequest
 from fog_sim.disk import SimDisk
 from fog_sim.faults import KEEPALIVE_S
 from fog_sim.kernel import Wakeup
@@ -80,6 +81,14 @@ class SimNode:
     def speed(self) -> dict[str, float]:
         """Speed that a worker on this node would measure, as gauges. A simulated message costs its link's time only."""
         return Speed(self.model.flops, self.model.op_overhead_s, message_s=0.0, save_s=self.model.save_s).slowed(1 / self.slowness).gauges()
+
+    def ask(self, job: str, request: InferRequest, on_reply: Callable[[InferReply | None], None]) -> None:
+        """A request as over HTTP on this node. on_reply: is called once, by a later event of the kernel; with None for a closed connection."""
+        worker = self.workers.get(job)
+        if worker is None or not worker.alive:
+            self.world.kernel.after(0.0, partial(on_reply, None))
+        else:
+            worker.ask(request, on_reply)
 
     # -- faults ----------------------------------------------------------------------------
 

@@ -14,16 +14,19 @@ from fog_agent.worker.core import WorkerCore
 from fog_agent.worker.effects import Connect, Note, Prepare, Reslot, Subscribe, Trace, Unsubscribe
 from fog_agent.worker.frames import State, WorkerSetup
 from fog_agent.worker.hosting import Prepared
+from fog_agent.worker.tickets import Tickets
 from fog_common.bus.base import BrokerConfig, BusEvent
 from fog_common.energy.hardware import Board
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, OpError
 from fog_common.runtime.effects import Compute, Persist, Withdraw
+from fog_common.runtime.requests import Respond
 from fog_common.runtime.saves import Record
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire.messages import DesiredJob, Profile, WorkerState
 from fog_coordinator.placement.simple import data_task
 from fog_learning.backend.base import Backend
+from fog_learning.inference.messages import InferReply, InferRequest
 from fog_learning.job.sections import JobFile
 from fog_learning.methods import method_of
 from fog_sim.costs import Costs
@@ -139,7 +142,9 @@ class SimWorker:
         """The process has started and reads its assignments."""
         self._shared: SharedBackend | None = None
         self._ops: deque[Compute] = deque()
-        self._busy = False
+        self._busy = [False, False]
+        """By Compute.aside."""
+        self._tickets = Tickets()
         self._alarm = Wakeup(world.kernel, partial(home.when_awake, self, self._timer))
         self._alarm.set(self.core.next_timer())
 
@@ -165,6 +170,7 @@ class SimWorker:
         """End the process, and leave its connection as it is."""
         self.alive = False
         self._alarm.set(None)
+        self._tickets.refuse_all()
 
     def kill(self) -> None:
         self.end()
@@ -182,6 +188,15 @@ class SimWorker:
     @property
     def _now(self) -> float:
         return self.home.world.kernel.now
+
+    def ask(self, request: InferRequest, on_reply: Callable[[InferReply | None], None]) -> None:
+        """See SimNode.ask."""
+        ticket = self._tickets.issue(lambda reply: self.home.world.kernel.after(0.0, partial(on_reply, reply if self.alive else None)))
+        self.home.when_awake(self, self._request, ticket, request)
+
+    def _request(self, ticket: int, request: InferRequest) -> None:
+        self.core.on_request(self._now, ticket, request)
+        self._perform()
 
     def _bus_event(self, event: BusEvent) -> None:
         self.core.on_bus(self._now, event)
@@ -201,6 +216,8 @@ class SimWorker:
                         self._bus.publish(topic, payload)
                     case Compute():
                         self._ops.append(effect)
+                    case Respond():
+                        self._tickets.redeem(effect)
                     case Withdraw(serial):
                         for compute in [compute for compute in self._ops if compute.serial == serial]:
                             self._ops.remove(compute)
@@ -227,8 +244,8 @@ class SimWorker:
                         self.connection = Connection(self.home.world.broker, self.home.port, on_event, payer=self.joules)
                         self.connection.subscribe(*filters)
                         self.connection.start()
-        if self._ops and not self._busy:
-            self._next_op()
+        if self._ops:
+            self._begin_ops()
         self._alarm.set(self.core.next_timer() if self.alive else None)
 
     @property
@@ -251,10 +268,15 @@ class SimWorker:
         if self.core.host is not None and desired.placement.slots > STORY_SLOTS:
             self.core.host.stimuli.switch_off()
 
-    def _next_op(self) -> None:
-        """Begin the next op: its values are computed at once, and the core learns of its end after the modelled time."""
-        compute = self._ops.popleft()
-        self._busy = True
+    def _begin_ops(self) -> None:
+        for aside in (False, True) if self._shared and self._shared.costs.method.serves else (False,):
+            if not self._busy[aside] and (compute := next((each for each in self._ops if each.aside == aside), None)) is not None:
+                self._ops.remove(compute)
+                self._begin(compute)
+
+    def _begin(self, compute: Compute) -> None:
+        """Begin an op: its values are computed at once, and the core learns of its end after the modelled time."""
+        self._busy[compute.aside] = True
         home, shared, host = self.home, self._shared, self.core.host
         assert shared is not None
         assert host is not None
@@ -263,7 +285,7 @@ class SimWorker:
         home.op_joules += seconds * home.board.core_w
         self.joules.compute += seconds * home.board.core_w
         try:
-            outputs, numbers = hosting.run(host, shared.job, shared.backend, compute)
+            outputs, numbers = hosting.run(host, shared.job, shared.backend, compute, home.disk.files)
         except OpError as error:
             why = str(error)
             home.later(seconds, self, lambda: self._op_failed(compute, why))
@@ -271,12 +293,12 @@ class SimWorker:
             home.later(seconds, self, lambda: self._op_done(compute, outputs, numbers, seconds))
 
     def _op_done(self, compute: Compute, outputs: dict[str, Any], numbers: dict[str, float], seconds: float) -> None:
-        self._busy = False
+        self._busy[compute.aside] = False
         self.core.on_ran(self._now, compute, outputs, numbers, seconds)
         self._perform()
 
     def _op_failed(self, compute: Compute, why: str) -> None:
-        self._busy = False
+        self._busy[compute.aside] = False
         self.home.world.trace("op failed", self.home.name, why)
         self.core.on_failed(self._now, compute, why)
         self._perform()

@@ -5,16 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from fog_common.errors import OpError
-from fog_common.runtime.machine import (
-    Blob,
-    Command,
-    Handle,
-    Peer,
-    Ran,
-    Run,
-    Slots,
-    Started,
-)
+from fog_common.runtime.machine import Blob, Command, Handle, Peer, Ran, Run, Started
+from fog_common.runtime.slots import Slots
 from fog_learning.job.sections import Evaluation, JobFile, Stragglers, Train
 from fog_learning.methods import resolve_method
 from fog_learning.star.messages import Update

@@ -17,6 +17,7 @@ from fog_common.wire.messages import DesiredJob
 from fog_common.wire.modules import pinned_module
 from fog_learning.backend.base import Backend, open_backend
 from fog_learning.job.sections import JobFile
+from fog_learning.methods import method_of
 from fog_learning.models.shipped import admit_module
 
 log = logging.getLogger(__name__)
@@ -42,8 +43,11 @@ def first_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Back
 def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
     slots = slots_of(desired, setup.node)
     options: dict[str, Any] = {"paths": setup.datasets, "weights": setup.weights, "allow_models": setup.allow_models}
-    if desired.light and setup.backend == "torch" and find_spec("numpy") is not None:
+    if desired.light:
         os.environ.setdefault("NUMPY_MADVISE_HUGEPAGE", "0")  # huge pages in the heap make memory resident that nothing uses
+    if method_of(job).serves:
+        return open_backend("onnx" if setup.backend == "torch" else "standin_sessions", job, *slots)
+    if desired.light and setup.backend == "torch" and find_spec("numpy") is not None:
         from fog_learning.backend.plain import PlainBackend
 
         plain = PlainBackend(job, *slots, on_unfit=_end, **options)

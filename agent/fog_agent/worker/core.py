@@ -35,6 +35,7 @@ from fog_common.errors import FogError, WireError
 from fog_common.runtime.effects import Changed, Compute, Listen, Persist, Raised
 from fog_common.runtime.host import Host
 from fog_common.runtime.machine import Numbers
+from fog_common.runtime.requests import Respond
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.messages import DesiredJob, WorkerState
@@ -137,7 +138,9 @@ class WorkerCore:
             self._effects.append(Prepare(desired))
 
     def on_stop(self, now: float) -> None:
-        """Make the last report; the shell then ends the process."""
+        """End the open requests and make the last report; the shell then ends the process."""
+        if self.host is not None:
+            self.host.on_stop(now)
         self._report(now)
 
     # -- in: the shell ---------------------------------------------------------------------
@@ -170,6 +173,13 @@ class WorkerCore:
         self._rows = {row.name: row for row in method_of(prepared.job).ops}
         self._effects.append(Connect(tuple(hosting.inbox(host, setup.fleet))))
         self._place(now, host)
+
+    def on_request(self, now: float, ticket: int, message: Any) -> None:
+        """A request of this node itself; it ends as the effect Respond with its ticket."""
+        if self.host is None:
+            self._effects.append(Respond(ticket, None))
+        else:
+            self.host.on_request(now, ticket, message)
 
     def on_refused(self, now: float, problems: tuple[str, ...]) -> None:
         """This node cannot run the job. problems: reasons, each as a sentence for a person."""
@@ -369,6 +379,6 @@ class WorkerCore:
             blocks=backend.blocks if backend else (),
             weights=backend.weights if backend else "",
             layout=backend.layout if backend else "",
-            advanced=self._advanced,
+            advanced=self._advanced or (host is not None and host.offering.settled),
         )
         self._effects.append(State(state, urgent))

@@ -6,6 +6,7 @@ from msgspec import Struct
 
 from fog_agent.worker.frames import State
 from fog_common.runtime.effects import Compute, Persist, Withdraw
+from fog_common.runtime.requests import Respond
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire.messages import DesiredJob
 
@@ -50,4 +51,4 @@ class Trace(Struct, frozen=True):
     error: Exception
 
 
-Effect = Prepare | Connect | Subscribe | Unsubscribe | Reslot | Note | Trace | State | PublishFrame | Compute | Withdraw | Persist
+Effect = Prepare | Connect | Subscribe | Unsubscribe | Reslot | Note | Trace | State | PublishFrame | Compute | Withdraw | Persist | Respond

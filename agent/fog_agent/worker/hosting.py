@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from fog_agent.worker.effects import Note
 from fog_agent.worker.frames import WorkerSetup
 from fog_common.errors import ConfigError, OpError, WireError
+from fog_common.files.store import FileStore
 from fog_common.ids import TIERS
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.gate import RowGate
@@ -140,13 +141,17 @@ def disclosed(examples: ExampleSet | None, setup: WorkerSetup, desired: DesiredJ
     return replace(first, counts=counts, others=tuple(others))
 
 
-def run(host: Host, job: JobFile, backend: Backend, compute: Compute) -> OpResult:
-    """Run an op on the values of its refs, and store its outputs. OpError for a person, whatever went wrong."""
+def run(host: Host, job: JobFile, backend: Backend, compute: Compute, files: FileStore | None = None) -> OpResult:
+    """Run an op on the values of its refs, and store its outputs. files: of the node. OpError for a person, whatever went wrong."""
     try:
         row = method_of(job).op(compute.op)  # a backend may know ops that the method does not name
         inputs = {name: host.refs.value(compute.task, ref) for name, ref in compute.refs.items()}
         if row.rows:
             inputs["may_move"] = host.may_move()
+        if row.files:
+            inputs["files"] = files
+        if compute.argument is not None:
+            inputs["argument"] = compute.argument
         outputs, numbers = backend.run(compute.op, compute.task, inputs, dict(compute.numbers))
         for name, handle in compute.into.items():
             host.refs.store(compute.task, handle, outputs[name])

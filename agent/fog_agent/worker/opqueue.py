@@ -4,8 +4,27 @@ from __future__ import annotations
 
 import threading
 from collections import deque
+from typing import Any
+
+from msgspec import Struct
 
 from fog_common.runtime.effects import Compute
+
+
+class OpDone(Struct, frozen=True):
+    """An op ended. seconds: its duration."""
+
+    compute: Compute
+    outputs: dict[str, Any]
+    numbers: dict[str, float]
+    seconds: float
+
+
+class OpFailed(Struct, frozen=True):
+    """An op raised an error. why: its text."""
+
+    compute: Compute
+    why: str
 
 
 class OpQueue:

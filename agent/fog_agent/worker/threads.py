@@ -4,6 +4,7 @@
 
 There is one thread each for the bus, for ops, for the disk and for frames of the daemon. The first three pass their events to the core
 themselves, one at a time, and perform its effects (ADR 26). The main thread does so for timers and for the frames of the daemon.
+A worker that serves has a further thread for ops that run aside, and takes requests on the thread that asks.
 """
 
 from __future__ import annotations
@@ -18,15 +19,13 @@ import socket
 import sys
 import threading
 import time
-from functools import partial
+from collections.abc import Callable
 from math import inf
 from pathlib import Path
 from typing import Any, Final
 
 from msgspec import Struct
-from msgspec.structs import replace
 
-from fog_agent.node import probes
 from fog_agent.worker import hosting, pipe
 from fog_agent.worker.backends import first_backend
 from fog_agent.worker.core import WorkerCore
@@ -36,43 +35,26 @@ from fog_agent.worker.effects import Connect, Note, Prepare, Reslot, Subscribe, 
 from fog_agent.worker.frames import Assign, State, Stop, WorkerSetup
 from fog_agent.worker.heap import keep_freed_memory
 from fog_agent.worker.hosting import Prepared
-from fog_agent.worker.opqueue import OpQueue
-from fog_agent.worker.rally import message_seconds
-from fog_agent.worker.store import JobStore, save_seconds
+from fog_agent.worker.opqueue import OpDone, OpFailed, OpQueue
+from fog_agent.worker.speed import measured_speed
+from fog_agent.worker.store import JobStore
+from fog_agent.worker.tickets import NO_TASK, Tickets
 from fog_common.bus.base import Connected, Denied, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, OpError, TooLarge
+from fog_common.files.folder import FileFolder
 from fog_common.program.logs import log_to_stderr
 from fog_common.runtime.effects import Compute, Persist, Withdraw
+from fog_common.runtime.requests import Offering, Requested, Respond
 from fog_common.transfer.endpoint import PublishFrame
-from fog_common.wire import topics
 from fog_common.wire.messages import DesiredJob
-from fog_learning.backend.base import Backend
+from fog_learning.inference.messages import InferReply, InferRequest
 
 log = logging.getLogger(__name__)
 
 MEMORY_S: Final = 1.0
 """Seconds between two reads of the resident memory: reports of short rounds are frequent, and the read is their most expensive part."""
-
-
-# -- events beside those of the bus, frames of the daemon, and ends of Saves ------------------
-
-
-class OpDone(Struct, frozen=True):
-    """An op ended. seconds: its duration."""
-
-    compute: Compute
-    outputs: dict[str, Any]
-    numbers: dict[str, float]
-    seconds: float
-
-
-class OpFailed(Struct, frozen=True):
-    """An op raised an error. why: its text."""
-
-    compute: Compute
-    why: str
 
 
 class DaemonGone(Struct, frozen=True):
@@ -93,7 +75,9 @@ class Worker:
         """Held by the thread that works on the core."""
         self._wakes_at = 0.0
         """Time until which the main thread sleeps."""
-        self._ops = OpQueue()
+        self._ops: dict[bool, OpQueue] = {}
+        """By Compute.aside; each has a thread."""
+        self._tickets = Tickets()
         self._memory = (0.0, -inf)
         """(resident bytes, time of the read)."""
         self._bus: MqttBus | None = None
@@ -122,6 +106,7 @@ class Worker:
                 if isinstance(item, Stop):
                     self.core.on_stop(time.monotonic())
                     self._perform()
+                self._tickets.refuse_all()
             self._end()
         return 0
 
@@ -137,17 +122,34 @@ class Worker:
     def handle(self, item: Any) -> None:
         """Pass an item (None: only time has passed) to the core, then perform its effects. For any thread; an error ends the worker."""
         with self._turn:
+            if not self._ended.is_set():
+                self._guarded(item)
+
+    def ask(self, request: InferRequest, on_reply: Callable[[InferReply], None]) -> None:
+        """See fog_agent.http.inference."""
+        with self._turn:
             if self._ended.is_set():
-                return
-            try:
-                self._step(item)
-            except Exception as error:
-                self._ended.set()
-                self._inbox.put(error)
+                on_reply(NO_TASK)
+            else:
+                self._guarded(Requested(self._tickets.issue(on_reply), request))
+
+    @property
+    def offering(self) -> Offering:
+        return Offering() if self.core.host is None else self.core.host.offering
+
+    def _guarded(self, item: Any) -> None:
+        try:
+            self._step(item)
+        except Exception as error:
+            self._ended.set()
+            self._inbox.put(error)
+            self._tickets.refuse_all()
 
     def _step(self, item: Any) -> None:
         now, core = time.monotonic(), self.core
         match item:
+            case Requested(ticket, message):
+                core.on_request(now, ticket, message)
             case Received() | Connected() | Denied() | Disconnected():
                 core.on_bus(now, item)
             case Assign(desired):
@@ -172,7 +174,8 @@ class Worker:
             self._inbox.put(None)
 
     def _end(self) -> None:
-        self._ops.close()
+        for ops in self._ops.values():
+            ops.close()
         if self._disk is not None:
             self._disk.close()
         if self._bus is not None:
@@ -190,9 +193,11 @@ class Worker:
                             self._connection.queue(topic, payload)
                         published = True
                     case Compute():
-                        self._ops.put(effect)
+                        self._queue_of(effect.aside).put(effect)
+                    case Respond():
+                        self._tickets.redeem(effect)
                     case Withdraw(serial):
-                        if (unbegun := self._ops.withdraw(serial)) is not None:
+                        for unbegun in filter(None, (ops.withdraw(serial) for ops in self._ops.values())):
                             self.core.on_withdrawn(unbegun)
                     case Persist():
                         assert self._disk is not None
@@ -248,30 +253,13 @@ class Worker:
         backend = first_backend(setup, job, desired)
         if problems := backend.preflight():
             return problems
-        self._prepared = Prepared(job, backend, disk=self._store, shelf=self._store.load(), speed=self._speed_of(backend))
+        self._prepared = Prepared(job, backend, disk=self._store, shelf=self._store.load(), speed=measured_speed(setup, backend, self._store.folder))
         return self._prepared
 
-    def _speed_of(self, backend: Backend) -> dict[str, float]:
-        """Gauges for placement: the standard op, slowed by `duty` and the CPU quota, a message and a Save; {} if the backend measures nothing."""
-        whole, quota = backend.speed(), probes.cpu_quota()
-        if whole is None:
-            return {}
-        setup = self._setup
-        connect = partial(MqttBus, setup.broker, f"{setup.node}-{setup.job}-rally")
-        speed = replace(
-            whole.slowed(setup.duty * min(1.0, quota or 1.0)),
-            message_s=message_seconds(connect, topics.rally(setup.fleet, setup.site, setup.node, setup.job)),
-            save_s=save_seconds(self._store.folder),
-        )
-        with contextlib.suppress(OSError):
-            probes.save_speed(Path(self._setup.state_dir), speed)
-        return speed.gauges()
-
     def _connect(self, filters: tuple[str, ...]) -> None:
-        """Start the threads of ops and Saves, and the connection to the broker, for the new host."""
+        """Start the thread of Saves, and the connection to the broker, for the new host."""
         setup, host = self._setup, self.core.host
         assert host is not None
-        threading.Thread(target=self._run_ops, name="ops", daemon=True).start()
         self._disk = DiskThread(self._store, host.refs.blobs.get, self.handle)
         self._disk.start()
         self._bus = MqttBus(setup.broker, f"{setup.node}-{setup.job}-{setup.incarnation}", self.handle)
@@ -312,22 +300,31 @@ class Worker:
                 return
             self._inbox.put(frame)
 
-    def _run_ops(self) -> None:
+    def _queue_of(self, aside: bool) -> OpQueue:
+        if aside not in self._ops:
+            self._ops[aside] = OpQueue()
+            threading.Thread(target=self._run_ops, args=(self._ops[aside],), name="aside" if aside else "ops", daemon=True).start()
+        return self._ops[aside]
+
+    def _run_ops(self, ops: OpQueue) -> None:
+        files = FileFolder.under(Path(self._setup.state_dir))
+        while (compute := ops.get()) is not None:
+            self.handle(self._run_op(compute, files))
+
+    def _run_op(self, compute: Compute, files: FileFolder) -> OpDone | OpFailed:
         host, prepared = self.core.host, self._prepared
         assert host is not None and prepared is not None
-        while (compute := self._ops.get()) is not None:
-            clock = time.thread_time if self._setup.shares_machine else time.perf_counter
-            began = clock()
-            try:
-                outputs, numbers = hosting.run(host, prepared.job, prepared.backend, compute)
-            except OpError as error:
-                log.exception("op failed op=%s task=%s", compute.op, compute.task)
-                self.handle(OpFailed(compute, str(error)))
-            else:
-                busy, duty = clock() - began, self._setup.duty
-                if duty < 1.0:
-                    self._ended.wait(busy * (1.0 / duty - 1.0))
-                self.handle(OpDone(compute, outputs, numbers, busy / duty))
+        clock = time.thread_time if self._setup.shares_machine else time.perf_counter
+        began = clock()
+        try:
+            outputs, numbers = hosting.run(host, prepared.job, prepared.backend, compute, files)
+        except OpError as error:
+            log.exception("op failed op=%s task=%s", compute.op, compute.task)
+            return OpFailed(compute, str(error))
+        busy, duty = clock() - began, self._setup.duty
+        if duty < 1.0:
+            self._ended.wait(busy * (1.0 / duty - 1.0))
+        return OpDone(compute, outputs, numbers, busy / duty)
 
 
 def _log(note: Note) -> None:

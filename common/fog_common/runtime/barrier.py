@@ -18,8 +18,10 @@ import msgspec
 from fog_common.errors import OpError
 from fog_common.runtime.effects import Compute, Persist, Tidings, Withdraw
 from fog_common.runtime.hosted import Hosted
-from fog_common.runtime.machine import Cancel, Cast, Close, Command, Finish, Handle, Measure, Ref, Rewind, Run, Save, Send, WakeAt
+from fog_common.runtime.machine import Cancel, Cast, Close, Command, Finish, Handle, Measure, Ref, Rewind, Run, RunOn, Save, Send, WakeAt
 from fog_common.runtime.outbound import Outbound
+from fog_common.runtime.reception import Reception
+from fog_common.runtime.requests import Offering, Respond
 from fog_common.runtime.saves import Record
 from fog_common.runtime.task import OpenTask
 from fog_common.runtime.walk import map_refs
@@ -28,7 +30,8 @@ from fog_common.wire.text import printable
 
 
 class Barrier:
-    def __init__(self, hosted: Hosted, outbound: Outbound) -> None:
+    def __init__(self, hosted: Hosted, outbound: Outbound, reception: Reception) -> None:
+        self._reception = reception
         self._hosted = hosted
         self._outbound = outbound
 
@@ -47,8 +50,12 @@ class Barrier:
                 case Run():
                     serial = hosted.next_compute()
                     compute = Compute(serial, task.peer.task, task.epoch, command.tag, command.op, command.refs, command.numbers, command.into)
+                    if isinstance(command, RunOn):
+                        compute = msgspec.structs.replace(compute, argument=command.argument, aside=command.aside)
                     task.computing[serial] = compute
                     hosted.emit(compute)
+                case Respond() | Offering():
+                    self._reception.perform(command)
                 case Cancel(tag):
                     stale = [serial for serial, compute in task.computing.items() if compute.tag == tag and serial not in task.cancelled]
                     task.cancelled.update(stale)

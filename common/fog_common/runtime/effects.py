@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import Meta, Struct
 
 from fog_common.errors import WireError
 from fog_common.runtime.machine import Blob, Handle, Numbers, Ref, RoundRecord, Tag
+from fog_common.runtime.requests import Respond
 from fog_common.runtime.saves import Record, check_names
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire.types import FEW, Label, Task, Text, Word
@@ -33,6 +34,9 @@ class Compute(Struct, frozen=True):
     refs: dict[str, Ref]
     numbers: dict[str, float | int | str]
     into: dict[str, Handle]
+    argument: Any = None
+    aside: bool = False
+    """Both as in RunOn."""
 
 
 class Withdraw(Struct, frozen=True):
@@ -69,7 +73,7 @@ class Raised(Struct, frozen=True):
     error: Exception
 
 
-Effect = PublishFrame | Compute | Withdraw | Persist | Listen | Changed | Raised
+Effect = PublishFrame | Compute | Withdraw | Persist | Listen | Changed | Raised | Respond
 
 
 # -- letters between hosts -----------------------------------------------------------------

@@ -8,6 +8,7 @@ A shell (the live worker, the simulator) calls the handlers with `now` (its own 
 - `Withdraw(serial)`: do not run that op if it has not begun, then `on_withdrawn`;
 - `Persist(record)`: write the record and its blobs durably, keep the labels of `shelf.kept`, then `on_persisted`, or `on_unfit`;
 - `Listen(casts)`: subscribe to the casts to these roles by these nodes, and no others;
+- `Respond(ticket, message)`: the end of an `on_request`;
 - `Raised(where, error)`: log the error of this program;
 - `Changed(urgent)`: the worker's report changed (see `task_states`).
 
@@ -23,19 +24,22 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from fog_common.runtime import computes
 from fog_common.runtime.barrier import Barrier
 from fog_common.runtime.effects import Compute, Effect, Persist, Raised
-from fog_common.runtime.faults import Faults
 from fog_common.runtime.gate import MayMove, RowGate
 from fog_common.runtime.hosted import Hosted
 from fog_common.runtime.inbound import Inbound
-from fog_common.runtime.machine import Blob, Failed, Machine, Numbers, Peer, Ran, Ref, Woke
+from fog_common.runtime.machine import Blob, Failed, Machine, Numbers, Peer, Woke
 from fog_common.runtime.mail import Mail
 from fog_common.runtime.outbound import Outbound
 from fog_common.runtime.placing import Placer
+from fog_common.runtime.reception import Reception
 from fog_common.runtime.refs import Refs
+from fog_common.runtime.requests import Offering
 from fog_common.runtime.saves import Program, Record
 from fog_common.runtime.shelf import Shelf
+from fog_common.runtime.states import task_states
 from fog_common.runtime.stepping import Stepping
 from fog_common.runtime.sweep import sweep
 from fog_common.runtime.table import Table
@@ -79,7 +83,8 @@ class Host:
         self.stimuli = self._hosted.stimuli
         endpoint.address_of = self._hosted.address_of
         self._outbound = Outbound(self._hosted)
-        self._barrier = Barrier(self._hosted, self._outbound)
+        self._reception = Reception(self._hosted)
+        self._barrier = Barrier(self._hosted, self._outbound, self._reception)
         self._placing = Placer(self._hosted, self._outbound, self._barrier)
         self._inbound = Inbound(self._hosted, self._barrier, self._placing)
         self._stepping = Stepping(self._hosted, self._barrier)
@@ -92,13 +97,29 @@ class Host:
         if view <= hosted.table.view:
             if view == hosted.table.view and desired.history_seen != hosted.history_seen:
                 self.on_history_seen(desired.history_seen)
+            if view == hosted.table.view and self._reception.deploy(desired.deployment):
+                self._pump(now)
             return
         hosted.stimuli.note(now, "placement", "", view)
+        if self._reception.dismiss(desired.placement):
+            self._pump(now)
         self._placing.place(now, desired)
+        self._reception.settle()
+        self._reception.deploy(desired.deployment)
         self._inbound.unpark(now)
         self.endpoint.renewed(now)
         hosted.change(urgent=True)
         self._pump(now)
+
+    def on_request(self, now: float, ticket: int, message: Any) -> None:
+        """A request of this node to its task that serves. ticket: new for each."""
+        self._reception.request(ticket, message)
+        self._pump(now)
+
+    def on_stop(self, now: float) -> None:
+        """The worker is about to end: a task that serves replies to the requests that it has."""
+        if self._reception.dismiss():
+            self._pump(now)
 
     def on_history_seen(self, seen: int) -> None:
         """The coordinator has the rounds up to `seen` durably; reports continue with the next ones."""
@@ -116,19 +137,13 @@ class Host:
 
     def on_ran(self, now: float, compute: Compute, outputs: dict[str, Any], numbers: Numbers, seconds: float = 0.0) -> None:
         """The op is done. outputs: its values by name. seconds: its duration."""
-        task = self._hosted.tasks.get(compute.task)
-        refs: dict[str, Ref] = {}
-        if task is not None and task.epoch == compute.epoch:
-            for name, value in outputs.items():
-                handle = compute.into.get(name) or self.refs.invent()
-                if name not in compute.into:
-                    self.refs.store(compute.task, handle, value)
-                refs[name] = handle
-        self._end_op(now, compute, Ran(compute.tag, refs, numbers, seconds))
+        computes.end(self._hosted, compute, computes.ran(self._hosted, compute, outputs, numbers, seconds))
+        self._pump(now)
 
     def on_failed(self, now: float, compute: Compute, why: str) -> None:
         """The op ended with an error."""
-        self._end_op(now, compute, Failed(compute.tag, printable(why)))
+        computes.end(self._hosted, compute, Failed(compute.tag, printable(why)))
+        self._pump(now)
 
     def on_withdrawn(self, compute: Compute) -> None:
         """The op had not begun, and will not run."""
@@ -223,31 +238,7 @@ class Host:
 
     def task_states(self, now: float) -> tuple[TaskState, ...]:
         """States of all tasks of this host, and of earlier tasks whose Saves are still on this disk."""
-        hosted, states = self._hosted, []
-        for name, task in hosted.tasks.items():
-            at = task.job_now(now)
-            history, more = hosted.history(task) if name == hosted.table.root else ((), False)
-            states.append(
-                TaskState(
-                    task=name,
-                    since=task.peer.since,
-                    labels=self.shelf.labels(name),
-                    round=task.machine.progress(),
-                    waiting=None if task.finished else task.machine.waiting(at),
-                    now=at,
-                    history=history,
-                    finished=task.finished and not more,
-                    why=task.why,
-                    note="" if task.finished else task.machine.note(),
-                    busy=bool(task.computing or task.saving or task.held or task.result) or hosted.mail.under_way(name),
-                    fault=hosted.faults[name].worst if name in hosted.faults else None,
-                    refusers=hosted.copies.refusers(name),
-                )
-            )
-        running = {state.task for state in states}
-        for name in sorted(self.shelf.own() - running):  # earlier tasks, whose Saves the coordinator may need
-            states.append(TaskState(task=name, since=0, labels=self.shelf.labels(name)))
-        return tuple(states)
+        return task_states(self._hosted, now)
 
     def rounds(self) -> dict[str, int]:
         """Task -> the round that its machine is in."""
@@ -306,7 +297,11 @@ class Host:
 
     @property
     def counters(self) -> dict[str, float]:
-        return self._hosted.counters
+        return self._reception.counters
+
+    @property
+    def offering(self) -> Offering:
+        return self._reception.offering
 
     @property
     def measured(self) -> dict[str, float]:
@@ -346,6 +341,7 @@ class Host:
             sent_and_saving |= task.saves_begun > saves and not task.held  # values that have left are not kept until the disk is done
             if task.back is not None:
                 self._placing.go_back(now, task)
+        self._reception.settle()
         if sent_and_saving or self.refs.grown:
             sweep(hosted)
 
@@ -372,23 +368,3 @@ class Host:
                     elif reason not in OUTDATED:
                         self._barrier.refused(now, key, node, reason)
         return retry
-
-    def _end_op(self, now: float, compute: Compute, event: Ran | Failed) -> None:
-        self.refs.spend(compute.refs.values())
-        task = self._hosted.tasks.get(compute.task)
-        if task is not None and task.epoch == compute.epoch and task.computing.pop(compute.serial, None) is not None:
-            if compute.serial in task.cancelled:
-                task.cancelled.discard(compute.serial)
-            else:
-                self._count(compute, task.machine.progress(), event)
-                self._hosted.post(compute.task, event)
-        self._pump(now)
-
-    def _count(self, compute: Compute, round_: int, event: Ran | Failed) -> None:
-        """Note the end of an op in this round of its task."""
-        faults = self._hosted.faults.setdefault(compute.task, Faults())
-        if isinstance(event, Ran):
-            faults.ran(compute.op, round_)
-        else:
-            faults.failed(compute.op, round_, event.why)
-            self._hosted.change(urgent=True)

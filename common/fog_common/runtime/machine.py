@@ -22,13 +22,15 @@ and simulated. Contract of the host (fog_common.runtime.host):
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Annotated, Any, Final, Literal, Self
 
 from msgspec import Meta, Struct
 
 from fog_common.facts import NodeLink
+from fog_common.runtime.requests import Deployed, Dismissed, Offering, Requested, Respond
+from fog_common.runtime.slots import Slots
 from fog_common.telemetry.metrics import Reason
+from fog_common.wire.serving import ServingState
 from fog_common.wire.types import (
     FEW,
     MANY,
@@ -39,7 +41,6 @@ from fog_common.wire.types import (
     Integer,
     Label,
     Names,
-    SlotNumber,
     Text,
     Whole,
     Word,
@@ -66,50 +67,6 @@ class Handle(Struct, frozen=True, tag="handle", array_like=True, gc=False):
 
 
 Ref = Blob | Handle
-
-
-class Slots(Struct, frozen=True, array_like=True):
-    """A set of roster slots (data owners) as a sorted tuple. Updates carry it so that no data is counted twice."""
-
-    members: Annotated[tuple[SlotNumber, ...], Meta(max_length=10_000)] = ()
-
-    @classmethod
-    def of(cls, *slots: int) -> Slots:
-        return cls(tuple(sorted(set(slots))))
-
-    def __or__(self, other: Slots) -> Slots:
-        return Slots(tuple(sorted({*self.members, *other.members})))
-
-    def __and__(self, other: Slots) -> Slots:
-        mine = set(self.members)
-        return Slots(tuple(slot for slot in other.members if slot in mine))
-
-    def __bool__(self) -> bool:
-        return bool(self.members)
-
-    def __len__(self) -> int:
-        return len(self.members)
-
-    def __iter__(self) -> Iterator[int]:
-        return iter(self.members)
-
-    def __contains__(self, slot: object) -> bool:
-        return slot in self.members
-
-    def bits(self) -> bytes:
-        """The set as one bit a slot, the lowest first."""
-        number = sum(1 << slot for slot in self.members)
-        return number.to_bytes((number.bit_length() + 7) // 8, "little")
-
-    @staticmethod
-    def in_bits(slot: int, bits: bytes) -> bool:
-        """Whether `bits` names the slot; their length costs nothing, as they may come from another node."""
-        return slot // 8 < len(bits) and bool(bits[slot // 8] >> slot % 8 & 1)
-
-    @classmethod
-    def from_bits(cls, bits: bytes) -> Slots:
-        """The reverse of `bits`."""
-        return cls(tuple(slot for slot in range(8 * len(bits)) if cls.in_bits(slot, bits)))
 
 
 # -- the tasks of a job --------------------------------------------------------------------
@@ -182,6 +139,8 @@ class Ran(Struct, frozen=True, tag="Ran"):
     numbers: Numbers = {}
     seconds: Amount = 0.0
     """For which the op kept this node busy."""
+    result: Any = None
+    """Of a RunOn."""
 
 
 class Failed(Struct, frozen=True, tag="Failed"):
@@ -219,7 +178,7 @@ class Rewound(Struct, frozen=True, tag="Rewound"):
     """That of the Rewind, which the state does not know; '' after a crash or a move."""
 
 
-Event = Started | Delivered | Ran | Failed | Woke | Joined | Left | Rewound
+Event = Started | Delivered | Ran | Failed | Woke | Joined | Left | Rewound | Deployed | Requested | Dismissed
 
 # -- commands ------------------------------------------------------------------------------
 
@@ -266,6 +225,14 @@ class Run(Struct, frozen=True, tag="Run"):
     tag: Tag
     numbers: OpNumbers = {}
     into: dict[Word, Handle] = {}
+
+
+class RunOn(Run, frozen=True, tag="RunOn"):
+    """A Run with a message as its input `argument`; its output `result` comes back in Ran (ADR 32). It must not stand behind a Save."""
+
+    argument: Any = None
+    aside: bool = False
+    """It runs in order with others of this kind, and at the same time as the ordinary ops."""
 
 
 class Cancel(Struct, frozen=True, tag="Cancel"):
@@ -326,7 +293,7 @@ class Finish(Struct, frozen=True, tag="Finish"):
     why: Text = ""
 
 
-Command = Send | Cast | Run | Cancel | WakeAt | Save | Rewind | Close | Measure | Finish
+Command = Send | Cast | Run | Cancel | WakeAt | Save | Rewind | Close | Measure | Finish | Respond | Offering
 
 # -- for a person --------------------------------------------------------------------------
 
@@ -392,6 +359,14 @@ class Machine(Struct, kw_only=True):
 
     def figures(self) -> Numbers:
         """Root task only: numbers of the newest closed round; {} before the first. Pure."""
+        return {}
+
+    def serving(self) -> ServingState | None:
+        """None unless the task serves; only then it gets the events of fog_common.runtime.requests. Pure."""
+        return None
+
+    def counted(self) -> dict[str, float]:
+        """A task that serves: its counters for the metrics, which only grow. Pure."""
         return {}
 
     def progress(self) -> int:

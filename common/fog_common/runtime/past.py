@@ -11,7 +11,8 @@ from typing import Final
 
 import msgspec
 
-from fog_common.runtime.machine import Delivered, Event, Machine
+from fog_common.runtime.machine import Delivered, Event, Machine, Ran
+from fog_common.runtime.requests import Requested
 from fog_common.runtime.saves import decoder_of
 
 LEAST: Final = 2
@@ -37,8 +38,10 @@ class Past:
     def took(self, machine: Machine, event: Event, now: float) -> None:
         """The machine has made a step without an error. now: job time of the step."""
         self._events.append((event, now))
-        if isinstance(event, Delivered):
+        if isinstance(event, (Delivered, Requested)):
             self._room -= len(_encoder.encode(event.message))
+        elif isinstance(event, Ran) and event.result is not None:
+            self._room -= len(_encoder.encode(event.result))
         if len(self._events) >= self._most or self._room < 0:
             self._copy(machine)
 

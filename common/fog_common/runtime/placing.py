@@ -57,7 +57,7 @@ class Placer:
         self._give_up(gone)
         self._shut(old)
         for name, task in list(hosted.tasks.items()):
-            if not hosted.table.mine(name) and not hosted.table.is_silent(task.peer):
+            if not hosted.table.stays(task.peer):
                 hosted.drop(name)
         hosted.fetches.forget_others(hosted.table)
         self._outbound.withhold(now)

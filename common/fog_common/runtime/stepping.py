@@ -1,7 +1,7 @@
 """Steps of machines, and what becomes of one that raises an error.
 
 The machine goes back to its state before the step (fog_common.runtime.past). Then a message is dropped, and counts against the node that sent
-it; an op counts as failed; any other event ends the task with the reason.
+it; a local request is refused; an op counts as failed; any other event ends the task with the reason.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from fog_common.runtime.barrier import Barrier
 from fog_common.runtime.effects import Raised
 from fog_common.runtime.hosted import Hosted
 from fog_common.runtime.machine import Delivered, Event, Failed, Finish, Ran
+from fog_common.runtime.requests import Requested, Respond
 from fog_common.runtime.task import OpenTask
 from fog_common.wire.text import printable
 
@@ -53,6 +54,8 @@ class Stepping:
         match event:
             case Delivered(sender):
                 self._blame(sender, task.peer.task, why)
+            case Requested(ticket):
+                self._barrier.perform(now, task, [Respond(ticket, None)])
             case Ran(tag):
                 hosted.queue.appendleft((task.peer.task, task.epoch, Failed(tag, f"its result cannot be used: {why}")))
             case _:

@@ -14,14 +14,19 @@ _NONE: Final[deque[Any]] = deque(maxlen=0)
 class Stimuli:
     def __init__(self) -> None:
         self._log: deque[tuple[float, str, str, Any]] = deque(maxlen=KEPT)
+        self._detailed = True
 
     def switch_off(self) -> None:
         """Remember nothing."""
         self._log = _NONE
 
+    def without_details(self) -> None:
+        """Remember only the kind of each stimulus: events of a task that serves hold inputs."""
+        self._detailed = False
+
     def note(self, now: float, kind: str, task: str, detail: Any = "") -> None:
         """Remember a stimulus. task: '' if it concerns all tasks. detail: turned into text only by story()."""
-        self._log.append((now, kind, task, detail))
+        self._log.append((now, kind, task, detail if self._detailed else ""))
 
     def story(self, task: str = "") -> Iterator[str]:
         """Lines `time kind task detail`, oldest first, of the stimuli that concern the task; '': of all."""

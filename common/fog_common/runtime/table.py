@@ -72,6 +72,10 @@ class Table:
         peer = self.peers.get(task.task)
         return peer is not None and not peer.live and (peer.node, peer.since) == (self._me.node, task.since)
 
+    def stays(self, task: Peer) -> bool:
+        """Whether a task that runs here goes on under this table."""
+        return self.mine(task.task) or self.is_silent(task)
+
     def of_role(self, role: str) -> list[str]:
         """Tasks of that role on this node."""
         return [peer.task for peer in self._here if peer.role == role]

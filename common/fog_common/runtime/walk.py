@@ -11,7 +11,8 @@ import msgspec
 from msgspec import Struct
 
 from fog_common.facts import NodeLink
-from fog_common.runtime.machine import Blob, Handle, Peer, Ref, RoundRecord, Slots, Waiting
+from fog_common.runtime.machine import Blob, Handle, Peer, Ref, RoundRecord, Waiting
+from fog_common.runtime.slots import Slots
 
 T = TypeVar("T")
 

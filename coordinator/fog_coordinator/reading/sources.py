@@ -6,7 +6,7 @@ The root of the job tells the numbers: one that cannot be counts as unknown, and
 from __future__ import annotations
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import Slots
+from fog_common.runtime.slots import Slots
 from fog_common.wire.api.jobs import SourceShown
 from fog_coordinator.reading.headline import headline
 from fog_coordinator.state.book import Entry

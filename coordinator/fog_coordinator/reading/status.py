@@ -8,7 +8,7 @@ from itertools import islice
 import msgspec
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import Slots
+from fog_common.runtime.slots import Slots
 from fog_common.wire.api.jobs import Figure, JobStatus, JobSummary, RoundShown, SentBytes, TaskShown, WaitShown
 from fog_common.wire.api.plans import StepBytes
 from fog_common.wire.api.states import ENDED, FAILED, PAUSED, PLACED, QUEUED, RUNNING, WAITING

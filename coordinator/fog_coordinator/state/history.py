@@ -9,7 +9,8 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
-from fog_common.runtime.machine import RoundRecord, Slots
+from fog_common.runtime.machine import RoundRecord
+from fog_common.runtime.slots import Slots
 from fog_common.wire.types import Finite, Whole
 from fog_coordinator.state.effects import Row
 from fog_coordinator.state.troubles import cut

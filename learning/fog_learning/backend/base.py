@@ -5,7 +5,7 @@ A machine names refs and numbers; the host hands their values to a Backend and s
     outputs, numbers = backend.run("train", task, {"weights": …}, {"round": 3, "steps": 20, "slot": 1})
 
 Values are opaque above the backend. An op leaves its inputs unchanged, unless the docstring of its function says `in place`.
-Ops run one at a time per backend. This module imports no torch.
+Ops run one at a time per backend, apart from those of a RunOn with `aside`. This module imports no torch.
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ OpResult = tuple[dict[str, Any], dict[str, float]]
 BACKENDS: Final = {
     "torch": ("fog_learning.backend.torch", "TorchBackend"),
     "plain": ("fog_learning.backend.plain", "PlainBackend"),
+    "onnx": ("fog_learning.backend.onnx", "OnnxBackend"),
+    "standin_sessions": ("fog_learning.backend.standin_sessions", "StandinSessions"),
     "standin": ("fog_learning.backend.standin", "StandinBackend"),
     "shares": ("fog_learning.backend.shares", "SharesBackend"),
 }

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
 
-from fog_common.runtime.machine import Slots
+from fog_common.runtime.slots import Slots
 from fog_learning.clusters.messages import Child
 from fog_learning.clusters.places import Places
 

@@ -15,7 +15,8 @@ from typing import Annotated
 from msgspec import Meta, Struct, field
 
 from fog_common.facts import NodeLink
-from fog_common.runtime.machine import Fading, Numbers, Peer, Ref, Slots
+from fog_common.runtime.machine import Fading, Numbers, Peer, Ref
+from fog_common.runtime.slots import Slots
 from fog_common.wire.types import MANY, Amount, AnyFloat, Finite, Names, Round, SlotNumber, Text, Whole, Wholes, Word
 from fog_learning.clusters.graphs import Kind
 from fog_learning.clusters.mixing import Epoch

@@ -87,3 +87,7 @@ class InferRefusal(Struct, frozen=True, tag="InferRefusal", gc=False):
 
 InferReply = InferAnswer | InferRefusal
 MESSAGES: Final = (InferRequest, InferAnswer, InferRefusal)
+
+
+def tensor_bytes(tensors: InferTensors) -> int:
+    return sum(len(tensor.data) for tensor in tensors)

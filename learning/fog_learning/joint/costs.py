@@ -15,7 +15,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import RoundRecord, Slots
+from fog_common.runtime.machine import RoundRecord
+from fog_common.runtime.slots import Slots
 from fog_learning.costs.demands import BACKWARD, STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, activations, value_bytes, worker_bytes
 from fog_learning.costs.traffic import Count, row_bytes, target_bytes
 from fog_learning.job.sections import JobFile

@@ -53,12 +53,12 @@ from fog_common.runtime.machine import (
     Run,
     Save,
     Send,
-    Slots,
     Started,
     Tag,
     Waiting,
     Woke,
 )
+from fog_common.runtime.slots import Slots
 from fog_learning.joint.member import GRAPH, OPT, WEIGHTS
 from fog_learning.joint.messages import AtLabel, Backward, Begin, Forward, MeanBranch, Parameters, StepTrouble
 from fog_learning.joint.rollcall import RollCall

@@ -16,7 +16,7 @@ from fog_common.wire.consent import Statistic
 Arguments = Mapping[str, float | int | str]
 """Numbers and names that a machine gives to a Run."""
 
-Engine = Literal["plain", "torch"]
+Engine = Literal["plain", "torch", "onnx"]
 """The library that computes an op, by the name of its backend. plain: numpy alone."""
 
 TOUCH_FLOPS: Final = 8.0
@@ -94,7 +94,7 @@ class Op(Struct, frozen=True, kw_only=True):
     family: str
     """Label `op` of the metrics."""
     engine: Engine = "torch"
-    """plain: the function takes an ArrayBackend and Arrays, in any worker; torch: a TensorBackend and Weights."""
+    """plain: the function takes an ArrayBackend and Arrays, in any worker; torch: a TensorBackend and Weights; onnx: a SessionBackend."""
     flops: Callable[[Work, Arguments], float] = touch
     """FLOPs of one run."""
     steps: Callable[[Arguments], float] = no_step
@@ -104,6 +104,8 @@ class Op(Struct, frozen=True, kw_only=True):
     copy of the backend whose batches have two rows; '' for none."""
     rows: bool = False
     """It decides where rows go. Its input `may_move` is a function (slot of the owner, slot of the receiver) -> whether all consent."""
+    files: bool = False
+    """Its input `files` is the node's FileStore."""
     tells: Statistic | None = None
     """What its numbers are; on a node that withholds this, the machine gets none of them."""
     result: str = ""

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from fog_common.errors import OpError
-from fog_common.runtime.machine import Slots
+from fog_common.runtime.slots import Slots
 from fog_learning.backend.base import OpResult
 from fog_learning.backend.rows import Takeable
 from fog_learning.backend.tensors import TensorBackend

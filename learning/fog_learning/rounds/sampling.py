@@ -10,7 +10,8 @@ from collections.abc import Iterable
 
 from msgspec import Struct, field
 
-from fog_common.runtime.machine import Peer, Slots
+from fog_common.runtime.machine import Peer
+from fog_common.runtime.slots import Slots
 from fog_learning.job.participation import SAMPLING_RULES, Participation, lot
 from fog_learning.job.sections import JobFile
 

@@ -23,12 +23,12 @@ from fog_common.runtime.machine import (
     Ref,
     Run,
     Send,
-    Slots,
     Started,
     Waiting,
     WakeAt,
     Woke,
 )
+from fog_common.runtime.slots import Slots
 from fog_learning.sharing.messages import GivenRows, SharedSet, slots_of_set
 
 PATIENCE_S: Final = 10.0

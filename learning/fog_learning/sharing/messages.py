@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from fog_common.runtime.gate import MayMove
-from fog_common.runtime.machine import PassedRows, Ref, RowMessage, Slots
+from fog_common.runtime.machine import PassedRows, Ref, RowMessage
+from fog_common.runtime.slots import Slots
 from fog_common.wire.types import SlotNumber, Whole
 
 

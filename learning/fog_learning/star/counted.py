@@ -7,7 +7,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_common.runtime.machine import Numbers, Ref, Slots
+from fog_common.runtime.machine import Numbers, Ref
+from fog_common.runtime.slots import Slots
 from fog_learning.movement.figures import FLOW, flows_of, largest
 from fog_learning.rounds.rating import credible
 

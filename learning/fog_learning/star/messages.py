@@ -8,7 +8,8 @@ from typing import Annotated
 
 from msgspec import Meta, Struct, field
 
-from fog_common.runtime.machine import WHOLE, Fading, Numbers, Ref, Slots
+from fog_common.runtime.machine import WHOLE, Fading, Numbers, Ref
+from fog_common.runtime.slots import Slots
 from fog_common.wire.types import MANY, Round, SlotNumber, Text, Whole, Word
 from fog_learning.movement.messages import Lost, Portions
 

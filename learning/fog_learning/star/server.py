@@ -27,12 +27,12 @@ from fog_common.runtime.machine import (
     Run,
     Save,
     Send,
-    Slots,
     Started,
     Waiting,
     WakeAt,
     Woke,
 )
+from fog_common.runtime.slots import Slots
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.sections import Stragglers
 from fog_learning.movement.eras import Eras

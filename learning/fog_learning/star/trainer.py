@@ -22,10 +22,10 @@ from fog_common.runtime.machine import (
     Run,
     Save,
     Send,
-    Slots,
     Started,
     Waiting,
 )
+from fog_common.runtime.slots import Slots
 from fog_learning.movement.stock import Stock
 from fog_learning.sharing.sharer import SampleSharer
 from fog_learning.star.messages import Branch, NoUpdate, RoundCall, Update

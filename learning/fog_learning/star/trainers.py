@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-from fog_common.runtime.machine import Cast, Command, Peer, Send, Slots
+from fog_common.runtime.machine import Cast, Command, Peer, Send
+from fog_common.runtime.slots import Slots
 from fog_learning.rounds.sampling import ClientSampler
 from fog_learning.star.messages import RoundCall
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from fog_common.errors import OpError
-from fog_common.runtime.machine import Slots
+from fog_common.runtime.slots import Slots
 from fog_common.wire.consent import RowPolicies, Sharer, row_refusal
 from fog_learning.backend.standin import Value
 from fog_learning.job.sections import JobFile

@@ -37,7 +37,7 @@ TIERS: Final[dict[str, int]] = {
 """`fog` as the name of a tier (thing, edge, fog, cloud) or as the first level of a topic, which equals a method's name by chance: file -> how often."""
 CHANCE: Final = {"learning/fog_learning/data/parts.py": 2, "learning/fog_learning/ops/__init__.py": 23}
 """`split` as the name of a stream of random numbers or a family of ops, which equals a method's name by chance: file -> how often."""
-ORDINARY: Final = {"front", "junction", "keeper", "peer", "segment", "server", "source", "trunk"}
+ORDINARY: Final = {"entry", "front", "junction", "keeper", "peer", "segment", "server", "source", "trunk"}
 """Roles whose names mean something else, too (a broker's server, the other end of a link, a part of a cut model): only the distinctive ones count."""
 KNOWN: Final[dict[tuple[str, str], int]] = {
     ("coordinator/fog_coordinator/reading/topology.py", "aggregator"): 1,
@@ -83,9 +83,10 @@ def words() -> dict[str, set[str]]:
 
 def said(text: str) -> list[str]:
     """The names of methods and roles in a text, each as often as it stands there as a word. `fog` is also the first word of the product's
-    programs, topics and metrics, and ops of other methods cut a model (`split_init`): these two count alone and in a dotted path to the method."""
-    found = re.findall(rf"(?<![A-Za-z0-9])(?:{'|'.join(words().keys() - {'fog', 'split'})})(?![A-Za-z0-9])", text)
-    return found + re.findall(r"^(?:fog|split)$|(?<=\bmethods\.)(?:fog|split)\b", text)
+    programs, topics and metrics, ops of other methods cut a model (`split_init`), and `serve` is a usual verb:
+    these count alone and in a dotted path to the method."""
+    found = re.findall(rf"(?<![A-Za-z0-9])(?:{'|'.join(words().keys() - {'fog', 'split', 'serve'})})(?![A-Za-z0-9])", text)
+    return found + re.findall(r"^(?:fog|split|serve)$|(?<=\bmethods\.)(?:fog|split|serve)\b", text)
 
 
 @cache

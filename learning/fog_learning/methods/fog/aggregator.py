@@ -18,11 +18,11 @@ from fog_common.runtime.machine import (
     Rewound,
     Save,
     Send,
-    Slots,
     Started,
     Waiting,
     Woke,
 )
+from fog_common.runtime.slots import Slots
 from fog_learning.clusters.cohort import Cohort
 from fog_learning.clusters.head import ClusterHead
 from fog_learning.clusters.member import ClusterMember

@@ -2,24 +2,8 @@
 
 from __future__ import annotations
 
-from fog_common.runtime.machine import (
-    Command,
-    Delivered,
-    Event,
-    Failed,
-    Measure,
-    Numbers,
-    Ran,
-    Ref,
-    Rewound,
-    Run,
-    Save,
-    Send,
-    Slots,
-    Started,
-    Waiting,
-    Woke,
-)
+from fog_common.runtime.machine import Command, Delivered, Event, Failed, Measure, Numbers, Ran, Ref, Rewound, Run, Save, Send, Started, Waiting, Woke
+from fog_common.runtime.slots import Slots
 from fog_learning.clusters.member import ClusterMember
 from fog_learning.clusters.messages import Call, Lacking, NoContribution
 from fog_learning.methods.fog.plan import Blocks, Plan

@@ -7,7 +7,8 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Fading, Numbers, Ref, Slots
+from fog_common.runtime.machine import Fading, Numbers, Ref
+from fog_common.runtime.slots import Slots
 from fog_common.wire.types import MANY, Names, Round, Text, Whole, Word
 from fog_learning.clusters.messages import Consensus
 from fog_learning.job.sections import Count, NotNegative

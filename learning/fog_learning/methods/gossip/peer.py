@@ -24,11 +24,11 @@ from fog_common.runtime.machine import (
     Run,
     Save,
     Send,
-    Slots,
     Started,
     Waiting,
     Woke,
 )
+from fog_common.runtime.slots import Slots
 from fog_learning.clusters.graphs import make_graph, metropolis, over_sites, without
 from fog_learning.clusters.mixing import Mixing, Share
 from fog_learning.methods.gossip.messages import AskModel, Cut, Halted, Here, Instance, Model, Plan, Report, Silent, Told

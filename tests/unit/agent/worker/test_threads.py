@@ -13,8 +13,10 @@ import pytest
 
 from fog_agent.worker import hosting
 from fog_agent.worker.frames import WorkerSetup
-from fog_agent.worker.threads import OpDone, Worker
+from fog_agent.worker.opqueue import OpDone
+from fog_agent.worker.threads import Worker
 from fog_common.bus.base import BrokerConfig, Denied
+from fog_common.files.store import MemoryFiles
 from fog_common.runtime.effects import Compute
 
 WAITS_S: Final = 0.05
@@ -28,16 +30,12 @@ def test_on_a_machine_of_several_agents_an_op_is_not_busy_while_it_waits(shares:
 
         def waits(*arguments: Any) -> tuple[dict[str, Any], dict[str, float]]:
             time.sleep(WAITS_S)
-            worker._ops.close()
             return {}, {}
 
         monkeypatch.setattr(hosting, "run", waits)
         worker.core = SimpleNamespace(host=worker)  # type: ignore[assignment]
         worker._prepared = SimpleNamespace(job=None, backend=None)  # type: ignore[assignment]
-        worker._ops.put(Compute(1, "trainer-0", 0, ("trained",), "train", {}, {}, {}))
-        monkeypatch.setattr(worker, "handle", worker._inbox.put)
-        worker._run_ops()
-        done = worker._inbox.get_nowait()
+        done = worker._run_op(Compute(1, "trainer-0", 0, ("trained",), "train", {}, {}, {}), MemoryFiles())
     assert isinstance(done, OpDone)
     assert (done.seconds < WAITS_S) == shares
 

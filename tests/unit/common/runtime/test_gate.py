@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from fog_common.runtime import gate
 from fog_common.runtime.gate import RowGate
-from fog_common.runtime.machine import Cast, Command, Send, Slots
+from fog_common.runtime.machine import Cast, Command, Send
+from fog_common.runtime.slots import Slots
 from fog_common.wire.consent import Circle, RowPolicy, RowTerms, Sharer, row_refusal
 from fog_common.wire.topics import Route
 from support.puppets import Asker, Passed, Puppets, Rows, gone, peer

@@ -188,7 +188,7 @@ def test_impossible_budgets_are_refused(budgets: dict[str, float]):
 # -- the machines --------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", sorted(METHODS))
+@pytest.mark.parametrize("name", [name for name, method in METHODS.items() if method.gives_model])
 def test_every_root_hands_in_its_newest_model_when_it_is_stopped(name: str):
     """Or says, before there is one, that there is none."""
     (finish,) = _blank(name).stop("stopped, it used 5 of 5 s", (), 5.0)

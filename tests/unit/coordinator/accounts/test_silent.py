@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fog_common.runtime.machine import RoundRecord, Slots
+from fog_common.runtime.machine import RoundRecord
+from fog_common.runtime.slots import Slots
 from fog_coordinator.state.history import History, times_named
 
 

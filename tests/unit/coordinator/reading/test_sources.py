@@ -8,7 +8,8 @@ import math
 import pytest
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Numbers, Slots
+from fog_common.runtime.machine import Numbers
+from fog_common.runtime.slots import Slots
 from fog_common.telemetry.exposition import render
 from fog_common.wire.api.jobs import SourceShown
 from fog_common.wire.api.verbs import ReadJob, ReadTop

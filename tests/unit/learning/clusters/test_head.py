@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from fog_common.runtime.machine import Blob, Failed, Handle, Peer, Run, Slots
+from fog_common.runtime.machine import Blob, Failed, Handle, Peer, Run
+from fog_common.runtime.slots import Slots
 from fog_learning.clusters.agreement import Agreement
 from fog_learning.clusters.awaited import Awaited
 from fog_learning.clusters.calling import Calling

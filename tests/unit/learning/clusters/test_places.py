@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Blob, Command, Peer, Run, Slots
+from fog_common.runtime.machine import Blob, Command, Peer, Run
+from fog_common.runtime.slots import Slots
 from fog_learning.backend.shares_ops import OPS
 from fog_learning.clusters.head import ClusterHead
 from fog_learning.clusters.messages import Contribution, NoContribution

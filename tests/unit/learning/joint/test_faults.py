@@ -8,7 +8,7 @@ from random import Random
 import pytest
 import torch
 
-from fog_common.runtime.machine import Slots
+from fog_common.runtime.slots import Slots
 from fog_learning.backend.torch import TorchBackend
 from support import uncut
 from support.few import few

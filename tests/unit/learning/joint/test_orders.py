@@ -6,7 +6,8 @@ from random import Random
 
 import pytest
 
-from fog_common.runtime.machine import Failed, Finish, Ran, Run, Send, Slots
+from fog_common.runtime.machine import Failed, Finish, Ran, Run, Send
+from fog_common.runtime.slots import Slots
 from fog_learning.backend.standin import StandinBackend
 from fog_learning.backend.standin_joint import trained
 from fog_learning.job.sections import Data, Evaluation, JobFile, Train

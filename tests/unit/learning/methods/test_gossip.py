@@ -8,24 +8,8 @@ import numpy as np
 import pytest
 
 from fog_common.errors import ConfigError, OpError
-from fog_common.runtime.machine import (
-    Blob,
-    Cast,
-    Close,
-    Command,
-    Delivered,
-    Event,
-    Finish,
-    Handle,
-    Joined,
-    Left,
-    Peer,
-    Ran,
-    Run,
-    Send,
-    Slots,
-    Started,
-)
+from fog_common.runtime.machine import Blob, Cast, Close, Command, Delivered, Event, Finish, Handle, Joined, Left, Peer, Ran, Run, Send, Started
+from fog_common.runtime.slots import Slots
 from fog_common.runtime.walk import refs_in
 from fog_learning.backend.shares_ops import OPS, SLOTS, examples, flat, shares
 from fog_learning.clusters.graphs import components, edges_of, ring, without

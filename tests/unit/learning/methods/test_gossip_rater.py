@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from fog_common.runtime.machine import Blob, Delivered, Finish, Peer, Rewound, Send, Slots, Started, WakeAt, Woke
+from fog_common.runtime.machine import Blob, Delivered, Finish, Peer, Rewound, Send, Started, WakeAt, Woke
+from fog_common.runtime.slots import Slots
 from fog_learning.job.sections import Evaluation
 from fog_learning.methods.gossip.messages import Report, Told
 from fog_learning.methods.gossip.observer import Observer

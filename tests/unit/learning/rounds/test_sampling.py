@@ -9,7 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, OpError
-from fog_common.runtime.machine import Cast, Command, Delivered, Event, Handle, Joined, Left, Measure, Peer, Ran, Run, Send, Slots, Started, Woke
+from fog_common.runtime.machine import Cast, Command, Delivered, Event, Handle, Joined, Left, Measure, Peer, Ran, Run, Send, Started, Woke
+from fog_common.runtime.slots import Slots
 from fog_learning.backend.shares_ops import OPS
 from fog_learning.clusters.messages import Call
 from fog_learning.job.participation import SAMPLING_RULES, Participation

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, OpError, Refused
 from fog_common.runtime.gate import MayMove
-from fog_common.runtime.machine import Blob, Delivered, Joined, Slots, Started
+from fog_common.runtime.machine import Blob, Delivered, Joined, Started
+from fog_common.runtime.slots import Slots
 from fog_common.wire.consent import Circle, RowTerms, Sharer
 from fog_learning.job.reading import job_from
 from fog_learning.job.sections import Data, Evaluation, JobFile, Partition, Privacy, Train

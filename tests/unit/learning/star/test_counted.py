@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from fog_common.runtime.machine import Numbers, Slots
+from fog_common.runtime.machine import Numbers
+from fog_common.runtime.slots import Slots
 from fog_learning.movement.figures import MOST
 from fog_learning.star.counted import Counted, summed
 

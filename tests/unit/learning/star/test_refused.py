@@ -7,7 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import Delivered, Failed, Finish, Handle, Joined, Measure, Ran, Run, Slots
+from fog_common.runtime.machine import Delivered, Failed, Finish, Handle, Joined, Measure, Ran, Run
+from fog_common.runtime.slots import Slots
 from fog_learning.job.reading import job_from
 from fog_learning.job.sections import JobFile
 from fog_learning.rounds.rating import pooled

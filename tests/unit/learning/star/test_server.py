@@ -21,10 +21,10 @@ from fog_common.runtime.machine import (
     Run,
     Save,
     Send,
-    Slots,
     WakeAt,
     Woke,
 )
+from fog_common.runtime.slots import Slots
 from fog_learning.job.sections import Stragglers
 from fog_learning.star.messages import NoUpdate, RoundCall, Update
 from fog_learning.star.server import Server

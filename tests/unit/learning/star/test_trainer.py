@@ -8,21 +8,8 @@ import msgspec
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import (
-    Blob,
-    Delivered,
-    Failed,
-    Handle,
-    Joined,
-    Ran,
-    Run,
-    Save,
-    Send,
-    Slots,
-    Started,
-    WakeAt,
-    Woke,
-)
+from fog_common.runtime.machine import Blob, Delivered, Failed, Handle, Joined, Ran, Run, Save, Send, Started, WakeAt, Woke
+from fog_common.runtime.slots import Slots
 from fog_learning.job.sections import JobFile, Stragglers
 from fog_learning.methods import METHODS, resolve_method
 from fog_learning.sharing.sharer import SampleSharer

@@ -1,0 +1,54 @@
+"""A set of the slots of a job's roster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from fog_common.wire.types import SlotNumber
+
+
+class Slots(Struct, frozen=True, array_like=True):
+    """A set of roster slots (data owners) as a sorted tuple. Updates carry it so that no data is counted twice."""
+
+    members: Annotated[tuple[SlotNumber, ...], Meta(max_length=10_000)] = ()
+
+    @classmethod
+    def of(cls, *slots: int) -> Slots:
+        return cls(tuple(sorted(set(slots))))
+
+    def __or__(self, other: Slots) -> Slots:
+        return Slots(tuple(sorted({*self.members, *other.members})))
+
+    def __and__(self, other: Slots) -> Slots:
+        mine = set(self.members)
+        return Slots(tuple(slot for slot in other.members if slot in mine))
+
+    def __bool__(self) -> bool:
+        return bool(self.members)
+
+    def __len__(self) -> int:
+        return len(self.members)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self.members)
+
+    def __contains__(self, slot: object) -> bool:
+        return slot in self.members
+
+    def bits(self) -> bytes:
+        """The set as one bit a slot, the lowest first."""
+        number = sum(1 << slot for slot in self.members)
+        return number.to_bytes((number.bit_length() + 7) // 8, "little")
+
+    @staticmethod
+    def in_bits(slot: int, bits: bytes) -> bool:
+        """Whether `bits` names the slot; their length costs nothing, as they may come from another node."""
+        return slot // 8 < len(bits) and bool(bits[slot // 8] >> slot % 8 & 1)
+
+    @classmethod
+    def from_bits(cls, bits: bytes) -> Slots:
+        """The reverse of `bits`."""
+        return cls(tuple(slot for slot in range(8 * len(bits)) if cls.in_bits(slot, bits)))

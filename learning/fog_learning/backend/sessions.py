@@ -1,0 +1,62 @@
+"""The common part of backends that run exported graphs. They know no data, and no model but the files that their ops are given."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from typing import Any
+
+from fog_common.errors import OpError, WireError
+from fog_common.telemetry.speed import Speed
+from fog_common.wire.findings import BlockReport, ClassSet
+from fog_common.wire.inputs import ExampleSet, Inputs
+from fog_common.wire.serving import Export
+from fog_learning.backend.base import OpResult
+from fog_learning.inference.session import Runnable
+from fog_learning.job.sections import JobFile
+from fog_learning.methods import method_of
+from fog_learning.ops.row import function_of
+
+NOMINAL_FLOPS = 1e9
+"""FLOP/s by which the simulator times the versions of a rollout; only their ratio counts."""
+
+
+class SessionBackend(ABC):
+    """A Backend whose ops may run on two threads at once. options: of TorchBackend, ignored."""
+
+    classes: ClassSet | None = None
+    examples: ExampleSet | None = None
+    blocks: tuple[BlockReport, ...] = ()
+    weights = layout = ""
+
+    def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int, simulated: bool = False, **options: Any) -> None:
+        """simulated: times are modelled, so that a run can be repeated."""
+        self._threads, self._simulated = job.resources.threads, simulated
+        self._functions = {row.name: function_of(row.function) for row in method_of(job).ops if row.engine == "onnx"}
+
+    @abstractmethod
+    def open(self, content: bytes, export: Export) -> Runnable:
+        """The graph in a file. Any error if it is broken, or contradicts the signature."""
+
+    def preflight(self) -> list[str]:
+        return []
+
+    def speed(self) -> Speed | None:
+        return None
+
+    def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
+        return None
+
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+        result: OpResult = self._functions[op](self, task, inputs, numbers)
+        return result
+
+    def encode(self, value: Any) -> bytes:
+        raise OpError("a session can be neither saved nor sent")
+
+    def decode(self, content: Any) -> Any:
+        raise WireError("no op of this backend takes a blob")
+
+
+def modelled_seconds(export: Export) -> float:
+    return (export.flops or export.whole.size_bytes) / NOMINAL_FLOPS

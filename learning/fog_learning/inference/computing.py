@@ -1,0 +1,119 @@
+"""The functions of the ops of serving (fog_learning.inference.ops), for any runtime."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fog_common.files.store import load_file
+from fog_common.wire.serving import Release, Signature
+from fog_common.wire.text import printable
+from fog_learning.backend.base import OpResult
+from fog_learning.backend.sessions import SessionBackend
+from fog_learning.inference.checks import request_problem
+from fog_learning.inference.messages import InferRefusal, InferRequest, InferTensor, InferTensors
+from fog_learning.inference.ops import LoadReport, ShadowResult, ShadowTrial
+from fog_learning.inference.session import BadOutput, Feed, ModelSession, feed_of
+from fog_learning.ops.row import Arguments
+
+TIMED_PAIRS: Final = 5
+TIMING_S: Final = 0.02
+"""A shadowed request is timed so many times in each version, or until the timing has taken so many CPU seconds."""
+
+
+def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
+    """Check a file against its digest, open it, and run the self-test. numbers: max_batch."""
+    release: Release = inputs["argument"]
+    failure = ""
+    try:
+        content = load_file(inputs["files"], release.export.whole)
+        failure = "the file does not load: "
+        graph = backend.open(content, release.export)
+        failure = "the self-test failed: "
+        session = ModelSession(graph, release, int(numbers["max_batch"]))
+    except Exception as error:
+        return {"result": LoadReport(failure + printable(" ".join(str(error).split()) or type(error).__name__, 400))}, {}
+    return {"session": session, "result": LoadReport(batches=session.batches)}, {}
+
+
+def infer(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
+    """Compute requests that differ in their first axis only as one batch; if that fails, each alone."""
+    session, feeds = inputs["session"], [feed_of(request) for request in inputs["argument"]]
+    if len(feeds) > 1:
+        with suppress(Exception):
+            joined = {name: np.concatenate([feed[name] for feed in feeds]) for name in feeds[0]}
+            if _not_finite(session.signature, joined) is None:
+                outputs, answers, end = session.run(joined), [], 0
+                for request in inputs["argument"]:
+                    first, end = end, end + request[0].shape[0]
+                    answers.append(_tensors(session.signature, [output[first:end] for output in outputs]))
+                return {"result": answers}, {}
+    return {"result": [_alone(session, feed) for feed in feeds]}, {}
+
+
+def _alone(session: ModelSession, feed: Feed) -> InferTensors | InferRefusal:
+    if (name := _not_finite(session.signature, feed)) is not None:
+        return InferRefusal("bad_input", f"input {name!r} holds NaN or infinity, the model takes finite values only")
+    try:
+        return _tensors(session.signature, session.run(feed))
+    except Exception as error:
+        return InferRefusal("failed", f"the model failed on this request: {error if isinstance(error, BadOutput) else type(error).__name__}")
+
+
+def _not_finite(signature: Signature, feed: Feed) -> str | None:
+    """Name of an input with values that the signature forbids."""
+    for name, array in feed.items():
+        if signature.finite and array.dtype.kind == "f" and not np.isfinite(array).all():
+            return name
+    return None
+
+
+def _tensors(signature: Signature, outputs: Sequence[NDArray[Any]]) -> InferTensors:
+    return tuple(InferTensor(spec.name, spec.datatype, array.shape, array.tobytes()) for spec, array in zip(signature.outputs, outputs, strict=True))
+
+
+def shadow(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
+    """Compare the answers of two versions to one request, then time them.
+
+    They run in turns, so that each finds the caches as the other left them. Of these pairs the one with the median ratio counts: a disturbance
+    that hits one run of a pair does not decide.
+    """
+    trial: ShadowTrial = inputs["argument"]
+    active, standby, feed = inputs["active"], inputs["standby"], feed_of(trial.inputs)
+    old, new = _tried(active, trial, feed), _tried(standby, trial, feed)
+    if old is None or new is None:
+        return {"result": ShadowResult(float(old is new), None if old is None else 0.0, None if new is None else 0.0)}, {}
+    pairs: list[tuple[float, float]] = []
+    while len(pairs) % 2 == 0 or (len(pairs) < TIMED_PAIRS and sum(map(sum, pairs)) < TIMING_S):
+        pairs.append((active.seconds(feed), standby.seconds(feed)))
+    pairs.sort(key=lambda pair: pair[1] / (pair[0] or 1.0))
+    return {"result": ShadowResult(_agreement(trial, old, new, active.signature, standby.signature), *pairs[len(pairs) // 2])}, {}
+
+
+def _tried(session: ModelSession, trial: ShadowTrial, feed: Feed) -> NDArray[Any] | None:
+    """The first output, with at least two axes; None if the version refuses the request, fails, or gives NaN."""
+    if not request_problem(InferRequest(trial.inputs), session.signature) and _not_finite(session.signature, feed) is None:
+        with suppress(Exception):
+            output = session.run(feed)[0]
+            return None if np.isnan(output).any() else output if output.ndim > 1 else output.reshape(-1, 1)
+    return None
+
+
+def _agreement(trial: ShadowTrial, old: NDArray[Any], new: NDArray[Any], was: Signature, now: Signature) -> float:
+    """Share of the rows in which the versions agree. Classes count by their names where both have some."""
+    if not (old.size and new.size) or (len(old), old.shape[2:]) != (len(new), new.shape[2:]):
+        return float(old.shape == new.shape)
+    if trial.agree_by != "value" and (trial.agree_by == "class" or was.classes or now.classes) and old.shape[1] > 1:
+        before, after = old.argmax(axis=1), new.argmax(axis=1)
+        if was.classes != now.classes and (len(was.classes), len(now.classes)) == (old.shape[1], new.shape[1]):
+            before, after = np.array(was.classes, object)[before], np.array(now.classes, object)[after]
+        return float(np.mean(before == after))
+    if old.shape != new.shape:
+        return 0.0
+    with np.errstate(all="ignore"):
+        close = np.isclose(new, old, trial.rtol, trial.atol) if old.dtype.kind == "f" else new == old
+    return float(close.reshape(len(old), -1).all(axis=1).mean())

@@ -1,0 +1,57 @@
+"""The ops of serving. Each takes an `argument` and gives a `result` (the command RunOn). Pure.
+
+| op     | refs            | argument              | outputs | result                               |
+|--------|-----------------|-----------------------|---------|--------------------------------------|
+| load   |                 | Release               | session | LoadReport                           |
+| infer  | session         | inputs of each request|         | outputs or InferRefusal, for each    |
+| shadow | active, standby | ShadowTrial           |         | ShadowResult                         |
+
+A model's errors are results, and never raised: the worker logs what is raised, and a runtime's message may quote an input.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+from msgspec import Struct
+
+from fog_learning.inference.messages import InferTensors
+from fog_learning.ops.row import Arguments, Op, Work
+
+AgreeBy = Literal["auto", "class", "value"]
+
+
+class LoadReport(Struct, frozen=True):
+    why: str = ""
+    """The version cannot run here, for a person; '' if it has passed its self-test."""
+    batches: bool = False
+    """The signature allows that requests are joined, and the self-test has found nothing against it."""
+
+
+class ShadowTrial(Struct, frozen=True):
+    """One request for both versions, and the keys of the job that say when they agree."""
+
+    inputs: InferTensors
+    agree_by: AgreeBy
+    rtol: float
+    atol: float
+
+
+class ShadowResult(Struct, frozen=True):
+    agreed: float
+    """Share of the request's rows, 0 to 1."""
+    active_s: float | None
+    standby_s: float | None
+    """CPU seconds; None: the version has failed."""
+
+
+def _flops(work: Work, numbers: Arguments) -> float:
+    return float(numbers["flops"])
+
+
+_MODULE: Final = "fog_learning.inference.computing"
+INFERENCE_OPS: Final = (
+    Op(name="load", function=f"{_MODULE}:load", family="load", engine="onnx", flops=_flops, files=True),
+    Op(name="infer", function=f"{_MODULE}:infer", family="infer", engine="onnx", flops=_flops),
+    Op(name="shadow", function=f"{_MODULE}:shadow", family="shadow", engine="onnx", flops=_flops),
+)

@@ -1,0 +1,78 @@
+"""Requests that wait, and the batches that are made of them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from msgspec import Struct
+
+from fog_learning.inference.messages import InferRequest
+from fog_learning.methods.serve.versions import RunningVersion
+
+
+class Caller(Struct, frozen=True, gc=False):
+    """The address of a reply."""
+
+    to: int | str
+    """A local ticket, or an ingress peer."""
+    id: str
+    digest: str
+
+    @property
+    def key(self) -> str:
+        """Equal for repeats, in whichever session of a user (USER~SESSION) they come."""
+        return f"{self.digest}{self.to.partition('~')[0] if isinstance(self.to, str) else ''}~{self.id}"
+
+
+class Admitted(Struct, gc=False):
+    """A request that fits its version's signature. came, due: job time."""
+
+    caller: Caller
+    request: InferRequest
+    runner: RunningVersion
+    rows: int
+    size_bytes: int
+    came: float
+    due: float
+    refused: bool = False
+    """Its deadline has passed while its batch was computed."""
+
+    def joins(self, other: Admitted) -> bool:
+        return self.runner.batches and self.runner == other.runner and self._form() == other._form()
+
+    def _form(self) -> dict[str, tuple[int, ...]]:
+        return {tensor.name: tensor.shape[1:] for tensor in self.request.inputs}
+
+
+class RequestQueue(Struct):
+    waiting: list[Admitted] = []
+    """In the order of their arrival."""
+    size_bytes: int = 0
+
+    def add(self, admitted: Admitted) -> None:
+        self.waiting.append(admitted)
+        self.size_bytes += admitted.size_bytes
+
+    def remove(self, condition: Callable[[Admitted], bool]) -> list[Admitted]:
+        return self.take([index for index, each in enumerate(self.waiting) if condition(each)])
+
+    def take(self, indices: list[int]) -> list[Admitted]:
+        """indices: rising."""
+        taken = [self.waiting.pop(index - gone) for gone, index in enumerate(indices)]
+        self.size_bytes -= sum(each.size_bytes for each in taken)
+        return taken
+
+    def next_batch(self, max_batch: int) -> tuple[list[int], bool]:
+        """Indices of the oldest request and of those that can join it, and whether a wait could not make the batch fuller."""
+        first = self.waiting[0]
+        indices, rows = [0], first.rows
+        if not first.runner.batches:
+            return indices, True
+        for index in range(1, len(self.waiting)):
+            other = self.waiting[index]
+            if rows + other.rows > max_batch:
+                return indices, True
+            if first.joins(other):
+                indices.append(index)
+                rows += other.rows
+        return indices, rows >= max_batch

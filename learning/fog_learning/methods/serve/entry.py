@@ -1,0 +1,222 @@
+"""The task that answers on one node. Each request gets exactly one reply, at its deadline at the latest.
+
+One batch is computed at a time; requests that come meanwhile make the next one. Loading and shadowing run aside, so that no batch waits for them.
+"""
+
+from __future__ import annotations
+
+from msgspec import field
+
+from fog_common.runtime.machine import Command, Delivered, Event, Failed, Machine, Ran, RunOn, Send, WakeAt, Woke
+from fog_common.runtime.requests import Deployed, Dismissed, Offering, Requested, Respond
+from fog_common.telemetry.requests import count_request, observe
+from fog_common.wire.serving import ServingState
+from fog_learning.inference.checks import request_problem
+from fog_learning.inference.messages import InferAnswer, InferRefusal, InferReply, InferRequest, InferTensors, RefusalReason, tensor_bytes
+from fog_learning.inference.ops import LoadReport, ShadowResult
+from fog_learning.methods.serve.backlog import Admitted, Caller, RequestQueue
+from fog_learning.methods.serve.plan import Plan
+from fog_learning.methods.serve.remembered import Remembered
+from fog_learning.methods.serve.shadowing import Shadowing
+from fog_learning.methods.serve.versions import NodeVersions
+from fog_learning.ops.row import TOUCH_FLOPS
+
+
+class EntryTask(Machine, kw_only=True):
+    plan: Plan
+    versions: NodeVersions = field(default_factory=NodeVersions)
+    queue: RequestQueue = field(default_factory=RequestQueue)
+    batch: list[Admitted] = field(default_factory=list)
+    """The requests that are being computed."""
+    began: float = 0.0
+    remembered: Remembered = field(default_factory=Remembered)
+    shadowing: Shadowing = field(default_factory=Shadowing)
+    shadow_at: float | None = 0.0
+    """Job time from which the budget allows the next shadowed request; None while one is computed."""
+    retiring: bool = False
+    """Requests or an op may still hold a version that was dropped."""
+    alarm: float | None = None
+    counters: dict[str, float] = field(default_factory=dict)
+
+    def step(self, event: Event, now: float) -> list[Command]:
+        idle = not (self.batch or self.queue.waiting)
+        commands = self._take(event, now)
+        if self.queue.waiting and not self.batch:
+            commands += self._begin_batch(now, at_once=idle)
+        if self.shadowing.copies.waiting and self.shadow_at is not None:
+            if now >= self.shadow_at:
+                self.shadow_at = None
+                commands.append(self.shadowing.begin(self.plan))
+            else:
+                commands += self._wake(self.shadow_at)
+        if self.retiring and not self._holds_dropped():
+            self.retiring = False
+            commands.append(self._offering())
+        return commands
+
+    def serving(self) -> ServingState:
+        versions = self.versions
+        failed = {version: why for version, (_, why) in versions.failed.items()}
+        return ServingState(
+            answering=versions.answering,
+            loaded=tuple(sorted(versions.loaded)),
+            loading=versions.loading[0].version if versions.loading else 0,
+            failed=failed,
+            attempt=versions.attempt,
+            shadow=self.shadowing.counts(),
+        )
+
+    def counted(self) -> dict[str, float]:
+        return self.counters
+
+    def _take(self, event: Event, now: float) -> list[Command]:
+        match event:
+            case Requested(ticket, request):
+                return self._admit(ticket, request, now)
+            case Ran() | Failed():
+                return self._ended(event, now)
+            case Delivered(sender, InferRequest() as request):
+                return self._admit(sender, request, now)
+            case Woke():
+                self.alarm = None
+                return self._expire(now)
+            case Deployed(deployment):
+                self.versions.deploy(deployment)
+                return self._versions_changed()
+            case Dismissed():
+                unanswered = [each for each in (*self.batch, *self.queue.remove(lambda each: True)) if not each.refused]
+                return [self._give_up(each, "not_ready", "the node stops serving; ask another one") for each in unanswered]
+        return []
+
+    def _ended(self, event: Ran | Failed, now: float) -> list[Command]:
+        match event:
+            case Ran(("infer",)):
+                return self._end_batch(event.result, now)
+            case Failed(("infer",), why):
+                return self._end_batch([InferRefusal("failed", why)] * len(self.batch), now)
+            case Ran(("load",), refs):
+                self.versions.end_load(event.result, refs.get("session"))
+            case Failed(("load",), why):
+                self.versions.end_load(LoadReport(why), None)
+            case _:
+                result, seconds = (event.result, event.seconds) if isinstance(event, Ran) else (ShadowResult(0.0, 0.0, None), 1.0)
+                self.shadow_at = now + seconds * (1 / self.plan.shadow_budget - 1)
+                if event.tag == ("shadow", self.shadowing.attempt):
+                    self.shadowing.count(result)
+                return []
+        return self._versions_changed()
+
+    # -- requests --------------------------------------------------------------------------
+
+    def _admit(self, to: int | str, request: InferRequest, now: float) -> list[Command]:
+        plan, queue, size = self.plan, self.queue, tensor_bytes(request.inputs)
+        caller = Caller(to, request.id, request.digest() if request.id else "")
+        if caller.id and (known := self.remembered.answers.get(caller.key)) is not None:
+            return [self._reply(caller, InferAnswer(*known, caller.id, caller.digest))]
+        if size > plan.request_bytes:
+            return [self._refuse(caller, "too_large", f"the inputs have {size} bytes, at most {plan.request_bytes} are taken; send fewer rows")]
+        if (held := self.versions.loaded.get(request.version or self.versions.answering)) is None:
+            return [self._refuse(caller, *self._absent(request.version))]
+        release, runner = held
+        if problem := request_problem(request, release.export.signature):
+            return [self._refuse(caller, "bad_input", problem)]
+        if len(queue.waiting) >= plan.queue_requests or queue.size_bytes + size > plan.queue_bytes:
+            return [self._refuse(caller, "queue_full", "the node's queue is full; try again later")]
+        due = now + (request.deadline_s if 0 < request.deadline_s < plan.deadline_s else plan.deadline_s)
+        queue.add(Admitted(caller, request, runner, request.inputs[0].shape[0] if runner.batches else 1, size, now, due))
+        return self._wake(due)
+
+    def _absent(self, version: int) -> tuple[RefusalReason, str]:
+        """Why a version that is not loaded does not answer; 0: why none does."""
+        wanted = [release.version for release in self.versions.wanted]
+        if not wanted:
+            return "not_ready", "the node has no model yet; try again later"
+        version = version or wanted[0]
+        if version in self.versions.failed:
+            return "not_ready", f"version {version} cannot run on this node: {self.versions.failed[version][1]}"
+        if version in wanted:
+            return "not_ready", f"version {version} is not loaded yet; try again later"
+        return "not_found", f"this node has no version {version}, only {', '.join(map(str, sorted({*wanted, *self.versions.loaded})))}"
+
+    def _begin_batch(self, now: float, at_once: bool) -> list[Command]:
+        indices, full = self.queue.next_batch(self.plan.max_batch)
+        if self.plan.batch_wait_s and not (at_once or full):
+            until = min(each.came + min(self.plan.batch_wait_s, (each.due - each.came) / 2) for each in self.queue.waiting)
+            if now < until:
+                return self._wake(until)
+        self.batch, self.began = self.queue.take(indices), now
+        runner, inputs = self.batch[0].runner, [each.request.inputs for each in self.batch]
+        return [
+            RunOn("infer", {"session": runner.session}, ("infer",), {"flops": runner.flops * sum(each.rows for each in self.batch)}, argument=inputs)
+        ]
+
+    def _end_batch(self, results: list[InferTensors | InferRefusal], now: float) -> list[Command]:
+        commands = self._expire(now) if self.alarm is not None and now >= self.alarm else []
+        batch, self.batch = self.batch, []
+        for admitted, result in zip(batch, results, strict=True):
+            if admitted.refused:
+                continue
+            if isinstance(result, InferRefusal):
+                commands.append(self._refuse(admitted.caller, result.reason, result.why))
+            else:
+                commands.append(self._answer(admitted, result, now))
+            if not isinstance(result, InferRefusal) or result.reason == "failed":
+                self.shadowing.offer(admitted)
+        return commands
+
+    def _answer(self, admitted: Admitted, outputs: InferTensors, now: float) -> Command:
+        caller, version, queue_s, compute_s = admitted.caller, admitted.runner.version, self.began - admitted.came, now - self.began
+        if admitted.request.outputs:
+            by_name = {tensor.name: tensor for tensor in outputs}
+            outputs = tuple(by_name[name] for name in admitted.request.outputs)
+        if caller.id:
+            outputs, version = self.remembered.first(self.plan, caller.key, outputs, version)
+        observe(self.counters, "queue", queue_s)
+        observe(self.counters, "compute", compute_s)
+        return self._reply(caller, InferAnswer(outputs, version, caller.id, caller.digest, queue_s, compute_s))
+
+    def _expire(self, now: float) -> list[Command]:
+        late = [each for each in self.batch if each.due <= now and not each.refused] + self.queue.remove(lambda each: each.due <= now)
+        commands = [self._give_up(each, "deadline", f"no answer within the deadline of {each.due - each.came:.3g} s") for each in late]
+        dues = [each.due for each in (*self.batch, *self.queue.waiting) if not each.refused]
+        return commands + (self._wake(min(dues)) if dues else [])
+
+    def _wake(self, at: float) -> list[Command]:
+        """The alarm only moves forward in time when it rings: setting it for each request would wake a further thread."""
+        if self.alarm is not None and self.alarm <= at:
+            return []
+        self.alarm = at
+        return [WakeAt(at)]
+
+    def _give_up(self, admitted: Admitted, reason: RefusalReason, why: str) -> Command:
+        admitted.refused = True
+        return self._refuse(admitted.caller, reason, why)
+
+    def _refuse(self, caller: Caller, reason: RefusalReason, why: str) -> Command:
+        return self._reply(caller, InferRefusal(reason, why, caller.id, caller.digest))
+
+    def _reply(self, caller: Caller, reply: InferReply) -> Command:
+        count_request(self.counters, reply.reason if isinstance(reply, InferRefusal) else "")
+        return Respond(caller.to, reply) if isinstance(caller.to, int) else Send(caller.to, reply)
+
+    # -- versions --------------------------------------------------------------------------
+
+    def _versions_changed(self) -> list[Command]:
+        if self.shadowing.attempt != self.versions.attempt:
+            self.shadowing = Shadowing(self.versions.attempt)
+        self.shadowing.compare(self.versions.compared)
+        self.retiring = self._holds_dropped()
+        if (release := self.versions.begin_load()) is None:
+            return [self._offering()]
+        flops = TOUCH_FLOPS * release.export.whole.size_bytes
+        return [self._offering(), RunOn("load", {}, ("load",), {"max_batch": self.plan.max_batch, "flops": flops}, argument=release, aside=True)]
+
+    def _holds_dropped(self) -> bool:
+        runners = [runner for _, runner in self.versions.loaded.values()]
+        return self.shadow_at is None or any(each.runner not in runners for each in (*self.batch, *self.queue.waiting))
+
+    def _offering(self) -> Offering:
+        versions = self.versions
+        assert versions.deployment is not None
+        signatures = {version: release.export.signature for version, (release, _) in versions.loaded.items()}
+        return Offering(versions.deployment.model, versions.answering, signatures, self.plan.request_bytes, versions.settled)

@@ -1,0 +1,102 @@
+"""The versions of one node: which to load next, which answers, which to drop."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from fog_common.runtime.machine import Ref
+from fog_common.wire.serving import Deployment, Release
+from fog_learning.inference.ops import LoadReport
+
+
+class RunningVersion(Struct, frozen=True, gc=False):
+    """A version that has passed its self-test. A request holds the one that admitted it, so that a switch does not concern it."""
+
+    version: int
+    session: Ref
+    batches: bool
+    flops: float
+    """Of one row."""
+
+
+class NodeVersions(Struct):
+    deployment: Deployment | None = None
+    answering: int = 0
+    loaded: dict[int, tuple[Release, RunningVersion]] = {}
+    failed: dict[int, tuple[Release, str]] = {}
+    loading: tuple[Release, int] | None = None
+    """With the attempt for which it began."""
+
+    @property
+    def attempt(self) -> int:
+        return self.deployment.attempt if self.deployment else 0
+
+    @property
+    def wanted(self) -> list[Release]:
+        """The active one first."""
+        if self.deployment is None:
+            return []
+        active, standby = self.deployment.active, self.deployment.standby
+        return [active] if standby is None or standby.version == active.version else [active, standby]
+
+    @property
+    def settled(self) -> bool:
+        return self.deployment is not None and all(map(self._tried, self.wanted))
+
+    @property
+    def compared(self) -> tuple[RunningVersion, RunningVersion] | None:
+        """(active, standby) while requests are to be shadowed."""
+        runners = [self.loaded[release.version][1] for release in self.wanted if release.version in self.loaded]
+        return (runners[0], runners[1]) if self.deployment and self.deployment.shadow and len(runners) == 2 else None
+
+    def deploy(self, deployment: Deployment) -> None:
+        if deployment.attempt != self.attempt:
+            self.failed = {}
+        self.deployment = deployment
+        # A file that is fetched anew gets another try.
+        self.failed = {version: failure for version, failure in self.failed.items() if self._is_wanted(failure[0])}
+        self._choose()
+
+    def begin_load(self) -> Release | None:
+        """The release to load now; one at a time."""
+        release = None if self.loading else next((each for each in self.wanted if each.present and not self._tried(each)), None)
+        if release is not None:
+            self.loading = release, self.attempt
+        return release
+
+    def end_load(self, report: LoadReport, session: Ref | None) -> None:
+        assert self.loading is not None
+        (release, attempt), self.loading = self.loading, None
+        if not self._is_wanted(release):
+            return
+        if session is not None:
+            self.loaded[release.version] = release, RunningVersion(release.version, session, report.batches, release.export.flops)
+        elif attempt == self.attempt:
+            self.failed[release.version] = release, report.why
+        self._choose()
+
+    def _is_wanted(self, release: Release) -> bool:
+        return any(each.present and _same(each, release) for each in self.wanted)
+
+    def _tried(self, release: Release) -> bool:
+        return release.version in self.failed or (release.version in self.loaded and _same(self.loaded[release.version][0], release))
+
+    def _choose(self) -> None:
+        assert self.deployment is not None
+        active, standby = self.deployment.active, self.deployment.standby
+        if active.version in self.loaded:
+            self.answering = active.version
+        elif self.deployment.falls_back and standby and standby.version in self.loaded and (active.version in self.failed or not self.answering):
+            self.answering = standby.version
+        kept = {self.answering, *(release.version for release in self.wanted)}
+        self.loaded = {version: held for version, held in self.loaded.items() if version in kept}
+
+
+def _same(one: Release, other: Release) -> bool:
+    """Whether both make the same session."""
+    return (one.version, one.export.whole, one.export.signature, one.scale) == (
+        other.version,
+        other.export.whole,
+        other.export.signature,
+        other.scale,
+    )

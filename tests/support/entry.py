@@ -1,0 +1,117 @@
+"""The core of a worker that serves, driven by hand: ops run, and time passes, when the test says so."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import numpy as np
+
+from fog_agent.worker import hosting
+from fog_agent.worker.core import WorkerCore
+from fog_agent.worker.effects import Trace
+from fog_agent.worker.frames import State, WorkerSetup
+from fog_common.bus.base import BrokerConfig, Connected
+from fog_common.files.store import MemoryFiles
+from fog_common.runtime.effects import Compute
+from fog_common.runtime.machine import Peer
+from fog_common.runtime.refs import NoDisk
+from fog_common.runtime.requests import Respond
+from fog_common.runtime.shelf import Shelf
+from fog_common.wire.messages import DesiredJob, Placement
+from fog_common.wire.serving import Deployment, Export, Release, ServingState, Signature, TensorSpec
+from fog_learning.backend.base import open_backend
+from fog_learning.inference.messages import InferRequest, InferTensor
+from fog_learning.job.reading import job_from
+
+SIGNATURE: Final = Signature((TensorSpec("x", "FP32", (-1, 3)),), (TensorSpec("y", "FP32", (-1, 3)),), classes=("a", "b", "c"))
+PEER: Final = Peer("entry-pi-1", "entry", 0, "pi-1", "home", "edge", incarnation=1, since=1)
+
+
+def request(rows: Any = ((1, 2, 3),), **fields: Any) -> InferRequest:
+    array = np.asarray(rows, np.float32)
+    return InferRequest((InferTensor("x", "FP32", array.shape, array.tobytes()),), **fields)
+
+
+def desired(deployment: Deployment | None, view: int = 1, tasks: tuple[Peer, ...] = (PEER,), **plan: Any) -> DesiredJob:
+    spec = {"name": "digits", "method": {"name": "serve", **plan}, "model": {"registry": "digits:1"}}
+    return DesiredJob("digits", spec, Placement("digits", view, "", tasks), deployment=deployment, light=True)
+
+
+class HandWorker:
+    def __init__(self, backend: str = "standin_sessions", **plan: Any) -> None:
+        self.now, self.files, self.tickets = 0.0, MemoryFiles(), 0
+        self.ops: list[Compute] = []
+        self.replies: dict[int, Any] = {}
+        self.errors: list[Exception] = []
+        self.job = job_from(desired(None, **plan).spec)
+        self.backend = open_backend(backend, self.job, {}, 1)
+        self.core = WorkerCore(WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), "", "digits", 1), 0.0)
+        self.core.on_assign(0.0, desired(None, **plan))
+        self.core.on_prepared(0.0, hosting.Prepared(self.job, self.backend, NoDisk(), Shelf()))
+        self.core.on_bus(0.0, Connected())
+        assert self.core.host is not None, self.core.problems
+        self.host = self.core.host
+
+    def release(self, version: int, content: bytes = b"", signature: Signature = SIGNATURE) -> Release:
+        return Release(version, Export("float32", self.files.put(content or b"v%d" % version), signature), present=True)
+
+    def deploy(self, active: Release, standby: Release | None = None, load: bool = True, **fields: Any) -> None:
+        self.core.on_assign(self.now, desired(Deployment("digits", active, standby, **fields), self.host.view))
+        self.perform()
+        while load and self.run("load"):
+            pass
+
+    def ask(self, asked: Any) -> int:
+        """Returns the key of its reply."""
+        self.tickets += 1
+        self.core.on_request(self.now, self.tickets, asked)
+        self.perform()
+        return self.tickets
+
+    def reply(self, asked: Any) -> Any:
+        return self.all([asked])[0]
+
+    def all(self, requests: list[Any]) -> list[Any]:
+        """Replies to requests that come at once."""
+        tickets = [self.ask(each) for each in requests]
+        while self.run():
+            pass
+        return [self.replies.pop(ticket) for ticket in tickets]
+
+    def run(self, op: str = "infer", seconds: float = 0.0) -> Compute | None:
+        """End the oldest op of that name, if there is one."""
+        compute = next((each for each in self.ops if each.op == op), None)
+        if compute is not None:
+            self.ops.remove(compute)
+            self.now += seconds
+            self.core.on_ran(self.now, compute, *hosting.run(self.host, self.job, self.backend, compute, self.files), seconds)
+            self.perform()
+        return compute
+
+    def wait(self, seconds: float) -> None:
+        end = self.now + seconds
+        while (at := self.core.next_timer()) <= end:
+            self.now = max(self.now, at)
+            self.core.on_timer(self.now)
+            self.perform()
+        self.now = end
+
+    def perform(self) -> None:
+        for effect in self.core.take():
+            match effect:
+                case Compute():
+                    self.ops.append(effect)
+                case Respond(ticket, message):
+                    assert ticket not in self.replies
+                    self.replies[ticket] = message
+                case State(state):
+                    self.report = state
+                case Trace(_, error):
+                    self.errors.append(error)
+
+    @property
+    def state(self) -> ServingState:
+        assert not self.errors
+        serving = self.host.task_states(self.now)[0].serving
+        assert serving is not None
+        return serving
