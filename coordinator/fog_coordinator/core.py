@@ -29,6 +29,8 @@ from fog_coordinator.lifecycle.adoption import Adoption
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.lifecycle.settling import Settling
 from fog_coordinator.lifecycle.watchdog import BY_USER, Watchdog
+from fog_coordinator.models.registrar import Registrar
+from fog_coordinator.models.results import ResultFiles
 from fog_coordinator.serving.life import admit_services
 from fog_coordinator.state.aside import readable
 from fog_coordinator.state.audit import Audit
@@ -78,6 +80,7 @@ class Core:
         if self.aside:  # the rows that cannot be read may claim any file
             self.files.claims.append(self.files.store.names)
         self.models = self._docket.models
+        self.registrar = Registrar(self._docket, self.files, self.audit, self.operators, len(self.book) == len((tables or {}).get("jobs", [])))
         self._settling = Settling(self._docket)
         self._watchdog = Watchdog(self._docket)
         self._intake = Intake(self._docket, self._watchdog)
@@ -181,10 +184,11 @@ class Core:
         """As accounts.results.refusal."""
         return refusal(self.book.get(job), task, node)
 
-    def misfit(self, now: float, result: Result, models: Mapping[int, Buffer | None]) -> str:
-        """Why a result that is waited for does not fit its job, which fails by that; '' if it fits. models: see accounts.results.unfit."""
+    def misfit(self, now: float, result: Result, models: Mapping[int, Buffer | None], why: str = "") -> str:
+        """Why a result that is waited for does not fit its job, which fails by that; '' if it fits. models: see accounts.results.unfit.
+        why: a reason that the caller has found."""
         entry = self.book[result.job]
-        why = unfit(now, entry, result.why, result.numbers, result.history, models)
+        why = why or unfit(now, entry, result.why, result.numbers, result.history, models)
         if why:
             root = entry.job.seat(result.task)
             self._docket.end(now, entry.job, FAILED, f"{result.task} on {root.node if root else '?'} handed in a result that does not fit: {why}")
@@ -199,8 +203,9 @@ class Core:
         why: str = "",
         history: tuple[RoundRecord, ...] = (),
         kept: Mapping[int, str] = {},
+        files: ResultFiles = ResultFiles(),
     ) -> bool:
-        """The root's result; its blob (digest, '' if there is none) is stored already. False for a job that is not under way."""
+        """The root's result; its blob (digest, '' if there is none) and its files are stored already. False for a job that is not under way."""
         self.begin(now)
         entry = self.book.get(job)
         if entry is None or not entry.job.under_way:
@@ -212,6 +217,7 @@ class Core:
             self._docket.log(now, done, f"its history lacks {lost} rounds: {done.root} could not read them")
         done.numbers = {name: value for name, value in numbers.items() if isfinite(value)}
         done.digest, done.kept = digest, dict(kept)
+        self.registrar.on_result(now, entry, files)
         running = {name for name in done.participants() if (node := self.registry.get(name)) is not None and node.online and job in node.workers}
         if not why:
             self.ending.add(now, job, running)
@@ -225,6 +231,7 @@ class Core:
         self.begin(now)
         if self._watchdog.sweep_at is not None and now >= self._watchdog.sweep_at:
             self._watchdog.sweep(now)
+            self.registrar.on_timer(now)
         for job, nodes in self._docket.due(now):
             self.adoption.gather(now, self.book[job.id])
             self._watchdog.welcome(now, self.book[job.id])
@@ -246,6 +253,7 @@ class Core:
 
     def take(self) -> list[Effect]:
         """Effects to perform now, in order; each is returned once."""
+        self.models.checks.start()
         return self._docket.out.take()
 
     def keep(self) -> None:

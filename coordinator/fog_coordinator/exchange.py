@@ -24,6 +24,7 @@ from fog_coordinator.core import Core
 from fog_coordinator.files.holdings import NOT_NAMED
 from fog_coordinator.files.uploads import FilePeer
 from fog_coordinator.letters import Came, Letters
+from fog_coordinator.models.results import ResultFiles, result_files
 from fog_coordinator.reading import verbs
 from fog_coordinator.state.effects import Answer, Erase, SendResult, Tell
 from fog_coordinator.state.effects import Effect as CoreEffect
@@ -38,6 +39,8 @@ class Store(Struct, frozen=True):
     """Make the result durable, then call on_stored; performed at once, not behind records that wait for the journal."""
 
     came: Came
+    files: tuple[memoryview, ...] = ()
+    """Those of its blobs that belong into the store of files."""
 
 
 class Accept(Struct, frozen=True):
@@ -175,12 +178,12 @@ class Exchange:
         """A result arrived; called again for one that the shell could not store."""
         result, node = came.result, came.letter.node
         why = self._core.expects(result.job, result.task, node)
-        models = {0: came.weights, **{number: came.content(blob) for number, blob in came.kept.items()}}
-        if why is None and (misfit := self._core.misfit(now, result, models)):
+        if why is None and (misfit := self._misfit(now, came)):
             self._out.append(Turned(result.job, node, misfit))
             came.refuse("unfit")
         elif why is None:
-            self._out.append(Store(came))
+            contents = came.contents
+            self._out.append(Store(came, tuple(contents[digest] for digest in self._files_of(came).digests)))
         elif why:
             self._out.append(Turned(result.job, node, why))
             came.refuse(why)
@@ -192,7 +195,7 @@ class Exchange:
         """The result is durable."""
         result = came.result
         kept = {number: blob.digest for number, blob in came.kept.items()}
-        self._core.on_result(now, result.job, result.numbers, came.digest, result.why, result.history, kept)
+        self._core.on_result(now, result.job, result.numbers, came.digest, result.why, result.history, kept, self._files_of(came))
         self._collect()
         self._out.append(Accept(came))
 
@@ -213,6 +216,16 @@ class Exchange:
             if isinstance(effect, Erase):
                 self._letters.forget(effect.job)
             self._out.append(effect)
+
+    def _files_of(self, came: Came) -> ResultFiles:
+        return result_files(self._core.book[came.result.job].method, came.result, came.digest, came.contents)
+
+    def _misfit(self, now: float, came: Came) -> str:
+        try:
+            self._files_of(came)
+        except WireError as error:
+            return self._core.misfit(now, came.result, {}, str(error))
+        return self._core.misfit(now, came.result, {0: came.weights, **{number: came.content(blob) for number, blob in came.kept.items()}})
 
     def _place_of(self, job: str, node: str) -> tuple[str, str] | None:
         """(site, tier) of the node that has the job's root, which alone may hand in a result; None for any other."""

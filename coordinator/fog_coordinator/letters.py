@@ -62,6 +62,11 @@ class Came:
         """Round -> its model, of the earlier rounds that the job keeps."""
         return {int(name): ref for name, ref in self.result.refs.items() if name.isdecimal()}
 
+    @property
+    def contents(self) -> dict[str, memoryview]:
+        """Digest -> bytes, of the result's blobs that came with it."""
+        return {blob.digest: content for blob in self.result.refs.values() if (content := self.content(blob)) is not None}
+
     def content(self, blob: Blob) -> memoryview | None:
         return self.mailbox.blobs.get(blob.digest)
 

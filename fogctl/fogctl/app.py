@@ -13,7 +13,7 @@ import typer
 from fog_common.program import streams
 from fog_common.program.version import version
 from fogctl.show.output import Output
-from fogctl.verbs import audit, broker, doctor, history, jobs, logs, methods, models, nodes, plan, predict, serving, top, topology, validate
+from fogctl.verbs import audit, broker, doctor, history, jobs, logs, methods, models, nodes, plan, predict, registry, serving, top, topology, validate
 
 app = typer.Typer(
     name="fogctl",
@@ -29,6 +29,7 @@ logs.register(jobs.app)
 app.add_typer(jobs.app, name="job")
 app.add_typer(nodes.app, name="node")
 app.add_typer(methods.app, name="methods")
+app.add_typer(registry.app, name="model")
 app.add_typer(models.app, name="models")
 validate.register(app)
 predict.register(app)

@@ -1,4 +1,4 @@
-"""Names of jobs and nodes for the shell's completion, asked from the coordinator."""
+"""Names of jobs, nodes and models for the shell's completion, asked from the coordinator."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 import typer
 
 from fog_common.errors import FogError
-from fog_common.wire.api.verbs import Body, ListJobs, ListNodes, Question
+from fog_common.wire.api.verbs import Body, ListJobs, ListModels, ListNodes, Question
 from fogctl.session import Session
 
 TIMEOUT_S: Final = 2.0
@@ -22,6 +22,16 @@ def job_names(ctx: typer.Context) -> list[tuple[str, str]]:
 def node_names(ctx: typer.Context) -> list[tuple[str, str]]:
     body = _answer(ctx, ListNodes())
     return [(node.node, node.state) for node in body.nodes] if body is not None else []
+
+
+def model_names(ctx: typer.Context, incomplete: str) -> list[tuple[str, str]]:
+    """Names; their versions and tags once the colon is typed."""
+    body, names = _answer(ctx, ListModels()), dict[str, str]()
+    for row in body.versions if body is not None else ():
+        name = row.model.partition(":")[0]
+        for text in (row.model, *(f"{name}:{tag}" for tag in row.tags)) if ":" in incomplete else (name,):
+            names.setdefault(text, row.model)
+    return list(names.items())
 
 
 def _answer(ctx: typer.Context, question: Question[Body]) -> Body | None:

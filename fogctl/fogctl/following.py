@@ -110,6 +110,13 @@ def insist(
             pause(POLL_S)
 
 
+def poll(client: Asks, question: Question[Body], done: Callable[[Body], bool]) -> Body:
+    """The first answer that is `done`. Errors as of `insist`."""
+    while not done(body := insist(client, question)):
+        time.sleep(POLL_S)
+    return body
+
+
 def brief(client: Asks, job: str) -> JobStatus:
     """The job's status without its history."""
     return client.ask(ReadJob(job, after=1 << 30))

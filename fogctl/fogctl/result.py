@@ -30,8 +30,7 @@ def fetch(client: Client, job: str, folder: Path, round_: str = "") -> dict[str,
 
     Errors of the coordinator (JobFailed, ConfigError …); TimedOut if the weights stop coming.
     """
-    if blocked := next((place for place in (folder, *folder.parents) if place.exists() and not place.is_dir()), None):
-        raise ConfigError(f"--out {folder}: {blocked} is not a folder")
+    check_folder(folder)
     letterbox = Letterbox(client, job)
     body = client.ask(FetchResult(job, round_))
     name = f"{job}.{body.round}" if body.round else job
@@ -39,8 +38,8 @@ def fetch(client: Client, job: str, folder: Path, round_: str = "") -> dict[str,
     content = letterbox.receive(body.digest) if body.digest else None
     folder.mkdir(parents=True, exist_ok=True)
     if content is not None:
-        _write(weights, *_described(content, body.model))
-    _write(metrics, json.dumps(shown(body), indent=1, ensure_ascii=False).encode() + b"\n")
+        write_whole(weights, *described(content, body.model))
+    write_whole(metrics, json.dumps(shown(body), indent=1, ensure_ascii=False).encode() + b"\n")
     return {
         "job": job,
         "state": body.state,
@@ -101,7 +100,13 @@ class Letterbox:
                     self._came |= {blob.digest for blob in letter.content.blobs}
 
 
-def _described(content: memoryview, card: ModelCard | None) -> tuple[bytes | memoryview, ...]:
+def check_folder(folder: Path) -> None:
+    """ConfigError if a file is in the way of --out."""
+    if blocked := next((place for place in (folder, *folder.parents) if place.exists() and not place.is_dir()), None):
+        raise ConfigError(f"--out {folder}: {blocked} is not a folder")
+
+
+def described(content: memoryview, card: ModelCard | None) -> tuple[bytes | memoryview, ...]:
     """The weights with the description of their model; as they are if they hold no tensors (a backend that stands in for torch)."""
     try:
         return tensors.labelled(content, {CARD: msgspec.json.encode(card).decode()}) if card is not None else (content,)
@@ -109,7 +114,7 @@ def _described(content: memoryview, card: ModelCard | None) -> tuple[bytes | mem
         return (content,)
 
 
-def _write(path: Path, *parts: bytes | memoryview) -> None:
+def write_whole(path: Path, *parts: bytes | memoryview) -> None:
     """Write a file, whole or not at all."""
     draft = path.with_name(path.name + ".part")
     with open(draft, "wb") as file:

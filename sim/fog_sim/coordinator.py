@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -9,14 +10,17 @@ import msgspec
 from fog_common.bus.base import BusEvent
 from fog_common.errors import WireError
 from fog_common.files.store import MemoryFiles
+from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.shown import shown
 from fog_common.wire.api.verbs import Body, Question
 from fog_common.wire.messages import Reply, Request
+from fog_common.wire.serving import Export, Signature
 from fog_coordinator.core import Core
 from fog_coordinator.exchange import Accept, Exchange, Store, Turned, Unsent, filters
 from fog_coordinator.reading import verbs
-from fog_coordinator.state.effects import Answer, Erase, EraseFiles, JournalRecord, Row, SendResult, Tell
+from fog_coordinator.state.effects import Answer, CheckModel, Erase, EraseFiles, JournalRecord, Row, SendResult, Tell
 from fog_coordinator.state.rules import Rules
+from fog_sim.checker import CHECK_S, STANDIN, STANDIN_SIGNATURE, run_check
 from fog_sim.kernel import Kernel, Wakeup
 from fog_sim.lane import Port
 from fog_sim.links import WIRED
@@ -82,6 +86,20 @@ class SimCoordinator:
         body: Body = self._reply(question.verb, msgspec.to_builtins(question)).body
         return body
 
+    def add_model(self, name: str, content: bytes = STANDIN, signature: Signature = STANDIN_SIGNATURE, **fields: Any) -> ModelVersion:
+        """Put a version into the registry, unchecked, with `content` as its float32 export. fields: of ModelVersion."""
+        assert self.core is not None
+        file = self.files.put(content)
+        fields = {"user": USER, "exports": {"float32": Export("float32", file, signature)}, **fields}
+        version = self.core.registrar.add(self.world.kernel.now, ModelVersion(name=name, source=file, **fields))
+        self._perform()
+        return version
+
+    def _check(self, boots: int, check: CheckModel) -> None:
+        if self.alive and self.core is not None and boots == self._boots:  # the child dies with its parent
+            self.core.registrar.on_checked(self.world.kernel.now, run_check(check, self.files))
+            self._perform()
+
     def _reply(self, verb: str, arguments: dict[str, Any]) -> Reply:
         assert self.core is not None
         self._asked += 1
@@ -118,10 +136,14 @@ class SimCoordinator:
                             connection.publish(*frame, qos=1)
                     case Answer(_, session, reply):
                         self.replies[session] = reply
-                    case Store(came):
+                    case Store(came, files):
+                        for file in files:
+                            self.files.put(file)
                         self.results[came.result.job] = bytes(came.weights or b"")
                         self.kept[came.result.job] = {number: bytes(came.content(blob) or b"") for number, blob in came.kept.items()}
                         exchange.on_stored(now, came)
+                    case CheckModel():
+                        self.world.kernel.after(CHECK_S, partial(self._check, self._boots, effect))
                     case Erase(job):
                         self.results.pop(job, None)
                         self.kept.pop(job, None)

@@ -37,7 +37,7 @@ def opened(sets: Mapping[str, str]) -> list[Contents]:
 def _opened(name: str, path: str) -> Contents:
     """Each set has a process of its own, so that one that needs more memory than there is ends only its reader."""
     reader = [sys.executable, "-m", "fog_learning.data.contents", name, path]
-    command = [sys.executable, "-m", "fog_agent.process.tether", str(os.getpid()), *reader]
+    command = [sys.executable, "-m", "fog_common.program.tether", str(os.getpid()), *reader]
     ended = subprocess.run(command, capture_output=True, check=False, env=environment())
     if ended.returncode == 0:
         return msgspec.json.decode(ended.stdout, type=Contents)

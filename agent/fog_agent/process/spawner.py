@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from fog_agent.process.forked import ANSWER, REQUEST, address
-from fog_agent.process.tether import die_with_parent, go_first
+from fog_common.program.tether import die_with_parent, go_first
 
 
 class Spawner:

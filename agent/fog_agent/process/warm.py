@@ -43,7 +43,7 @@ class WarmSpawner:
 
     def _run(self, path: str) -> int:
         """Run one spawner to its end; returns its exit code."""
-        tether = [sys.executable, "-m", "fog_agent.process.tether", str(os.getpid())]
+        tether = [sys.executable, "-m", "fog_common.program.tether", str(os.getpid())]
         command = [*tether, sys.executable, "-m", "fog_agent.process.spawner", "--socket", path]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment(), start_new_session=True) as process:
             for line in process.stdout or ():

@@ -26,13 +26,13 @@ from msgspec import Struct
 from fog_agent.config import AgentConfig
 from fog_agent.node.logfile import LINE_BYTES, LogFile
 from fog_agent.node.probes import memory_bytes
-from fog_agent.process import tether
 from fog_agent.process.forked import Forked
 from fog_agent.process.warm import WarmSpawner
 from fog_agent.supervised import exit_reason
 from fog_agent.supervisor import CANNOT_START
 from fog_agent.worker import pipe
 from fog_agent.worker.frames import Assign, State, Stop, WorkerSetup
+from fog_common.program import tether
 from fog_common.program.child import environment
 from fog_common.program.logs import without_stamp
 from fog_common.wire.messages import DesiredJob, WorkerState

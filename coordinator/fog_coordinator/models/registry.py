@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -12,7 +12,13 @@ from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.wire.api.models import LATEST, ModelVersion, split_reference
 from fog_common.wire.serving import Export, Precision
-from fog_coordinator.state.effects import EffectQueue, Row, Tables
+from fog_coordinator.models.checks import CheckQueue
+from fog_coordinator.models.records import VersionRecord, loaded_records, record_row
+from fog_coordinator.state.effects import CheckModel, EffectQueue, Tables
+from fog_learning.models import is_own
+
+MOST_REMOVED: Final = 100
+"""Records of removed versions that a name keeps, so that an older journal does not bring them back."""
 
 
 class NoExport(Struct, frozen=True):
@@ -23,43 +29,119 @@ class NoExport(Struct, frozen=True):
     """It is being written or checked; jobs are looked at again when that ends."""
 
 
+def needs_torch(version: ModelVersion) -> bool:
+    """Whether only a node can export it."""
+    return version.card is not None and is_own(version.card.model)
+
+
+def check_of(version: ModelVersion, claimed: Export | None = None) -> CheckModel:
+    return CheckModel(version.name, version.number, version.source, version.card, claimed)
+
+
 class ModelRegistry:
     def __init__(self, tables: Tables, out: EffectQueue) -> None:
         self._out = out
-        self._versions: dict[str, dict[int, ModelVersion]] = {}
-        for _, body in tables.get("versions", []):
-            version = msgspec.json.decode(body, type=ModelVersion)
-            self._versions.setdefault(version.name, {})[version.number] = version
+        self.checks = CheckQueue(tables, out)
+        self._records: dict[str, dict[int, VersionRecord]] = {}
+        self.unreadable: set[tuple[str, int]] = set()
+        """(name, number) of versions whose record is damaged, or of a newer program; it is left as it is."""
+        for name, number, record, differs in loaded_records(tables):
+            self._records.setdefault(name, {})[number] = record or VersionRecord(0, None)
+            if record is None:
+                self.unreadable.add((name, number))
+            elif differs:
+                out.write(record_row(name, number, record))
 
     def __iter__(self) -> Iterator[ModelVersion]:
-        return (version for versions in self._versions.values() for version in versions.values())
+        return (version for name in self._records for version in self.versions(name))
+
+    def versions(self, name: str) -> list[ModelVersion]:
+        """The oldest first."""
+        return [record.version for record in self._records.get(name, {}).values() if record.version is not None]
 
     def get(self, name: str, number: int) -> ModelVersion | None:
-        return self._versions.get(name, {}).get(number)
+        record = self._records.get(name, {}).get(number)
+        return record.version if record is not None else None
+
+    def was_removed(self, name: str, number: int) -> bool:
+        return number <= self._last(name) and self.get(name, number) is None and (name, number) not in self.unreadable
 
     def resolve(self, reference: str) -> ModelVersion:
         """The version that `NAME[:N|:TAG]` names now. ConfigError, which says what there is."""
         name, which = split_reference(reference)
-        versions = self._versions.get(name)
+        versions = self.versions(name)
         if not versions:
+            names = sorted({version.name for version in self})
             none = "the registry is empty; a finished job or `fogctl model push` adds a version"
-            raise ConfigError(f"model {name!r}: {config.suggest(name, sorted(self._versions), 'model') if self._versions else none}")
-        for version in reversed(versions.values()):
+            raise ConfigError(f"model {name!r}: {config.suggest(name, names, 'model') if names else none}")
+        for version in reversed(versions):
             if which in (LATEST, version.number, *version.tags):
                 return version
-        there = ", ".join(str(each) for version in versions.values() for each in (version.number, *version.tags))
+        there = ", ".join(str(each) for version in versions for each in (version.number, *version.tags))
         raise ConfigError(f"model {name!r} has no {'version' if isinstance(which, int) else 'tag'} {which}; it has {there}")
 
     def export(self, version: ModelVersion, precision: Precision, start: bool = True) -> Export | NoExport:
         """The version's export, or why there is none. start: float32 is written if nobody has wanted it before."""
         if precision in version.exports:
             return version.exports[precision]
-        return NoExport(f"{version.ref} has no {precision} export; `fogctl model export {version.ref}` makes it")
+        pending = NoExport(f"the coordinator prepares the {precision} export of {version.ref}", pending=True)
+        if precision in self.pending(version):
+            return pending
+        if version.format == "onnx":
+            return NoExport(f"{version.ref} was pushed as ONNX and runs as it is; leave out the precision")
+        if precision != "float32" or needs_torch(version):
+            failed = f" (the last one was refused: {version.failed[precision]})" if precision in version.failed else ""
+            return NoExport(f"{version.ref} has no {precision} export{failed}; `fogctl model export {version.ref}` makes it on a node")
+        if why := self.checks.failure(check_of(version)):
+            return NoExport(f"{version.ref} cannot be exported: {why}")
+        if start:
+            self.checks.add(check_of(version))
+        return pending
 
-    def add(self, version: ModelVersion) -> ModelVersion:
-        """The version with the next number of its name."""
-        versions = self._versions.setdefault(version.name, {})
-        version = replace(version, number=max(versions, default=0) + 1)
-        versions[version.number] = version
-        self._out.write(Row("versions", (version.name, version.number), msgspec.json.encode(version)))
+    def pending(self, version: ModelVersion) -> tuple[Precision, ...]:
+        """Its exports that are being written or checked."""
+        return tuple(check.precision for check in self.checks if (check.name, check.number) == (version.name, version.number))
+
+    def troubles(self) -> list[str]:
+        """For a person."""
+        return [
+            f"the record of model {name}:{number} cannot be read, so no file is deleted: restore files/versions/{name}.{number}.json, "
+            f"or `fogctl model rm {name}:{number}`"
+            for name, number in sorted(self.unreadable)
+        ]
+
+    # -- changes -----------------------------------------------------------------------------
+
+    def add(self, version: ModelVersion, after: int = 0) -> ModelVersion:
+        """The version with the next number of its name. after: a number that is known to be taken."""
+        version = replace(version, number=max(self._last(version.name), after) + 1)
+        self._put(version.name, version.number, version)
         return version
+
+    def set_tags(self, version: ModelVersion, tags: tuple[str, ...]) -> None:
+        self._put(version.name, version.number, replace(version, tags=tags))
+
+    def set_export(self, version: ModelVersion, precision: Precision, outcome: Export | str) -> None:
+        """outcome: an export that has been checked, or why the attempt has failed; an earlier export then stays."""
+        if isinstance(outcome, str):
+            version = replace(version, failed={**version.failed, precision: outcome})
+        else:
+            failed = {other: why for other, why in version.failed.items() if other != precision}
+            version = replace(version, exports={**version.exports, precision: outcome}, failed=failed)
+        self._put(version.name, version.number, version)
+
+    def remove(self, name: str, number: int) -> None:
+        """Its files go once nothing else names them."""
+        for old in [other for other in self._records[name] if self.was_removed(name, other)][:-MOST_REMOVED]:
+            del self._records[name][old]
+            self._out.write(record_row(name, old, None))
+        self.unreadable.discard((name, number))
+        self._put(name, number, None)
+
+    def _last(self, name: str) -> int:
+        return next(reversed(self._records.get(name, {})), 0)
+
+    def _put(self, name: str, number: int, version: ModelVersion | None) -> None:
+        records = self._records.setdefault(name, {})
+        records[number] = VersionRecord(records[number].revision + 1 if number in records else 1, version)
+        self._out.write(record_row(name, number, records[number]))

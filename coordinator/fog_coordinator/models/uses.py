@@ -1,11 +1,26 @@
-"""The versions and files that jobs need, and that therefore stay. Pure."""
+"""The jobs that need a version, which therefore stays. Pure."""
 
 from __future__ import annotations
 
-from fog_common.wire.api.models import ModelUse
+from fog_common.wire.api.models import ModelUse, UsePurpose
+from fog_coordinator.serving.reports import serving_state
 from fog_coordinator.state.book import Book
+from fog_coordinator.state.jobs import Job
+from fog_coordinator.state.nodes import Registry
 
 
-def uses(book: Book) -> dict[str, list[ModelUse]]:
+def model_uses(book: Book, nodes: Registry) -> dict[str, tuple[ModelUse, ...]]:
     """`NAME:N` -> its uses by jobs that have not ended."""
-    return {}
+    uses: dict[str, tuple[ModelUse, ...]] = {}
+    for job in (entry.job for entry in book.live):
+        for name, number in sorted(job.model_versions()):
+            states = {seat.node: serving_state(job, nodes.get(seat.node)) for seat in job.seats}
+            answering = tuple(sorted(node for node, state in states.items() if state is not None and state.answering == number))
+            uses[f"{name}:{number}"] = (*uses.get(f"{name}:{number}", ()), ModelUse(job=job.id, purpose=_purpose(job, number), nodes=answering))
+    return uses
+
+
+def _purpose(job: Job, number: int) -> UsePurpose:
+    if not job.serves:
+        return "input"
+    return "deployed" if job.serving is None or job.serving.active.version == number else "candidate"

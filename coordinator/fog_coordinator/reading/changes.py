@@ -126,5 +126,7 @@ def remove(core: Core, now: float, job: Job, discard: str) -> None:
     if (state := status.shown_state(core, job)) not in ENDED:
         raise Refused(f"{job.id} is {state.replace('_', ' ')}; end it first: `fogctl job cancel {job.id}`")
     if job.digest not in ("", discard):
-        raise Refused(f"{job.id} has a model, which would be lost; `fogctl job result {job.id}` fetches it, --yes removes it")
+        version = core.models.get(job.name, job.registered_as)
+        fate = "be lost" if version is None else f"stay only as {version.ref} in the registry"
+        raise Refused(f"{job.id} has a model, which would {fate}; `fogctl job result {job.id}` fetches it, --yes removes the job")
     core.remove_job(now, job)

@@ -20,34 +20,40 @@ from fog_common.wire.api.verbs import (
     DrainNode,
     FetchResult,
     ListJobs,
+    ListModels,
     ListNodes,
     OpenFile,
     PauseJob,
     Ping,
     PlanJob,
+    PushModel,
     PutFile,
     Question,
     ReadAudit,
     ReadJob,
     ReadLog,
+    ReadModel,
     ReadNode,
+    ReadPush,
     ReadTop,
     ReadTree,
     ReadUpload,
     ReadWorkerLog,
     RemoveJob,
+    RemoveModel,
     RemoveNode,
     ResumeJob,
     SetNode,
     StopJob,
     SubmitJob,
+    TagModel,
 )
 from fog_common.wire.messages import Reply, Request
 from fog_common.wire.serving import StoredFile
 from fog_coordinator.core import Core
 from fog_coordinator.files.uploads import FilePeer
-from fog_coordinator.reading import changes, plans, status, topology
-from fog_coordinator.reading.card import card
+from fog_coordinator.models.card import card
+from fog_coordinator.reading import changes, models, plans, status, topology
 from fog_coordinator.reading.headline import best_round
 from fog_coordinator.reading.logs import job_log, worker_log
 from fog_coordinator.reading.nodes import node_details, node_summary, tasks_on
@@ -111,9 +117,11 @@ def _admit(core: Core, user: str, request: Request) -> None:
 def _subject(request: Request) -> str:
     """What a request is about, for the audit log: 'digits', 'pi-1 tier=fog'."""
     said = {name: value for name, value in request.arguments.items() if value and name not in ("spec", "token", "session")}
+    if isinstance(file := said.get("file"), dict):
+        said["file"] = str(file.get("digest"))[:12]
     if "discard" in said:
         said["discard"] = "model"  # its digest would fill the line
-    subject = said.pop("job", "") or said.pop("node", "") or str(said.pop("digest", ""))[:12]
+    subject = said.pop("job", "") or said.pop("node", "") or said.pop("model", "") or str(said.pop("digest", ""))[:12]
     if isinstance(spec := request.arguments.get("spec"), dict):
         subject = spec.get("name", "")
     return " ".join(
@@ -161,6 +169,18 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
             body = core.files.receive(now, FilePeer(user, question.session), StoredFile(question.digest, question.size_bytes))
         case ReadUpload():
             body = core.files.uploads.state(now, FilePeer(user, question.session), question.digest)
+        case ListModels():
+            body = models.listed(core, now, question.model)
+        case ReadModel():
+            body = models.details(core, now, question)
+        case PushModel():
+            body = models.push(core, user, question)
+        case ReadPush():
+            body = models.push_state(core, question)
+        case TagModel():
+            body = models.set_tag(core, user, question)
+        case RemoveModel():
+            body = models.remove(core, user, question.model)
         case ListNodes():
             body = NodeList(now=now, nodes=tuple(node_summary(core, now, node) for node in core.registry))
         case ReadTop():
@@ -201,6 +221,7 @@ def _ping(core: Core, now: float) -> Pong:
         troubles=(
             *core.aside,
             *core.files.troubles(),
+            *core.models.troubles(),
             *merged([*((node.node, text) for node in core.registry for text in node.troubles(now)), *core.senders.troubles(now)]),
         ),
     )

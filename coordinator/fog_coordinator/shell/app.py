@@ -26,11 +26,13 @@ from fog_common.program.version import version
 from fog_common.wire import topics
 from fog_common.wire.types import MANY
 from fog_coordinator.core import Core
+from fog_coordinator.shell.checker import Checker
 from fog_coordinator.shell.config import CoordinatorConfig, load_config, state_dir
 from fog_coordinator.shell.journal import Journal
 from fog_coordinator.shell.results import Results
 from fog_coordinator.shell.scrape import Scrapes
 from fog_coordinator.shell.service import Clock, Item, Service
+from fog_coordinator.shell.version_copies import VersionCopies
 from fog_coordinator.state.effects import Tables
 from fog_learning.methods import METHODS
 
@@ -125,6 +127,7 @@ def serve(config: CoordinatorConfig) -> int:
             begin=begin,
             journal=journal,
             results=results,
+            check=Checker(folder, inbox.put).submit,
             bus=bus,
             inbox=inbox,
             clock=clock,
@@ -156,7 +159,7 @@ def _settings(config: Path | None, broker: str | None, fleet: str | None, state:
 
 
 def _journal(config: CoordinatorConfig, folder: Path) -> Journal:
-    return Journal(config.journal) if config.journal else Journal.in_folder(folder)
+    return Journal(config.journal, VersionCopies(folder)) if config.journal else Journal.in_folder(folder)
 
 
 def _locked(folder: Path) -> Any:

@@ -39,7 +39,7 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     fleet: Id = "main"
     """First level of all topics: several fleets may share a broker."""
     state_dir: str = ""
-    """Journal and results. '' = $STATE_DIRECTORY of the unit, else ~/.local/state/foglearn/coordinator."""
+    """Journal, results and models. '' = $STATE_DIRECTORY of the unit, else ~/.local/state/foglearn/coordinator."""
     journal: str = ""
     """SQLAlchemy URL of the journal; '' = journal.sqlite in state_dir."""
 
@@ -58,6 +58,8 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """Jobs that share a node; further ones wait in the queue. Agents have a limit of their own (max_workers)."""
     keep_jobs: Annotated[int, Meta(ge=1, le=100_000)] = 200
     """Ended jobs that are remembered; what is older is forgotten, its result too."""
+    keep: Annotated[int, Meta(ge=1, le=10_000)] = 5
+    """Newest versions of a model that stay, of each operator. An older one goes when a new one comes, unless it is tagged or a job needs it."""
     methods: tuple[str, ...] = ()
     """Learning methods of installed packages that a job may name, beside those of this program (entry points of the group `foglearn.methods`)."""
     nodes: dict[Id, NodeRecord] | None = None
@@ -79,6 +81,7 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
             finish_s=self.finish_s,
             jobs_per_node=self.jobs_per_node,
             keep_jobs=self.keep_jobs,
+            keep=self.keep,
         )
 
 

@@ -11,6 +11,8 @@ from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import SQLAlchemyError
 
 from fog_common.errors import ConfigError, FogError
+from fog_coordinator.models.records import VERSION_COPIES, VERSION_ROWS
+from fog_coordinator.shell.version_copies import VersionCopies
 from fog_coordinator.state.effects import Row, Tables
 
 FORMAT: Final = "1"
@@ -37,8 +39,9 @@ COUNTS = _table("counts", _text("job"))
 USAGE = _table("usage", _text("job"), _integer("page"))
 RECORDS = _table("records", _text("node"))
 AUDIT = _table("audit", _integer("number"))
-VERSIONS = _table("versions", _text("model"), _integer("number"))
-TABLES: Final = {table.name: table for table in (NODES, JOBS, ROUNDS, LOG, COUNTS, USAGE, RECORDS, AUDIT, VERSIONS)}
+VERSIONS = _table(VERSION_ROWS, _text("model"), _integer("number"))
+CHECKS = _table("checks", _integer("number"))
+TABLES: Final = {table.name: table for table in (NODES, JOBS, ROUNDS, LOG, COUNTS, USAGE, RECORDS, AUDIT, VERSIONS, CHECKS)}
 _META = sql.Table("meta", _metadata, _text("name"), sql.Column("value", sql.String(128), nullable=False))
 
 
@@ -49,8 +52,9 @@ class JournalError(FogError):
 class Journal:
     """One writer. boots: how often a coordinator began with it. clock: the latest time that was ever recorded in it."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, copies: VersionCopies | None = None) -> None:
         """url: of SQLAlchemy; ConfigError if it cannot be opened, or is of a newer version of the program."""
+        self._copies = copies
         try:
             self._engine: Engine = sql.create_engine(url)
             if self._engine.dialect.name == "sqlite":
@@ -69,7 +73,7 @@ class Journal:
 
     @classmethod
     def in_folder(cls, folder: Path) -> Journal:
-        return cls(f"sqlite:///{folder / 'journal.sqlite'}")
+        return cls(f"sqlite:///{folder / 'journal.sqlite'}", VersionCopies(folder))
 
     def load(self) -> Tables:
         with self._engine.connect() as connection:
@@ -77,7 +81,9 @@ class Journal:
             for name, table in TABLES.items():
                 rows = connection.execute(sql.select(table).order_by(*table.primary_key.columns))
                 tables[name] = [(tuple(row[:-1]), bytes(row[-1])) for row in rows]
-            return tables
+        if self._copies is not None:
+            tables[VERSION_COPIES] = self._copies.load()
+        return tables
 
     def write(self, rows: tuple[Row, ...], clock: float) -> None:
         """All of them or none; durable when it returns. JournalError if that is not possible now."""
@@ -95,6 +101,8 @@ class Journal:
         except SQLAlchemyError as error:
             raise JournalError(f"the journal cannot be written: {_reason(error)}") from None
         self.clock = max(clock, self.clock)
+        if self._copies is not None:
+            self._copies.write(rows)
 
     def close(self) -> None:
         self._engine.dispose()

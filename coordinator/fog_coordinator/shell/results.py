@@ -10,25 +10,28 @@ from typing import Any
 import msgspec
 
 from fog_common.errors import ConfigError
+from fog_common.files.folder import FileFolder
 
 
 class Results:
     def __init__(self, folder: Path) -> None:
+        """folder: in the state folder."""
         self.folder = folder
+        self._files = FileFolder.under(folder.parent)
         try:
             folder.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise ConfigError(f"state_dir: cannot use {folder}: {error.strerror}; choose a folder that this user may write") from None
 
-    def save(self, job: str, weights: bytes | memoryview | None, figures: dict[str, Any]) -> None:
-        """Durable when it returns. OSError if the disk is full."""
-        if weights is not None:
-            self._write(_file(job), weights)
-        self._write(f"{job}.json", msgspec.json.format(msgspec.json.encode(figures), indent=1))
+    def save(self, job: str, weights: bytes | memoryview | None, figures: dict[str, Any], stored: str = "") -> None:
+        """Durable when it returns. stored: digest of the weights, if the store of files has them. OSError if the disk is full."""
+        if weights is not None and not (stored and self._link(job, stored)):
+            write_durably(self.folder / _file(job), weights)
+        write_durably(self.folder / f"{job}.json", msgspec.json.format(msgspec.json.encode(figures), indent=1))
 
     def keep(self, job: str, number: int, weights: bytes | memoryview) -> None:
         """The model of an earlier round, durable when it returns. OSError if the disk is full."""
-        self._write(_file(job, number), weights)
+        write_durably(self.folder / _file(job, number), weights)
 
     def weights(self, job: str, number: int = 0) -> bytes | None:
         """number: an earlier round; 0: the result's."""
@@ -42,18 +45,29 @@ class Results:
         for path in [*self.folder.glob(f"{job}.*"), *self.folder.glob(f".{job}.*")]:
             path.unlink(missing_ok=True)
 
-    def _write(self, name: str, content: bytes | memoryview) -> None:
-        fresh = self.folder / f".{name}.new"
-        with open(fresh, "wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(fresh, self.folder / name)
-        folder = os.open(self.folder, os.O_RDONLY)
+    def _link(self, job: str, digest: str) -> bool:
+        """Whether the weights are a second name of a stored file now; not without that file, or without hard links."""
         try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+            (self.folder / _file(job)).unlink(missing_ok=True)
+            os.link(self._files.path(digest), self.folder / _file(job))
+        except OSError:
+            return False
+        return True
+
+
+def write_durably(path: Path, content: bytes | memoryview) -> None:
+    """Replace a file, whole or not at all; the names in its folder are durable afterwards. OSError if the disk is full."""
+    fresh = path.with_name(f".{path.name}.new")
+    with open(fresh, "wb") as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+    os.replace(fresh, path)
+    folder = os.open(path.parent, os.O_RDONLY)
+    try:
+        os.fsync(folder)
+    finally:
+        os.close(folder)
 
 
 def _file(job: str, number: int = 0) -> str:

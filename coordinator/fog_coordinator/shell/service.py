@@ -20,13 +20,14 @@ from fog_common.wire import topics
 from fog_coordinator.core import Core
 from fog_coordinator.exchange import Accept, Effect, Exchange, Store, Turned, Unsent, filters
 from fog_coordinator.letters import Came
-from fog_coordinator.reading.card import card
+from fog_coordinator.models.card import card
+from fog_coordinator.models.checks import CheckOutcome
 from fog_coordinator.reading.exporter import Exporter
 from fog_coordinator.shell.faults import Blame
 from fog_coordinator.shell.journal import Journal, JournalError
 from fog_coordinator.shell.results import Results
 from fog_coordinator.shell.scrape import Look, LookAsked
-from fog_coordinator.state.effects import Answer, Erase, EraseFiles, JournalRecord, SendResult, Tables, Tell, one_transaction
+from fog_coordinator.state.effects import Answer, CheckModel, Erase, EraseFiles, JournalRecord, SendResult, Tables, Tell, one_transaction
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +45,7 @@ ROUND: Final = ("round", "closed_at", "updates", "examples", "numbers")
 """What the file beside a result tells of each round."""
 
 
-Item = BusEvent | StopAsked | LookAsked
+Item = BusEvent | StopAsked | LookAsked | CheckOutcome
 
 
 class Clock:
@@ -74,17 +75,19 @@ class Service:
         begin: Callable[[Tables], Core],
         journal: Journal,
         results: Results,
+        check: Callable[[CheckModel], None],
         bus: Bus,
         inbox: Inbox[Item],
         clock: Callable[[], float],
         scraped: bool = False,
     ) -> None:
-        """begin: makes a core from what the journal holds, should the present one meet a fault. scraped: metrics are served."""
+        """begin: makes a core from what the journal holds, should the present one meet a fault. scraped: metrics are served.
+        check: starts a check, whose outcome comes to the inbox."""
         self._fleet, self._scraped = fleet, scraped
         self._core, self._journal, self._results, self._bus, self._inbox, self._clock = core, journal, results, bus, inbox, clock
         self._incarnation = incarnation(clock(), journal.boots)
         self._exchange = Exchange(fleet, core, self._incarnation, self._send)
-        self._begin = begin
+        self._begin, self._check = begin, check
         self._faults = Blame()
         self._joined = Connected()
         self._waiting: deque[Effect] = deque()
@@ -205,6 +208,8 @@ class Service:
                     self._guarded(lambda: self._exchange.on_bus(now, item), topics.parse(topic).sender)
                 except WireError as error:
                     self._reject(error.reason, topic, error)
+            case CheckOutcome():
+                self._guarded(lambda: self._core.registrar.on_checked(now, item))
             case StopAsked():
                 notify("STOPPING=1")
                 self._stopped = True
@@ -273,6 +278,8 @@ class Service:
                     self._send(*frame, qos=1)
             case SendResult():
                 self._send_result(now, effect)
+            case CheckModel():
+                self._check(effect)
             case Erase(job):
                 self._results.forget(job)
             case EraseFiles():
@@ -285,8 +292,8 @@ class Service:
         while effects := self._exchange.take():
             for effect in effects:
                 match effect:
-                    case Store(came):
-                        self._store(now, came)
+                    case Store(came, files):
+                        self._store(now, came, files)
                     case Turned(job, node, reason):
                         log.warning("result refused job=%s node=%s reason=%s", job, node, reason)
                     case Unsent(node, why):
@@ -294,7 +301,7 @@ class Service:
                     case _:
                         self._waiting.append(effect)
 
-    def _store(self, now: float, came: Came) -> None:
+    def _store(self, now: float, came: Came, files: tuple[memoryview, ...]) -> None:
         result, entry = came.result, self._core.book[came.result.job]
         history = {record.round: record for record in (*(item.record for item in entry.history.after(0)), *result.history)}
         figures = {
@@ -310,7 +317,8 @@ class Service:
             for number, blob in came.kept.items():
                 if (content := came.content(blob)) is not None:
                     self._results.keep(result.job, number, content)
-            self._results.save(result.job, came.weights, figures)
+            stored = {self._core.files.store.put(file).digest for file in files}
+            self._results.save(result.job, came.weights, figures, came.digest if came.digest in stored else "")
         except OSError as error:
             log.error("result cannot be stored, trying again job=%s error=%s", result.job, error)
             self._unsaved.append(came)

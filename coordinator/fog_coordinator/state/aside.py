@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+import msgspec
+
 from fog_coordinator.state.audit import decode_entry
 from fog_coordinator.state.counts import decode_tally
-from fog_coordinator.state.effects import Tables
+from fog_coordinator.state.effects import CheckModel, Tables
 from fog_coordinator.state.history import decode_line, decode_round
 from fog_coordinator.state.jobs import decode_job
 from fog_coordinator.state.nodes import decode_node
@@ -23,6 +25,7 @@ READERS: Final[Mapping[str, Callable[[bytes], Any]]] = {
     "usage": decode_usage,
     "records": decode_record,
     "audit": decode_entry,
+    "checks": msgspec.json.Decoder(CheckModel).decode,
 }
 LONGEST_WHY: Final = 200
 

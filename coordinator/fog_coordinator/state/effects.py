@@ -6,7 +6,9 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
+from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.messages import Control, Reply
+from fog_common.wire.serving import Export, Precision, StoredFile
 
 
 class Row(Struct, frozen=True):
@@ -72,7 +74,28 @@ class EraseFiles(Struct, frozen=True):
     names: tuple[str, ...]
 
 
-Effect = JournalRecord | EraseFiles | Tell | Answer | SendResult | Erase
+class CheckModel(Struct, frozen=True):
+    """Let the child process export a file in float32, or check an export of it; its outcome goes to Registrar.on_checked."""
+
+    name: str
+    number: int
+    """Of the version; 0: `user` has pushed the file, which becomes a version if it passes."""
+    source: StoredFile
+    card: ModelCard | None = None
+    claimed: Export | None = None
+    """An export that a node has made."""
+    user: str = ""
+
+    @property
+    def subject(self) -> tuple[str, int, str]:
+        return self.name, self.number, self.source.digest
+
+    @property
+    def precision(self) -> Precision:
+        return "float32" if self.claimed is None else self.claimed.precision
+
+
+Effect = JournalRecord | CheckModel | EraseFiles | Tell | Answer | SendResult | Erase
 
 Tables = dict[str, list[tuple[tuple[str | int, ...], bytes]]]
 """A loaded journal: table -> rows (key, body), sorted by key."""

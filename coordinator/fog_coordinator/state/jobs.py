@@ -195,6 +195,8 @@ class Job(Struct, dict=True):
     """Numbers of the result."""
     digest: HashOrNone = ""
     """Digest of the result's weights."""
+    registered_as: Whole = 0
+    """Number of the version that they became, under the job's name; 0: none."""
     kept: Annotated[dict[Whole, Hash], Meta(max_length=MANY)] = {}
     """Earlier round -> digest of its weights, which came with the result."""
     faults: Annotated[dict[Text, OpFault], Meta(max_length=MOST_METERS * MANY)] = {}

@@ -16,6 +16,10 @@ class Operators:
     def __contains__(self, user: object) -> bool:
         return user in self._roles
 
+    def may_change(self, user: str, owner: str) -> bool:
+        """Whether an operator who may submit may change a job or a model of this owner."""
+        return self.open or user == owner or self._roles.get(user) == "admin"
+
     def refusal(self, user: str, verb: str, needs: OperatorRole, owner: str | None = None) -> str:
         """Why this user may not ask for that, for a person; '' = it may. owner: the job's user, if the verb is only for that user and admins."""
         if self.open:
@@ -25,6 +29,6 @@ class Operators:
             return f"user {user!r} is no operator of this fleet; an admin can add it to `operators:` of the coordinator's configuration"
         if ROLES.index(role) < ROLES.index(needs):
             return f"{verb} needs the role {needs}; operator {user!r} has {role}"
-        if owner is not None and owner != user and role != "admin":
+        if owner is not None and not self.may_change(user, owner):
             return f"{verb}: the job is of {owner or 'an unknown operator'}; operator {user!r} may {'ask that of' if needs == 'read' else 'change'} its own jobs only"
         return ""

@@ -46,6 +46,8 @@ class Rules(Struct, frozen=True):
     """Workers of a node at a time; further jobs wait in the queue."""
     keep_jobs: int = 200
     """Number of ended jobs that are remembered."""
+    keep: int = 5
+    """Number of the newest versions of a model that stay."""
     witnesses: int = 2
     """Nodes of a job beside the root's that are told its whole table, for a coordinator that has lost its state."""
     inline_rows: int = 16

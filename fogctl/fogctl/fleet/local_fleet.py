@@ -1,6 +1,6 @@
 """A whole fleet on this machine: broker, coordinator, agents, each a real process. For `fogctl demo`, benchmarks, chaos and tests.
 
-Every child is tethered to this process (fog_agent.process.tether), so that no process is left running even after kill -9.
+Every child is tethered to this process (fog_common.program.tether), so that no process is left running even after kill -9.
 """
 
 from __future__ import annotations
@@ -253,7 +253,7 @@ class LocalFleet:
     def spawn(self, name: str, command: list[str], **options: Any) -> None:
         log = open(self.folder / f"{name}.log", "ab")  # noqa: SIM115 - the child keeps it
         stdin = options.pop("stdin", subprocess.DEVNULL)
-        tethered = [sys.executable, "-m", "fog_agent.process.tether", str(os.getpid()), *command]
+        tethered = [sys.executable, "-m", "fog_common.program.tether", str(os.getpid()), *command]
         with log:
             self.processes[name] = subprocess.Popen(
                 tethered,

@@ -126,7 +126,13 @@ def cancel(
         later = f"it ends once it has handed in its model; `fogctl job cancel {job} --discard` ends it now, without the model"
         session.out.result({"job": job, "state": end.state, "why": end.why, "digest": ""}, [f"{job}: {end.line}", later])
         return
-    model = f"its model is kept: `fogctl job result {job}`" if end.digest else "the registry keeps its model" if end.serving else "it has no model"
+    model = (
+        f"its model is kept{end.version and f' as {end.version}'}: `fogctl job result {job}`"
+        if end.digest
+        else "the registry keeps its model"
+        if end.serving
+        else "it has no model"
+    )
     session.out.result({"job": job, "state": end.state, "why": end.why, "digest": end.digest}, [f"{job}: {end.line}; {model}"])
 
 
@@ -155,16 +161,17 @@ def resume(session: Session, job: Name, wait: WaitOption = False, at_most: AtMos
 
 
 @command(app, "rm")
-def remove(session: Session, job: Name, yes: Annotated[bool, typer.Option("--yes", help="Delete its model without asking.")] = False) -> None:
-    """Delete an ended job: its history, log and model, and its files on the nodes. Its name is free again."""
+def remove(session: Session, job: Name, yes: Annotated[bool, typer.Option("--yes", help="Delete its result without asking.")] = False) -> None:
+    """Delete an ended job: its history, log and result, and its files on the nodes. Its version in the registry stays."""
     from fogctl.following import brief
 
     with session.client() as client:
         now = brief(client, job)
         if now.digest and not yes and not session.out.json and sys.stdin.isatty():
-            yes = typer.confirm(f"{job} has a model of {now.round} rounds. Delete the job and its model?", abort=True, err=True)
+            model = f", and keep only {now.version} in the registry" if now.version else " and its model"
+            yes = typer.confirm(f"{job} has a model of {now.round} rounds. Delete the job{model}?", abort=True, err=True)
         body = client.ask(RemoveJob(job, now.digest if yes else ""))
-    session.out.result(body, [f"{job}: removed"])
+    session.out.result(body, [f"{job}: removed" + (f"; {now.version} stays in the registry" if now.version else "")])
 
 
 @command(app, "result")

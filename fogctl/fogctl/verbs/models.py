@@ -13,7 +13,9 @@ from fogctl.show.output import literal, size
 if TYPE_CHECKING:
     from fog_learning.models import BlockFacts, ModelSpec
 
-app = typer.Typer(no_args_is_help=False, invoke_without_command=True, help="The models and their costs.")
+app = typer.Typer(
+    no_args_is_help=False, invoke_without_command=True, help="The zoo: architectures that a job can train. Trained ones: `fogctl model`."
+)
 
 
 @command(app, "list", connects=False)

@@ -19,6 +19,7 @@ import msgspec
 
 from fog_common.errors import ConfigError, FogError, Refused
 from fog_common.files.folder import FileFolder
+from fog_common.program.tether import die_with_parent
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.serving import Export
 from fog_common.wire.text import printable
@@ -34,15 +35,18 @@ def main() -> int:
     parser.add_argument("source", type=Path, metavar="SOURCE")
     parser.add_argument("folder", type=Path, metavar="FOLDER")
     parser.add_argument("--card", type=Path, help="JSON file with the card, for a result without one")
+    parser.add_argument("--card-out", type=Path, help="file for the card that SOURCE has inside, as JSON")
     parser.add_argument("--claimed", type=Path, help="JSON file with an Export that a node has made of SOURCE: check its files in FOLDER, write none")
     parser.add_argument("--cpu-s", type=int, help="default: 20, and 1 for each 4 MB of SOURCE")
     parser.add_argument("--memory-mb", type=int, help="default: 1024, and 12 times the size of SOURCE")
     options = parser.parse_args()
     size_mb = options.source.stat().st_size >> 20 if options.source.is_file() else 0
     cpu_s, memory_mb = options.cpu_s or 20 + size_mb // 4, options.memory_mb or 1024 + 12 * size_mb
+    parent = os.getpid()
     if not (child := os.fork()):
+        die_with_parent(parent)
         _limit(cpu_s, memory_mb)
-        os._exit(_export(options.source, options.folder, options.card, options.claimed, memory_mb))
+        os._exit(_export(options.source, options.folder, options.card, options.claimed, options.card_out, memory_mb=memory_mb))
     code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     if code in (0, 2, 3, 4):
         return code
@@ -61,15 +65,19 @@ def _limit(cpu_s: int, memory_mb: int) -> None:
     signal.alarm(PATIENCE * max(cpu_s, 20))
 
 
-def _export(source: Path, folder: Path, card_file: Path | None, claimed: Path | None, memory_mb: int) -> int:
+def _export(source: Path, folder: Path, card_file: Path | None, claimed: Path | None, card_out: Path | None, *, memory_mb: int) -> int:
     try:
-        from fog_learning.export.source import check_claimed, export_source
+        from fog_learning.export.source import check_claimed, export_source, is_result
+        from fog_learning.models.card import read_card
 
         card = msgspec.json.decode(card_file.read_bytes(), type=ModelCard) if card_file else None
         if claimed:
             export = check_claimed(msgspec.json.decode(claimed.read_bytes(), type=Export), FileFolder(folder), source.read_bytes(), card)
         else:
-            files = export_source(source.read_bytes(), card)
+            content = source.read_bytes()
+            if card_out and card is None and is_result(content):
+                card_out.write_bytes(msgspec.json.encode(read_card("the file", content)[0]))
+            files = export_source(content, card)
             files.write(folder)
             export = files.export
     except ImportError as error:

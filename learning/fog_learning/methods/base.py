@@ -24,6 +24,8 @@ from fog_learning.rounds.ledger import Ledger
 AUTO: Final = "auto"
 """Value of a key of the `method` section that placement chooses."""
 
+EXPORTS: Final = "exports"
+"""See Method.gives_exports."""
 Section = Literal["data", "train", "participation", "stragglers", "aggregation", "evaluation", "topology"]
 """A section of the job file that only some methods read."""
 
@@ -194,6 +196,8 @@ class Method(Struct, frozen=True):
     """(job, plan) -> number of rounds of the job."""
     gives_model: bool = True
     """The job's result is a model whose tensors the workers know: one with others is refused. False: it is what the method says."""
+    gives_exports: bool = False
+    """The result's ref EXPORTS is a JSON list of exports of the job's model, and the other refs are their files. The registry checks and takes them."""
     branches: bool = False
     """Each slot has blocks of its own: nodes may see examples of different shapes (`data.views`), no node joins with a further slot, and the
     result takes rows of each source."""

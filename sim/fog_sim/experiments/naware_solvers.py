@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_agent.process.tether import die_with_parent
+from fog_common.program.tether import die_with_parent
 from fog_learning.movement.network import FlowNetwork, build_network, most_processed
 from fog_learning.movement.planning import cheapest_plan
 from fog_learning.movement.problem import ErrorCost, MovementProblem, full_mesh, movement_problem

@@ -13,8 +13,8 @@ from functools import partial
 from multiprocessing.process import BaseProcess
 from typing import Any, Final
 
-from fog_agent.process.tether import die_with_parent
 from fog_common.errors import JobFailed
+from fog_common.program.tether import die_with_parent
 from fog_sim.runs.call import RunResult, perform
 
 REPORT_S: Final = 0.5

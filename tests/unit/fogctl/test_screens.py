@@ -84,6 +84,16 @@ def ended(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.type("job result digits", "job rm digits --yes", "node list", "node rm pi-2", pace_s=5.0)
 
 
+def registry(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The versions of a job and of a pushed file."""
+    world = terminal.client.world
+    terminal.type("model --help", "model list", "submit digits.yaml --set train.rounds=1")
+    world.run("digits", 600.0)
+    Path("gate.onnx").write_bytes(b"standin")
+    terminal.type("model push gate.onnx", "model tag digits:1 stable", "model pull digits:stable", "model pull digits --onnx", pace_s=1.0)
+    terminal.type("model list", "model show digits", "model show gate", "model rm gate:1 --yes")
+
+
 def catalogue(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Commands that describe the program."""
     terminal.type("--help", "job --help", "methods list", "methods show fedavg", "models list", "models show lenet5", "paper list")
@@ -116,7 +126,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("width", [80, 120])
-@pytest.mark.parametrize("scene", [running, ended, catalogue, local])
+@pytest.mark.parametrize("scene", [running, ended, registry, catalogue, local])
 def test_screens(scene: Callable[[Terminal, pytest.MonkeyPatch], None], width: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))

@@ -14,7 +14,7 @@ from fog_sim.costs import standin_backend
 from support.operated import Operated, spec
 
 
-def test_a_removed_job_leaves_nothing_but_a_line_in_the_audit_log():
+def test_a_removed_job_leaves_nothing_but_its_version_and_a_line_in_the_audit_log():
     world = Operated().begin(spec())
     assert "end it first" in world.refused("job.rm", job="a")
     digest = world.finished()["digest"]
@@ -23,7 +23,7 @@ def test_a_removed_job_leaves_nothing_but_a_line_in_the_audit_log():
     world.strike("kill_agent", "node-1", 20.0)
     world.do("job.rm", job="a", discard=digest)
     world.strike("kill_coordinator")
-    assert {table for table, rows in world.coordinator.rows.items() if rows} == {"nodes", "audit"}
+    assert {table for table, rows in world.coordinator.rows.items() if rows} == {"nodes", "audit", "versions"}
     assert world.do("audit")["entries"][-1]["verb"] == "job.rm"
     world.wait(10.0)
     assert (world.coordinator.results, world.holders()) == ({}, ["node-1"])

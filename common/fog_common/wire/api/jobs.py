@@ -215,6 +215,8 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     """Null for a job during which no rows arrive."""
     digest: str
     """Of the weights; '' before the end."""
+    version: str = ""
+    """`NAME:N` of its model, as long as the registry has it."""
 
 
 class Submitted(Struct, frozen=True, kw_only=True):

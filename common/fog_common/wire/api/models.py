@@ -21,6 +21,8 @@ LATEST: Final = "latest"
 Reference = Annotated[str, Meta(pattern=rf"^{_REFERENCE.pattern}\Z", description=_FORMS)]
 VersionTag = Annotated[str, Meta(pattern=rf"^{_TAG}\Z", description="1 to 32 of a-z, 0-9 and '-', beginning with a letter")]
 ModelFormat = Literal["safetensors", "onnx"]
+UsePurpose = Literal["deployed", "candidate", "way_back", "input"]
+_PURPOSES: Final = {"deployed": "deployed by", "candidate": "in a rollout of", "way_back": "the way back of", "input": "read by"}
 
 
 def split_reference(text: str) -> tuple[str, int | str]:
@@ -74,10 +76,13 @@ class ModelUse(Struct, frozen=True, kw_only=True):
     """A job that has not ended needs a version."""
 
     job: str
-    purpose: Literal["deployed", "candidate", "way_back", "input"]
-    """candidate: of a rollout; way_back: the version to which one may return; input: the job reads it."""
+    purpose: UsePurpose
     nodes: tuple[str, ...] = ()
     """Nodes on which it answers now."""
+
+    @property
+    def text(self) -> str:
+        return f"{_PURPOSES[self.purpose]} job {self.job}"
 
 
 class ModelDetails(Struct, frozen=True, kw_only=True):
@@ -86,3 +91,45 @@ class ModelDetails(Struct, frozen=True, kw_only=True):
     uses: tuple[ModelUse, ...] = ()
     pending: tuple[Precision, ...] = ()
     """Exports that the coordinator is writing or checking."""
+    missing: tuple[str, ...] = ()
+    """Digests of its files that the coordinator lacks, or has found damaged."""
+
+
+class ModelRow(Struct, frozen=True, kw_only=True):
+    """A version in a list; the fields are those of ModelVersion."""
+
+    model: str
+    """`NAME:N`."""
+    source: StoredFile
+    format: ModelFormat
+    created_at: float
+    job: str
+    method: str
+    metrics: dict[str, float]
+    tags: tuple[str, ...]
+    exports: tuple[Precision, ...]
+    uses: tuple[ModelUse, ...]
+
+
+class ModelList(Struct, frozen=True, kw_only=True):
+    now: float
+    versions: tuple[ModelRow, ...]
+    """By name, the newest of each first."""
+
+
+class Pushed(Struct, frozen=True, kw_only=True):
+    model: str
+    """`NAME:N`; '' while the file is checked."""
+    repeated: bool = False
+    """The file was a version before this push."""
+
+
+class ModelTagged(Struct, frozen=True, kw_only=True):
+    model: str
+    tags: tuple[str, ...]
+    moved_from: str = ""
+    """The version that had the tag before."""
+
+
+class ModelRemoved(Struct, frozen=True, kw_only=True):
+    model: str

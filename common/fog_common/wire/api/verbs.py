@@ -16,10 +16,11 @@ from fog_common.wire.api.files import UploadState
 from fog_common.wire.api.fleet import Drained, NodeDetails, NodeList, NodeRemoved, Pong, Top, TreeReply
 from fog_common.wire.api.jobs import JobList, JobLog, JobNow, JobRemoved, JobResult, JobStatus, Submitted
 from fog_common.wire.api.logs import WorkerLog
+from fog_common.wire.api.models import ModelDetails, ModelList, ModelRemoved, ModelTagged, Pushed, VersionTag
 from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.trust import AuditLog, NodeSet, OperatorRole, Right
 from fog_common.wire.logs import LineCount, LogCursor
-from fog_common.wire.serving import StoredFile
+from fog_common.wire.serving import Precision, StoredFile
 from fog_common.wire.types import Hash, Whole
 
 Body = TypeVar("Body", bound=Struct)
@@ -155,6 +156,52 @@ class ReadUpload(Question[UploadState], frozen=True):
     session: Id
 
 
+class ListModels(Question[ModelList], frozen=True):
+    verb, body = "model.list", ModelList
+    model: str = ""
+    """'': all."""
+
+
+class ReadModel(Question[ModelDetails], frozen=True):
+    verb, body = "model.show", ModelDetails
+    model: str
+    """`NAME[:N|:TAG]`."""
+    wanted: Precision | None = None
+    """An export that is to be there or pending; an error if it cannot be."""
+
+
+class PushModel(Question[Pushed], frozen=True):
+    """An uploaded file is checked, and then becomes a version."""
+
+    verb, body, needs = "model.push", Pushed, "submit"
+    model: Id
+    file: StoredFile
+
+
+class ReadPush(Question[Pushed], frozen=True):
+    """An error with the reason if the file has failed its check."""
+
+    verb, body = "model.pushed", Pushed
+    model: Id
+    file: StoredFile
+
+
+class TagModel(Question[ModelTagged], frozen=True):
+    """A tag names one version of its model: it moves."""
+
+    verb, body, needs = "model.tag", ModelTagged, "submit"
+    model: str
+    tag: VersionTag
+    remove: bool = False
+
+
+class RemoveModel(Question[ModelRemoved], frozen=True):
+    """Only by number. Refused for a version that is tagged, or that a job needs."""
+
+    verb, body, needs = "model.rm", ModelRemoved, "submit"
+    model: str
+
+
 class ListNodes(Question[NodeList], frozen=True):
     verb, body = "node.list", NodeList
 
@@ -229,6 +276,12 @@ QUESTIONS: Final[dict[str, type[Question[Any]]]] = {
         OpenFile,
         PutFile,
         ReadUpload,
+        ListModels,
+        ReadModel,
+        PushModel,
+        ReadPush,
+        TagModel,
+        RemoveModel,
         ListNodes,
         ReadTop,
         ReadNode,

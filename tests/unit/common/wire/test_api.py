@@ -17,32 +17,39 @@ from fog_common.wire.api.verbs import (
     DrainNode,
     FetchResult,
     ListJobs,
+    ListModels,
     ListNodes,
     OpenFile,
     PauseJob,
     Ping,
     PlanJob,
+    PushModel,
     PutFile,
     Question,
     ReadAudit,
     ReadJob,
     ReadLog,
+    ReadModel,
     ReadNode,
+    ReadPush,
     ReadTop,
     ReadTree,
     ReadUpload,
     ReadWorkerLog,
     RemoveJob,
+    RemoveModel,
     RemoveNode,
     ResumeJob,
     SetNode,
     StopJob,
     SubmitJob,
+    TagModel,
 )
 from fog_common.wire.messages import Reply
 from fog_coordinator.reading import verbs
 from fog_coordinator.state.effects import Answer
 from support.reports import MeasuringNode
+from support.serving import standin_version
 from support.stand_ins import SPEC, World
 
 ASKED: list[Question[Any]] = [
@@ -55,6 +62,12 @@ ASKED: list[Question[Any]] = [
     OpenFile(stored_file(b"stored").digest, "s"),
     PutFile("d" * 64, 1, "s"),
     ReadUpload("d" * 64, "s"),
+    PushModel("own", stored_file(b"stored")),
+    ReadPush("own", stored_file(b"stored")),
+    TagModel("own:1", "stable"),
+    ListModels(),
+    ReadModel("own:stable"),
+    RemoveModel("own:2"),
     ListNodes(),
     ReadTop(),
     ReadNode("pi-1"),
@@ -79,6 +92,8 @@ def world() -> World:
     world = World(MeasuringNode("cloud-1", "cloud", "cloud"), MeasuringNode("pi-1"), MeasuringNode("pi-2"))
     world.run(1.0)
     world.core.files.store.put(b"stored")
+    for content in (b"stored", b"other"):
+        world.core.models.add(standin_version(content, "own"))
     world.submit(budgets={"time_s": 500})
     world.run(2.0)
     for _ in range(3):

@@ -9,7 +9,7 @@ import pytest
 from fog_common.wire.api.jobs import SourceInputs
 from fog_common.wire.inputs import Inputs
 from fog_coordinator.lifecycle.admission import checked
-from fog_coordinator.reading.card import card
+from fog_coordinator.models.card import card
 from fog_coordinator.state.book import Entry
 from fog_coordinator.state.jobs import Job
 

@@ -39,6 +39,7 @@ class Office:
             begin=self.begin,
             journal=self.journal,
             results=Results(folder / "results"),
+            check=lambda _: None,
             bus=bus,
             inbox=Inbox(),
             clock=lambda: self.now,

@@ -172,6 +172,7 @@ class Desk:
             begin=self.begin,
             journal=self.journal,
             results=results,
+            check=lambda _: None,
             bus=bus,
             inbox=Inbox(),
             clock=lambda: self.now,

@@ -16,7 +16,7 @@ import fog_learning
 from fog_common.errors import ConfigError
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD
-from fog_coordinator.reading.card import card
+from fog_coordinator.models.card import card
 from fog_learning.backend.torch import TorchBackend
 from fog_learning.data import Columns, load_dataset
 from fog_learning.job.reading import job_from, load_job

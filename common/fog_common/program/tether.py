@@ -1,9 +1,9 @@
-"""Ties a worker's life to its daemon's: the kernel kills the worker when the thread that started it is gone (Linux).
+"""Ties a child's life to its parent's: the kernel kills the child when the thread that started it is gone (Linux).
 
-    python -m fog_agent.process.tether PARENT_PID COMMAND…
+    python -m fog_common.program.tether PARENT_PID COMMAND…
 
 The tether is a program of its own instead of a `preexec_fn`, because no code may run between fork and exec in a process with threads.
-On other systems it only runs the command, and the end of the worker's socket ends the worker.
+On other systems it only runs the command, and the end of a worker's socket ends the worker.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def die_with_parent(parent: int) -> None:
 
 
 def go_first() -> None:
-    """Let the kernel kill this worker, and not its daemon, when memory runs out; the daemon reports it and starts another."""
+    """Let the kernel kill this child, and not its parent, when memory runs out."""
     with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
         file.write("500")
 

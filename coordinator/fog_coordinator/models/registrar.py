@@ -1,0 +1,138 @@
+"""How versions and exports enter the registry, and when old versions leave it. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from fog_common.ids import COORDINATOR
+from fog_common.wire.api.models import ModelVersion, files_of
+from fog_common.wire.api.verbs import PushModel, RemoveModel
+from fog_common.wire.serving import Export, StoredFile
+from fog_coordinator.files.holdings import Holdings
+from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.models.card import card
+from fog_coordinator.models.checks import CheckOutcome
+from fog_coordinator.models.registry import check_of, needs_torch
+from fog_coordinator.models.results import ResultFiles
+from fog_coordinator.models.uses import model_uses
+from fog_coordinator.state.audit import Audit
+from fog_coordinator.state.book import Entry
+from fog_coordinator.state.operators import Operators
+from fog_learning.rounds.worth import without_parts
+
+ADOPTION_S: Final = 300.0
+"""Time after a start in which the versions from before it stay: nodes may still bring a job that the journal lacks, and that serves one."""
+
+
+class Registrar:
+    def __init__(self, docket: Docket, files: Holdings, audit: Audit, operators: Operators, complete: bool) -> None:
+        """complete: all jobs of the journal could be read; otherwise any version may be in use."""
+        self._docket, self._models, self._files, self._audit, self._operators = docket, docket.models, files, audit, operators
+        self._complete = complete
+        self._spared = {version.ref for version in self._models}
+        self._spared_until: float | None = None
+        files.claims.append(self._digests)
+
+    def add(self, now: float, version: ModelVersion) -> ModelVersion:
+        """Give a version its number, and remove those that it pushes out."""
+        served = [number for job in self._docket.book.jobs for name, number in job.model_versions() if name == version.name]
+        version = self._models.add(replace(version, created_at=now), after=max(served, default=0))
+        if self._complete:
+            self._prune(now, version)
+        return version
+
+    def on_result(self, now: float, entry: Entry, files: ResultFiles) -> None:
+        """The files are stored. No effect is emitted, so that the rows share one transaction with the end of the job."""
+        job = entry.job
+        if files.model is not None:
+            version = self.add(now, _version_of(entry, files.model))
+            job.registered_as = version.number
+            self._docket.log(now, job, f"its model is {version.ref} in the registry")
+        for export in files.exports:
+            job.digest = ""  # the list of exports is not a model
+            if job.pinned is not None and (exported := self._models.get(*job.pinned)) is not None:
+                self._take_export(exported, export, job.user)
+
+    def on_checked(self, now: float, outcome: CheckOutcome) -> None:
+        """The child process has ended."""
+        check = outcome.check
+        if check != self._models.checks.running:
+            return  # a core before this one has asked for it
+        if outcome.export is not None and not all(map(self._files.has, files_of(outcome.export))):
+            outcome = CheckOutcome(check, "unknown", why="one of its files is missing or damaged on the disk of the coordinator; try again")
+        self._models.checks.finish(now, outcome)
+        if not check.number:
+            self._on_pushed(now, outcome)
+        elif (version := self._models.get(check.name, check.number)) is not None:
+            self._models.set_export(version, check.precision, outcome.export or outcome.why)
+            self._docket.admit_soon(now)
+            for entry in self._docket.book.placed:
+                if entry.job.serves:
+                    self._docket.touch(now, entry.job)
+
+    def on_timer(self, now: float) -> None:
+        self._models.checks.on_timer(now)
+        self._spared_until = self._spared_until or now + ADOPTION_S
+        if now >= self._spared_until:
+            self._spared.clear()
+
+    def _take_export(self, version: ModelVersion, export: Export, user: str) -> None:
+        if export.precision == "float32" and not needs_torch(version):
+            self._models.export(version, "float32")  # the coordinator can write this one, so it takes no node's word for it
+        elif export.precision in version.exports and not self._operators.may_change(user, version.user):
+            self._models.set_export(version, export.precision, f"operator {user!r} may replace exports of its own versions only")
+        else:
+            self._models.checks.add(check_of(version, export))
+
+    def _on_pushed(self, now: float, outcome: CheckOutcome) -> None:
+        check = outcome.check
+        if outcome.verdict == "sound":
+            version = ModelVersion(
+                name=check.name,
+                source=check.source,
+                format="onnx" if outcome.card is None else "safetensors",
+                user=check.user,
+                card=outcome.card,
+                exports={} if outcome.export is None else {outcome.export.precision: outcome.export},
+            )
+            self.add(now, version)
+        elif (row := self._audit.refused(now, check.user, PushModel.verb, check.name, outcome.why)) is not None:
+            self._docket.out.write(row)
+
+    def _prune(self, now: float, newest: ModelVersion) -> None:
+        """Each operator's versions count apart, or one could delete those of another by pushing."""
+        keep, used = self._docket.rules.keep, model_uses(self._docket.book, self._docket.registry)
+        own = [version for version in self._models.versions(newest.name) if version.user == newest.user]
+        for version in own[:-keep]:
+            if not (version.tags or version.ref in used or version.ref in self._spared):
+                self._models.remove(version.name, version.number)
+                if (row := self._audit.changed(now, COORDINATOR, "", RemoveModel.verb, f"{version.ref} keep={keep}")) is not None:
+                    self._docket.out.write(row)
+
+    def _digests(self) -> Iterator[str]:
+        """Of the files that must stay. A record that cannot be read may name any file."""
+        if self._models.unreadable:
+            yield from self._files.store.names()
+        yield from (file.digest for version in self._models for file in version.files)
+        for check in self._models.checks:
+            yield from (file.digest for file in (check.source, *(files_of(check.claimed) if check.claimed else ())))
+
+
+def _version_of(entry: Entry, source: StoredFile) -> ModelVersion:
+    job = entry.job
+    numbers = without_parts(job.numbers)
+    headline = {figure.name: numbers[figure.name] for figure in entry.method.judged_by(entry.file.loss) if figure.name in numbers}
+    return ModelVersion(
+        name=job.name,
+        source=source,
+        user=job.user,
+        job=job.id,
+        method=job.method,
+        data=entry.file.data.name if "data" in entry.method.sections else "",
+        rounds=entry.history.newest,
+        metrics=headline | numbers,
+        card=card(entry),
+    )

@@ -1,0 +1,83 @@
+"""Versions of the registry as text."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.api.models import ModelDetails, ModelRow, ModelVersion
+from fog_common.wire.serving import Export, TensorSpec
+from fogctl.show.output import aligned, listing, moment, number, size
+
+COLUMNS: Final = ("model", "tags", "from", "result", "size", "exports", "used by", "created", "digest")
+NAMES_SHOWN: Final = 12
+
+
+def version_cells(row: ModelRow) -> tuple[str, ...]:
+    """In the order of COLUMNS."""
+    return (
+        row.model,
+        ",".join(row.tags) or "-",
+        f"job {row.job}" if row.job else "push",
+        next((f"{name} {number(value)}" for name, value in row.metrics.items()), "-"),
+        size(row.source.size_bytes),
+        ",".join(row.exports) or "-",
+        ", ".join(use.job for use in row.uses) or "-",
+        moment(row.created_at)[:-3],
+        row.source.digest[:12],
+    )
+
+
+def version_lines(details: ModelDetails) -> Iterator[str]:
+    """The lines of `model show`."""
+    version = details.version
+    yield version.ref + (f" ({', '.join(version.tags)})" if version.tags else "")
+    uses = [("in use", use.text + (f"; answers on {_some(use.nodes)}" if use.nodes else "")) for use in details.uses]
+    yield from (f"  {line}" for line in aligned([row for row in (*_facts(version), *(uses or [("in use", "no")])) if row[1]]))
+    if exports := [(name, size(each.whole.size_bytes), str(len(each.blocks) or "-"), _lost(each)) for name, each in version.exports.items()]:
+        yield ""
+        yield from listing(("export", "size", "blocks", "lost against float32"), exports, ("blocks",), "  ")
+    yield from (f"  {precision}: the coordinator prepares it" for precision in details.pending)
+    yield from (f"  {precision} failed: {why}" for precision, why in version.failed.items() if precision not in details.pending)
+    yield from (f"  problem: file {digest[:12]} is missing or damaged at the coordinator; restore it from a backup" for digest in details.missing)
+
+
+def _facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
+    yield "created", moment(version.created_at) + (f" by {version.user}" if version.user else "")
+    yield "from", f"job {version.job}: {version.method}, after round {version.rounds}" if version.job else "a push"
+    yield "file", f"{version.format}, {size(version.source.size_bytes)}"
+    yield "digest", version.source.digest
+    yield "data", version.data
+    yield "metrics", ", ".join(f"{name} {number(value)}" for name, value in version.metrics.items())
+    if version.card is not None:
+        yield from _card_facts(version.card)
+    if (export := next(iter(version.exports.values()), None)) is not None:
+        yield "classes", _some(export.signature.classes) if version.card is None else ""
+        yield "inputs", _tensors(export.signature.inputs)
+        yield "outputs", _tensors(export.signature.outputs)
+    elif version.card is not None:
+        yield "exports", "none yet"
+
+
+def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
+    from fog_learning.models import model_name
+
+    yield "model", model_name(card.model)
+    named = card.inputs.classes if card.inputs is not None else ()
+    yield "classes", _some(named) or (f"0 to {card.outputs - 1}" if card.outputs and card.loss == "cross_entropy" else "")
+    yield "scaling", card.scale + (f", known of {_some(list(card.scales))}" if card.scales else "")
+
+
+def _tensors(specs: Sequence[TensorSpec]) -> str:
+    return _some([f"{spec.name} {spec.datatype} {list(spec.shape)}" for spec in specs])
+
+
+def _lost(export: Export) -> str:
+    figures = (f"accuracy {100 * value:.2f} points" if name == "accuracy" else f"{name} {value:.3g}" for name, value in export.lost.items())
+    return ", ".join(figures) or ("-" if export.precision == "float32" else "not measured")
+
+
+def _some(names: Sequence[str]) -> str:
+    more = len(names) - NAMES_SHOWN
+    return ", ".join(names[:NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")

@@ -1,0 +1,66 @@
+"""`fogctl model`: the versions of trained models that the coordinator keeps."""
+
+from __future__ import annotations
+
+import sys
+from typing import Annotated
+
+import typer
+
+from fog_common.wire.api.verbs import ListModels, ReadModel, RemoveModel, TagModel
+from fogctl.completion import model_names
+from fogctl.session import Session, command
+from fogctl.show.versions import COLUMNS, version_cells, version_lines
+from fogctl.verbs.pull import ModelArgument, pull
+from fogctl.verbs.push import push
+
+app = typer.Typer(no_args_is_help=True, help="The registry: versions of trained models. Architectures: `fogctl models`.")
+
+
+@command(app, "list")
+def list_(session: Session, name: Annotated[str, typer.Argument(metavar="[NAME]", help="Only this model.", autocompletion=model_names)] = "") -> None:
+    """All versions, the newest of each model first."""
+    with session.client() as client:
+        body = client.ask(ListModels(name))
+    empty = "no versions: a finished job adds one, or `fogctl model push FILE`"
+    session.out.table(body, COLUMNS, [*map(version_cells, body.versions)], empty, ("digest", "size", "exports", "from"))
+
+
+@command(app, "show")
+def show(session: Session, model: ModelArgument) -> None:
+    """A version's origin, its exports, and where it is deployed."""
+    with session.client() as client:
+        body = client.ask(ReadModel(model))
+    session.out.result(body, version_lines(body))
+
+
+command(app, "pull")(pull)
+command(app, "push")(push)
+
+
+@command(app, "tag")
+def tag_(
+    session: Session,
+    model: ModelArgument,
+    tag: Annotated[str, typer.Argument(metavar="TAG", help="Such as stable; NAME:TAG then means this version.")],
+    remove: Annotated[bool, typer.Option("--remove", help="Take the tag away.")] = False,
+) -> None:
+    """Give a version a tag, or move the tag to it. A tagged version is never deleted."""
+    with session.client() as client:
+        body = client.ask(TagModel(client.ask(ReadModel(model)).version.ref, tag, remove))  # by number, a repeated request means the same
+    tags = f"is tagged {', '.join(body.tags)}" if body.tags else "has no tag"
+    session.out.result(body, [f"{body.model} {tags}" + (f"; {tag} was on {body.moved_from}" if body.moved_from else "")])
+
+
+@command(app, "rm")
+def remove_(
+    session: Session,
+    model: Annotated[str, typer.Argument(metavar="NAME:N", help="One version, by its number.", autocompletion=model_names)],
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+) -> None:
+    """Delete a version with its exports, unless it is tagged or a job needs it."""
+    if not yes and not session.out.json and sys.stdin.isatty():
+        typer.confirm(f"Delete {model} from the registry?", abort=True, err=True)
+    with session.client() as client:
+        body = client.ask(RemoveModel(model))
+    session.out.result(body, [f"{body.model} is removed"])

@@ -1,0 +1,54 @@
+"""The coordinator's child process in the simulator: the same export, in this process. The file of a stand-in backend gets a stand-in export."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from fog_common.errors import FogError, Refused, WireError
+from fog_common.files.store import FileStore, load_file
+from fog_common.wire import tensors
+from fog_common.wire.serving import Export, Signature, TensorSpec
+from fog_coordinator.models.checks import CheckOutcome
+from fog_coordinator.state.effects import CheckModel
+from fog_learning.models.card import read_card
+
+CHECK_S: Final = 0.5
+"""Virtual seconds that a check takes."""
+STANDIN: Final = b"standin"
+"""Beginning of a file that stands in for an ONNX model."""
+STANDIN_SIGNATURE: Final = Signature((TensorSpec("input", "FP32", (-1, 4)),), (TensorSpec("output", "FP32", (-1, 3)),), ("a", "b", "c"))
+
+
+def run_check(check: CheckModel, store: FileStore) -> CheckOutcome:
+    """Put the export's files into the store. There are no limits of memory and time."""
+    try:
+        content = load_file(store, check.source)
+        if content.startswith(STANDIN) or (check.card is not None and not _has_tensors(content)):
+            return CheckOutcome(check, "sound", check.claimed or Export("float32", check.source, STANDIN_SIGNATURE))
+        return _exported(check, store, content)
+    except FogError as error:
+        return CheckOutcome(check, "broken", why=str(error))
+    except (ImportError, OSError) as error:
+        return CheckOutcome(check, "unknown", why=str(error))
+
+
+def _exported(check: CheckModel, store: FileStore, content: bytes) -> CheckOutcome:
+    from fog_learning.export.source import check_claimed, export_source, is_result
+
+    if check.claimed is not None:
+        return CheckOutcome(check, "sound", check_claimed(check.claimed, store, content, check.card))
+    card = read_card("the file", content)[0] if check.card is None and is_result(content) else None
+    try:
+        files = export_source(content, check.card)
+    except Refused:
+        return CheckOutcome(check, "sound", None, card)
+    for file in files.contents.values():
+        store.put(file)
+    return CheckOutcome(check, "sound", files.export, card)
+
+
+def _has_tensors(content: bytes) -> bool:
+    try:
+        return bool(tensors.unpack(content))
+    except WireError:
+        return False
