@@ -43,6 +43,7 @@ from fog_common.wire.text import printable
 from fog_common.wire.types import LARGEST
 
 if TYPE_CHECKING:
+    from fog_agent.file_cache import FileCache
     from fog_common.files.store import FileStore
 
 HIGHEST: Final = LARGEST // 2
@@ -103,7 +104,7 @@ class AgentCore:
         """Time at which on_timer() is due; None without a timer."""
         if self.exited:
             return None
-        files = self._supervisor.files
+        files = self._files
         times = (self._supervisor.next_timer(self.connected), self._herald.next_timer(), files.next_timer() if files is not None else None)
         return earliest(times)
 
@@ -141,7 +142,7 @@ class AgentCore:
         self._herald.on_connected(now)
         self._probe.on_connected(max_payload)
         self._max_payload = max_payload
-        if (files := self._supervisor.files) is not None:
+        if (files := self._files) is not None:
             files.on_connected(now)
 
     def on_disconnected(self, now: float, why: str = "") -> None:
@@ -171,8 +172,10 @@ class AgentCore:
 
     def on_file_frame(self, payload: bytes, now: float) -> None:
         """A payload of the coordinator about a stored file. WireError for a malformed one."""
-        if (files := self._supervisor.files) is not None and files.on_frame(now, payload):
-            self._supervisor.on_files(now)
+        if (files := self._files) is not None:
+            self._supervisor.warden.on_fetched(now, len(payload))
+            if files.on_frame(now, payload):
+                self._supervisor.on_files(now)
 
     def on_worker_state(self, job: str, state: WorkerState, urgent: bool, now: float) -> None:
         if self._supervisor.on_state(job, state, urgent, now, self.connected):
@@ -247,7 +250,7 @@ class AgentCore:
         """Call when next_timer() is reached, or at any other time."""
         if self.exited:
             return
-        if (files := self._supervisor.files) is not None:
+        if (files := self._files) is not None:
             files.payload_bytes = smallest(self._max_payload, self.profile.payload_bytes)
             if files.on_timer(now):
                 self._supervisor.on_files(now)
@@ -260,6 +263,12 @@ class AgentCore:
             self._beat(now)
 
     # -- inside ------------------------------------------------------------------------------
+
+    @property
+    def _files(self) -> FileCache | None:
+        """None also while a limit of the day is reached: nothing is fetched then."""
+        files = self._supervisor.files
+        return files if files is not None and not self._supervisor.warden.spent() else None
 
     def _apply(self, desired: Desired, now: float) -> None:
         if desired.nonce in self._superseded or (desired.nonce == self._coordinator and desired.number < self._desired):

@@ -22,6 +22,8 @@ KEEP_UNUSED: Final = 4
 """Files that stay although no job names them, the last used ones: a rollback fetches nothing. They go when the disk is full."""
 PATIENCE: Final = 3
 """Failed tries in a row after which the node refuses a job whose worker needs the file to start."""
+GIVE_WAY_S: Final = 120.0
+"""Time without new bytes after which a file goes to the end of the queue."""
 BACKOFF_S: Final = 2.0
 BACKOFF_MAX_S: Final = 3600.0
 FREE_BACKOFF_MAX_S: Final = 60.0
@@ -92,18 +94,6 @@ class FileCache:
             self.doubt(now, [file])
         self._attempts = attempts
 
-    def _want(self, now: float, files: Iterable[StoredFile]) -> None:
-        before = self._wanted
-        self._wanted = {file: before.get(file) or _Wanted(FileState(file), due=now) for file in files}
-        if self._wanted.keys() == before.keys():
-            return
-        if self._fetching is not None and self._fetching.state.file not in self._wanted:
-            self._fetching = None
-        for file in before:
-            self._store.touch(file.digest)
-        self._delete_unused(KEEP_UNUSED)
-        self.doubt(now, [file for file in self._wanted if file not in before])
-
     def doubt(self, now: float, files: Iterable[StoredFile]) -> None:
         """Check those of the files that should be on the disk; a present one stays present meanwhile."""
         for file in files:
@@ -125,6 +115,7 @@ class FileCache:
     def on_timer(self, now: float) -> bool:
         """Returns whether a try or a check has ended."""
         ended = False
+        self._give_way(now)
         for file, wanted in self._wanted.items():
             if self._fetching is None and wanted.due is not None and now >= wanted.due:
                 self._fetching, wanted.fetch, wanted.due = wanted, FileFetch(now, self._store, file), None
@@ -136,9 +127,28 @@ class FileCache:
 
     # -- inside ------------------------------------------------------------------------------
 
+    def _want(self, now: float, files: Iterable[StoredFile]) -> None:
+        before = self._wanted
+        self._wanted = {file: before.get(file) or _Wanted(FileState(file), due=now) for file in files}
+        if self._wanted.keys() == before.keys():
+            return
+        if self._fetching is not None and self._fetching.state.file not in self._wanted:
+            self._fetching = None
+        for file in before:
+            self._store.touch(file.digest)
+        self._delete_unused(KEEP_UNUSED)
+        self.doubt(now, [file for file in self._wanted if file not in before])
+
     def _marked(self, release: Release) -> Release:
         wanted = self._wanted.get(release.export.whole)
         return replace(release, present=wanted is not None and wanted.present)
+
+    def _give_way(self, now: float) -> None:
+        wanted = self._fetching
+        stalled = wanted is not None and wanted.fetch is not None and now >= wanted.fetch.progress_at + GIVE_WAY_S
+        if wanted is not None and stalled and any(each.due is not None and now >= each.due for each in self._wanted.values()):
+            self._fetching, wanted.fetch, wanted.due = None, None, now
+            self._wanted[wanted.state.file] = self._wanted.pop(wanted.state.file)
 
     def _settle(self, now: float, wanted: _Wanted, fetch: FileFetch) -> bool:
         self._effects += map(SendFileFrame, fetch.take())

@@ -45,6 +45,11 @@ class Warden:
         if len(self._sent) > MOST_WORKERS:
             del self._sent[next(iter(self._sent))]
 
+    def on_fetched(self, now: float, size_bytes: int) -> None:
+        """Bytes of a job's file have come; they begin a day as a worker does."""
+        self._used["bytes"] += size_bytes
+        self._ends = self._ends or now + DAY_S
+
     def on_energy(self, joules: float) -> None:
         """joules: of the node since the agent began."""
         if self._joules is not None and self._since is not None:

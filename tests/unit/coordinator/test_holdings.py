@@ -1,0 +1,155 @@
+"""The coordinator's stored files: memory with many receivers, hostile ones, limits of uploads, and what is deleted."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import tracemalloc
+from typing import Any
+
+import pytest
+
+from fog_common.bus.base import Received
+from fog_common.errors import WireError
+from fog_common.files.fetch import FileFetch
+from fog_common.files.sending import IDLE_S, ROOM_BYTES, SHARE_BYTES
+from fog_common.files.store import MemoryFiles, partial_name, stored_file
+from fog_common.transfer import frames
+from fog_common.wire import pieces, topics
+from fog_common.wire.messages import Announce, Profile, Reply, Request
+from fog_common.wire.pieces import MOST_PIECE_BYTES, PieceQuery
+from fog_coordinator.core import Core
+from fog_coordinator.exchange import Exchange
+from fog_coordinator.files.holdings import COPIES, COPY_EVERY_S, ORPHAN_S, UNCLAIMED_S, Holdings
+from fog_coordinator.files.uploads import MOST_AT_ONCE, MOST_FILE_BYTES, SESSION_S, FilePeer
+from fog_coordinator.reading import verbs
+from fog_coordinator.state.effects import Answer, EffectQueue, EraseFiles
+
+CONTENT = random.Random(1).randbytes(5_000_000)
+FILE = stored_file(CONTENT)
+
+
+@pytest.fixture
+def holdings() -> Holdings:
+    holdings = Holdings(MemoryFiles(), lambda node: {FILE.digest}, EffectQueue())
+    holdings.store.put(CONTENT)
+    return holdings
+
+
+def fetched(holdings: Holdings, now: float = 0.0, payload_bytes: int = 0) -> FileFetch:
+    fetch = FileFetch(now, MemoryFiles(), FILE)
+    fetch.payload_bytes = payload_bytes
+    while not fetch.ended:
+        fetch.on_timer(now)
+        for frame in [frame for payload in fetch.take() for frame in holdings.on_frame(now, FilePeer("pi-1"), payload, 0)]:
+            assert len(frame) <= (payload_bytes or 256 << 10)
+            fetch.on_frame(now, frame)
+    return fetch
+
+
+def asked(core: Core, user: str, verb: str, now: float = 0.0, **arguments: Any) -> Reply:
+    verbs.answer(core, now, user, "s", Request("r", verb, {"digest": FILE.digest, "session": "s", **arguments}))
+    return next(effect.reply for effect in core.take() if isinstance(effect, Answer))
+
+
+def left_at(core: Core, now: float) -> list[str]:
+    core.on_timer(now)
+    for effect in core.take():
+        if isinstance(effect, EraseFiles):
+            core.files.erase(now, effect)
+    return core.files.store.names()
+
+
+def test_a_thousand_silent_receivers_take_bounded_memory_and_keep_nobody_out(holdings: Holdings):
+    tracemalloc.start()
+    try:
+        for number in range(1000):
+            assert holdings.on_frame(0.0, FilePeer(f"n{number}"), pieces.encode(PieceQuery(1, FILE.digest, 0, MOST_PIECE_BYTES)), 0)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert holdings.sender.held_bytes <= ROOM_BYTES + 1000 * SHARE_BYTES and peak < 80e6
+    assert fetched(holdings).done
+    holdings.on_timer(IDLE_S)
+    assert holdings.sender.held_bytes == 0
+
+
+def test_frames_are_as_short_as_the_receiver_asks(holdings: Holdings):
+    assert fetched(holdings, payload_bytes=8192).done
+
+
+def test_a_node_is_not_sent_a_file_again_and_again(holdings: Holdings):
+    assert all(fetched(holdings).done for _ in range(COPIES - 1))
+    assert "too often" in fetched(holdings).why + fetched(holdings).why
+    assert fetched(holdings, 2 * COPY_EVERY_S).done
+
+
+def test_false_reports_of_losses_end_the_piece(holdings: Holdings):
+    query, peer = pieces.encode(PieceQuery(1, FILE.digest, 0, 100_000)), FilePeer("pi-1")
+    offer, sent = frames.decode(holdings.on_frame(0.0, peer, query, 0)[0], 1000), 0
+    lost = (frames.LetterState("", offer.seq, frames.LOST),), (frames.BlobState(offer.parts[0].number, frames.UNKNOWN),)
+    for number in range(1, 100):
+        sent += sum(map(len, holdings.on_frame(0.0, peer, bytes(frames.encode(frames.Ack(number, offer.incarnation, number, 0, 32, *lost))), 0)))
+    assert 100_000 < sent < 500_000
+
+
+def test_mutated_payloads_raise_nothing_but_wire_errors_and_write_nothing(holdings: Holdings):
+    query, rng, published = pieces.encode(PieceQuery(1, FILE.digest, 0, 20_000)), random.Random(1), []
+    sound = [query, pieces.encode(pieces.NoPiece(1, "missing")), *holdings.on_frame(0.0, FilePeer("pi-1"), query, 0)]
+    core = Core("c1", files=holdings.store)
+    exchange = Exchange("main", core, 1, lambda topic, payload: published.append(topic))
+    asked(core, "ada", "file.open")
+    for _ in range(2000):
+        payload = bytearray(rng.choice(sound))
+        payload[rng.randrange(len(payload))] = rng.randrange(256)
+        topic = topics.to_coordinator("main", rng.choice(["ada", "pi-1"]), rng.choice(["files", "files~", "files~s", "files~t"]))
+        with contextlib.suppress(WireError):
+            exchange.on_bus(0.0, Received(topic, bytes(payload[: rng.choice([0, 30, None, None])])))
+    assert set(published) == {topics.from_coordinator("main", "cloud", "ada", "files~s")} and holdings.store.names() == [FILE.digest]
+
+
+def test_who_may_download_and_upload(holdings: Holdings):
+    core = Core("c1", operators={"ada": "submit", "bob": "read"}, files=holdings.store)
+    core.on_announce(0.0, Announce("pi-1", "n", Profile("edge", "home")))
+    users = ("ada", "bob", "eve", "pi-1")
+    assert [asked(core, user, "file.open").exit_code for user in users] == [0, 0, 4, 4]
+    assert [asked(core, user, "file.put", size_bytes=1).exit_code for user in users] == [0, 4, 4, 4]
+    assert asked(core, "ada", "file.open", digest="../journal.db").exit_code == asked(core, "ada", "file.open", session="#").exit_code == 2
+
+
+def test_an_upload_with_a_false_size_leaves_the_stored_file_alone(holdings: Holdings):
+    core = Core("c1", files=holdings.store)
+    asked(core, "ada", "file.put", size_bytes=1)
+    while core.files.uploads.under_way():
+        core.on_timer(0.0)
+    assert asked(core, "ada", "file.upload").body.state == "failed" and core.files.has(FILE)
+
+
+@pytest.mark.parametrize(("size", "taken"), [(1, MOST_AT_ONCE), (MOST_FILE_BYTES, 4), (MOST_FILE_BYTES + 1, 0)])
+def test_uploads_are_bounded(size: int, taken: int):
+    core = Core("c1")
+    replies = [asked(core, "ada", "file.put", digest=f"{number:064x}", size_bytes=size, session=f"s{number}") for number in range(20)]
+    assert sum(not reply.exit_code for reply in replies) == taken
+    core.on_timer(SESSION_S)
+    assert not asked(core, "ada", "file.put", SESSION_S, size_bytes=1).exit_code
+
+
+def test_a_file_goes_when_nothing_claims_it():
+    core = Core("c1")
+    store = core.files.store
+    orphan, claimed = store.put(b"from before the start").digest, [store.put(b"a version").digest]
+    core.files.claims.append(lambda: claimed)
+    left_at(core, 0.0)
+    store.put(b"never pushed")
+    store.append(partial_name(FILE.digest), b"given up")
+    assert len(left_at(core, 100.0)) == len(left_at(core, UNCLAIMED_S)) == 4
+    assert left_at(core, UNCLAIMED_S + 100.0) == [orphan, *claimed]
+    core.files.erase(UNCLAIMED_S + 100.0, EraseFiles(tuple(claimed)))
+    assert store.names() == [orphan, claimed.pop()]
+    assert left_at(core, UNCLAIMED_S + 200.0) == [orphan]
+    assert left_at(core, ORPHAN_S) == []
+
+
+def test_no_file_goes_while_the_journal_cannot_be_read(holdings: Holdings):
+    core = Core("c1", {"jobs": [(("digits",), b"\xc1")]}, files=holdings.store)
+    assert left_at(core, 0.0) == left_at(core, 2 * ORPHAN_S) == [FILE.digest]
