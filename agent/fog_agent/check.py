@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fog_agent.http.access import PortInUse, bearer_token, listen, server_context, server_url, why_off
 from fog_agent.config import AgentConfig, datasets, state_dir
 from fog_agent.node import probes
 from fog_agent.node.contents import opened
@@ -41,6 +42,7 @@ def check(config: AgentConfig, as_json: bool = False) -> int:
         ("workers", _workers),
         ("energy", energy_source),
         ("policy", _policy),
+        ("http", _http),
         ("broker", _broker),
     ):
         try:
@@ -121,6 +123,21 @@ def _policy(config: AgentConfig) -> str:
             "policy.day.joules: the energy of this node is unknown, so the limit would never be reached; say energy.idle_w, or remove it"
         )
     return config.policy.text
+
+
+def _http(config: AgentConfig) -> str:
+    """A port in use is only named: this node's own worker may have it, or the node may never serve."""
+    http = config.http
+    if why := why_off(http):
+        return f"models answer over the broker only: {why}"
+    token, tls = bearer_token(http), server_context(http)
+    text = server_url(http, http.port) if http.port else f"a free port of {http.host}"
+    text += ", for this machine only" if not token else ", with a token" if tls else ", with a token that travels in the clear without tls_cert"
+    try:
+        listen(http).close()
+    except PortInUse:
+        return f"{text}; the port is in use, so unless a job of this agent has it, choose another http.port"
+    return text
 
 
 def energy_source(config: AgentConfig) -> str:

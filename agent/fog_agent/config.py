@@ -18,6 +18,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
+from fog_agent.http.config import HttpConfig
 from fog_agent.policy import Policy
 from fog_common.bus.base import BrokerConfig
 from fog_common.config import load
@@ -99,6 +100,8 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """Unix socket of such a process (`fog_agent.process.spawner`) that several agents of one machine share; '' = none."""
     worker_command: tuple[str, ...] = ()
     """Command instead of `python -m fog_agent.worker`, e.g. with nice; `--fd N` is appended. Excludes `spawner`."""
+    http: HttpConfig = HttpConfig()
+    """Where and for whom the models that this node serves answer over HTTP: `fog_agent.http.config`."""
     energy: EnergyConfig = EnergyConfig()
     metrics: bool = True
     """Measure load, memory, energy and the work of workers, and report them in heartbeats. false: heartbeats carry only tasks, bytes by plane,

@@ -8,6 +8,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from fog_agent.http.config import HttpConfig
+from msgspec.structs import replace
 from fog_agent import effects as do
 from fog_agent.config import AgentConfig
 from fog_agent.core import AgentCore
@@ -169,7 +171,7 @@ class Daemon:
                             self._core.on_worker_exited(job, incarnation, CANNOT_START, now, why)
                     case do.StartWorker(job, incarnation, light):
                         if job not in unsaved:
-                            self._workers.start(job, incarnation, light)
+                            self._workers.start(job, incarnation, light, self._http(job))
                     case do.AssignWorker(job, desired):
                         self._workers.assign(job, desired)
                     case do.StopWorker(job):
@@ -187,6 +189,12 @@ class Daemon:
                         log.log(logging.WARNING if warning else logging.INFO, "%s", text)
                     case do.Exit():
                         self._left = True
+
+    def _http(self, job: str) -> HttpConfig | None:
+        """The `http:` section with the job's own port; None for a job that does not serve."""
+        wanted = [slot.job for slot in self._core.slots.values() if slot.desired is not None and slot.desired.deployment is not None]
+        http = self._config.http
+        return replace(http, port=self._state.port(job, http.port, wanted)) if job in wanted else None
 
     def _save_incarnations(self, start: do.SaveIncarnation | None = None) -> str:
         try:

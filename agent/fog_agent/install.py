@@ -48,11 +48,11 @@ def planned(config: AgentConfig, config_path: Path, prefix: Path = Path("/")) ->
     program = _program()
     drop_ins = SYSTEMD / f"{UNIT}.d"
     files = {SYSTEMD / UNIT: _template(UNIT).replace("/opt/foglearn/bin/fog-agent", str(program)), ETC / "agent.yaml": _text(config_path)}
-    if name := config.broker.password_file:
-        if Path(name).name != name:
-            raise ConfigError(f"{config_path}: broker.password_file: for a service write the bare name; the file is copied to /{ETC}")
-        files[ETC / name] = _text(config_path.parent / name)
-        files[drop_ins / "credentials.conf"] = f"[Service]\nLoadCredential={name}:/{ETC / name}\n"
+    if config.http.enabled and 0 < config.http.port < 1024:
+        raise ConfigError(f"{config_path}: http.port: the service may not open ports below 1024; choose a higher one")
+    if names := _credentials(config, config_path):
+        files |= {ETC / name: _text(config_path.parent / name) for name in names}
+        files[drop_ins / "credentials.conf"] = "[Service]\n" + "".join(f"LoadCredential={name}:/{ETC / name}\n" for name in names)
     if hidden := sorted({str(path) for name in (*config.datasets.values(), *config.weights.values()) if _hidden(path := Path(name).expanduser())}):
         files[drop_ins / "paths.conf"] = "[Service]\n" + "".join(f'BindReadOnlyPaths="{path}"\n' for path in hidden)
     needs = config.drain_s + config.stop_s + 15
@@ -61,6 +61,20 @@ def planned(config: AgentConfig, config_path: Path, prefix: Path = Path("/")) ->
     for board in boards(prefix):
         files[drop_ins / f"{board}.conf"] = _template(f"boards/{board}.conf")
     return files
+
+
+def _credentials(config: AgentConfig, config_path: Path) -> list[str]:
+    """Names of the files that systemd hands to the service. ConfigError for one with a folder."""
+    names = {
+        "broker.password_file": config.broker.password_file,
+        "http.token_file": config.http.token_file,
+        "http.tls_cert": config.http.tls_cert,
+        "http.tls_key": config.http.tls_key,
+    }
+    for key, name in names.items():
+        if Path(name).name != name:
+            raise ConfigError(f"{config_path}: {key}: for a service write the bare name; the file is copied to /{ETC}")
+    return sorted({*names.values()} - {""})
 
 
 def boards(root: Path = Path("/")) -> list[str]:

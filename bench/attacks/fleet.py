@@ -21,7 +21,7 @@ from fogctl.client import Client
 from fogctl.fleet import mosquitto
 from fogctl.fleet.broker import Broker
 from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from fogctl.fleet.ports import free_port
+from fog_common.program.ports import free_port
 from fogctl.settings import Settings, settings
 
 MEMBER: Final = "na"

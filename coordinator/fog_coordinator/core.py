@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from itertools import chain
 from math import isfinite
 
+from fog_coordinator.serving.ingress import Ingress
 from fog_common.files.store import FileStore, MemoryFiles
 from fog_common.runtime.effects import Result
 from fog_common.runtime.machine import RoundRecord
@@ -87,6 +88,7 @@ class Core:
         self._strangers = Strangers(rules.resend_s)
         self.adoption = Adoption(self._docket)
         self.log_relay = LogRelay(nonce, self._docket.out)
+        self.ingress = Ingress(self._docket, self.operators)
         self._story = Story()
         self._measure_at: float | None = None
 

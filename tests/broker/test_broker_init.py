@@ -26,7 +26,7 @@ from fogctl import app as fogctl
 from fogctl.client import Client
 from fogctl.fleet import mosquitto
 from fogctl.fleet.broker import Broker, find_mosquitto, start_process
-from fogctl.fleet.ports import free_port
+from fog_common.program.ports import free_port
 from fogctl.settings import settings
 from fogctl.verbs.broker import Member, write
 

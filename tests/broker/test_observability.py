@@ -21,7 +21,7 @@ from fog_common.telemetry.metrics import METRICS
 from fog_common.wire import topics
 from fog_common.wire.messages import Announce, Heartbeat
 from fogctl.fleet.broker import Broker
-from fogctl.fleet.ports import free_port
+from fog_common.program.ports import free_port
 from support.agents import Agent, Coordinator, job
 from support.broker import Inbox
 from support.prometheus import promtool, shipped

@@ -1,4 +1,4 @@
-"""The agent's folder: its lock, which keeps a second daemon out, and the incarnations, which must survive a crash."""
+"""The agent's folder: its lock, which keeps a second daemon out, and the incarnations and ports, which must survive a crash."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
+from collections.abc import Collection
+from fog_agent.http.ports import JobPort, with_port
 from fog_agent.node.logfile import LogFile
 from fog_common.errors import ConfigError, Refused
 
@@ -21,6 +23,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 SUBMITTED: Final = "submitted.json"
+PORTS: Final = "ports.json"
 T = TypeVar("T")
 
 
@@ -51,6 +54,7 @@ class StateDir:
         self._lock = lock
         self.submitted = _read(folder / SUBMITTED, dict[str, float]) or {}
         """Job -> time of submission of the one whose files are here."""
+        self._ports = _read(folder / PORTS, dict[str, JobPort]) or {}
 
     def files(self) -> FileStore:
         """The stored files; imported here, because most agents never need any."""
@@ -75,6 +79,13 @@ class StateDir:
             shutil.rmtree(self.folder / "jobs" / job)
         self._write(self.folder / SUBMITTED, {**self.submitted, job: submitted_at})
         self.submitted[job] = submitted_at
+
+    def port(self, job: str, configured: int, wanted: Collection[str]) -> int:
+        """The HTTP port of a serving job, as `with_port` chooses it. It survives this process, unless the disk is full."""
+        self._ports = with_port({name: each for name, each in self._ports.items() if name in self.submitted}, job, configured, wanted)
+        with contextlib.suppress(OSError):
+            self._write(self.folder / PORTS, self._ports)
+        return self._ports[job].port
 
     def _write(self, path: Path, content: object) -> None:
         fresh = path.with_suffix(".new")

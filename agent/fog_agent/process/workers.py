@@ -23,6 +23,7 @@ from typing import Final, Protocol
 
 from msgspec import Struct
 
+from fog_agent.http.config import HttpConfig
 from fog_agent.config import AgentConfig
 from fog_agent.node.logfile import LINE_BYTES, LogFile
 from fog_agent.node.probes import memory_bytes
@@ -89,8 +90,8 @@ class Workers:
         (folder / "logs").mkdir(parents=True, exist_ok=True)
         self._warm = WarmSpawner(folder / "spawner.sock") if config.warm_spawner else None
 
-    def start(self, job: str, incarnation: int, light: bool = False) -> None:
-        """light: the worker needs no torch, so it is not forked from a spawner, whose memory it would keep."""
+    def start(self, job: str, incarnation: int, light: bool = False, http: HttpConfig | None = None) -> None:
+        """light: the worker needs no torch, so it is not forked from a spawner, whose memory it would keep. http: see WorkerSetup."""
         config = self._config
         setup = WorkerSetup(
             node=config.node,
@@ -116,6 +117,7 @@ class Workers:
             metrics=config.metrics,
             power=config.energy.model(config.tier),
             log_level=config.log_level,
+            http=http,
         )
         try:
             worker = _Worker(setup, self._launch(light), LogFile(self._folder, job), self._on_event)

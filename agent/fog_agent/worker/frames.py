@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from fog_agent.module_trust import ModuleTrust
+from fog_agent.http.config import HttpConfig
 from fog_common.bus.base import BrokerConfig
 from fog_common.energy.model import EnergyConfig, PowerModel
 from fog_common.wire.consent import RowPolicies, Statistic
@@ -46,6 +47,8 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     """Count and measure for the reports; false: only bytes by plane, and the speed for placement."""
     power: PowerModel = EnergyConfig().model("edge")
     log_level: str = "INFO"
+    http: HttpConfig | None = None
+    """With the job's own port; None for a job that does not serve."""
 
 
 class Assign(Struct, frozen=True, tag="assign"):

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import ssl
 from pathlib import Path
 from typing import Final
 
+from fog_common.program.credentials import credential
 from fog_common.bus.base import BrokerConfig
 from fog_common.errors import ConfigError
 
@@ -24,15 +24,7 @@ def payload_limit(config: BrokerConfig, packet_bytes: int | None = None) -> int:
 
 def password(config: BrokerConfig) -> str | None:
     """The password from the configuration or its file; None without one. ConfigError if the file cannot be read."""
-    if not config.password_file:
-        return config.password or None
-    path = Path(config.password_file).expanduser()
-    if not path.is_absolute() and (folder := os.environ.get("CREDENTIALS_DIRECTORY")):
-        path = Path(folder) / path
-    try:
-        return path.read_text(encoding="utf-8").strip("\r\n")
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"broker.password_file: cannot read {path}: {error}") from None
+    return credential(config.password_file, "broker.password_file") if config.password_file else config.password or None
 
 
 def tls_context(config: BrokerConfig) -> ssl.SSLContext | None:

@@ -131,7 +131,7 @@ class Host:
         if route.kind != self.me.kind:
             self._hosted.count("rejected_unknown_topic_total")  # some brokers deliver more than the filters match
             return ""
-        why = self.endpoint.on_frame(now, route, payload)
+        why = self._hosted.sessions.on_frame(now, self._hosted.table, route, payload)
         self._pump(now)
         return why
 
@@ -209,6 +209,7 @@ class Host:
 
     def on_timer(self, now: float) -> None:
         """Call when `next_timer()` is reached (or at any other time)."""
+        self._hosted.sessions.expire(now)
         self.endpoint.on_timer(now)
         self._barrier.overdue(now)
         if self._placing.overdue(now):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
+from fog_common.runtime.sessions import IngressSessions
 from fog_common.runtime.closed import ClosedRounds
 from fog_common.runtime.copies import Copies
 from fog_common.runtime.effects import Changed, Effect, Withdraw
@@ -93,6 +94,7 @@ class Hosted:
         self.gate = gate
         self.codebook = Codebook(program)
         self.mail = Mail(endpoint, self.codebook)
+        self.sessions = IngressSessions(endpoint, self.mail)
         self.copies = Copies(self.mail, refs.blobs, shelf)
         self.fetches = Fetches(self.mail)
         self.unheard = Unheard()

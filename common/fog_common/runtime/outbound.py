@@ -46,7 +46,7 @@ class Outbound:
                 return
             send = self.keep(task, send)
         peer = hosted.table.peers.get(send.to)
-        if hosted.table.is_ingress(send.to) and (address := hosted.table.address_of(send.to)) is not None:
+        if hosted.table.is_ingress(send.to) and (address := hosted.table.address_of(send.to)) is not None and hosted.sessions.make_way(send.to):
             self._hand_over(now, name, map_refs(send, lambda ref: hosted.refs.blob(name, ref, send.once)), address)
             return
         if peer is None or not peer.live:

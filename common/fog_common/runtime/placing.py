@@ -96,6 +96,7 @@ class Placer:
     def _shut(self, old: Table) -> None:
         """Answers to ingress peers that the table no longer names are forgotten."""
         hosted = self._hosted
+        hosted.sessions.close_others(hosted.table)
         for name in [name for name in old.placement.ingress if not hosted.table.is_ingress(name)]:
             hosted.mail.give_up(name, name, "")
             if not hosted.table.incarnation(name):

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Final
 
+from fog_common.wire.topics import BULK, SESSION_MARK
 from fog_common.runtime.machine import Peer
 from fog_common.transfer.endpoint import Address
 from fog_common.wire.messages import Placement
@@ -130,20 +131,23 @@ class Table:
         return "" if source == self._me.node else source
 
     def is_ingress(self, name: str) -> bool:
-        """A peer without a task in the table that may ask tasks. A task's name is the task's."""
-        return name in self.placement.ingress and name not in self.peers
+        """A peer without a task in the table that may ask tasks, or a session of it. A task's name is the task's."""
+        return name.partition(SESSION_MARK)[0] in self.placement.ingress and name not in self.peers
 
     def may_ask(self, ingress: str, to: str) -> bool:
         """Whether the ingress peer may ask that task, or all tasks of that role."""
         peer = self.peers.get(to)
-        return self.is_ingress(ingress) and (to if peer is None else peer.role) in self.placement.ingress[ingress]
+        return self.is_ingress(ingress) and (to if peer is None else peer.role) in self.placement.ingress[ingress.partition(SESSION_MARK)[0]]
 
     def address(self, peer: Peer) -> Address:
         return Address(peer.node, peer.site, peer.tier, self._me.kind)
 
     def address_of(self, node: str) -> Address | None:
-        """Address of that node's host; None if the table does not name the node."""
+        """Address of that node's host, or of a session of an ingress peer; None if the table does not name it."""
         if (peer := self._nodes.get(node)) is not None:
             return self.address(peer)
+        user, _, session = node.partition(SESSION_MARK)
+        if session and user in self.placement.ingress and user in self.placement.places:
+            return Address(node, *self.placement.places[user], f"{BULK}~{session}")
         place = self.placement.places.get(node)
         return Address(node, *place, self._me.kind) if place else None

@@ -107,6 +107,14 @@ class Endpoint:
         """Drop all outstanding letters to a node whose instance is gone."""
         self._sender.forget_peer(node)
 
+    def reset_peer(self, node: str, for_good: bool) -> None:
+        """Drop all letters to and from a peer. for_good: also the numbering of those to it, so that nothing of it stays."""
+        self._sender.forget_peer(node)
+        self._receiver.forget(node)
+        if for_good:
+            self._sender.outbox.drop_stream(node)
+            self.blamed.pop(node, None)
+
     def set_limits(self, limits: TransferLimits) -> None:
         """Take new limits, e.g. the broker's largest payload; blobs on the way in larger chunks are cut anew."""
         self.limits = self._receiver.limits = limits
@@ -259,7 +267,7 @@ class Endpoint:
     def _way(self, to: Address) -> tuple[str, str]:
         """(topic, plane) to an address. WireError if the address is not a topic."""
         try:
-            topic = topics.inbox(self.fleet, to.site, to.node, self.me.node, self.me.site, to.kind)
+            topic = topics.inbox(self.fleet, to.site, to.node.partition(topics.SESSION_MARK)[0], self.me.node, self.me.site, to.kind)
         except ValueError as error:
             raise WireError(f"cannot be reached: {error}") from None
         if topics.parse(topic).plane == "d2d":

@@ -72,6 +72,9 @@ class Outbox:
         """The stream of a node, or of a cast's `scope/role`. It outlives its line, so that no number comes twice under one incarnation."""
         return self._streams.setdefault(name, Stream())
 
+    def drop_stream(self, name: str) -> None:
+        self._streams.pop(name, None)
+
     def pack(self, content: Content) -> tuple[tuple[Parcel, ...], bool]:
         """The parcels of a letter, and whether the last one is its rest. FogError if a blob is missing, TooLarge over a limit."""
         if len(content.body) > self.limits.max_letter_bytes:

@@ -49,6 +49,8 @@ BULK: Final = "bulk"
 FILES: Final = "files"
 CONTROL: Final = "ctl"
 ALL_SITES: Final = "all"
+SESSION_MARK: Final = "~"
+"""Between user and session in the name of a peer (fog_common.runtime.sessions); topics have the user alone."""
 
 
 class Route(NamedTuple):

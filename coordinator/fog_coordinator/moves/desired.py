@@ -144,9 +144,10 @@ class Desk:
         return smallest(*(node.profile.payload_bytes for node in self._registry if node.profile.site == CLOUD_SITE or node.node in nodes))
 
     def placement(self, job: Job) -> Placement:
-        """The job's whole table."""
+        """The job's whole table. An ingress peer that is not a node is an operator, whose inbox is in the cloud."""
         named = {*job.buddies.values(), *job.ingress_told, *(seat.fetch for seat in job.seats)}
-        return job.placement({name: (node.profile.site, node.profile.tier) for name in named if (node := self._registry.get(name)) is not None})
+        nodes = {name: (node.profile.site, node.profile.tier) for name in named if (node := self._registry.get(name)) is not None}
+        return job.placement(dict.fromkeys(job.ingress_told, (CLOUD_SITE, "cloud")) | nodes)
 
     def _excerpts(self, job: Job) -> Excerpts:
         """The tables of the job's nodes, made once for a view."""

@@ -23,6 +23,7 @@ from fog_common.wire.api.verbs import (
     ListModels,
     ListNodes,
     OpenFile,
+    OpenInference,
     PauseJob,
     Ping,
     PlanJob,
@@ -181,6 +182,8 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
             body = models.set_tag(core, user, question)
         case RemoveModel():
             body = models.remove(core, user, question.model)
+        case OpenInference():
+            body = core.ingress.open(now, user, question)
         case ListNodes():
             body = NodeList(now=now, nodes=tuple(node_summary(core, now, node) for node in core.registry))
         case ReadTop():

@@ -167,6 +167,8 @@ class Job(Struct, dict=True):
     buddies: Annotated[dict[Task, Id], Meta(max_length=MANY)] = {}
     ingress: Annotated[dict[Word, Words], Meta(max_length=FEW)] = {}
     """Peer from outside the job -> roles whose tasks it may ask, from the next view on."""
+    ingress_view: Whole = 0
+    """View in which the last of them was admitted."""
     ingress_told: Annotated[dict[Word, Words], Meta(max_length=FEW)] = {}
     """The same, as the table of the present view says it."""
     tops: Annotated[dict[Id, Whole], Meta(max_length=MANY)] = {}

@@ -32,7 +32,7 @@ from fog_common.errors import Unreachable
 from fog_common.program.child import environment
 from fog_common.program.logs import last_lines
 from fogctl.fleet.mosquitto import QUOTAS
-from fogctl.fleet.ports import HOST, free_port
+from fog_common.program.ports import HOST, free_port
 
 Kind = Literal["mosquitto", "embedded"]
 READY_S: Final = 120.0

@@ -30,7 +30,7 @@ from fog_common.wire.api.states import ONLINE
 from fog_common.wire.api.verbs import ListNodes
 from fogctl.client import Client
 from fogctl.fleet.broker import Broker
-from fogctl.fleet.ports import free_port
+from fog_common.program.ports import free_port
 from fogctl.fleet.tap import Tap
 from fogctl.settings import Settings
 
@@ -223,6 +223,7 @@ class LocalFleet:
             "drain_s": 20.0,
             "log_level": self._log_level,
             "shares_machine": True,
+            "http": {"port": 0},
             "energy": {"reader": "model"},  # each agent would count the whole machine's meter
         }
         if self._backend == "torch":

@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from fog_common.ids import Id
 from fog_common.wire.api.files import UploadState
+from fog_common.wire.api.inference import InferenceRoute
 from fog_common.wire.api.fleet import Drained, NodeDetails, NodeList, NodeRemoved, Pong, Top, TreeReply
 from fog_common.wire.api.jobs import JobList, JobLog, JobNow, JobRemoved, JobResult, JobStatus, Submitted
 from fog_common.wire.api.logs import WorkerLog
@@ -154,6 +155,13 @@ class ReadUpload(Question[UploadState], frozen=True):
     verb, body = "file.upload", UploadState
     digest: Hash
     session: Id
+class OpenInference(Question[InferenceRoute], frozen=True):
+    """The nodes that serve a model, which take this user's requests from now on. Whoever may pull a model may ask it."""
+
+    verb, body = "infer.open", InferenceRoute
+    model: str
+    """NAME[:N|:TAG]; a name alone: whichever version answers."""
+    node: str = ""
 
 
 class ListModels(Question[ModelList], frozen=True):
@@ -282,6 +290,7 @@ QUESTIONS: Final[dict[str, type[Question[Any]]]] = {
         ReadPush,
         TagModel,
         RemoveModel,
+        OpenInference,
         ListNodes,
         ReadTop,
         ReadNode,

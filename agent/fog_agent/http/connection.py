@@ -1,0 +1,99 @@
+"""One connection: uvicorn's HTTP/1.1 protocol, with the bounds that it lacks and with errors in JSON."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Final
+
+from uvicorn.config import Config
+from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
+from uvicorn.server import ServerState
+
+from fog_agent.http.errors import HttpError
+
+HEAD_BYTES: Final = 16_384
+HEADERS: Final = 100
+PIPELINED: Final = 8
+"""Requests that may wait behind the one that is being answered."""
+
+
+def closing_response(error: HttpError) -> bytes:
+    """All bytes of a response after which the connection ends."""
+    head = b"content-type: application/json\r\ncontent-length: %d\r\nconnection: close\r\n\r\n" % len(error.body)
+    return STATUS_LINE[error.status] + head + error.body
+
+
+class HttpConnection(HttpToolsProtocol):
+    def __init__(self, config: Config, state: ServerState, on_error: Callable[[str], None]) -> None:
+        """on_error: hears the reason of each request that is refused before the application sees it."""
+        super().__init__(config, state, {})
+        self.lost = asyncio.Event()
+        self.since = time.monotonic()
+        """Start of the present wait for the client, if `waits`."""
+        self._on_error = on_error
+        self._head_bytes = 0
+        """Received since the last whole head or piece of a body; the parser keeps them."""
+        self._error: HttpError | None = None
+
+    @property
+    def waits(self) -> bool:
+        """Whether the client is to act: to finish its handshake, send the head of a request, or read an answer."""
+        return self.cycle is None or self.cycle.response_complete or self.flow.write_paused
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        self._unset_keepalive_if_required()  # after a reset the timer would keep the connection's buffers
+        self.lost.set()
+
+    def pause_writing(self) -> None:
+        self.since = time.monotonic()
+        super().pause_writing()
+
+    def data_received(self, data: bytes) -> None:
+        self._head_bytes += len(data)
+        super().data_received(data)
+        if self._head_bytes > HEAD_BYTES or len(self.headers or ()) > HEADERS:
+            self._refuse(_long_head())
+
+    def on_headers_complete(self) -> None:
+        long = self._head_bytes > HEAD_BYTES and len(self.url) + sum(len(name) + len(value) for name, value in self.headers) > HEAD_BYTES
+        if long or len(self.headers) > HEADERS:
+            self._error = _long_head()
+        elif len(self.pipeline) >= PIPELINED:
+            self._error = HttpError("queue_full", f"more than {PIPELINED} requests wait on this connection")
+        elif self.parser.should_upgrade() and self.parser.get_method() == b"POST":  # the parser would skip its body
+            self._error = HttpError("bad_input", "this server speaks HTTP/1.1 only; send the request without `Upgrade`")
+        if self._error is not None:
+            raise self._error  # the parser stops, and uvicorn calls send_400_response
+        self._head_bytes = 0
+        super().on_headers_complete()
+
+    def on_body(self, body: bytes) -> None:
+        self._head_bytes = 0
+        super().on_body(body)
+
+    def on_response_complete(self) -> None:
+        self.since = time.monotonic()
+        super().on_response_complete()
+
+    def send_400_response(self, msg: str) -> None:
+        self._refuse(self._error or HttpError("bad_input", "the request is not valid HTTP/1.1"))
+
+    def _refuse(self, error: HttpError) -> None:
+        """End the connection, with the error unless the client would take it for the answer to an earlier request."""
+        if self.transport.is_closing():
+            return
+        cycle = self.cycle
+        idle = cycle is None or cycle.response_complete
+        in_body = not idle and cycle.more_body and not self.pipeline
+        if not in_body:  # otherwise the application counts the request
+            self._on_error(error.reason)
+        if idle or in_body:
+            self.transport.write(closing_response(error))
+        self.transport.close()
+
+
+def _long_head() -> HttpError:
+    return HttpError("too_large", f"the head of a request may have {HEAD_BYTES} bytes and {HEADERS} headers", 431)

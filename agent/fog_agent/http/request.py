@@ -1,0 +1,169 @@
+"""The body of an inference request in the Open Inference Protocol, with binary tensor data. Pure.
+
+Sources: kserve/open-inference-protocol, specification/protocol/inference_rest.md; triton-inference-server/server,
+docs/protocol/extension_binary_data.md.
+"""
+
+from __future__ import annotations
+
+from math import prod
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta, Raw, Struct
+
+from fog_agent.http.errors import HttpError
+from fog_agent.http.values import from_json
+from fog_common.wire.serving import Datatype
+from fog_common.wire.types import FEW, LARGEST, Dims, Whole, Word
+from fog_learning.inference.checks import ITEM_BYTES
+from fog_learning.inference.messages import MAX_TENSOR_BYTES, InferTensor
+
+JSON_LENGTH: Final = "Inference-Header-Content-Length"
+MAX_STRINGS: Final = 20_000
+"""Keys and strings of a request. With SHAPE_BYTES they bound the objects that decoding makes: the decoder checks a length only afterwards."""
+SHAPE_BYTES: Final = 2000
+
+HttpParameters = Annotated[dict[Word, bool | int | float | Annotated[str, Meta(max_length=4096)] | None], Meta(max_length=100)]
+
+
+class _InputParameters(Struct, gc=False):
+    binary_data_size: Whole | None = None
+
+
+class _Input(Struct, gc=False):
+    name: Word
+    shape: Raw
+    datatype: Word
+    parameters: _InputParameters | None = None
+    data: Raw = Raw()
+
+
+class _OutputParameters(Struct, gc=False):
+    binary_data: bool | None = None
+    classification: int = 0
+    shared_memory_region: Word = ""
+
+
+class _Output(Struct, gc=False):
+    name: Word
+    parameters: _OutputParameters | None = None
+
+
+class _Request(Struct, gc=False):
+    inputs: Annotated[list[_Input], Meta(max_length=FEW)]
+    id: Word | None = None
+    parameters: HttpParameters | None = None
+    outputs: Annotated[list[_Output], Meta(max_length=FEW)] | None = None
+
+
+class PostedRequest(Struct, frozen=True, gc=False):
+    inputs: tuple[InferTensor, ...]
+    id: str
+    parameters: HttpParameters
+    outputs: dict[str, bool]
+    """Name of each requested output -> whether it is wanted as binary data; {}: all, as `binary` says."""
+    binary: bool
+    deadline_s: float
+    """0: the job's."""
+
+
+_REQUEST: Final = msgspec.json.Decoder(_Request)
+_SHAPE: Final = msgspec.json.Decoder(Dims)
+_DATATYPES: Final[dict[str, Datatype]] = {name: name for name in ITEM_BYTES}
+
+
+def parse_request(body: bytes, json_length: bytes | None = None, limit_bytes: int = MAX_TENSOR_BYTES) -> PostedRequest:
+    """json_length: the header JSON_LENGTH, if there is one. limit_bytes: of all tensors. HttpError (400, 413) without a value of a tensor in it."""
+    if json_length is not None and not (json_length.isdigit() and len(json_length) < 20 and 0 < int(json_length) <= len(body)):
+        raise _bad(f"{JSON_LENGTH} must be the length of the JSON with which the body of {len(body)} bytes begins")
+    at = len(body) if json_length is None else int(json_length)
+    request, inputs, total_bytes = _decoded(body[:at]), [], 0
+    for given in request.inputs:
+        try:
+            datatype, shape = _form(given)
+            size = prod(shape) * ITEM_BYTES[datatype]
+            if (total_bytes := total_bytes + size) > limit_bytes:
+                raise HttpError("too_large", f"the shapes of the inputs need more than {limit_bytes} bytes; send fewer rows at a time")
+            if _is_binary(given, size, len(body) - at):
+                data, at = body[at : at + size], at + size
+            else:
+                data = from_json(bytes(given.data), datatype, shape)
+        except ValueError as error:
+            raise _bad(f"input {given.name!r}: {error}") from None
+        inputs.append(InferTensor(given.name, datatype, shape, data))
+    if at < len(body):
+        raise _bad(f"the body has {len(body) - at} bytes more than the binary_data_size of its inputs")
+    parameters = request.parameters or {}
+    if not isinstance(binary := parameters.get("binary_data_output", False), bool):
+        raise _bad("parameter binary_data_output must be true or false")
+    deadline_s = _amount(parameters, "deadline_s") or _amount(parameters, "timeout") / 1e6
+    return PostedRequest(tuple(inputs), request.id or "", parameters, _outputs(request, binary), binary, deadline_s)
+
+
+def _decoded(text: bytes) -> _Request:
+    if len(text) > 2 * MAX_STRINGS and text.count(b'"') > 2 * MAX_STRINGS:
+        raise _bad(f"the request has more than {MAX_STRINGS} keys and strings; tensors hold numbers only")
+    try:
+        return _REQUEST.decode(text)
+    except msgspec.ValidationError as error:
+        raise _bad(f'{error}; a request is {{"inputs": [{{"name": …, "shape": […], "datatype": …, "data": […]}}]}}') from None
+    except (RecursionError, UnicodeError):
+        raise _bad("the JSON is nested too deeply, or is not UTF-8") from None
+    except msgspec.DecodeError as error:
+        if b"NaN" in text or b"Infinity" in text:
+            raise _bad("JSON has no NaN or infinity; a model that takes them needs binary data") from None
+        hint = f"; binary data needs the header {JSON_LENGTH}" if b"binary_data_size" in text else ""
+        raise _bad(f"the body is not JSON ({error}){hint}") from None
+
+
+def _form(given: _Input) -> tuple[Datatype, tuple[int, ...]]:
+    """(datatype, shape). ValueError."""
+    if given.datatype not in _DATATYPES:
+        raise ValueError(f"datatype {given.datatype!r} is not supported, only {', '.join(_DATATYPES)}")
+    try:
+        shape = _SHAPE.decode(given.shape) if len(given.shape) <= SHAPE_BYTES else None
+    except msgspec.MsgspecError:
+        shape = None
+    if shape is None or 0 in shape:
+        raise ValueError("`shape` must be an array of at most 32 whole numbers from 1")
+    return _DATATYPES[given.datatype], shape
+
+
+def _is_binary(given: _Input, size_bytes: int, left_bytes: int) -> bool:
+    """size_bytes: by its shape. left_bytes: of the body's binary data. ValueError."""
+    declared = given.parameters.binary_data_size if given.parameters else None
+    if (declared is None) == (len(given.data) == 0 or memoryview(given.data) == b"null"):
+        raise ValueError("expected either `data` or the parameter binary_data_size")
+    if declared is None:
+        if given.datatype == "FP16":
+            raise ValueError("FP16 must be sent as binary data")
+        return False
+    if declared != size_bytes:
+        raise ValueError(f"binary_data_size is {declared}, its shape and datatype need {size_bytes}")
+    if declared > left_bytes:
+        raise ValueError(f"the binary data is truncated: {left_bytes} of {declared} bytes")
+    return True
+
+
+def _outputs(request: _Request, binary: bool) -> dict[str, bool]:
+    outputs: dict[str, bool] = {}
+    for output in request.outputs or ():
+        parameters = output.parameters or _OutputParameters()
+        if output.name in outputs:
+            raise _bad(f"output {output.name!r} is requested twice")
+        if parameters.classification or parameters.shared_memory_region:
+            raise _bad(f"output {output.name!r}: classification and shared memory are not supported; names of classes are in the output 'class'")
+        outputs[output.name] = binary if parameters.binary_data is None else parameters.binary_data
+    return outputs
+
+
+def _amount(parameters: HttpParameters, name: str) -> float:
+    value = parameters.get(name, 0)
+    if isinstance(value, bool) or not isinstance(value, int | float) or value < 0:
+        raise _bad(f"parameter {name} must be a number from 0")
+    return float(min(value, LARGEST))
+
+
+def _bad(why: str) -> HttpError:
+    return HttpError("bad_input", why)

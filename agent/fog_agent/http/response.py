@@ -1,0 +1,76 @@
+"""The bodies of responses in the Open Inference Protocol: a model's metadata, and its answers. Sources: see `request`.
+
+The name of each row's class is a further output, which every client can read: the protocol's parameters hold no lists.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+import numpy as np
+
+from fog_agent.http.errors import HttpError
+from fog_agent.http.request import PostedRequest
+from fog_agent.http.values import to_json
+from fog_common.runtime.requests import Offering
+from fog_common.wire.serving import Signature
+from fog_learning.inference.checks import DTYPES
+from fog_learning.inference.messages import InferAnswer
+
+CLASS: Final = "class"
+
+
+def model_metadata(offering: Offering, signature: Signature) -> dict[str, Any]:
+    named = [{"name": CLASS, "datatype": "BYTES", "shape": signature.outputs[0].shape[:1]}] if _names_classes(signature) else []
+    names = {"classes": signature.classes, "features": signature.features}
+    return {
+        "name": offering.model,
+        "versions": [str(version) for version in sorted(offering.signatures)],
+        "platform": "onnx_onnxv1",
+        "inputs": signature.inputs,
+        "outputs": [*signature.outputs, *named],
+        "parameters": {key: msgspec.json.encode(value).decode() for key, value in names.items() if value},
+    }
+
+
+def needed_outputs(request: PostedRequest, signature: Signature) -> tuple[str, ...]:
+    """The model's own outputs of which the response is made; (): all. HttpError if FP16 is wanted as JSON."""
+    for spec in signature.outputs:
+        if spec.datatype == "FP16" and not (request.outputs.get(spec.name, True) if request.outputs else request.binary):
+            raise HttpError("bad_input", f"output {spec.name!r} is FP16, which comes as binary data only; set the parameter binary_data_output")
+    if CLASS in request.outputs and _names_classes(signature):
+        return tuple({signature.outputs[0].name if name == CLASS else name: None for name in request.outputs})
+    return tuple(request.outputs)
+
+
+def encode_answer(model: str, signature: Signature, request: PostedRequest, answer: InferAnswer) -> tuple[bytes, list[bytes]]:
+    """(the JSON, the binary data that follows it). signature: of the version that has answered."""
+    tensors = {tensor.name: tensor for tensor in answer.outputs}
+    wanted = request.outputs or dict.fromkeys([*tensors, CLASS] if _names_classes(signature) else tensors, request.binary)
+    outputs, parts = [], []
+    for name, binary in wanted.items():
+        data: Any
+        if (tensor := tensors.get(name)) is not None:
+            output: dict[str, Any] = {"name": name, "datatype": tensor.datatype, "shape": tensor.shape}
+            data = tensor.data if binary else to_json(tensor)
+        else:
+            scores = tensors[signature.outputs[0].name]
+            best = np.frombuffer(scores.data, DTYPES[scores.datatype]).reshape(scores.shape).argmax(1)
+            names = [signature.classes[column] for column in best.tolist()]
+            output = {"name": name, "datatype": "BYTES", "shape": [len(names)]}
+            data = b"".join(len(text).to_bytes(4, "little") + text for text in map(str.encode, names)) if binary else names
+        if binary:
+            output["parameters"] = {"binary_data_size": len(data)}
+            parts.append(data)
+        else:
+            output["data"] = data
+        outputs.append(output)
+    response: dict[str, Any] = {"model_name": model, "model_version": str(answer.version), "id": request.id, "outputs": outputs}
+    if request.parameters:
+        response["parameters"] = request.parameters
+    return msgspec.json.encode(response), parts
+
+
+def _names_classes(signature: Signature) -> bool:
+    return signature.outputs[0].shape[1:] == (len(signature.classes),) and all(spec.name != CLASS for spec in signature.outputs)

@@ -1,0 +1,77 @@
+"""The values of a tensor as a JSON array. Pure.
+
+Arrays are converted in pieces: as Python objects their values would take twenty times the memory of the text.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from math import prod
+from typing import Any, Final
+
+import msgspec
+
+from fog_common.wire.serving import Datatype
+from fog_learning.inference.messages import InferTensor
+
+PIECE_BYTES: Final = 65_536
+_FLOATS: Final = msgspec.json.Decoder(list[float])
+_INTEGERS: Final = msgspec.json.Decoder(list[int])
+_FORMATS: Final[dict[Datatype, tuple[str, msgspec.json.Decoder[Any]]]] = {
+    "BOOL": ("?", msgspec.json.Decoder(list[bool])),
+    "UINT8": ("B", _INTEGERS),
+    "UINT16": ("H", _INTEGERS),
+    "UINT32": ("I", _INTEGERS),
+    "UINT64": ("Q", _INTEGERS),
+    "INT8": ("b", _INTEGERS),
+    "INT16": ("h", _INTEGERS),
+    "INT32": ("i", _INTEGERS),
+    "INT64": ("q", _INTEGERS),
+    "FP32": ("f", _FLOATS),
+    "FP64": ("d", _FLOATS),
+}
+"""Datatype -> (its code in `struct`, decoder of a flat array). JSON has no FP16."""
+_NOT_STRUCTURE: Final = bytes(set(range(256)) - set(b"[],"))
+
+
+def from_json(text: bytes, datatype: Datatype, shape: Sequence[int]) -> bytes:
+    """Little-endian bytes of valid JSON: an array that is flat, or nested as `shape` says. ValueError, without a value in it, for all else."""
+    structure, count = text.translate(None, _NOT_STRUCTURE), prod(shape)
+    if not text.startswith(b"["):
+        raise ValueError("`data` must be an array")
+    flat = text[1:-1] if structure.count(b"[") == 1 else text.translate(None, b"[]")
+    if (found := structure.count(b",") + bool(flat.strip())) != count:
+        raise ValueError(f"`data` has {found} values, the shape {list(shape)} needs {count}")
+    if len(structure) != count + 1 and not _nested_as(structure, shape):
+        raise ValueError(f"`data` must be flat, or nested as the shape {list(shape)}")
+    (code, decoder), pieces, start = _FORMATS[datatype], [], 0
+    try:
+        while start < len(flat):
+            end = flat.find(b",", start + PIECE_BYTES)
+            end = len(flat) if end < 0 else end
+            values = decoder.decode(b"[%b]" % flat[start:end])
+            pieces.append(struct.pack(f"<{len(values)}{code}", *values))
+            start = end + 1
+    except (msgspec.MsgspecError, struct.error, OverflowError):
+        raise ValueError(f"`data` has a value that {datatype} cannot hold") from None
+    return b"".join(pieces)
+
+
+def to_json(tensor: InferTensor) -> msgspec.Raw:
+    """A flat array, with null for NaN and infinity."""
+    code, pieces = _FORMATS[tensor.datatype][0], []
+    for start in range(0, len(tensor.data), PIECE_BYTES):
+        piece = tensor.data[start : start + PIECE_BYTES]
+        pieces.append(msgspec.json.encode(struct.unpack(f"<{len(piece) // struct.calcsize(code)}{code}", piece))[1:-1])
+    return msgspec.Raw(b"[%b]" % b",".join(pieces))
+
+
+def _nested_as(structure: bytes, shape: Sequence[int]) -> bool:
+    """structure: the brackets and commas of an array."""
+    wanted = b""
+    for length in reversed(shape):
+        if (len(wanted) + 1) * length > len(structure):
+            return False
+        wanted = b"[%b%b]" % ((wanted + b",") * (length - 1), wanted)
+    return wanted == structure

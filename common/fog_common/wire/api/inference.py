@@ -1,0 +1,30 @@
+"""Where an operator's requests for inference go."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from fog_common.wire.serving import Signature
+
+
+class InferenceTarget(Struct, frozen=True, kw_only=True):
+    """A task that takes the operator's requests now."""
+
+    job: str
+    task: str
+    node: str
+    site: str
+    tier: str
+    payload_bytes: int = 0
+    """As in Profile."""
+
+
+class InferenceRoute(Struct, frozen=True, kw_only=True):
+    model: str
+    version: int
+    """The one that was named, or else the one that serves."""
+    signatures: dict[int, Signature]
+    """Of each version that may answer."""
+    targets: tuple[InferenceTarget, ...]
+    """() while no node is ready, or knows the operator: ask again."""
+    jobs: tuple[str, ...]

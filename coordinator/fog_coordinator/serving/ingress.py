@@ -1,0 +1,83 @@
+"""Operators as ingress peers of the jobs that serve. A user enters a job's table once, whatever the number of its sessions and requests. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from fog_common.errors import ConfigError, Refused
+from fog_common.wire.api.inference import InferenceRoute, InferenceTarget
+from fog_common.wire.api.models import split_reference
+from fog_common.wire.api.states import PAUSED
+from fog_common.wire.api.verbs import OpenInference
+from fog_common.wire.text import printable
+from fog_common.wire.topics import SESSION_MARK
+from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.serving.reports import serving_state
+from fog_coordinator.state.jobs import Job
+from fog_coordinator.state.operators import Operators
+
+USERS: Final = 100
+"""Ingress peers of a job; a further one replaces the first, which is admitted again when it asks."""
+TARGETS: Final = 32
+"""Tasks that one reply names."""
+
+
+class Ingress:
+    def __init__(self, docket: Docket, operators: Operators) -> None:
+        """Users that are no operators any more leave the tables with the next view."""
+        self._docket, self._operators = docket, operators
+        for entry in docket.book.live:
+            entry.job.ingress = self._allowed(entry.job)
+
+    def open(self, now: float, user: str, question: OpenInference) -> InferenceRoute:
+        """Let the user ask the tasks that serve a model. ConfigError if no job serves it (on that node), Refused if all are paused."""
+        model, _ = split_reference(question.model)
+        number = self._docket.models.resolve(question.model).number if ":" in question.model else 0
+        jobs = self._jobs(model, number, question.node)
+        if SESSION_MARK in user or len(user) > 64 or any(job.seat(user) for job in jobs):
+            raise Refused(f"user {printable(user, 80)!r} cannot ask nodes; use a name of a-z, 0-9 and '-' that no task has")
+        for job in jobs:
+            if job.under_way and job.seats and user not in job.ingress_told:
+                self._admit(now, job, user)
+        servings = [job.serving for job in jobs if job.serving is not None]
+        return InferenceRoute(
+            model=model,
+            version=number or (servings[0].active.version if servings else 0),
+            signatures={each.version: each.export.signature for serving in servings for each in serving.held},
+            targets=tuple(islice((each for job in jobs if user in job.ingress_told for each in self._targets(job, number, question.node)), TARGETS)),
+            jobs=tuple(job.id for job in jobs),
+        )
+
+    def _jobs(self, model: str, number: int, node: str) -> list[Job]:
+        """number: 0 = any version. node: '' = any."""
+        serving, wanted = [entry.job for entry in self._docket.book.live if entry.job.serves], f"{model}:{number}" if number else model
+        jobs = [job for job in serving if any(name == model and number in (0, version) for name, version in job.model_versions())]
+        if not jobs:
+            served = ", ".join(sorted({f"{name}:{version}" for job in serving for name, version in job.model_versions()}))
+            raise ConfigError(f"no job serves {wanted}{f', only {served}' if served else ''}; `fogctl serve {wanted}` starts one")
+        if not (running := [job for job in jobs if job.state != PAUSED]):
+            raise Refused(f"{jobs[0].id}, which serves {wanted}, is paused; see `fogctl job resume`")
+        if node and not (running := [job for job in running if job.seating.on(node) or not job.seats]):
+            raise ConfigError(f"node {node[:80]!r} does not serve {wanted}; `fogctl job status {jobs[0].id}` lists those that do")
+        return running
+
+    def _allowed(self, job: Job) -> dict[str, tuple[str, ...]]:
+        return {user: roles for user, roles in job.ingress.items() if not self._operators.refusal(user, OpenInference.verb, OpenInference.needs)}
+
+    def _admit(self, now: float, job: Job, user: str) -> None:
+        roles = tuple(role.name for role in self._docket.book[job.id].method.roles if role.bound == "slot")
+        job.ingress = dict([*self._allowed(job).items(), (user, roles)][-USERS:])
+        job.ingress_told, job.ingress_view = dict(job.ingress), job.view + 1
+        self._docket.raise_view(now, job, f"operator {printable(user)} may send requests")
+
+    def _targets(self, job: Job, number: int, only: str) -> Iterator[InferenceTarget]:
+        for seat in job.seating.on(only) if only else job.seats:
+            node = self._docket.registry.get(seat.node)
+            state = serving_state(job, node)
+            if node is None or state is None or node.workers[job.id].view < job.ingress_view:
+                continue
+            if number in state.loaded if number else state.answering:
+                facts = node.profile
+                yield InferenceTarget(job=job.id, task=seat.task, node=seat.node, site=facts.site, tier=facts.tier, payload_bytes=facts.payload_bytes)
