@@ -11,6 +11,8 @@ import numpy as np
 import torch
 
 import fog_learning
+from fogctl.rows import WHOLE, fitting_rows, row_answers, source_files
+from fog_learning.data.arrays import holds
 from fog_common.errors import ConfigError
 from fog_learning.data import Columns
 from fog_learning.data.asked import Asked, load_asked, matched
@@ -20,8 +22,6 @@ if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]
 
 BATCH: Final = 512
-WHOLE: Final = ""
-"""In place of a source: rows that all sources see."""
 
 
 def answers(result: Path, words: Sequence[str], node: str = "", allow_models: Collection[str] = ()) -> dict[str, Any]:
@@ -31,35 +31,19 @@ def answers(result: Path, words: Sequence[str], node: str = "", allow_models: Co
     model cannot be loaded here, or the rows do not fit it.
     """
     model = fog_learning.load(result, node, allow_models)
-    places = _places(words, model)
+    places = source_files(words, model.sources)
     every = {name: _asked(place, model, name) for name, place in places.items()}
     files = {f"{name}={place}" if name else str(place): every[name] for name, place in places.items()}
     asked, rows = matched(files)
     outputs = _outputs(model, {name: each.x for name, each in every.items()}, dict(zip(every, rows, strict=True)))
-    given = _classes(asked, outputs, model.classes) if model.classes else _values(asked, outputs)
-    return {"result": str(result), "file": " ".join(files), "rows": len(outputs), **given}
-
-
-def _places(words: Sequence[str], model: LoadedModel) -> dict[str, Path]:
-    """Source -> its file; WHOLE for the one that all sources see."""
-    if len(words) == 1 and (Path(words[0]).expanduser().exists() or "=" not in words[0]):
-        return {WHOLE: Path(words[0]).expanduser()}
-    if not model.sources:
-        raise ConfigError("the model has no sources, each with a file of its own; give it one FILE")
-    places: dict[str, Path] = {}
-    for word in words:
-        name, _, file = word.partition("=")
-        if name not in model.sources or not file or name in places:
-            raise ConfigError(f"{word}: expected one file for each source, as NAME=FILE; the model has the sources {', '.join(model.sources)}")
-        places[name] = Path(file).expanduser()
-    return places
+    return {"result": str(result), "file": " ".join(files), **row_answers(asked, outputs.numpy(), model.classes)}
 
 
 def _asked(place: Path, model: LoadedModel, source: str) -> Asked:
     shape, features = (model.shape, model.features) if source == WHOLE else (model.sources[source].shape, model.sources[source].features)
-    asked = load_asked(place, Columns(model.card.label, features, numbers=not model.classes))
-    if asked.x.shape[1:] != shape:
-        raise ConfigError(f"{place} has rows of shape {asked.x.shape[1:]}, {source or 'the model'} takes {shape}")
+    asked = fitting_rows(place, Columns(model.card.label, features, numbers=not model.classes), shape, source)
+    if not holds(asked.x):
+        raise ConfigError(f"{place} has NaN, infinity, or a value beyond float32; correct or remove its row")
     return asked
 
 
@@ -75,25 +59,3 @@ def _outputs(model: LoadedModel, x: Mapping[str, Array], rows: Mapping[str, Arra
                 part = {name: torch.from_numpy(x[name][rows[name][order[-1]]]) for name, sees in zip(rows, sources, strict=True) if sees}
                 outputs.append(model(part.get(WHOLE, part)))
     return torch.cat(outputs)[np.concatenate(order).argsort()]
-
-
-def _classes(asked: Asked, outputs: torch.Tensor, classes: tuple[str, ...]) -> dict[str, Any]:
-    """Each row's class, with the probability of every class."""
-    names = [classes[number] for number in outputs.argmax(1).tolist()]
-    found = [
-        {"row": row, "answer": name, "scores": dict(zip(classes, scores, strict=True))}
-        for row, name, scores in zip(asked.names, names, outputs.softmax(1).tolist(), strict=True)
-    ]
-    right = [name == label for name, label in zip(names, asked.labels, strict=False) if label]
-    return {"answers": found, "accuracy": fmean(right) if right else None}
-
-
-def _values(asked: Asked, outputs: torch.Tensor) -> dict[str, Any]:
-    """Each row's value in the unit of the target; a list where the model has several outputs."""
-    values = outputs[:, 0] if outputs.shape[1] == 1 else outputs
-    found = [{"row": row, "answer": value} for row, value in zip(asked.names, values.tolist(), strict=True)]
-    if asked.targets is None:
-        return {"answers": found, "rmse": None}
-    if asked.targets.size != values.numel():
-        raise ConfigError(f"the file has {asked.targets[0].size} numbers to learn per row, the model gives {outputs.shape[1]}; leave them out")
-    return {"answers": found, "rmse": float((values - torch.from_numpy(asked.targets).reshape(values.shape)).square().nanmean().sqrt())}

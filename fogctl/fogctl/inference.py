@@ -14,6 +14,7 @@ import msgspec
 from blake3 import blake3
 from msgspec.structs import replace
 
+from fog_common.wire.types import LARGEST
 from fog_common.errors import ConfigError, FogError, JobFailed, TimedOut, Unreachable
 from fog_common.ids import CLOUD_SITE
 from fog_common.runtime.sessions import HEAD, in_session
@@ -34,7 +35,7 @@ PATIENCE_S: Final = 1.0
 PAUSE_S: Final = 0.1
 """Time before the coordinator, or a node that has refused, is asked again."""
 SHUN_S: Final = 10.0
-"""Time for which a node that gave no answer is asked last."""
+"""Time for which a node that gave no answer is asked last; then the coordinator says whether it still serves."""
 FINAL: Final[dict[str, type[FogError]]] = {"bad_input": ConfigError, "too_large": ConfigError, "failed": JobFailed}
 """Refusals that another try would meet, too."""
 LIMITS: Final = TransferLimits(peer_bytes=2 * MAX_TENSOR_BYTES, guest_bytes=0, stall_s=0.5, stall_max_s=2.0)
@@ -46,19 +47,19 @@ _numbers = count(1)
 class InferenceClient:
     """One request at a time, on the thread of its Client. A node that stays known is asked also while the coordinator is away."""
 
-    def __init__(self, client: Client, model: str, version: int = 0, node: str = "", clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, client: Client, model: str, version: int = 0, node: str = "") -> None:
         """Waits within the client's timeout until a node is ready. model: NAME[:N|:TAG]; a name alone, and version 0, mean the version that
         answers. node: '' = any. ConfigError if no job serves that; Refused, Unreachable, TimedOut."""
-        self._client, self._clock = client, clock
+        self._client, self._clock = client, client.now
         self._question = OpenInference(f"{model}:{version}" if version else model, node)
         self._calls: dict[str, _Call] = {}
         self._failed_at: dict[str, float] = {}
-        until = clock() + client.timeout_s
+        until = client.now() + client.timeout_s
         while not (route := client.ask(self._question)).targets:
-            if clock() >= until:
+            if client.now() >= until:
                 who = f"{node} is not" if node else "no node is"
                 raise TimedOut(f"{who} ready for {self._question.model} after {client.timeout_s:g} s; `fogctl job status {route.jobs[0]}` says why")
-            client.pump(clock() + PAUSE_S)
+            client.pump(client.now() + PAUSE_S)
         self.route: InferenceRoute = route
         self._version = route.version if ":" in self._question.model else 0
         if self._version:  # a tag may move
@@ -77,6 +78,9 @@ class InferenceClient:
             raise ConfigError(f"a request may have {MAX_TENSOR_BYTES} bytes; send fewer rows at a time")
         request, until = InferRequest(tuple(inputs), id or secrets.token_hex(12), self._version), self._clock() + deadline_s
         self._calls, self._client.on_bulk = {}, self._on_frame
+        if self._failed_at and min(self._failed_at.values()) + SHUN_S <= self._clock():
+            self._failed_at = {}
+            self._refresh(until - deadline_s / 2)
         why, turns = "no node was asked", 0
         while self._clock() < until:
             turns += 1
@@ -85,7 +89,7 @@ class InferenceClient:
                     break
                 call = self._calls.get(target.node)
                 if call is None or call.target != target or not call.goes_on:
-                    call = self._calls[target.node] = _Call(self._client, target, replace(request, deadline_s=until - now), now)
+                    call = self._calls[target.node] = _Call(self._client, target, replace(request, deadline_s=min(until - now, LARGEST)), now)
                 call.heard_at = now
                 if answered := self._wait(call, PATIENCE_S * turns, until):
                     return answered
@@ -103,9 +107,7 @@ class InferenceClient:
 
     def _ranked(self, id: str) -> list[InferenceTarget]:
         """By rendezvous hashing, with nodes that failed lately at the end."""
-        since = self._clock() - SHUN_S
-        self._failed_at = {node: at for node, at in self._failed_at.items() if at >= since}
-        return sorted(self.route.targets, key=lambda each: (self._failed_at.get(each.node, since), blake3(f"{each.node} {id}".encode()).digest()))
+        return sorted(self.route.targets, key=lambda each: (self._failed_at.get(each.node, -math.inf), blake3(f"{each.node} {id}".encode()).digest()))
 
     def _wait(self, call: _Call | None, patience_s: float, until: float) -> tuple[str, InferAnswer] | None:
         """The answer of any node that was asked; None once `call` is refused, or silent for `patience_s`."""

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
+from fogctl.show.answers import answer_lines
 from fogctl.session import Session, command
 from fogctl.show.output import number, whole_table
 
@@ -23,7 +24,7 @@ def predict(
         list[str],
         typer.Argument(
             metavar="FILE",
-            help="Rows as they are stored: CSV, npz, an image or a folder of images; labels are not needed. A model over several sources takes "
+            help="Rows as they are stored: CSV, JSON, npy, npz, an image or a folder of images; labels are not needed. A model over several sources takes "
             "a file that all of them see, or NAME=FILE for each source; features of a source without a file count as 0.",
         ),
     ],
@@ -43,13 +44,4 @@ def predict(
     from fogctl.answers import answers
 
     found = answers(result.expanduser(), files, node, allow_model or ())
-    rated = next(((name, found[name]) for name in ("accuracy", "rmse") if found.get(name) is not None), None)
-    lines = whole_table(("row", "answer", "probability") if "accuracy" in found else ("row", "answer"), [*map(_cells, found["answers"])])
-    session.out.result(found, [*lines, *([f"{rated[0]} {number(rated[1])} on {found['rows']} rows"] if rated else [])])
-
-
-def _cells(answer: dict[str, Any]) -> tuple[str, ...]:
-    said = answer["answer"]
-    if "scores" in answer:
-        return answer["row"], said, number(answer["scores"][said])
-    return answer["row"], ", ".join(f"{value:.6g}" for value in (said if isinstance(said, list) else [said]))
+    session.out.result(found, answer_lines(found))

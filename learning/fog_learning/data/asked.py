@@ -8,6 +8,8 @@ from itertools import chain, repeat
 from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Any
 
+from fog_learning.data.bare import bare_rows, is_bare
+from fog_learning.data.arrays import for_torch
 from fog_learning.data.base import Columns, DataError
 from fog_learning.data.ids import found_ids
 from fog_learning.data.images import IMAGE_SUFFIXES, asked_images
@@ -36,18 +38,23 @@ class Asked:
     """int64 (rows,), each once; None if the rows have none."""
 
 
-def load_asked(place: Path, columns: Columns) -> Asked:
-    """The rows of a CSV or npz file, an image or a folder of images. columns: features, label and kind of the model. DataError for others."""
+def load_asked(place: Path, columns: Columns, shape: tuple[int, ...]) -> Asked:
+    """The rows of a CSV, JSON, npy or npz file, an image or a folder of images. DataError for others.
+
+    columns: features, label and kind of the model. shape: of its rows, as for `bare_rows`.
+    """
     try:
         images = place.is_dir() or place.suffix.lower() in IMAGE_SUFFIXES
         if images:
             part, names = asked_images(place, columns)
+        elif is_bare(place, columns.features):
+            return Asked(for_torch(place, bare_rows(place, columns.features, shape)), ())
         elif place.suffix.lower() == ".npz":
             part, names = asked_arrays(place, columns)
         elif place.suffix.lower() == ".csv":
             part, names = asked_table(place, columns)
         else:
-            raise DataError(f"{place} is neither a CSV or npz file nor an image or a folder of images")
+            raise DataError(f"{place} is neither a CSV, JSON, npy or npz file nor an image or a folder of images")
     except OSError as error:
         raise DataError(f"{error.filename or place} cannot be read: {error.strerror or error}") from None
     labels = tuple(part.y.words[at] for at in part.y.index.tolist()) if isinstance(part.y, Labels) else ()

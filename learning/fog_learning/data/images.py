@@ -91,7 +91,7 @@ def _opened(file: Path) -> Iterator[Any]:
     try:
         from PIL import Image
     except ImportError:
-        raise DataError(f"{file}: images need the package pillow; pip install 'foglearn[torch]'") from None
+        raise DataError(f"{file}: images need the package pillow; pip install pillow") from None
     try:
         with Image.open(file) as image:
             yield image

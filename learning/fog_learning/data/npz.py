@@ -50,7 +50,7 @@ def asked_arrays(file: Path, columns: Columns) -> tuple[LabelledRows, tuple[str,
     x = next((name for name in names if name.lower() in ("x", "x_test")), names[0] if len(names) == 1 else None)
     if x is None:
         raise DataError(f"{file} needs the array x; it has {', '.join(names[:8]) or 'none'}")
-    part = LabelledRows(file, _channels_first(for_torch(f"{file}, array {x}", _array(file, x, number=True))), None)
+    part = LabelledRows(file, channels_first(for_torch(f"{file}, array {x}", _array(file, x, number=True))), None)
     return part, _texts(file, names, ID + x.lower().removeprefix("x"), len(part.x))
 
 
@@ -76,7 +76,7 @@ def _part(file: Path, kind: str, columns: Columns) -> LabelledRows | None:
             groups = next((_array(file, key) for key in GROUP_KEYS if key in names), None) if kind == "train" else None
             if groups is not None and groups.shape != labels.shape[:1]:
                 groups = None
-            inputs = _channels_first(for_torch(f"{file}, array {x}", inputs))
+            inputs = channels_first(for_torch(f"{file}, array {x}", inputs))
             ids, no_ids = _ids(file, exact.get(f"{columns.id or ID}{suffix}"), len(inputs), columns)
             return LabelledRows(file, inputs, of_array(f"{file}, array {y}", labels, columns.numbers), groups, ids, no_ids)
     return None
@@ -136,7 +136,7 @@ def _array(file: Path, name: str, number: bool = False) -> Array:
     return _opened(file, read)
 
 
-def _channels_first(x: Array) -> Array:
+def channels_first(x: Array) -> Array:
     """(N,) gets a column; uint8 (N,H,W) gets a channel axis; (N,H,W,1|3) becomes (N,1|3,H,W); other shapes stay."""
     if x.ndim == 1:
         return x[:, None]

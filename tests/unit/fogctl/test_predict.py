@@ -103,7 +103,7 @@ def test_a_regression_answers_in_its_unit_and_says_its_error(tmp_path: Path, cap
 
 def test_files_of_other_kinds_and_missing_ones_are_refused_in_a_sentence(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     (tmp_path / "notes.txt").write_text("hello")
-    assert "neither a CSV or npz file nor an image" in refused(capsys, result(tmp_path), tmp_path / "notes.txt")
+    assert "neither a CSV, JSON, npy or npz file nor an image" in refused(capsys, result(tmp_path), tmp_path / "notes.txt")
     assert "none.csv cannot be read" in refused(capsys, result(tmp_path), tmp_path / "none.csv")
     assert "none.safetensors cannot be read" in refused(capsys, tmp_path / "none.safetensors", tmp_path / "notes.txt")
     assert "if it has a CSV or npz file, name that file" in refused(capsys, result(tmp_path), tmp_path)

@@ -1,0 +1,21 @@
+"""A model's answers as a table."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from fog_common.wire.text import printable
+from fogctl.show.output import number, whole_table
+
+
+def answer_lines(found: dict[str, Any]) -> list[Any]:
+    """found: as `fogctl.rows.row_answers` gives it."""
+    rated = [f"{name} {number(found[name])} on {found['rows']} rows" for name in ("accuracy", "rmse") if found.get(name) is not None]
+    return [*whole_table(("row", "answer", "probability") if "accuracy" in found else ("row", "answer"), [*map(_cells, found["answers"])]), *rated]
+
+
+def _cells(answer: dict[str, Any]) -> tuple[str, ...]:
+    said = answer["answer"]
+    if "scores" in answer:
+        return answer["row"], printable(said), number(answer["scores"][said])
+    return answer["row"], ", ".join(f"{value:.6g}" for value in (said if isinstance(said, list) else [said]))
