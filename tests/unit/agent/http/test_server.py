@@ -1,0 +1,116 @@
+"""Clients that send too much, too slowly, or too many at once."""
+
+import contextlib
+import itertools
+import select
+import threading
+import tracemalloc
+import zlib
+
+import pytest
+
+from support.mirror import INFER, body, fetch, head, heard, mirror, sent
+
+HOLD = body({"id": "hold"})
+
+
+def posted(url, content):
+    return sent(url, head(f"Content-Length: {len(content)}") + content)
+
+
+def ended(connection) -> bool:
+    with connection, contextlib.suppress(ConnectionError):
+        return connection.recv(1) == b""
+    return True
+
+
+def bomb(window_bits: int) -> bytes:
+    """The first gigabyte of a stream of zeros."""
+    packer = zlib.compressobj(9, wbits=window_bits)
+    first, further = (packer.compress(bytes(1 << 20)) + packer.flush(zlib.Z_FULL_FLUSH) for _ in range(2))
+    return first + further * 1023
+
+
+@pytest.mark.parametrize("way", ["declared", "chunked", "gzip", "deflate"])
+def test_a_gigabyte_is_refused_without_being_held(way):
+    if way in ("gzip", "deflate"):
+        content, headers = bomb(31 if way == "gzip" else 15), {"Content-Encoding": way}
+    else:
+        content, headers = itertools.repeat(bytes(100_000), 10_000), {"Content-Length": 10**9} if way == "declared" else {}
+    with mirror(max_body_mb=2, client_timeout_s=600) as served:
+        tracemalloc.start()
+        try:
+            status, answer = fetch(served.url, INFER, content, headers)
+            assert tracemalloc.get_traced_memory()[1] < 6e6
+        finally:
+            tracemalloc.stop()
+        assert status == 413 and "2 MB" in answer["error"] and fetch(served.url, INFER, body())[0] == 200
+
+
+@pytest.mark.parametrize(
+    ("content", "status"),
+    [
+        (head("Content-Length: 1000000000", "Expect: 100-continue"), 413),
+        (b"\x16\x03\x01 hello", 400),
+        (head("Content-Length: -1"), 400),
+        (head("Transfer-Encoding: chunked") + b"zz\r\n", 400),
+        (head("Connection: Upgrade", "Upgrade: h2c"), 400),
+        (b"GET /" + b"a" * 20_000, 431),
+        (head("a: " + "b" * 20_000), 431),
+        (head(*["a: b"] * 200), 431),
+    ],
+    ids=range(8),
+)
+def test_errors_of_http_itself_are_json_and_counted(content, status, caplog):
+    with mirror() as served:
+        got, answer = heard(sent(served.url, content))
+        assert (got, list(answer)) == (status, ["error"]) and fetch(served.url, "/v2/health/live")[0] == 200
+    assert served.counters["requests"] == 1 and not caplog.records
+
+
+def test_a_flood_on_one_connection_ends_it():
+    with mirror() as served:
+        assert ended(sent(served.url, (head(f"Content-Length: {len(HOLD)}") + HOLD) * 100))
+
+
+def test_slow_clients_are_dropped_and_a_slow_model_is_waited_for():
+    with mirror(client_timeout_s=0.5) as served:
+        patient = posted(served.url, HOLD)
+        no_body, silent, dripping = (sent(served.url, content) for content in (head("Content-Length: 9"), b"", b"GET /"))
+        with contextlib.suppress(ConnectionError):
+            while not select.select([dripping], [], [], 0.01)[0]:
+                dripping.send(b"a")
+        assert ended(silent) and ended(dripping) and heard(no_body)[0] == 408
+        served.held.get(timeout=60)()
+        assert heard(patient)[0] == 200
+
+
+def test_silent_connections_give_way_and_busy_ones_do_not():
+    with mirror(max_connections=2, client_timeout_s=600) as served:
+        silent = [sent(served.url, b"GET") for _ in range(20)]
+        busy = [(posted(served.url, HOLD), served.held.get(timeout=60)) for _ in range(2)]
+        assert all(map(ended, silent))
+        status, answer = heard(sent(served.url, b""))
+        assert status == 503 and "http.max_connections" in answer["error"]
+        for connection, reply in busy:
+            reply()
+            assert heard(connection)[0] == 200
+
+
+def test_all_bodies_share_a_budget_that_keeps_no_small_one_out():
+    with mirror(max_body_mb=0.1) as served:
+        busy = [(posted(served.url, HOLD.ljust(100_000)), served.held.get(timeout=60)) for _ in range(4)]
+        assert [fetch(served.url, INFER, body().ljust(size))[0] for size in (100_000, 1000)] == [503, 200]
+        for connection, reply in busy:
+            reply()
+            heard(connection)
+        assert fetch(served.url, INFER, body().ljust(100_000))[0] == 200
+
+
+def test_an_open_request_is_answered_while_the_server_closes(monkeypatch):
+    monkeypatch.setattr("fog_agent.http.server.GRACE_S", 60.0)
+    with mirror() as served:
+        idle, connection = sent(served.url, b""), posted(served.url, HOLD)
+        reply = served.held.get(timeout=60)
+        threading.Thread(target=lambda: ended(idle) and reply()).start()
+    assert heard(connection)[0] == 200
