@@ -12,8 +12,8 @@ from typing import Any, Final
 
 import msgspec
 
-from fog_agent.http.access import PortInUse, bearer_token, listen, server_context, server_url, why_off
 from fog_agent.config import AgentConfig, datasets, state_dir
+from fog_agent.http.access import PortInUse, bearer_token, listen, server_context, server_url, why_off
 from fog_agent.node import probes
 from fog_agent.node.contents import opened
 from fog_agent.node.state import StateDir

@@ -8,12 +8,13 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from fog_agent.http.config import HttpConfig
 from msgspec.structs import replace
+
 from fog_agent import effects as do
 from fog_agent.config import AgentConfig
 from fog_agent.core import AgentCore
 from fog_agent.exchange import AgentExchange, Spoken
+from fog_agent.http.config import HttpConfig
 from fog_agent.node.contents import Opened
 from fog_agent.node.gauges import Gauges
 from fog_agent.node.logfile import LogFile

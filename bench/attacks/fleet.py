@@ -17,11 +17,11 @@ import yaml
 
 from bench.attacks.someone import Someone
 from fog_common.program.child import environment
+from fog_common.program.ports import free_port
 from fogctl.client import Client
 from fogctl.fleet import mosquitto
 from fogctl.fleet.broker import Broker
 from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from fog_common.program.ports import free_port
 from fogctl.settings import Settings, settings
 
 MEMBER: Final = "na"

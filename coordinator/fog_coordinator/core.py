@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from itertools import chain
 from math import isfinite
 
-from fog_coordinator.serving.ingress import Ingress
 from fog_common.files.store import FileStore, MemoryFiles
 from fog_common.runtime.effects import Result
 from fog_common.runtime.machine import RoundRecord
@@ -32,6 +31,7 @@ from fog_coordinator.lifecycle.settling import Settling
 from fog_coordinator.lifecycle.watchdog import BY_USER, Watchdog
 from fog_coordinator.models.registrar import Registrar
 from fog_coordinator.models.results import ResultFiles
+from fog_coordinator.serving.ingress import Ingress
 from fog_coordinator.serving.life import admit_services
 from fog_coordinator.state.aside import readable
 from fog_coordinator.state.audit import Audit

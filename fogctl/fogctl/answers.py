@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
-from statistics import fmean
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 import torch
 
 import fog_learning
-from fogctl.rows import WHOLE, fitting_rows, row_answers, source_files
-from fog_learning.data.arrays import holds
 from fog_common.errors import ConfigError
 from fog_learning.data import Columns
-from fog_learning.data.asked import Asked, load_asked, matched
+from fog_learning.data.arrays import holds
+from fog_learning.data.asked import Asked, matched
 from fog_learning.models.loaded import LoadedModel
+from fogctl.rows import WHOLE, fitting_rows, row_answers, source_files
 
 if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]

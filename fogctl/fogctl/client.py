@@ -58,6 +58,8 @@ class Client:
         self._heard_at = time.monotonic()
         self._connected = False
         self._why = "no answer"
+        self.max_payload = 0
+        """Largest payload that the broker takes, in bytes; 0 = unknown."""
         self.denied: tuple[str, ...] = ()
         """Subscriptions that the broker refuses us."""
         self.on_bulk: Callable[[topics.Route, bytes], None] = lambda route, payload: None
@@ -91,9 +93,9 @@ class Client:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self._bus.close()
 
-    def ask(self, question: Question[Body]) -> Body:
-        """The coordinator's answer. ConfigError, Refused, JobFailed … as it says; Unreachable if it says nothing in time."""
-        body = self._answer(question)
+    def ask(self, question: Question[Body], timeout_s: float | None = None) -> Body:
+        """The coordinator's answer. ConfigError, Refused, JobFailed … as it says; Unreachable if it says nothing in time (by default the client's)."""
+        body = self._answer(question, self.timeout_s if timeout_s is None else timeout_s)
         try:
             return msgspec.convert(body, question.body)  # type: ignore[return-value]
         except msgspec.ValidationError as error:
@@ -106,10 +108,10 @@ class Client:
             raise ConfigError(f"unknown request {verb!r}: {config.suggest(verb, list(QUESTIONS), 'request')}")
         return shown(self.ask(config.convert({key: value for key, value in arguments.items() if value is not None}, QUESTIONS[verb])))
 
-    def _answer(self, question: Question[Body]) -> Any:
+    def _answer(self, question: Question[Body], timeout_s: float) -> Any:
         request = Request(secrets.token_hex(8), question.verb, msgspec.to_builtins(question))
         topic = topics.REQUEST.at(fleet=self.settings.fleet, sender=self.user, kind=f"request~{self.session}")
-        deadline, again = time.monotonic() + self.timeout_s, 0.0
+        deadline, again = time.monotonic() + timeout_s, 0.0
         while (now := time.monotonic()) < deadline:
             if self._connected and now >= again:
                 for payload in self._payloads(request):
@@ -122,7 +124,7 @@ class Client:
         if not self._connected or self._silent == "broker":
             raise self._unreachable()
         raise Unreachable(
-            f"the coordinator does not answer (fleet {self.settings.fleet!r}, broker {self.where}, {self.timeout_s:g} s); "
+            f"the coordinator does not answer (fleet {self.settings.fleet!r}, broker {self.where}, {timeout_s:g} s); "
             f"is `fog-coordinator run` up, and may user {self.user!r} ask it? `fogctl doctor` finds out"
         )
 
@@ -220,6 +222,7 @@ class Client:
         match event:
             case Connected(max_payload, refused):
                 self._codec.connected(max_payload)
+                self.max_payload = max_payload
                 self._connected, self.denied, self._why = True, refused, "no answer"
             case Disconnected(why):
                 self._connected, self._why = False, why

@@ -5,8 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import secrets
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import count
 from typing import Final
 
@@ -14,7 +13,6 @@ import msgspec
 from blake3 import blake3
 from msgspec.structs import replace
 
-from fog_common.wire.types import LARGEST
 from fog_common.errors import ConfigError, FogError, JobFailed, TimedOut, Unreachable
 from fog_common.ids import CLOUD_SITE
 from fog_common.runtime.sessions import HEAD, in_session
@@ -26,6 +24,7 @@ from fog_common.wire.api.verbs import OpenInference
 from fog_common.wire.parts import smallest
 from fog_common.wire.serving import Signature
 from fog_common.wire.text import printable
+from fog_common.wire.types import LARGEST
 from fog_learning.inference.checks import ITEM_BYTES
 from fog_learning.inference.messages import MAX_TENSOR_BYTES, InferAnswer, InferRefusal, InferReply, InferRequest, InferTensor
 from fogctl.client import Client

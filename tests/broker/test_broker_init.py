@@ -20,13 +20,13 @@ from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.errors import ConfigError, Refused
+from fog_common.program.ports import free_port
 from fog_common.wire import topics
 from fog_coordinator.shell.config import load_config as coordinator_config
 from fogctl import app as fogctl
 from fogctl.client import Client
 from fogctl.fleet import mosquitto
 from fogctl.fleet.broker import Broker, find_mosquitto, start_process
-from fog_common.program.ports import free_port
 from fogctl.settings import settings
 from fogctl.verbs.broker import Member, write
 

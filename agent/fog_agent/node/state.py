@@ -7,12 +7,12 @@ import fcntl
 import logging
 import os
 import shutil
+from collections.abc import Collection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from collections.abc import Collection
 from fog_agent.http.ports import JobPort, with_port
 from fog_agent.node.logfile import LogFile
 from fog_common.errors import ConfigError, Refused

@@ -23,8 +23,8 @@ from typing import Final, Protocol
 
 from msgspec import Struct
 
-from fog_agent.http.config import HttpConfig
 from fog_agent.config import AgentConfig
+from fog_agent.http.config import HttpConfig
 from fog_agent.node.logfile import LINE_BYTES, LogFile
 from fog_agent.node.probes import memory_bytes
 from fog_agent.process.forked import Forked

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from fog_agent.module_trust import ModuleTrust
 from fog_agent.http.config import HttpConfig
+from fog_agent.module_trust import ModuleTrust
 from fog_common.bus.base import BrokerConfig
 from fog_common.energy.model import EnergyConfig, PowerModel
 from fog_common.wire.consent import RowPolicies, Statistic

@@ -7,9 +7,9 @@ import ssl
 from pathlib import Path
 from typing import Final
 
-from fog_common.program.credentials import credential
 from fog_common.bus.base import BrokerConfig
 from fog_common.errors import ConfigError
+from fog_common.program.credentials import credential
 
 HEADER_ROOM: Final = 1024
 """Bytes of the broker's packet limit that are left for the topic and the MQTT header."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from fog_common.runtime.sessions import IngressSessions
 from fog_common.runtime.closed import ClosedRounds
 from fog_common.runtime.copies import Copies
 from fog_common.runtime.effects import Changed, Effect, Withdraw
@@ -17,6 +16,7 @@ from fog_common.runtime.mail import Mail
 from fog_common.runtime.parked import Parked
 from fog_common.runtime.refs import Refs
 from fog_common.runtime.saves import Codebook, Program, Record
+from fog_common.runtime.sessions import IngressSessions
 from fog_common.runtime.shelf import Shelf
 from fog_common.runtime.silence import Silence
 from fog_common.runtime.stimuli import Stimuli
@@ -60,6 +60,7 @@ class Hosted:
         "replica_letters",
         "rewinds",
         "root_saved",
+        "sessions",
         "shelf",
         "silence",
         "stimuli",

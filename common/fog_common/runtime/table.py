@@ -6,10 +6,10 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Final
 
-from fog_common.wire.topics import BULK, SESSION_MARK
 from fog_common.runtime.machine import Peer
 from fog_common.transfer.endpoint import Address
 from fog_common.wire.messages import Placement
+from fog_common.wire.topics import BULK, SESSION_MARK
 
 CASTERS: Final = 8
 """Nodes by whose names a host subscribes to casts. Where more may cast to one role, it subscribes to those of any node: filters by name would

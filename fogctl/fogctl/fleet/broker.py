@@ -31,8 +31,8 @@ import psutil
 from fog_common.errors import Unreachable
 from fog_common.program.child import environment
 from fog_common.program.logs import last_lines
-from fogctl.fleet.mosquitto import QUOTAS
 from fog_common.program.ports import HOST, free_port
+from fogctl.fleet.mosquitto import QUOTAS
 
 Kind = Literal["mosquitto", "embedded"]
 READY_S: Final = 120.0

@@ -26,11 +26,11 @@ from fog_common.errors import ConfigError, JobFailed, TimedOut, Unreachable
 from fog_common.ids import CLOUD_SITE
 from fog_common.program.child import environment
 from fog_common.program.logs import last_lines
+from fog_common.program.ports import free_port
 from fog_common.wire.api.states import ONLINE
 from fog_common.wire.api.verbs import ListNodes
 from fogctl.client import Client
 from fogctl.fleet.broker import Broker
-from fog_common.program.ports import free_port
 from fogctl.fleet.tap import Tap
 from fogctl.settings import Settings
 

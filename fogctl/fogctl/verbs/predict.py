@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
-from fogctl.show.answers import answer_lines
 from fogctl.session import Session, command
-from fogctl.show.output import number, whole_table
+from fogctl.show.answers import answer_lines
 
 
 def register(app: typer.Typer) -> None:

@@ -8,8 +8,8 @@ from itertools import chain, repeat
 from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Any
 
-from fog_learning.data.bare import bare_rows, is_bare
 from fog_learning.data.arrays import for_torch
+from fog_learning.data.bare import bare_rows, is_bare
 from fog_learning.data.base import Columns, DataError
 from fog_learning.data.ids import found_ids
 from fog_learning.data.images import IMAGE_SUFFIXES, asked_images

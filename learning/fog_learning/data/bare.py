@@ -7,10 +7,10 @@ from math import prod
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fog_learning.inference.checks import fits
 from fog_learning.data.arrays import check_numbers
 from fog_learning.data.base import DataError
 from fog_learning.data.npz import channels_first
+from fog_learning.inference.checks import fits
 
 if TYPE_CHECKING:
     import numpy as np

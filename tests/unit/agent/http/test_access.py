@@ -78,7 +78,10 @@ def test_tls_with_handshakes_that_fail_or_never_end(tmp_path, caplog):
     with mirror(tls_cert="cert", tls_key="key", max_connections=1) as served:
         with pytest.raises(ConnectionError):
             fetch(served.url, "/v2")
-        with sent(served.url, b"") as silent, closing(HTTPSConnection(served.url.replace("https://127.0.0.1", "localhost"), context=context)) as secure:
+        with (
+            sent(served.url, b"") as silent,
+            closing(HTTPSConnection(served.url.replace("https://127.0.0.1", "localhost"), context=context)) as secure,
+        ):
             secure.request("POST", INFER, body())
             assert secure.getresponse().status == 200 and silent.recv(1) == b""
     assert not caplog.records

@@ -103,7 +103,9 @@ def test_a_bad_request_is_told_why(served, caplog, content, headers, status, wor
     assert fetch(served.url, INFER, body())[0] == 200 and not caplog.records
 
 
-@pytest.mark.parametrize("name", ["dogs", "..", "../../etc/passwd", "..%2f..%2fpets", "%00%1b", "pets/versions/5", "pets/versions/0", "pets/versions/.."])
+@pytest.mark.parametrize(
+    "name", ["dogs", "..", "../../etc/passwd", "..%2f..%2fpets", "%00%1b", "pets/versions/5", "pets/versions/0", "pets/versions/.."]
+)
 def test_unknown_names_are_not_found(served, name):
     for end, content in (("", None), ("/ready", None), ("/infer", body())):
         status, answer = fetch(served.url, f"/v2/models/{name}{end}", content)
@@ -128,7 +130,9 @@ def test_a_fault_is_logged_without_its_text(served, monkeypatch, caplog):
     assert "ValueError" in caplog.text and "secret" not in caplog.text
 
 
-@pytest.mark.parametrize("change", [{"data": [[]] * 200_000, "shape": [200_000, 1]}, {"shape": [300] * 200_000}, {"data": [0.5] * 200_000 + [None], "shape": [200_001]}])
+@pytest.mark.parametrize(
+    "change", [{"data": [[]] * 200_000, "shape": [200_000, 1]}, {"shape": [300] * 200_000}, {"data": [0.5] * 200_000 + [None], "shape": [200_001]}]
+)
 def test_json_takes_a_few_times_its_length(change):
     content = body(**change)
     tracemalloc.start()
@@ -141,7 +145,10 @@ def test_json_takes_a_few_times_its_length(change):
 
 
 @settings(max_examples=150, deadline=None)
-@given(st.recursive(st.integers(0, 9) | st.text("[],1", max_size=2), lambda inner: st.lists(inner, max_size=3), max_leaves=6), st.lists(st.integers(1, 3), max_size=3))
+@given(
+    st.recursive(st.integers(0, 9) | st.text("[],1", max_size=2), lambda inner: st.lists(inner, max_size=3), max_leaves=6),
+    st.lists(st.integers(1, 3), max_size=3),
+)
 def test_values_are_taken_just_if_numpy_finds_them_flat_or_in_shape(data, shape):
     array = np.array(data, dtype=object)
     good = array.ndim and array.shape in (tuple(shape), (np.prod(shape),)) and all(isinstance(value, int) for value in array.flat)

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 DATATYPES = ("FP32", "BOOL", "UINT8", "UINT16", "UINT32", "UINT64", "INT8", "INT16", "INT32", "INT64", "FP16", "FP64")
 
 
@@ -60,12 +62,8 @@ def converse(address: str) -> None:
         ({"outputs": [http.InferRequestedOutput("FP32", class_count=1)]}, "400", "output 'class'"),
         ({"request_id": "refuse deadline"}, "504", "as asked"),
     ):
-        try:
+        with pytest.raises(InferenceServerException, match=rf"\[{status}\] .*{text}"):
             client.infer(**{"model_name": "pets", "inputs": inputs(), **change})
-        except InferenceServerException as error:
-            assert error.status() == status and text in error.message(), error
-        else:
-            raise AssertionError(change)
     client.close()
 
 
