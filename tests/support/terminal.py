@@ -39,10 +39,12 @@ class _Tty(io.StringIO):
 class SimClient:
     """Asks the simulated coordinator; each question takes `pace_s` virtual seconds."""
 
-    def __init__(self, world: Simulation) -> None:
+    def __init__(self, world: Simulation, session: str = "00000000000a") -> None:
         self.world, self.pace_s = world, 0.0
-        self.user, self.session, self.settings = USER, "terminal", Settings(fleet=world.fleet)
+        self.user, self.session, self.settings = USER, session, Settings(fleet=world.fleet)
         self.on_file: Callable[[bytes], None] = lambda payload: None
+        self.on_bulk: Callable[[topics.Route, bytes], None] = lambda route, payload: None
+        self.bulk_kind, self.timeout_s, self.max_payload = f"bulk~{session}", 10.0, 0
         self._came: list[Received] = []
 
     @cached_property
@@ -50,6 +52,7 @@ class SimClient:
         """For frames; questions go past the broker."""
         connection = Connection(self.world.broker, Port(WIRED), lambda event: self._came.append(event) if isinstance(event, Received) else None)
         connection.subscribe(topics.from_coordinator(self.world.fleet, CLOUD_SITE, self.user, topics.files_kind(self.session)))
+        connection.subscribe(*topics.inbox_filters(self.world.fleet, CLOUD_SITE, self.user, self.bulk_kind))
         connection.start()
         self.world.kernel.run(self.now() + 60.0, lambda: connection.online)
         return connection
@@ -64,7 +67,11 @@ class SimClient:
         if self.connection.open and not self._came:
             self.world.kernel.run(until, lambda: bool(self._came))
         if self._came:
-            self.on_file(self._came.pop(0).payload)
+            event = self._came.pop(0)
+            if (route := topics.parse(event.topic)).kind == self.bulk_kind:
+                self.on_bulk(route, event.payload)
+            else:
+                self.on_file(event.payload)
 
     def __enter__(self) -> Self:
         return self

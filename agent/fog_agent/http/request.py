@@ -69,6 +69,7 @@ class PostedRequest(Struct, frozen=True, gc=False):
 
 
 _REQUEST: Final = msgspec.json.Decoder(_Request)
+_NO_DATA: Final = (Raw(), Raw(b"null"))
 _SHAPE: Final = msgspec.json.Decoder(Dims)
 _DATATYPES: Final[dict[str, Datatype]] = {name: name for name in ITEM_BYTES}
 
@@ -133,7 +134,7 @@ def _form(given: _Input) -> tuple[Datatype, tuple[int, ...]]:
 def _is_binary(given: _Input, size_bytes: int, left_bytes: int) -> bool:
     """size_bytes: by its shape. left_bytes: of the body's binary data. ValueError."""
     declared = given.parameters.binary_data_size if given.parameters else None
-    if (declared is None) == (len(given.data) == 0 or memoryview(given.data) == b"null"):
+    if (declared is None) == (given.data in _NO_DATA):
         raise ValueError("expected either `data` or the parameter binary_data_size")
     if declared is None:
         if given.datatype == "FP16":

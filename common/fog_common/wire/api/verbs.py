@@ -13,7 +13,6 @@ from msgspec import Struct
 
 from fog_common.ids import Id
 from fog_common.wire.api.files import UploadState
-from fog_common.wire.api.inference import InferenceRoute
 from fog_common.wire.api.fleet import Drained, NodeDetails, NodeList, NodeRemoved, Pong, Top, TreeReply
 from fog_common.wire.api.inference import InferenceRoute
 from fog_common.wire.api.jobs import JobList, JobLog, JobNow, JobRemoved, JobResult, JobStatus, Submitted
@@ -156,6 +155,8 @@ class ReadUpload(Question[UploadState], frozen=True):
     verb, body = "file.upload", UploadState
     digest: Hash
     session: Id
+
+
 class OpenInference(Question[InferenceRoute], frozen=True):
     """The nodes that serve a model, which take this user's requests from now on. Whoever may pull a model may ask it."""
 
