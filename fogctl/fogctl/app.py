@@ -13,7 +13,25 @@ import typer
 from fog_common.program import streams
 from fog_common.program.version import version
 from fogctl.show.output import Output
-from fogctl.verbs import audit, broker, doctor, history, jobs, logs, methods, models, nodes, plan, predict, registry, serving, top, topology, validate
+from fogctl.verbs import (
+    audit,
+    broker,
+    doctor,
+    history,
+    infer,
+    jobs,
+    logs,
+    methods,
+    models,
+    nodes,
+    plan,
+    predict,
+    registry,
+    serving,
+    top,
+    topology,
+    validate,
+)
 
 app = typer.Typer(
     name="fogctl",
@@ -33,6 +51,7 @@ app.add_typer(registry.app, name="model")
 app.add_typer(models.app, name="models")
 validate.register(app)
 predict.register(app)
+infer.register(app)
 serving.register(app)
 plan.register(app)
 topology.register(app)

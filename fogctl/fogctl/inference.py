@@ -31,6 +31,8 @@ from fogctl.client import Client
 
 PATIENCE_S: Final = 1.0
 """Silence after which the next node is asked as well; it grows by as much whenever all were asked."""
+REPEAT_S: Final = 5.0
+"""Silence after which a worker that has accepted a request gets it again."""
 PAUSE_S: Final = 0.1
 """Time before the coordinator, or a node that has refused, is asked again."""
 SHUN_S: Final = 10.0
@@ -87,7 +89,7 @@ class InferenceClient:
                 if (now := self._clock()) >= until:
                     break
                 call = self._calls.get(target.node)
-                if call is None or call.target != target or not call.goes_on:
+                if call is None or call.target != target or not call.goes_on(now):
                     call = self._calls[target.node] = _Call(self._client, target, replace(request, deadline_s=min(until - now, LARGEST)), now)
                 call.heard_at = now
                 if answered := self._wait(call, PATIENCE_S * turns, until):
@@ -137,7 +139,7 @@ class _Call:
     """One request to one node (fog_common.runtime.sessions)."""
 
     def __init__(self, client: Client, target: InferenceTarget, request: InferRequest, now: float) -> None:
-        self.target, self.heard_at = target, now
+        self.target, self.heard_at, self._frame_at = target, now, now
         self.reply: InferReply | None = None
         self._client, self._number, self._wanted = client, next(_numbers), (request.id, request.digest())
         me = Address(client.user, CLOUD_SITE, "cloud", client.bulk_kind)
@@ -148,10 +150,9 @@ class _Call:
         self._endpoint.send(now, to, content, self._number)
         self._perform()
 
-    @property
-    def goes_on(self) -> bool:
-        """Whether the request is still on its way; the endpoint repeats what is lost."""
-        return self.reply is None and self._endpoint.has(self._number)
+    def goes_on(self, now: float) -> bool:
+        """Whether the request is still on its way, which the endpoint sees to, or is probably being computed."""
+        return self.reply is None and (self._endpoint.has(self._number) or now < self._frame_at + REPEAT_S)
 
     def next_timer(self) -> float:
         at = self._endpoint.next_timer()
@@ -163,7 +164,7 @@ class _Call:
 
     def on_frame(self, now: float, route: topics.Route, payload: bytes) -> None:
         if not self._endpoint.on_frame(now, route, payload):
-            self.heard_at = now
+            self.heard_at = self._frame_at = now
         self._perform()
 
     def _perform(self) -> None:

@@ -22,7 +22,7 @@ import time
 from collections.abc import Callable
 from math import inf
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
 
@@ -50,6 +50,9 @@ from fog_common.runtime.requests import Offering, Requested, Respond
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire.messages import DesiredJob
 from fog_learning.inference.messages import InferReply, InferRequest
+
+if TYPE_CHECKING:
+    from fog_agent.http.frontend import HttpFrontend
 
 log = logging.getLogger(__name__)
 
@@ -83,6 +86,7 @@ class Worker:
         self._bus: MqttBus | None = None
         self._prepared: Prepared | None = None
         self._disk: DiskThread | None = None
+        self._http: HttpFrontend | None = None
         self._ended = threading.Event()
 
     # -- life ------------------------------------------------------------------------------
@@ -174,6 +178,8 @@ class Worker:
             self._inbox.put(None)
 
     def _end(self) -> None:
+        if self._http is not None:
+            self._http.close()
         for ops in self._ops.values():
             ops.close()
         if self._disk is not None:
@@ -257,9 +263,14 @@ class Worker:
         return self._prepared
 
     def _connect(self, filters: tuple[str, ...]) -> None:
-        """Start the thread of Saves, and the connection to the broker, for the new host."""
+        """Start the HTTP server, the thread of Saves and the connection to the broker, for the new host."""
         setup, host = self._setup, self.core.host
         assert host is not None
+        if setup.http is not None:
+            from fog_agent.http.frontend import HttpFrontend
+
+            self._http = HttpFrontend(self, setup.http)
+            self._http.open()
         self._disk = DiskThread(self._store, host.refs.blobs.get, self.handle)
         self._disk.start()
         self._bus = MqttBus(setup.broker, f"{setup.node}-{setup.job}-{setup.incarnation}", self.handle)
@@ -268,6 +279,9 @@ class Worker:
 
     def _send(self, report: State) -> None:
         """Send a report to the daemon, with the CPU seconds and the memory of this process."""
+        if self._http is not None:
+            self._http.open()  # its port may have become free
+            report = State(self._http.reported(report.state, self._setup.metrics), report.urgent)
         if self._setup.metrics:
             report.state.counters["cpu_seconds"] = time.process_time()
             report.state.gauges["rss_bytes"] = self._rss_bytes()

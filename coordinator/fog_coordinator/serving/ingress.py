@@ -80,4 +80,12 @@ class Ingress:
                 continue
             if number in state.loaded if number else state.answering:
                 facts = node.profile
-                yield InferenceTarget(job=job.id, task=seat.task, node=seat.node, site=facts.site, tier=facts.tier, payload_bytes=facts.payload_bytes)
+                yield InferenceTarget(
+                    job=job.id,
+                    task=seat.task,
+                    node=seat.node,
+                    site=facts.site,
+                    tier=facts.tier,
+                    incarnation=seat.incarnation,
+                    payload_bytes=facts.payload_bytes,
+                )

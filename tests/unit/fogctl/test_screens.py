@@ -27,7 +27,8 @@ from fog_sim.world import Simulation
 from fogctl.app import app
 from fogctl.verbs.doctor import Check
 from support.paths import TESTS
-from support.terminal import Terminal
+from support.serving import ServingWorld
+from support.terminal import SimClient, Terminal
 
 GOLDEN = TESTS / "golden" / "screens"
 NODES = [NodePlace("pi-1", "edge", "hall-1"), NodePlace("pi-2", "edge", "hall-1"), NodePlace("camera-north-gate", "thing", "yard")]
@@ -94,6 +95,15 @@ def registry(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.type("model list", "model show digits", "model show gate", "model rm gate:1 --yes")
 
 
+def asking(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Requests to a model that is served."""
+    terminal.client = SimClient(ServingWorld().serve())
+    Path("rows.csv").write_text("1,2,3,4\n0,0.5,-7,2\n")
+    Path("short.json").write_text("[1, 2, 3]")
+    terminal.type("infer m rows.csv --node node-2")
+    terminal.type("infer m short.json", code=2)
+
+
 def catalogue(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Commands that describe the program."""
     terminal.type("--help", "job --help", "methods list", "methods show fedavg", "models list", "models show lenet5", "paper list")
@@ -127,6 +137,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("width", [80, 120])
 @pytest.mark.parametrize("scene", [running, ended, registry, catalogue, local])
+@pytest.mark.parametrize("scene", [running, ended, asking, catalogue, local])
 def test_screens(scene: Callable[[Terminal, pytest.MonkeyPatch], None], width: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))

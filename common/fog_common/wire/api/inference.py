@@ -15,6 +15,8 @@ class InferenceTarget(Struct, frozen=True, kw_only=True):
     node: str
     site: str
     tier: str
+    incarnation: int
+    """Of its worker."""
     payload_bytes: int = 0
     """As in Profile."""
 

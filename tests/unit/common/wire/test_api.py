@@ -20,6 +20,7 @@ from fog_common.wire.api.verbs import (
     ListModels,
     ListNodes,
     OpenFile,
+    OpenInference,
     PauseJob,
     Ping,
     PlanJob,
@@ -49,7 +50,7 @@ from fog_common.wire.messages import Reply
 from fog_coordinator.reading import verbs
 from fog_coordinator.state.effects import Answer
 from support.reports import MeasuringNode
-from support.serving import standin_version
+from support.serving import serving_job, standin_version
 from support.stand_ins import SPEC, World
 
 ASKED: list[Question[Any]] = [
@@ -84,6 +85,8 @@ ASKED: list[Question[Any]] = [
     ResumeJob("digits"),
     StopJob("digits"),
     FetchResult("digits"),
+    SubmitJob(serving_job("asked", "asked")),
+    OpenInference("asked"),
 ]
 
 
@@ -94,6 +97,7 @@ def world() -> World:
     world.core.files.store.put(b"stored")
     for content in (b"stored", b"other"):
         world.core.models.add(standin_version(content, "own"))
+    world.core.models.add(standin_version(b"stored", "asked"))
     world.submit(budgets={"time_s": 500})
     world.run(2.0)
     for _ in range(3):

@@ -1,0 +1,181 @@
+"""`fogctl infer` and its client, against a simulated fleet."""
+
+from __future__ import annotations
+
+import io
+import json
+import sys
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pytest
+from msgspec.structs import replace
+from PIL import Image
+
+from fog_common.errors import Refused, TimedOut, Unreachable
+from fog_common.wire.serving import TensorSpec
+from fog_coordinator.core import Core
+from fog_learning.backend.standin_sessions import standin_outputs
+from fog_learning.inference.messages import InferTensor
+from fogctl.client import _body
+from fogctl.inference import InferenceClient
+from fogctl.session import Session
+from support.cli import data_of, run
+from support.serving import REQUEST, SIGNATURE, ServingWorld
+from support.terminal import SimClient
+
+ROW = np.array([[1, 2, 3, 4]], "f4")
+SIGNATURES = {
+    "m": replace(SIGNATURE, features=("p", "q", "r", "s")),
+    "image": replace(SIGNATURE, inputs=(TensorSpec("input", "UINT8", (-1, 1, 2, 2)),)),
+    "two": replace(SIGNATURE, inputs=(TensorSpec("left", "FP32", (-1, 4)), TensorSpec("right", "FP64", (-1, 1)))),
+}
+
+
+class Operator(SimClient):
+    def ask(self, question, timeout_s=10.0):
+        if not self.world.coordinator.alive:
+            self.world.kernel.run(self.now() + timeout_s)
+            raise Unreachable("the coordinator does not answer")
+        return _body(self.world.coordinator._reply(question.verb, msgspec.to_builtins(question)))
+
+
+def tensors(model, *arrays):
+    return [InferTensor(spec.name, spec.datatype, x.shape, x.tobytes()) for spec, x in zip(SIGNATURES[model].inputs, arrays, strict=True)]
+
+
+def right(model, *arrays):
+    return np.frombuffer(standin_outputs(b"first", SIGNATURES[model], tensors(model, *arrays))[0].data, "f4").reshape(-1, 3).tolist()
+
+
+def saved(save) -> bytes:
+    save(file := io.BytesIO())
+    return file.getvalue()
+
+
+@pytest.fixture(scope="module")
+def operator():
+    world = ServingWorld()
+    for number, (name, signature) in enumerate(SIGNATURES.items(), 1):
+        world.serve(world.add_model(name=name, signature=signature), name, nodes={"select": {"names": [f"node-{number}"]}})
+    world.add_model(b"second")
+    return Operator(world)
+
+
+@pytest.fixture
+def infer(operator, monkeypatch, capsys, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(Session, "client", lambda *_: operator)
+
+    def command(words, piped=b""):
+        monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(piped)))
+        return run(capsys, "infer", *words.split())
+
+    return command
+
+
+FORMATS = [
+    ("m", "csv", b"1,2,3,4\n"),
+    ("m", "csv", b"s,r,q,p,label\n4,3,2,1,a\n"),
+    ("m", "json", b"[1, 2, 3, 4]"),
+    ("m", "json", b'[{"s": 4, "r": 3, "q": 2, "p": 1}]'),
+    ("m", "json", b'{"inputs": [{"name": "input", "datatype": "FP32", "shape": [1, 4], "data": [1, 2, 3, 4]}]}'),
+    ("m", "npy", saved(lambda file: np.save(file, ROW.astype(">f8")))),
+    ("image", "png", saved(lambda file: Image.fromarray(ROW.reshape(2, 2).astype("u1")).save(file, "png"))),
+    ("image", "npy", saved(lambda file: np.save(file, ROW.reshape(2, 2)))),
+    ("image", "csv", b"1,2,3,4"),
+]
+
+
+@pytest.mark.parametrize(("model", "suffix", "content"), FORMATS, ids=[each[1] for each in FORMATS])
+def test_a_row_in_each_format_from_a_file_and_from_a_pipe(infer, model, suffix, content):
+    Path(f"row.{suffix}").write_bytes(content)
+    scores = right(model, ROW if model == "m" else ROW.astype("u1").reshape(1, 1, 2, 2))
+    for file in (f"row.{suffix}", "-"):
+        found = data_of(infer(f"{model}:1 {file} --id mine --json", content)[1])
+        assert (found["outputs"]["output"], found["answers"][0]["answer"], found["id"]) == (scores, "abc"[np.argmax(scores)], "mine")
+
+
+def test_long_files_for_two_inputs_keep_their_order(infer):
+    left, other = np.arange(1200, dtype="f4").reshape(-1, 4), np.arange(300.0)[:, None]
+    np.save("a.npy", left)
+    Path("b.json").write_text(json.dumps(other.tolist()))
+    assert data_of(infer("two right=b.json left=a.npy --json")[1])["outputs"]["output"] == right("two", left, other)
+
+
+@pytest.mark.parametrize(
+    ("words", "piped", "text"),
+    [
+        ("m -", b"1,2,3", "standard input has rows of shape (3,), the model takes (4,)"),
+        ("m -", b"1,2,3,nan", "NaN"),
+        ("m -", b"", "is empty"),
+        ("m -", b"[[1], [1, 2]]", "equal length"),
+        ("m -", b'{"p": 1}', "no key 'q'"),
+        ("m -", b'["a"]', "numbers"),
+        ("m -", b"\x93NUMPY", "no rows of numbers"),
+        ("m -", b'{"inputs": []}', "takes the inputs 'input'"),
+        ("image -", b"1,2,3,256", "UINT8"),
+        ("two -", b"1", "left=FILE right=FILE"),
+        ("m none.csv", b"", "cannot be read"),
+        ("m:2 -", b"", "no job serves m:2, only image:1, m:1, two:1"),
+        ("../m -", b"", "expected"),
+        ("m - --node node-2", b"", "does not serve m"),
+    ],
+)
+def test_bad_input_is_one_line(infer, words, piped, text):
+    code, out, error = infer(words, piped)
+    assert (code, out, error.count("\n")) == (2, "", 1) and text in error
+
+
+def test_a_user_costs_one_view_and_an_id_finds_its_first_answer():
+    world = ServingWorld().serve()
+    job = world.coordinator.core.book["s"].job
+    view = job.view
+    models = [InferenceClient(Operator(world, f"{session:012x}"), "m") for session in range(3)]
+    nodes, answers = zip(*(model.infer(REQUEST.inputs, "same") for model in models), strict=True)
+    assert len(set(nodes)) == 1 and [answer.compute_s > 0 for answer in answers] == [True, False, False]
+    assert len({models[0].infer(REQUEST.inputs, str(id))[0] for id in range(20)}) == 3 and job.view == view + 1
+
+
+def test_the_next_node_answers_without_a_coordinator_until_none_is_left():
+    world = ServingWorld().serve()
+    model = InferenceClient(Operator(world), "m")
+    world.coordinator.kill()
+    for _ in range(3):
+        world.nodes[model.infer(REQUEST.inputs, "same")[0]].power_loss()
+    began = world.kernel.now
+    with pytest.raises(TimedOut, match="is silent"):
+        model.infer(REQUEST.inputs, deadline_s=7.0)
+    assert world.kernel.now - began == pytest.approx(7.0)
+
+
+@pytest.mark.parametrize("fault", ["worker", "broker", "late"])
+def test_a_request_in_many_frames_outlasts_a_fault(fault):
+    world = ServingWorld(1).serve()
+    client = Operator(world)
+    client.max_payload = 2000
+    model, inputs = InferenceClient(client, "m"), tensors("m", np.ones((500, 4), "f4"))
+    if fault == "late":  # the answer to other inputs, under the same id
+        with pytest.raises(TimedOut):
+            model.infer(REQUEST.inputs, "same", 0.001)
+    else:
+        world.nodes["node-1"].kill_worker() if fault == "worker" else world.broker.restart(2.0)
+    assert model.infer(inputs, "same", 60.0)[1].outputs == standin_outputs(b"first", SIGNATURE, inputs)
+
+
+@pytest.mark.parametrize("stays", [True, False])
+def test_only_operators_are_in_the_table_after_a_restart(monkeypatch, stays):
+    world = ServingWorld(1).serve()
+    model = InferenceClient(client := Operator(world), "m")
+    world.coordinator.kill()
+    monkeypatch.setattr("fog_sim.coordinator.Core", partial(Core, operators={client.user if stays else "ada": "read"}))
+    world.coordinator.boot()
+    world.wait(20.0)
+    assert world.coordinator.request("infer.open", model="m").exit_code == (0 if stays else 4)
+    if stays:
+        model.infer(REQUEST.inputs)
+    else:
+        with pytest.raises(Refused, match="no operator"):
+            model.infer(REQUEST.inputs)
