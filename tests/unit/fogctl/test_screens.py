@@ -136,8 +136,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("width", [80, 120])
-@pytest.mark.parametrize("scene", [running, ended, registry, catalogue, local])
-@pytest.mark.parametrize("scene", [running, ended, asking, catalogue, local])
+@pytest.mark.parametrize("scene", [running, ended, registry, asking, catalogue, local])
 def test_screens(scene: Callable[[Terminal, pytest.MonkeyPatch], None], width: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
