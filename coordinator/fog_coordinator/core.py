@@ -36,7 +36,7 @@ from fog_coordinator.serving.life import admit_services
 from fog_coordinator.state.aside import readable
 from fog_coordinator.state.audit import Audit
 from fog_coordinator.state.book import Book, Check
-from fog_coordinator.state.effects import Answer, Effect, Row, SendResult, Tables, Tell
+from fog_coordinator.state.effects import Answer, Effect, Row, ShareResult, Tables, Tell
 from fog_coordinator.state.invariants import violations
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node, Registry
@@ -279,13 +279,13 @@ class Core:
         if self._watchdog.sweep_at is None:
             self._watchdog.sweep_at = now + self.rules.sweep_s
 
-    def answer(self, now: float, user: str, session: str, reply: Reply, result: SendResult | None = None) -> None:
-        """Send a reply. result: the weights that follow it."""
+    def answer(self, now: float, user: str, session: str, reply: Reply, result: ShareResult | None = None) -> None:
+        """Send a reply. result: the weights that it names."""
         self._docket.write_waiting()
         self._docket.tell_changed(now)
-        self._docket.out.emit(Answer(user, session, reply))
         if result is not None:
             self._docket.out.emit(result)
+        self._docket.out.emit(Answer(user, session, reply))
 
     def add_job(self, now: float, job: Job) -> None:
         self._story.add(now, "submit", job=job.id, text=job.user)

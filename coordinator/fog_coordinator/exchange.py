@@ -26,7 +26,7 @@ from fog_coordinator.files.uploads import FilePeer
 from fog_coordinator.letters import Came, Letters
 from fog_coordinator.models.results import ResultFiles, result_files
 from fog_coordinator.reading import verbs
-from fog_coordinator.state.effects import Answer, Erase, SendResult, Tell
+from fog_coordinator.state.effects import Answer, Erase, Tell
 from fog_coordinator.state.effects import Effect as CoreEffect
 
 BYTES_AT_ONCE: Final = 2 * MAX_MESSAGE_BYTES
@@ -203,11 +203,6 @@ class Exchange:
         """The core's record of the result is durable: the node may forget the result."""
         came.accept()
         self._letters.pump()
-
-    def send_result(self, now: float, effect: SendResult, weights: bytes) -> None:
-        """Performs a SendResult. weights: as stored."""
-        if (entry := self._core.book.get(effect.job)) is not None:  # it may have been removed while the effect waited
-            self._letters.send(now, effect.user, effect.session, effect.job, entry.job.numbers, effect.digest, weights, self._longest)
 
     # -- inside ------------------------------------------------------------------------------
 

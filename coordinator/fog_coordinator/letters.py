@@ -1,25 +1,17 @@
-"""Letters with blobs: results of jobs come in, results for operators go out. One endpoint per job and per operator's session."""
+"""Letters with blobs: results of jobs come in. One endpoint per job."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final
-
-import msgspec
 
 from fog_common.errors import WireError
 from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.runtime.effects import RESULT, Result, decode_result
 from fog_common.runtime.machine import Blob
 from fog_common.transfer.blobs import MemoryBlobs
-from fog_common.transfer.endpoint import Acked, Address, Arrived, BlobMeta, Content, Endpoint, Letter, LetterRefused, PublishFrame, TransferLimits
+from fog_common.transfer.endpoint import Address, Arrived, Endpoint, Letter, PublishFrame, TransferLimits
 from fog_common.wire import topics
-
-TO_OPERATOR: Final = "@result"
-"""Addressee of the letter that brings a result to fogctl."""
-SESSION_S: Final = 600.0
-"""Seconds after which a session that has not fetched its result is forgotten."""
 
 
 @dataclass(slots=True)
@@ -28,8 +20,6 @@ class Mailbox:
 
     endpoint: Endpoint
     blobs: MemoryBlobs
-    until: float | None = None
-    """Of a session; a job's mailbox stays as long as the job is known."""
     undecided: list[Letter] = field(default_factory=list)
     """Results that are neither accepted nor refused."""
 
@@ -101,10 +91,10 @@ class Letters:
         self._mailboxes: dict[str, Mailbox] = {}
 
     def on_frame(self, now: float, route: topics.Route, payload: bytes) -> list[Came]:
-        """WireError for a frame that is dropped, as those of an unknown job, session or sender are."""
+        """WireError for a frame that is dropped, as those of an unknown job or sender are."""
         if route.kind not in self._mailboxes:
             if self._sender(route.kind, route.sender) is None:
-                raise WireError(f"frame of {route.sender} for an unknown job or session, or one that is not its own: {route.kind!r}", "unknown_job")
+                raise WireError(f"frame of {route.sender} for an unknown job, or one that is not its own: {route.kind!r}", "unknown_job")
             self._open(route.kind)
         mailbox = self._mailboxes[route.kind]
         why = mailbox.endpoint.on_frame(now, route, payload)
@@ -112,21 +102,6 @@ class Letters:
         if why and not came:
             raise WireError(f"frame of {route.sender} for {route.kind!r}: {why}", why)
         return came
-
-    def send(
-        self, now: float, user: str, session: str, job: str, numbers: dict[str, float], digest: str, weights: bytes, payload_bytes: int = 0
-    ) -> None:
-        """A job's result to a session of an operator; once, however often it is asked for. payload_bytes: see TransferLimits.within."""
-        kind = f"{topics.BULK}~{session}"
-        if kind in self._mailboxes:
-            return
-        mailbox = self._open(kind, until=now + SESSION_S)
-        mailbox.endpoint.set_limits(mailbox.endpoint.limits.within(payload_bytes))
-        mailbox.blobs.put(digest, weights)
-        body = msgspec.msgpack.encode({"job": job, "numbers": numbers})
-        content = Content(sender=COORDINATOR, to=TO_OPERATOR, body=body, blobs=(BlobMeta(digest, len(weights)),))
-        mailbox.endpoint.send(now, Address(user, CLOUD_SITE, "cloud", kind), content, (session, job))
-        self._pump(mailbox)
 
     def connected(self, now: float) -> None:
         for mailbox in self._mailboxes.values():
@@ -139,16 +114,14 @@ class Letters:
 
     def on_timer(self, now: float) -> list[Came]:
         came = []
-        for kind, mailbox in list(self._mailboxes.items()):
+        for mailbox in self._mailboxes.values():
             mailbox.endpoint.on_timer(now)
             came += self._pump(mailbox)
             mailbox.sweep()
-            if mailbox.until is not None and now >= mailbox.until:
-                self._mailboxes.pop(kind, None)
         return came
 
     def next_timer(self) -> float | None:
-        times = [time for mailbox in self._mailboxes.values() for time in (mailbox.endpoint.next_timer(), mailbox.until) if time is not None]
+        times = [time for mailbox in self._mailboxes.values() if (time := mailbox.endpoint.next_timer()) is not None]
         return min(times, default=None)
 
     def forget(self, job: str) -> None:
@@ -160,13 +133,12 @@ class Letters:
         for mailbox in list(self._mailboxes.values()):
             self._pump(mailbox)
 
-    def _open(self, kind: str, until: float | None = None) -> Mailbox:
+    def _open(self, kind: str) -> Mailbox:
         blobs, limits = MemoryBlobs(), TransferLimits(guest_bytes=0)
         me = Address(COORDINATOR, CLOUD_SITE, "cloud", kind)
         endpoint = Endpoint(me, self._fleet, kind.split("~", 1)[1], self._boots, blobs, limits)
-        if until is None:  # an operator's session takes letters and sends none
-            endpoint.address_of = lambda node: self._sender(kind, node)
-        mailbox = self._mailboxes[kind] = Mailbox(endpoint, blobs, until)
+        endpoint.address_of = lambda node: self._sender(kind, node)
+        mailbox = self._mailboxes[kind] = Mailbox(endpoint, blobs)
         return mailbox
 
     def _sender(self, kind: str, node: str) -> Address | None:
@@ -184,9 +156,6 @@ class Letters:
                     case Arrived(letter):
                         if (result := self._arrived(mailbox, letter)) is not None:
                             came.append(result)
-                    case Acked() | LetterRefused():
-                        if mailbox.until is not None:  # fetched, or not wanted: the session's mailbox has done its work
-                            self._mailboxes = {kind: other for kind, other in self._mailboxes.items() if other is not mailbox}
         return came
 
     def _arrived(self, mailbox: Mailbox, letter: Letter) -> Came | None:

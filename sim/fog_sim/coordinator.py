@@ -18,7 +18,7 @@ from fog_common.wire.serving import Export, Signature
 from fog_coordinator.core import Core
 from fog_coordinator.exchange import Accept, Exchange, Store, Turned, Unsent, filters
 from fog_coordinator.reading import verbs
-from fog_coordinator.state.effects import Answer, CheckModel, Erase, EraseFiles, JournalRecord, Row, SendResult, Tell
+from fog_coordinator.state.effects import Answer, CheckModel, Erase, EraseFiles, JournalRecord, Row, ShareResult, Tell
 from fog_coordinator.state.rules import Rules
 from fog_sim.checker import CHECK_S, STANDIN, STANDIN_SIGNATURE, run_check
 from fog_sim.kernel import Kernel, Wakeup
@@ -151,8 +151,8 @@ class SimCoordinator:
                         self.core.files.erase(now, effect)
                     case Accept(came):
                         exchange.on_accepted(came)
-                    case SendResult(job, round=number):
-                        exchange.send_result(now, effect, self.kept[job][number] if number else self.results[job])
+                    case ShareResult(job, round=number):
+                        self.files.put(self.kept[job][number] if number else self.results[job])
                     case Turned(job, node, reason):
                         self.world.trace("refused", node, f"result of {job}: {reason}")
                     case Unsent(node, why):

@@ -21,11 +21,12 @@ from fog_common.errors import ConfigError, FogError
 from fog_common.runtime.effects import RESULT, Result
 from fog_common.runtime.machine import Blob, RoundRecord
 from fog_common.transfer.blobs import MemoryBlobs
-from fog_common.transfer.endpoint import Acked, Address, Arrived, BlobMeta, Content, Endpoint, PublishFrame
+from fog_common.transfer.endpoint import Acked, Address, BlobMeta, Content, Endpoint, PublishFrame
 from fog_common.wire import messages, topics
 from fog_common.wire.messages import Announce, Desired, Presence, Profile
 from fogctl.client import Client
 from fogctl.fleet.broker import Broker
+from fogctl.result import fetch
 from fogctl.settings import Settings
 from support.stand_ins import SPEC, StandIn
 from support.wire_agents import WireAgent
@@ -233,17 +234,8 @@ def test_the_result_is_stored_and_can_be_fetched(scene: Scene):
     scene.stop(signal.SIGKILL)
     scene.start()  # the journal knows that it is finished, the folder has the weights
     with scene.client() as client:
-        kind = f"bulk~{client.session}"
-        bus, events = line(scene, "operator", [topics.TO.filter(fleet=FLEET, site="cloud", node="operator", kind=kind)])
-        blobs = MemoryBlobs()
-        me, coordinator = (Address(name, "cloud", "cloud", kind) for name in ("operator", "coordinator"))
-        endpoint = Endpoint(me, FLEET, client.session, 1, blobs, address_of={"coordinator": coordinator}.get)
-        endpoint.connected(time.monotonic())
-        assert client.request("job.result", job="digits")["digest"] == digest
-        arrived = exchange(bus, events, endpoint, lambda output: isinstance(output, Arrived))
-        assert arrived.letter.content.to == "@result"
-        assert bytes(blobs[digest]) == content
-        bus.close()
+        assert fetch(client, "digits", scene.folder / "out")["digest"] == digest
+    assert (scene.folder / "out" / "digits.safetensors").read_bytes() == content
 
 
 # -- what must not be acted on ----------------------------------------------------------------

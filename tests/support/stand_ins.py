@@ -35,7 +35,7 @@ from fog_common.wire.types import LARGEST
 from fog_coordinator.core import Core
 from fog_coordinator.reading import verbs
 from fog_coordinator.state.book import Check
-from fog_coordinator.state.effects import Answer, Effect, JournalRecord, SendResult, Tables, Tell
+from fog_coordinator.state.effects import Answer, Effect, JournalRecord, ShareResult, Tables, Tell
 from fog_coordinator.state.jobs import decode_job
 from fog_coordinator.state.rules import Rules
 
@@ -187,7 +187,7 @@ class World:
         self.told: list[tuple[str, Placement]] = []
         self.effects: list[Effect] = []
         self.replies: list[Reply] = []
-        self.results: list[SendResult] = []
+        self.results: list[ShareResult] = []
         self.starts = 0
         self.core: Core | None = None
         self.cut_after: int | None = None
@@ -244,7 +244,7 @@ class World:
                         self.fly(node, message)
                 case Answer(_, _, reply):
                     self.replies.append(reply)
-                case SendResult():
+                case ShareResult():
                     self.results.append(effect)
 
     def check_tell(self, node: str, message: Control) -> None:

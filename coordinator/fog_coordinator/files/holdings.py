@@ -19,7 +19,7 @@ from fog_coordinator.state.effects import EffectQueue, EraseFiles
 
 SWEEP_S: Final = 60.0
 UNCLAIMED_S: Final = 3600.0
-"""Time after which a new file goes that nothing claims."""
+"""Time after which a new file goes that nothing claims and nobody reads."""
 ORPHAN_S: Final = 7 * 86_400.0
 """The same for a file that is there at the start: the journal may be lost, and come back from a backup."""
 MOST_READERS: Final = 100
@@ -73,6 +73,10 @@ class Holdings:
         self._expires[file.digest] = now + UNCLAIMED_S
         return UploadState(state="receiving")
 
+    def release(self, now: float, digests: Iterable[str]) -> None:
+        """These files go with the next sweep, unless they are claimed."""
+        self._expires |= dict.fromkeys(digests, now)
+
     # -- events ------------------------------------------------------------------------------
 
     def on_frame(self, now: float, peer: FilePeer, payload: bytes, payload_bytes: int) -> list[bytes]:
@@ -125,6 +129,8 @@ class Holdings:
         size = self.store.size(digest)
         if size is None:
             return "missing"
+        if now < self._expires.get(digest, now) < now + UNCLAIMED_S:
+            self._expires[digest] = now + UNCLAIMED_S
         if offset == 0 or digest in self._scrubber.damaged:
             self._scrubber.look_at(now, digest)
         if digest in self._scrubber.damaged or offset >= size:

@@ -130,3 +130,4 @@ def remove(core: Core, now: float, job: Job, discard: str) -> None:
         fate = "be lost" if version is None else f"stay only as {version.ref} in the registry"
         raise Refused(f"{job.id} has a model, which would {fate}; `fogctl job result {job.id}` fetches it, --yes removes the job")
     core.remove_job(now, job)
+    core.files.release(now, (job.digest, *job.kept.values()))

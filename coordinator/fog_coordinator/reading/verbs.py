@@ -60,7 +60,7 @@ from fog_coordinator.reading.logs import job_log, worker_log
 from fog_coordinator.reading.nodes import node_details, node_summary, tasks_on
 from fog_coordinator.reading.overview import overview
 from fog_coordinator.state import audit
-from fog_coordinator.state.effects import SendResult
+from fog_coordinator.state.effects import ShareResult
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.troubles import merged
@@ -72,12 +72,12 @@ from fog_learning.rounds.worth import without_parts
 def answer(core: Core, now: float, user: str, session: str, request: Request) -> None:
     """Do what a session of a user asks for; the core's effects hold the reply. Raises nothing for what a user sent."""
     core.begin(now)
-    reply, result = _answered(core, now, user, session, request)
+    reply, result = _answered(core, now, user, request)
     core.answer(now, user, session, reply, result)
 
 
-def _answered(core: Core, now: float, user: str, session: str, request: Request) -> tuple[Reply, SendResult | None]:
-    """(the reply, the weights that follow it)."""
+def _answered(core: Core, now: float, user: str, request: Request) -> tuple[Reply, ShareResult | None]:
+    """(the reply, the weights that it names)."""
     kind = QUESTIONS.get(request.verb)
     try:
         _admit(core, user, request)
@@ -94,9 +94,7 @@ def _answered(core: Core, now: float, user: str, session: str, request: Request)
         subject = body.job if isinstance(body, Submitted) else _subject(request)  # a name that was used before gets a number
         core.note(core.audit.changed(now, user, request.id, request.verb, subject))
         core.files.sweep(now)
-    return Reply(request.id, body), SendResult(body.job, user, session, body.digest, body.round) if isinstance(
-        body, JobResult
-    ) and body.digest else None
+    return Reply(request.id, body), ShareResult(body.job, body.digest, body.round) if isinstance(body, JobResult) and body.digest else None
 
 
 class Forbidden(Refused):

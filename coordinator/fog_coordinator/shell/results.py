@@ -33,12 +33,17 @@ class Results:
         """The model of an earlier round, durable when it returns. OSError if the disk is full."""
         write_durably(self.folder / _file(job, number), weights)
 
-    def weights(self, job: str, number: int = 0) -> bytes | None:
-        """number: an earlier round; 0: the result's."""
-        try:
-            return (self.folder / _file(job, number)).read_bytes()
-        except FileNotFoundError:
-            return None
+    def share(self, job: str, number: int, digest: str) -> None:
+        """Make weights a stored file, by a hard link if possible. number: an earlier round; 0: the result's.
+
+        OSError if they are missing or the disk is full; ValueError if the digest is not a hash.
+        """
+        if self._files.size(digest) is None:
+            self._files.folder.mkdir(exist_ok=True)
+            try:
+                os.link(self.folder / _file(job, number), self._files.path(digest))
+            except OSError:
+                self._files.put((self.folder / _file(job, number)).read_bytes())
 
     def forget(self, job: str) -> None:
         """Remove the files of a job, also those that were not written to their end."""

@@ -27,7 +27,7 @@ from fog_coordinator.shell.faults import Blame
 from fog_coordinator.shell.journal import Journal, JournalError
 from fog_coordinator.shell.results import Results
 from fog_coordinator.shell.scrape import Look, LookAsked
-from fog_coordinator.state.effects import Answer, CheckModel, Erase, EraseFiles, JournalRecord, SendResult, Tables, Tell, one_transaction
+from fog_coordinator.state.effects import Answer, CheckModel, Erase, EraseFiles, JournalRecord, ShareResult, Tables, Tell, one_transaction
 
 log = logging.getLogger(__name__)
 
@@ -276,8 +276,8 @@ class Service:
             case Tell() | Answer():
                 for frame in self._exchange.frames(now, effect):
                     self._send(*frame, qos=1)
-            case SendResult():
-                self._send_result(now, effect)
+            case ShareResult():
+                self._share_result(effect)
             case CheckModel():
                 self._check(effect)
             case Erase(job):
@@ -330,12 +330,11 @@ class Service:
         if len(self._waiting) > MAX_HELD:
             self._waiting = deque(effect for effect in self._waiting if not isinstance(effect, Tell))
 
-    def _send_result(self, now: float, effect: SendResult) -> None:
-        weights = self._results.weights(effect.job, effect.round)
-        if weights is None:
-            log.error("the weights of a finished job are not in the results folder job=%s", effect.job)
-            return
-        self._exchange.send_result(now, effect, weights)
+    def _share_result(self, effect: ShareResult) -> None:
+        try:
+            self._results.share(effect.job, effect.round, effect.digest)
+        except (OSError, ValueError) as error:
+            log.error("the weights of a finished job cannot be handed out job=%s error=%s", effect.job, error)
 
     def _send(self, topic: str, payload: bytes, qos: int = 0) -> None:
         self._bytes["sent"] += len(payload)

@@ -51,12 +51,10 @@ class Answer(Struct, frozen=True):
     reply: Reply
 
 
-class SendResult(Struct, frozen=True):
-    """Weights of a finished job for Address(user, 'cloud', 'cloud', f'bulk~{session}')."""
+class ShareResult(Struct, frozen=True):
+    """Put the weights of an ended job into the store of files, from which fogctl fetches them."""
 
     job: str
-    user: str
-    session: str
     digest: str
     round: int = 0
     """Earlier round whose weights are meant; 0: the result's."""
@@ -95,7 +93,7 @@ class CheckModel(Struct, frozen=True):
         return "float32" if self.claimed is None else self.claimed.precision
 
 
-Effect = JournalRecord | CheckModel | EraseFiles | Tell | Answer | SendResult | Erase
+Effect = JournalRecord | CheckModel | EraseFiles | Tell | Answer | ShareResult | Erase
 
 Tables = dict[str, list[tuple[tuple[str | int, ...], bytes]]]
 """A loaded journal: table -> rows (key, body), sorted by key."""

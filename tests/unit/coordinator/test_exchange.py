@@ -14,14 +14,15 @@ from fog_common.errors import WireError
 from fog_common.runtime.effects import RESULT, Result
 from fog_common.runtime.machine import Blob, RoundRecord
 from fog_common.transfer.blobs import MemoryBlobs
-from fog_common.transfer.endpoint import Acked, Address, Arrived, BlobMeta, Content, Endpoint, LetterRefused, PublishFrame
-from fog_common.wire import messages, topics
+from fog_common.transfer.endpoint import Acked, Address, BlobMeta, Content, Endpoint, LetterRefused, PublishFrame
+from fog_common.wire import messages, pieces, topics
 from fog_common.wire.api.verbs import ReadJob
 from fog_common.wire.messages import Announce, Control, Desired, DesiredJob, Goodbye, Heartbeat, MessagePart, Presence, Profile, Reply, Request
 from fog_common.wire.parts import MAX_MESSAGE_BYTES, ControlCodec
 from fog_coordinator.core import Core
 from fog_coordinator.exchange import BYTES_AT_ONCE, BYTES_PER_S, Accept, Exchange, Store, Turned, Unsent
-from fog_coordinator.state.effects import Answer, JournalRecord, SendResult, Tell
+from fog_coordinator.files.uploads import FilePeer
+from fog_coordinator.state.effects import Answer, JournalRecord, Tell
 from support.stand_ins import StandIn, World
 
 CONTENT = b"weights" * 1000
@@ -256,24 +257,13 @@ def test_refused_letters_leave_no_bytes(running: World):
     assert [len(mailbox.blobs) for mailbox in exchange._letters._mailboxes.values()] == [0]
 
 
-def test_an_operator_fetches_the_weights_in_a_letter(running: World):
-    exchange, _ = joined(running)
-    frames: list[tuple[str, bytes]] = []
-    exchange = Exchange("main", exchange._core, 1, lambda topic, payload: frames.append((topic, payload)))
-    operator = Sender(exchange, frames, "ada", "s1")
-    exchange.send_result(0.0, SendResult("digits", "ada", "s1", DIGEST), CONTENT)
-    exchange.send_result(0.0, SendResult("digits", "ada", "s1", DIGEST), CONTENT)  # asked twice: one letter
-    (arrived,) = operator.pump()
-    assert isinstance(arrived, Arrived)
-    assert bytes(operator.blobs.get(DIGEST) or b"") == CONTENT
-
-
-def test_the_letter_with_a_result_is_in_pieces_that_the_brokers_pass_on(running: World):
+def test_a_download_is_in_frames_that_the_brokers_pass_on(running: World):
     _, sender = joined(running)
     frames: list[tuple[str, bytes]] = []
     exchange = Exchange("main", sender.exchange._core, 1, lambda topic, payload: frames.append((topic, payload)))
     exchange.on_bus(0.0, heard("pi-1", Announce("pi-1", "n", Profile("edge", "home", payload_bytes=4096))))
-    exchange.send_result(0.0, SendResult("digits", "ada", "s1", DIGEST), CONTENT)
+    exchange._core.files.open(FilePeer("ada", "s1"), exchange._core.files.store.put(CONTENT).digest)
+    exchange.on_bus(0.0, Received(topics.to_coordinator("main", "ada", "files~s1"), pieces.encode(pieces.PieceQuery(1, DIGEST, 0, 1 << 20))))
     assert frames and max(len(payload) for _, payload in frames) <= 4096 < len(CONTENT)
 
 

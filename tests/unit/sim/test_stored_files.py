@@ -19,6 +19,7 @@ from fog_sim.faults import Fault, Kind, Schedule
 from fog_sim.links import Fleet, LinkModel
 from fog_sim.world import Simulation
 from fogctl.files import download, upload
+from fogctl.result import fetch
 from support.terminal import SimClient
 
 CONTENT = random.Random(1).randbytes(3_000_000)
@@ -172,3 +173,13 @@ def test_fogctl_names_a_full_disk_and_a_transfer_that_stalls(tmp_path: Path):
     fleet.store.capacity_bytes = 0
     with pytest.raises(FogError, match="the coordinator cannot store the file: the disk is full"):
         upload(fleet.client, b"newer")
+
+
+def test_the_result_of_an_earlier_round_is_a_stored_file_until_its_job_is_removed(tmp_path: Path):
+    fleet = Fetching()
+    coordinator, job = fleet.world.coordinator, fleet.world.submit({**chaos.JOB, "train": {"rounds": 2}, "evaluation": {"keep_every": 1}})
+    fleet.world.run(job, 60.0)
+    first, last = (fetch(fleet.client, job, tmp_path, number) for number in ("1", ""))
+    assert Path(first["weights"]).read_bytes() == coordinator.kept[job][1] != Path(last["weights"]).read_bytes()
+    coordinator.request("job.rm", job=job, discard=last["digest"])
+    assert fleet.store.names() == [FILE.digest, last["digest"]]  # that one is a version, too

@@ -299,8 +299,7 @@ class ModelCard(Struct, frozen=True, kw_only=True):
 
 
 class JobResult(Struct, frozen=True, kw_only=True):
-    """The weights follow as a letter to `Address(user, "cloud", "cloud", "bulk~{session}")`: to = `@result`, body = msgpack
-    `{job, numbers}`, one blob named `digest` (no letter where that is '')."""
+    """The weights are the stored file `digest` for an hour at least (OpenFile); '' if there are none."""
 
     now: float
     job: str

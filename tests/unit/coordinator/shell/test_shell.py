@@ -14,6 +14,8 @@ import pytest
 
 from fog_common.bus.base import Connected, Received
 from fog_common.errors import ConfigError
+from fog_common.files.folder import FileFolder
+from fog_common.files.store import load_file, stored_file
 from fog_common.program.inbox import Inbox
 from fog_common.wire import messages, topics
 from fog_common.wire.messages import Announce, Goodbye, Heartbeat, Profile, Reply, Request
@@ -48,8 +50,10 @@ def test_results_are_files(tmp_path: Path):
     results = Results(tmp_path / "results")
     results.save("a", memoryview(b"weights"), {"numbers": {"accuracy": 0.5}})
     results.save("b", None, {})
-    assert results.weights("a") == b"weights"
-    assert results.weights("b") is None
+    results.share("a", 0, stored_file(b"weights").digest)
+    assert load_file(FileFolder.under(tmp_path), stored_file(b"weights")) == b"weights"
+    with pytest.raises(FileNotFoundError):
+        results.share("b", 0, "b" * 64)
     assert msgspec.json.decode((tmp_path / "results" / "a.json").read_bytes()) == {"numbers": {"accuracy": 0.5}}
     results.forget("a")
     assert sorted(path.name for path in results.folder.iterdir()) == ["b.json"]
