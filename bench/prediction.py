@@ -80,7 +80,7 @@ def main() -> int:
     parser.add_argument("names", nargs="*", metavar="NAME", help="examples, without .yaml (default: all)")
     parser.add_argument("--runs", type=int, default=3, choices=(1, 3, 5, 7, 9), help="of each example (default: 3)")
     arguments = parser.parse_args()
-    names = arguments.names or sorted(file.stem for file in EXAMPLES.glob("*.yaml"))
+    names = arguments.names or sorted(file.stem for file in EXAMPLES.glob("*.yaml") if "registry" not in load_job(file).model)
     write(f"| {' | '.join(COLUMNS)} |")
     write("|---" * len(COLUMNS) + "|")
     data = os.environ.pop("FOGLEARN_DATA", "")  # otherwise every agent opens every data set there while the job runs

@@ -1,0 +1,48 @@
+"""`fogctl serve`: its options, its wait, and the request that it proposes."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from math import prod
+
+import pytest
+
+from fog_common.errors import ConfigError, Refused, TimedOut
+from fog_common.wire.api.serving import ServerShown, ServingShown
+from fog_common.wire.serving import Signature, TensorSpec
+from fogctl.following import until_answering
+from fogctl.jobfile import read_spec
+from fogctl.show.servers import asking_lines
+from fogctl.verbs.serving import serving_spec
+from support.paths import ROOT
+from support.serving import ServingWorld, serving_job
+
+
+def test_the_example_is_what_the_command_submits():
+    assert serving_spec("digits", ["tier=edge"], "float32", "serve", []) == read_spec(ROOT / "examples" / "serve.yaml")
+
+
+@pytest.mark.parametrize("on", [["edge"], ["tier="], ["tier=egde"], ["colour=red"], ["node=../a"], ["node=a", "tier=edge"]])
+def test_a_wrong_selection_names_the_option(on: list[str]):
+    with pytest.raises(ConfigError, match="--on"):
+        serving_spec("digits", on, "float32", None, [])
+
+
+@pytest.mark.parametrize(
+    ("content", "tier", "error", "words"), [(b"standin:broken", "edge", Refused, "not a model"), (b"m", "fog", TimedOut, "tier fog")]
+)
+def test_the_wait_ends_with_the_reason_if_no_node_answers(content: bytes, tier: str, error: type[Exception], words: str):
+    world = ServingWorld(1)
+    world.submit(serving_job(world.add_model(content), nodes={"select": {"tier": [tier]}}))
+    with pytest.raises(error, match=words):
+        until_answering(world.coordinator, "s", lambda text: None, 30.0, lambda: world.kernel.now, world.wait)
+
+
+@pytest.mark.parametrize("shape", [(-1, 4), (-1, 1, 28, 28)])
+def test_a_shell_makes_a_request_of_the_curl_line_whatever_the_inputs_are_called(shape: tuple[int, ...]):
+    spec = TensorSpec("a'$(exit 1)\"", "FP32", shape)
+    server = ServerShown(node="pi-1", state="answering", url="http://127.0.0.1:8000")
+    line = asking_lines(ServingShown(model="m", version=1, precision="float32", nodes=(server,), signature=Signature((spec,), (spec,))))[-1]
+    body = subprocess.run(["sh", "-c", f'curl() {{ printf %s "$3"; }}; {line}'], capture_output=True, check=True).stdout
+    assert json.loads(body) == {"inputs": [{"name": spec.name, "datatype": "FP32", "shape": [1, *shape[1:]], "data": [0] * prod(shape[1:])}]}

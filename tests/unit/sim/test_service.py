@@ -1,0 +1,214 @@
+"""The life of a serving job on a simulated fleet; whether a node serves is found out by asking it."""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from fog_agent.policy import Policy
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.inputs import Scale
+from support.operated import spec
+from support.serving import SIGNATURE, ServingWorld, serving_job
+
+ALL = {"node-1": 1, "node-2": 1, "node-3": 1}
+MB = 1_000_000
+
+
+def changed(world: ServingWorld, node: str, **facts: Any) -> None:
+    """Other facts of a node, from its next start on."""
+    world.nodes[node].profile = replace(world.nodes[node].profile, **facts)
+
+
+def limited(world: ServingWorld, node: str, **limits: Any) -> None:
+    world.nodes[node]._limits = replace(world.nodes[node]._limits, **limits)
+
+
+def answers_for(world: ServingWorld, seconds: float, nodes: dict[str, int] = ALL) -> None:
+    """Without a gap, and by the same workers."""
+    workers, until = [world.nodes[node].workers["s"] for node in nodes], world.kernel.now + seconds
+    while world.kernel.now < until:
+        assert world.answering() == nodes
+        world.kernel.run(world.kernel.now + 0.2)
+    assert workers == [world.nodes[node].workers["s"] for node in nodes]
+
+
+def per_node(world: ServingWorld, *nodes: str) -> str:
+    card = ModelCard(job="a", model={}, scale="per_node", scales={node: Scale((float(node[-1]),), (1.0,)) for node in nodes})
+    return world.add_model(signature=replace(SIGNATURE, own_scale=True), card=card)
+
+
+def test_an_idle_job_waits_for_nothing_and_keeps_its_version():
+    world = ServingWorld().serve()
+    world.add_model(b"second")
+    assert world.answering() == ALL
+    view = world.status("s")["view"]
+    world.wait(400.0)
+    status = world.status("s")
+    assert (status["state"], status["view"], status["waits"], status["problems"]) == ("running", view, [], [])
+    assert status["line"] == "m:1 answers on node-1, node-2, node-3; 3 requests"
+    assert [server.requests for server in world.servers().values()] == [1, 1, 1]
+
+
+def test_it_outlives_all_its_nodes_and_takes_later_ones():
+    world = ServingWorld().serve()
+    for node in ALL:
+        world.nodes[node].power_loss()
+    world.wait(100.0)
+    assert world.status("s")["line"] == "no node answers with m:1; 3 offline; 0 requests"
+    world.do("node.rm", node="node-1")
+    world.nodes["node-3"].boot()
+    world.strike("join", "late")
+    world.until(lambda: world.answering() == {"node-3": 1, "late": 1})
+    answers_for(world, 12.0, {"node-3": 1, "late": 1})
+    assert sorted(task["node"] for task in world.status("s")["tasks"]) == ["late", "node-2", "node-3"]
+
+
+def test_a_node_answers_while_it_is_cut_off_and_while_it_returns():
+    world = ServingWorld().serve()
+    world.strike("cut", "node-1", 25.0)
+    answers_for(world, 60.0)
+    assert "entry-node-1 is back on node-1" in world.log("s")
+
+
+def test_a_worker_that_has_answered_is_started_again_however_often_it_is_killed():
+    world = ServingWorld(1).serve()
+    for _ in range(10):
+        world.nodes["node-1"].kill_worker()
+        world.until(world.answering)
+        world.wait(2.0)
+
+
+def test_a_drained_node_goes_and_comes_back():
+    world = ServingWorld().serve()
+    world.do("node.drain", node="node-1")
+    world.nodes["node-2"].stop()
+    world.wait(8.0)
+    assert world.answering() == {"node-3": 1} and not world.nodes["node-1"].workers and not world.nodes["node-2"].alive
+    world.do("node.drain", node="node-1", undo=True)
+    world.until(lambda: "node-1" in world.answering())
+
+
+def test_a_node_that_is_not_selected_any_more_leaves_without_disturbing_the_others():
+    world = ServingWorld().serve()
+    world.do("node.set", node="node-1", tier="fog", site="home")
+    while "node-1" in (nodes := world.answering()):
+        assert nodes == ALL and world.kernel.now < 60.0
+        world.wait(0.2)
+    answers_for(world, 3.0, {"node-2": 1, "node-3": 1})
+
+
+def test_with_a_count_spare_nodes_replace_those_that_refuse_or_are_gone():
+    world = ServingWorld()
+    limited(world, "node-1", policy=Policy(methods=("fedavg",)))
+    world.serve(nodes={"count": 1}).until(lambda: world.answering() == {"node-2": 1})
+    world.nodes["node-2"].power_loss()
+    world.until(lambda: world.answering() == {"node-3": 1})
+    world.nodes["node-2"].boot()
+    answers_for(world, 15.0, {"node-3": 1})
+
+
+def test_onnxruntime_is_enough_and_nodes_that_cannot_serve_are_named():
+    world = ServingWorld()
+    changed(world, "node-1", onnx=False)
+    limited(world, "node-2", policy=Policy(methods=("fedavg",)))
+    changed(world, "node-3", torch=False)
+    servers = world.serve().servers()
+    assert world.answering() == {"node-3": 1} and servers["node-1"].state == servers["node-2"].state == "refused"
+    assert "has no onnxruntime" in servers["node-1"].note and "only jobs of the methods fedavg" in servers["node-2"].note
+    changed(world, "node-1", onnx=True)
+    world.strike("kill_agent", "node-1")
+    world.until(lambda: "node-1" in world.answering())
+
+
+def test_a_model_with_a_scale_per_node_runs_only_where_that_is_known():
+    world = ServingWorld()
+    model = per_node(world, "node-1", "node-2")
+    world.wait(3.0)
+    assert "numbers of node-1, node-2 only" in world.refused("job.submit", spec=serving_job(model, nodes={"select": {"names": ["node-3"]}}))
+    assert "lacks the numbers of this node" in world.serve(model).servers()["node-3"].note
+    assert {node: world.nodes[node].core.slots["s"].desired.deployment.active.scale.shift for node in world.answering()} == {
+        "node-1": (1.0,),
+        "node-2": (2.0,),
+    }
+
+
+def test_training_and_two_models_share_the_nodes():
+    world = ServingWorld().serve()
+    world.begin(spec(rounds=60))
+    world.serve(world.add_model(b"other", "n"), "t")
+    assert world.status("a")["state"] == "running" and world.answering() == world.answering("t") == ALL
+    assert "busy with a" in world.status(world.submit(spec("b"), 0.0))["why"]
+
+
+def test_the_room_for_a_second_version_is_kept_from_other_jobs():
+    world = ServingWorld(1)
+    changed(world, "node-1", memory_free_bytes=500 * MB)
+    world.serve(world.add_model(memory_bytes=150 * MB))
+    world.submit(serving_job(world.add_model(b"other", "n"), "t"))
+    world.submit(spec(resources={"memory_mb": 300}))
+    assert world.status("t")["line"] == "waiting for nodes: node-1: 110 MB needed, 90 MB free"
+    assert "90 MB" in world.status("a")["why"]
+    world.do("job.stop", job="s")
+    world.finished()
+    assert world.answering("t") == {"node-1": 1}
+
+
+def test_a_training_worker_that_is_about_to_start_counts():
+    world = ServingWorld(1)
+    changed(world, "node-1", memory_free_bytes=400 * MB)
+    world.submit(spec(resources={"memory_mb": 300}))
+    world.submit(serving_job(world.add_model()), 0.0)
+    assert world.status("s")["why"] == "node-1: 110 MB needed, 100 MB free"
+    world.until(world.answering)
+
+
+def test_the_agent_holds_to_its_own_limit_of_memory():
+    world = ServingWorld(1)
+    limited(world, "node-1", memory_mb=200)
+    world.serve().submit(serving_job(world.add_model(b"other", "n"), "t"))
+    world.until(lambda: "waits for memory: needs 110 MB, 90 of 200" in world.servers("t")["node-1"].note)
+
+
+def test_pause_resume_stop_and_rm():
+    world = ServingWorld().serve()
+    world.do("job.pause", job="s")
+    world.until(lambda: not world.answering())
+    assert "`fogctl rollout m:1`" in world.refused("job.submit", spec=serving_job(name="t"))
+    world.nodes["node-1"].power_loss()
+    world.do("job.resume", job="s")
+    world.until(lambda: len(world.answering()) == 2)
+    assert world.do("job.stop", job="s")["state"] == world.do("job.stop", job="s")["state"] == "finished"
+    world.until(lambda: not world.answering())
+    assert "model pull m:1" in world.refused("job.result", job="s")
+    world.do("job.rm", job="s")
+    world.serve("m").do("job.cancel", job="s", keep=True)
+    assert world.status("s")["line"] == "cancelled by its user; 0 requests"
+
+
+def test_a_budget_ends_it():
+    assert ServingWorld(1).serve(budgets={"time_s": 20}).finished("s")["line"].startswith("stopped, it used")
+
+
+@pytest.mark.parametrize("journal", ["kept", "lost", "submitted", "older"])
+def test_no_request_fails_while_the_coordinator_starts_again(journal: str):
+    world, nodes = ServingWorld(), {**ALL, "node-4": 1}
+    world.submit(serving_job(per_node(world, *nodes)))
+    copies = {"lost": {}, "submitted": copy.deepcopy(world.coordinator.rows)}
+    world.until(lambda: world.answering() == ALL)
+    copies["older"] = copy.deepcopy(world.coordinator.rows)
+    world.strike("join", "node-4")
+    world.until(lambda: world.answering() == nodes)
+    world.strike("cut", "node-1", 15.0)
+    world.coordinator.kill()
+    world.coordinator.rows = copies.get(journal, world.coordinator.rows)
+    world.coordinator.boot()
+    answers_for(world, 40.0, nodes)
+    assert {node: server.version for node, server in world.servers().items()} == nodes
+    world.nodes["node-2"].kill_worker()
+    world.until(lambda: world.answering() == nodes)
+    world.do("job.stop", job="s")
+    world.until(lambda: not world.answering())
