@@ -19,6 +19,8 @@ class ServedVersion(Struct, frozen=True):
     export: Export
     scales: Annotated[dict[Id, Scale], Meta(max_length=MANY)] = {}
     """Node -> its numbers, for `Signature.own_scale`."""
+    adopted_view: Whole = 0
+    """View of the node's table from which it was taken over; 0: it is of the registry."""
 
     def fits(self, node: str) -> bool:
         """Whether the scale of the node's rows is known."""
