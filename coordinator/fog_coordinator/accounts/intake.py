@@ -133,6 +133,8 @@ class Intake:
     def _worker(self, now: float, entry: Entry, node: Node, old: WorkerState | None, new: WorkerState) -> None:
         job, docket = entry.job, self._docket
         self._count(now, entry, node.node, new)
+        if docket.desk.lacks_seat(job, node.node):
+            return
         job.tops[node.node] = max(job.tops.get(node.node, 0), new.incarnation)
         newest = max((seat.last[1] for seat in job.seating.naming(node.node) if seat.last[0] == node.node), default=0)
         if new.incarnation < newest and not job.is_stale(node.node, new.incarnation):

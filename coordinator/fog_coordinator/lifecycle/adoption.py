@@ -251,6 +251,7 @@ def seat_tasks(now: float, job: Job, table: DesiredJob, file: JobFile, method: M
     job.adopted, job.files = True, table.files
     job.heed(file, method)
     if job.serves:
+        job.seats, job.roster, job.tops = [], [], {}  # the other nodes show their rows themselves
         _seat_row(now, job, table, method)
         return
     job.seats = [_seat(now, peer, method, told.fetch, index) for peer in told.tasks]

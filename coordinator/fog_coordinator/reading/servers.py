@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from fog_common.telemetry.requests import ERRORS, REQUESTS
 from fog_common.wire.api.serving import ServerShown, ServerState, ServingShown
-from fog_common.wire.api.states import ENDED, PAUSED, PLACED
+from fog_common.wire.api.states import ENDED, PAUSED, PLACED, WAITING
 from fog_common.wire.text import printable
 from fog_common.wire.types import LARGEST
 from fog_coordinator.core import Core
@@ -53,20 +53,22 @@ def abridged(shown: ServingShown) -> ServingShown:
 
 
 def serving_line(job: Job, shown: ServingShown) -> str:
-    """'digits:3 answers on pi-1, pi-2; 1 offline; 120 requests'."""
+    """'digits:3 answers on pi-1, pi-2; 1 node offline; 120 requests'."""
     requests = f"{shown.requests} request{'s' * (shown.requests != 1)}" + (f" ({shown.errors} failed)" if shown.errors else "")
     if job.state in ENDED:
         return f"{job.why if job.stop or job.why.startswith(job.state) else f'{job.state}: {job.why}'}; {requests}"
     if job.state == PAUSED:
         return f"{job.why}, no node answers; `fogctl job resume {job.id}` goes on"
     if job.state not in PLACED:
-        return f"{job.state.replace('_', ' ')}: {job.why}"
+        return f"{'waiting for nodes' if job.state == WAITING else job.state}: {job.why}"
     nodes: dict[int, list[str]] = {}
     for server in shown.nodes:
         if server.version:
             nodes.setdefault(server.version, []).append(server.node)
     versions = [f"{shown.model}:{version} answers on {listed(names, 4)}" for version, names in sorted(nodes.items())]
-    others = [f"{count} {state}" for state, count in Counter(server.state for server in shown.nodes if not server.version).items()]
+    others = [
+        f"{count} node{'s' * (count > 1)} {state}" for state, count in Counter(server.state for server in shown.nodes if not server.version).items()
+    ]
     return "; ".join([*(versions[:4] or [f"no node answers with {shown.model}:{shown.version}"]), *others, requests])
 
 

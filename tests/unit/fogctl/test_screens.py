@@ -13,10 +13,13 @@ from typing import Any
 
 import pytest
 import typer
+from msgspec.structs import replace
 
 from fog_common.wire.api.logs import WorkerLog
 from fog_common.wire.api.verbs import ReadJob
 from fog_coordinator.placement.planner import model_of
+from fog_coordinator.reading import servers
+from fog_coordinator.serving.reports import serving_state
 from fog_learning.backend.standin import StandinBackend
 from fog_learning.job.sections import JobFile
 from fog_sim.costs import Costs, model_costs
@@ -26,7 +29,7 @@ from fog_sim.shape import NodePlace
 from fog_sim.world import Simulation
 from fogctl.app import app
 from fogctl.verbs.doctor import Check
-from support.paths import TESTS
+from support.paths import ROOT, TESTS
 from support.serving import ServingWorld
 from support.terminal import SimClient, Terminal
 
@@ -104,6 +107,24 @@ def asking(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.type("infer m short.json", code=2)
 
 
+def serving(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A serving job from its plan to its end. Simulated nodes have no HTTP, so they are given a URL."""
+    terminal.client = SimClient(world := ServingWorld())
+    world.nodes["node-3"].profile = replace(world.nodes["node-3"].profile, onnx=False)
+    world.nodes["node-1"].profile = replace(world.nodes["node-1"].profile, torch=False)
+    world.wait(3.0)
+    monkeypatch.setattr(servers, "serving_state", lambda *given: (state := serving_state(*given)) and replace(state, url="http://127.0.0.1:8000"))
+    Path("serve.yaml").write_text((ROOT / "examples" / "serve.yaml").read_text())
+    world.add_model(name="digits")
+    terminal.type("serve digits --on tier=egde", "sim serve.yaml", code=2)
+    terminal.type("validate serve.yaml", "plan serve.yaml", "serve digits --on tier=edge", pace_s=0.5)
+    world.answering("serve-digits")
+    world.wait(10.0)
+    terminal.type("job status serve-digits", "job list", "top --once", "node show node-1", "topology serve-digits")
+    terminal.type("job history serve-digits", code=4)
+    terminal.type("job pause serve-digits", "job resume serve-digits", "job stop serve-digits", "job logs serve-digits", pace_s=3.0)
+
+
 def catalogue(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Commands that describe the program."""
     terminal.type("--help", "job --help", "methods list", "methods show fedavg", "models list", "models show lenet5", "paper list")
@@ -136,7 +157,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("width", [80, 120])
-@pytest.mark.parametrize("scene", [running, ended, registry, asking, catalogue, local])
+@pytest.mark.parametrize("scene", [running, ended, serving, registry, asking, catalogue, local])
 def test_screens(scene: Callable[[Terminal, pytest.MonkeyPatch], None], width: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
@@ -152,7 +173,9 @@ def test_screens(scene: Callable[[Terminal, pytest.MonkeyPatch], None], width: i
         golden.write_text(text, encoding="utf-8")
     assert text == golden.read_text(encoding="utf-8"), "if the change is meant: `make screens`, and read the diff"
     lines = [line for command, output in terminal.screens if not command.startswith("broker init") for line in output.splitlines()]
-    assert [line for line in lines if len(line) > width and not line.startswith("error: ")] == [], "only errors and lines for a shell stay whole"
+    assert [line for line in lines if len(line) > width and not line.startswith(("error: ", "  curl "))] == [], (
+        "only errors and lines for a shell stay whole"
+    )
 
 
 def commands(group: Any) -> Iterator[str]:

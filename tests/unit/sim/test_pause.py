@@ -131,7 +131,7 @@ EXAMPLES = {
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("method", sorted(METHODS))
+@pytest.mark.parametrize("method", [name for name, method in METHODS.items() if method.gives_model])
 def test_every_method_goes_on_and_those_with_common_rounds_reach_the_same_weights(method: str):
     example, *sets = EXAMPLES[method]
     job = read_spec(ROOT / "examples" / f"{example}.yaml", name="a", sets=["train.rounds=3", *sets])

@@ -58,7 +58,7 @@ def test_it_outlives_all_its_nodes_and_takes_later_ones():
     for node in ALL:
         world.nodes[node].power_loss()
     world.wait(100.0)
-    assert world.status("s")["line"] == "no node answers with m:1; 3 offline; 0 requests"
+    assert world.status("s")["line"] == "no node answers with m:1; 3 nodes offline; 0 requests"
     world.do("node.rm", node="node-1")
     world.nodes["node-3"].boot()
     world.strike("join", "late")

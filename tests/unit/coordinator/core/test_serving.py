@@ -97,7 +97,7 @@ def test_a_job_that_all_nodes_refuse_waits_for_one_that_does_not():
     world.nodes["pi-1"].problems["s"] = ("not here",)
     world.body("job.submit", spec=serving_job())
     world.run(3.0)
-    assert world.status("s")["line"] == "no node answers with m:1; 1 refused; 0 requests"
+    assert world.status("s")["line"] == "no node answers with m:1; 1 node refused; 0 requests"
     world.nodes["pi-1"].problems.clear()
     world.run(2.0)
     assert world.status("s")["state"] == "running"
