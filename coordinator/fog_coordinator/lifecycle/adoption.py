@@ -28,6 +28,7 @@ from fog_coordinator.placement.eligible import role_needs
 from fog_coordinator.placement.free import free_tasks
 from fog_coordinator.serving.members import add_seat
 from fog_coordinator.serving.state import ServedVersion, Serving
+from fog_coordinator.serving.versions import restore_scales
 from fog_coordinator.state.book import Entry
 from fog_coordinator.state.effects import Tell
 from fog_coordinator.state.jobs import Job
@@ -152,6 +153,7 @@ class Adoption:
         if shown and entry.job.state == RUNNING:
             for table in sorted(shown.values(), key=lambda table: -table.placement.view):
                 _seat_row(now, entry.job, table, entry.method)
+            restore_scales(entry.job.serving, self._docket.models)
             self._docket.log(now, entry.job, f"taken over from {listed(sorted(shown))}")
             self._docket.desk.forget_tables(entry.job)
             self._docket.index(entry.job)
@@ -189,6 +191,7 @@ class Adoption:
         job = entry.job
         asked = job.stop  # by a person or a budget, while the newer table was not here yet
         seat_tasks(now, job, table, file, method)
+        restore_scales(job.serving, docket.models)
         job.tops[node.node] = max(job.tops.get(node.node, 0), table.floor)
         entry.index()
         for other in docket.registry:

@@ -6,7 +6,16 @@ from fog_common.errors import Refused
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.serving import Precision
 from fog_coordinator.models.registry import ModelRegistry, NoExport
-from fog_coordinator.serving.state import ServedVersion
+from fog_coordinator.serving.state import ServedVersion, Serving
+
+
+def restore_scales(serving: Serving | None, models: ModelRegistry) -> None:
+    """A version that was taken over from nodes has only their scales; the registry may still know the others."""
+    if serving is None or not serving.active.export.signature.own_scale:
+        return
+    version = models.get(serving.model, serving.active.version)
+    if version is not None and version.card is not None and serving.active.export in version.exports.values():
+        serving.active.scales.update(version.card.scales)
 
 
 def served_version(models: ModelRegistry, version: ModelVersion, precision: Precision, start: bool = True) -> ServedVersion | None:

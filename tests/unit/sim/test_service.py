@@ -196,7 +196,7 @@ def test_a_budget_ends_it():
 @pytest.mark.parametrize("journal", ["kept", "lost", "submitted", "older"])
 def test_no_request_fails_while_the_coordinator_starts_again(journal: str):
     world, nodes = ServingWorld(), {**ALL, "node-4": 1}
-    world.submit(serving_job(per_node(world, *nodes)))
+    world.submit(serving_job(per_node(world, *nodes, "node-5")))
     copies = {"lost": {}, "submitted": copy.deepcopy(world.coordinator.rows)}
     world.until(lambda: world.answering() == ALL)
     copies["older"] = copy.deepcopy(world.coordinator.rows)
@@ -209,6 +209,9 @@ def test_no_request_fails_while_the_coordinator_starts_again(journal: str):
     answers_for(world, 40.0, nodes)
     assert {node: server.version for node, server in world.servers().items()} == nodes
     world.nodes["node-2"].kill_worker()
+    if journal != "lost":  # with the registry, the scales of other nodes are lost
+        world.strike("join", "node-5")
+        nodes["node-5"] = 1
     world.until(lambda: world.answering() == nodes)
     world.do("job.stop", job="s")
     world.until(lambda: not world.answering())

@@ -52,7 +52,7 @@ def report(world: World, node: str, **fields: Any) -> None:
         ({"model": {"registry": "m:7"}}, "has no version 7"),
         ({"model": {"registry": "../m"}}, "model.registry: expected NAME"),
         ({"model": {"registry": "m", "precision": "int4"}}, "model.precision"),
-        ({"model": {"registry": "m", "precision": "int8"}}, "int8"),
+        ({"model": {"registry": "m", "precision": "int8"}}, "leave out the precision"),
         ({"model": {"registry": "m", "hidden": [8]}}, "model.hidden"),
         ({"model": {"name": "mlp"}}, "takes a trained model"),
         ({"method": {"name": "fedavg"}}, "trains a model of its own"),
