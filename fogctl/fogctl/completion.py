@@ -24,12 +24,12 @@ def node_names(ctx: typer.Context) -> list[tuple[str, str]]:
     return [(node.node, node.state) for node in body.nodes] if body is not None else []
 
 
-def model_names(ctx: typer.Context, incomplete: str) -> list[tuple[str, str]]:
-    """Names; their versions and tags once the colon is typed."""
+def model_names(ctx: typer.Context) -> list[tuple[str, str]]:
+    """Names, versions and tags, each with the version that it means."""
     body, names = _answer(ctx, ListModels()), dict[str, str]()
     for row in body.versions if body is not None else ():
         name = row.model.partition(":")[0]
-        for text in (row.model, *(f"{name}:{tag}" for tag in row.tags)) if ":" in incomplete else (name,):
+        for text in (name, row.model, *(f"{name}:{tag}" for tag in row.tags)):
             names.setdefault(text, row.model)
     return list(names.items())
 

@@ -133,7 +133,7 @@ def test_a_job_that_a_person_ends_leaves_its_model(
     assert run("job", "status", "kept")[1]["state"] == "running"
     monkeypatch.setattr("sys.stdin", Terminal("y\n"))
     assert fogctl.run(["job", "cancel", "kept"]) == 0
-    assert ", by its user; its model is kept: `fogctl job result kept`" in capsys.readouterr().out
+    assert ", by its user; its model is kept as kept:1: `fogctl job result kept`" in capsys.readouterr().out
     assert run("job", "status", "kept")[1]["state"] == "cancelled"
     assert model("kept") > 0
     begun("lost")

@@ -124,3 +124,10 @@ def test_fogctl_predict_gives_the_jobs_accuracy_too(rooms: Commands):
     code, found = rooms.json(f"fogctl predict rooms.safetensors {CLOUD_NODE}/test.csv --allow-model support.own_models")
     assert code == 0, found
     assert found["accuracy"] == pytest.approx(figures["numbers"]["accuracy"])
+
+
+def test_the_registry_gives_the_same_file_and_takes_it_back(rooms: Commands):
+    assert rooms.json("fogctl model pull rooms:1")[0] == 0
+    assert (rooms.home / "rooms.v1.safetensors").read_bytes() == (rooms.home / "rooms.safetensors").read_bytes()
+    code, pushed = rooms.json("fogctl model push rooms.v1.safetensors --name copy")
+    assert (code, "copy:1" in str(pushed)) == (0, True)

@@ -11,6 +11,7 @@ from contextlib import redirect_stderr, redirect_stdout
 from functools import cached_property
 from typing import Any, Self
 
+import msgspec
 import pytest
 
 from fog_common.bus.base import Received
@@ -23,6 +24,7 @@ from fog_sim.links import WIRED
 from fog_sim.network import Connection
 from fog_sim.world import Simulation
 from fogctl import app
+from fogctl.client import _body
 from fogctl.session import Session
 from fogctl.settings import Settings
 
@@ -81,7 +83,8 @@ class SimClient:
 
     def ask(self, question: Question[Body], *_: Any, **__: Any) -> Body:
         self.wait(self.pace_s)
-        return self.world.coordinator.ask(question)
+        body: Body = _body(self.world.coordinator._reply(question.verb, msgspec.to_builtins(question)))
+        return body
 
     def wait(self, seconds: float) -> None:
         self.world.kernel.run(self.world.kernel.now + seconds)

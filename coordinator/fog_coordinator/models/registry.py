@@ -15,7 +15,7 @@ from fog_common.wire.serving import Export, Precision
 from fog_coordinator.models.checks import CheckQueue
 from fog_coordinator.models.records import VersionRecord, loaded_records, record_row
 from fog_coordinator.state.effects import CheckModel, EffectQueue, Tables
-from fog_learning.models import is_own
+from fog_learning.models import MODELS, is_own
 
 MOST_REMOVED: Final = 100
 """Records of removed versions that a name keeps, so that an older journal does not bring them back."""
@@ -70,6 +70,11 @@ class ModelRegistry:
         """The version that `NAME[:N|:TAG]` names now. ConfigError, which says what there is."""
         name, which = split_reference(reference)
         versions = self.versions(name)
+        for model, number in sorted(self.unreadable):
+            if model == name and (which == number or (which == LATEST and all(version.number < number for version in versions))):
+                raise ConfigError(_unreadable(name, number))
+        if not versions and name in MODELS:
+            raise ConfigError(f"{name} is an architecture (`fogctl models show {name}`); trained models have their job's name (`fogctl model list`)")
         if not versions:
             names = sorted({version.name for version in self})
             none = "the registry is empty; a finished job or `fogctl model push` adds a version"
@@ -104,11 +109,7 @@ class ModelRegistry:
 
     def troubles(self) -> list[str]:
         """For a person."""
-        return [
-            f"the record of model {name}:{number} cannot be read, so no file is deleted: restore files/versions/{name}.{number}.json, "
-            f"or `fogctl model rm {name}:{number}`"
-            for name, number in sorted(self.unreadable)
-        ]
+        return [f"{_unreadable(*key)}; until then no stored file is deleted" for key in sorted(self.unreadable)]
 
     # -- changes -----------------------------------------------------------------------------
 
@@ -145,3 +146,7 @@ class ModelRegistry:
         records = self._records.setdefault(name, {})
         records[number] = VersionRecord(records[number].revision + 1 if number in records else 1, version)
         self._out.write(record_row(name, number, records[number]))
+
+
+def _unreadable(name: str, number: int) -> str:
+    return f"the record of model {name}:{number} cannot be read: restore files/versions/{name}.{number}.json, or `fogctl model rm {name}:{number}`"

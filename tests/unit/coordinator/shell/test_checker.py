@@ -1,0 +1,70 @@
+"""The coordinator's child process, for real."""
+
+from __future__ import annotations
+
+import os
+import queue
+import select
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from fog_common.files.folder import FileFolder
+from fog_common.files.store import load_file
+from fog_coordinator.models.checks import CheckOutcome
+from fog_coordinator.shell.checker import Checker
+from fog_coordinator.state.effects import CheckModel
+from support.exported import small_export, small_result
+
+
+def pushed(folder: Path, content: bytes = b"junk") -> CheckModel:
+    return CheckModel("m", 0, FileFolder.under(folder).put(content))
+
+
+def test_a_broken_file_is_named_and_the_next_one_is_exported_with_its_card(tmp_path: Path):
+    outcomes = queue.SimpleQueue[CheckOutcome]()
+    checker = Checker(tmp_path, outcomes.put)
+    for content in (small_result()[:-1], small_result()):
+        checker.submit(pushed(tmp_path, content))
+    broken, sound = outcomes.get(timeout=120), outcomes.get(timeout=120)
+    assert (broken.verdict, "not all of it" in broken.why) == ("broken", True)
+    assert (sound.card.inputs.classes, load_file(FileFolder.under(tmp_path), sound.export.whole)) == (("a", "b", "c"), small_export().whole)
+
+
+def test_without_the_extra_it_says_what_to_install_and_where(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    (tmp_path / "onnx.py").write_text("raise ImportError(name='onnx')")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    outcome = Checker(tmp_path, print).run(pushed(tmp_path))
+    assert (outcome.verdict, outcome.why) == ("unknown", "on the coordinator, the export needs the package onnx: pip install 'foglearn[export]'")
+
+
+@pytest.mark.parametrize(
+    ("script", "limit_s", "why"),
+    [
+        ("exec sleep 60", 0.1, "more than 0.1 s"),
+        ("kill -9 $$", 60, "exit code -9"),
+        ("echo junk", 60, "the check failed"),
+        ("head -c 5000000 /dev/zero", 60, "takes 5000000 B"),
+    ],
+)
+def test_a_child_that_misbehaves_gives_a_sentence(tmp_path: Path, script: str, limit_s: float, why: str):
+    assert why in Checker(tmp_path, print, ("sh", "-c", script), limit_s).run(pushed(tmp_path)).why
+
+
+def test_weights_that_have_changed_on_the_disk_are_not_exported(tmp_path: Path):
+    check = pushed(tmp_path, small_result())
+    FileFolder.under(tmp_path).path(check.source.digest).write_bytes(small_result(1))
+    assert "restore it from a backup" in Checker(tmp_path, print).run(check).why
+
+
+def test_the_child_dies_with_its_parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    (tmp_path / "onnx.py").write_text("import os, time; os.write(2, b'working\\n'); time.sleep(100)")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    program = "from fog_coordinator.shell.checker import *; Checker(Path(), print).run(CheckModel('m', 0, FileFolder.under(Path()).put(b'x')))"
+    with subprocess.Popen([sys.executable, "-c", program], cwd=tmp_path, stderr=subprocess.PIPE) as parent:
+        assert parent.stderr.readline() == b"working\n"
+        parent.kill()
+        assert select.select([parent.stderr], [], [], 60)[0], "the pipe closes with the last process that has it"
+        assert parent.stderr.read() == b""
