@@ -20,7 +20,7 @@ class HttpConfig(Struct, frozen=True, forbid_unknown_fields=True):
     tls_cert: str = ""
     tls_key: str = ""
     """PEM files of the certificate chain and of its key; with them the server speaks HTTPS only."""
-    max_body_mb: Annotated[float, Meta(ge=0.001, le=1000)] = 8.0
+    max_body_mb: Annotated[float, Meta(ge=0.001, le=1000)] = 4.0
     """Longest body of a request, before and after decompression. All bodies together may take four times as much."""
     max_connections: Annotated[int, Meta(ge=1, le=900)] = 128
     """A further connection replaces the one that has been without a request for longest."""

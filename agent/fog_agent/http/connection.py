@@ -15,6 +15,8 @@ from fog_agent.http.errors import HttpError
 
 HEAD_BYTES: Final = 16_384
 HEADERS: Final = 100
+READ_BYTES: Final = 65_536
+"""Of one read. Each connection holds about two beside the budget of the bodies; asyncio's are four times as long."""
 PIPELINED: Final = 8
 """Requests that may wait behind the one that is being answered."""
 
@@ -41,6 +43,11 @@ class HttpConnection(HttpToolsProtocol):
     def waits(self) -> bool:
         """Whether the client is to act: to finish its handshake, send the head of a request, or read an answer."""
         return self.cycle is None or self.cycle.response_complete or self.flow.write_paused
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        if hasattr(transport, "max_size"):
+            transport.max_size = READ_BYTES
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)

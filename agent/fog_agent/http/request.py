@@ -114,8 +114,8 @@ def _decoded(text: bytes) -> _Request:
     except msgspec.DecodeError as error:
         if b"NaN" in text or b"Infinity" in text:
             raise _bad("JSON has no NaN or infinity; a model that takes them needs binary data") from None
-        hint = f"; binary data needs the header {JSON_LENGTH}" if b"binary_data_size" in text else ""
-        raise _bad(f"the body is not JSON ({error}){hint}") from None
+        hint = f"; binary data needs the header {JSON_LENGTH}" if b"binary_data_size" in text else "; `fogctl infer` sends files"
+        raise _bad(f"the body is not JSON ({str(error).removeprefix('JSON is malformed: ')}){hint}") from None
 
 
 def _form(given: _Input) -> tuple[Datatype, tuple[int, ...]]:

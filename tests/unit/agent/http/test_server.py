@@ -1,7 +1,6 @@
 """Clients that send too much, too slowly, or too many at once."""
 
 import contextlib
-import itertools
 import select
 import threading
 import tracemalloc
@@ -33,14 +32,22 @@ def bomb(window_bits: int) -> bytes:
 
 @pytest.mark.parametrize("way", ["declared", "chunked", "gzip", "deflate"])
 def test_a_gigabyte_is_refused_without_being_held(way):
-    if way in ("gzip", "deflate"):
-        content, headers = bomb(31 if way == "gzip" else 15), {"Content-Encoding": way}
+    if way == "declared":
+        lines, pieces = ["Content-Length: 1000000000"], [bytes(100_000)] * 10_000
+    elif way == "chunked":
+        lines, pieces = ["Transfer-Encoding: chunked"], [b"%x\r\n%b\r\n" % (100_000, bytes(100_000))] * 10_000
     else:
-        content, headers = itertools.repeat(bytes(100_000), 10_000), {"Content-Length": 10**9} if way == "declared" else {}
+        pieces = [bomb(31 if way == "gzip" else 15)]
+        lines = [f"Content-Encoding: {way}", f"Content-Length: {len(pieces[0])}"]
     with mirror(max_body_mb=2, client_timeout_s=600) as served:
         tracemalloc.start()
         try:
-            status, answer = fetch(served.url, INFER, content, headers)
+            connection = sent(served.url, head(*lines))
+            for number, piece in enumerate(pieces):
+                connection.sendall(piece)
+                if number > 500 and select.select([connection], [], [], 0)[0]:  # a client that looks at the answer late
+                    break
+            status, answer = heard(connection)
             assert tracemalloc.get_traced_memory()[1] < 6e6
         finally:
             tracemalloc.stop()
@@ -105,6 +112,15 @@ def test_all_bodies_share_a_budget_that_keeps_no_small_one_out():
             reply()
             heard(connection)
         assert fetch(served.url, INFER, body().ljust(100_000))[0] == 200
+
+
+def test_an_unread_answer_counts_against_the_budget_until_its_connection_ends(monkeypatch):
+    monkeypatch.setattr("fog_agent.http.app.encode_answer", lambda *parts: (bytes(40_000_000) if parts[2].id else b"{}", []))
+    with mirror() as served:
+        with posted(served.url, body({"id": "long"})) as deaf:
+            deaf.recv(1)
+            assert fetch(served.url, INFER, body().ljust(100_000))[0] == 503
+        assert any(fetch(served.url, INFER, body().ljust(100_000))[0] == 200 for _ in range(100))
 
 
 def test_an_open_request_is_answered_while_the_server_closes(monkeypatch):
