@@ -7,6 +7,7 @@ from fog_agent.core import AgentCore
 from fog_common.telemetry.exposition import CONTENT_TYPE, Exposition
 from fog_common.telemetry.metrics import Samples, add_node, add_worker
 from fog_common.telemetry.pages import Page, Pages
+from fog_common.telemetry.requests import REQUESTS, add_requests
 
 HOST = "127.0.0.1"
 
@@ -29,6 +30,8 @@ def samples_of(config: AgentConfig, core: AgentCore) -> Samples:
     states = [slot.state for slot in list(core.slots.values()) if slot.running and slot.state is not None]
     for state in states:
         add_worker(samples, state.job, config.node, state.gauges)
+        if REQUESTS in state.counters:
+            add_requests(samples, state.job, state.counters, {config.node: state.counters[REQUESTS]})
     if core.profile.bandwidth_bytes_s is not None:
         gauges["bandwidth_bytes_per_second"] = core.profile.bandwidth_bytes_s
     elif bandwidths := [state.gauges["bandwidth_bytes_per_second"] for state in states if "bandwidth_bytes_per_second" in state.gauges]:

@@ -99,6 +99,12 @@ def memory_need_mb(desired: DesiredJob | None, estimated: bool = False) -> int:
     return desired.memory_bytes // 1_000_000 if estimated and desired is not None else 0
 
 
+def versions_of(desired: DesiredJob) -> set[int]:
+    """The versions of a model that the job's worker is to load."""
+    deployment = desired.deployment
+    return set() if deployment is None else {release.version for release in (deployment.active, deployment.standby) if release is not None}
+
+
 def exit_reason(code: int, hint: str = "") -> str:
     """'exit code 3: disk full', 'killed by SIGABRT: free(): invalid pointer'. code: exit status, or minus the signal."""
     text = f"killed by {SIGNALS.get(-code, f'signal {-code}')}" if code < 0 else f"exit code {code}"

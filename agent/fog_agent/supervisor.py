@@ -19,7 +19,7 @@ from fog_agent.effects import AssignWorker, Effect, Exit, KillWorker, Say, Start
 from fog_agent.policy import Policy
 from fog_agent.presence import earliest
 from fog_agent.remains import Remains
-from fog_agent.supervised import Slot, exit_reason, failed_versions, memory_need_mb, worker_state
+from fog_agent.supervised import Slot, exit_reason, failed_versions, memory_need_mb, versions_of, worker_state
 from fog_agent.warden import Warden
 from fog_common.wire.messages import DesiredJob, WorkerState
 from fog_common.wire.serving import FileState
@@ -132,7 +132,8 @@ class Supervisor:
                 continue
             news = True
             other = slot.desired is not None and (slot.desired.spec, slot.desired.submitted_at) != (job.spec, job.submitted_at)
-            renewed = slot.desired is None or other  # a new view alone must not undo the backoff of a crash loop
+            # a new view alone must not undo the backoff of a crash loop; the withdrawal of a model's version may end the loop
+            renewed = slot.desired is None or other or bool(versions_of(slot.desired) - versions_of(job))
             replaced = other or slot.incarnation <= job.stale
             slot.desired, slot.serves = job, job.deployment is not None
             if renewed and not slot.running:

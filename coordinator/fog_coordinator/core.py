@@ -84,6 +84,7 @@ class Core:
         self.registrar = Registrar(self._docket, self.files, self.audit, self.operators, len(self.book) == len((tables or {}).get("jobs", [])))
         self._settling = Settling(self._docket)
         self._watchdog = Watchdog(self._docket)
+        self.director = self._watchdog.director
         self._intake = Intake(self._docket, self._watchdog)
         self._strangers = Strangers(rules.resend_s)
         self.adoption = Adoption(self._docket)

@@ -315,7 +315,47 @@ def energy() -> Json:
     )
 
 
-DASHBOARDS: Final = {"fleet": fleet, "job": job, "node": node, "energy": energy}
+def serving() -> Json:
+    requests = rate("fog_serving_requests_total", "job", J)
+    buckets = rate("fog_serving_latency_seconds_bucket", "job, stage, le", J)
+    stages = "queue: until its batch begins; compute: of that batch; network: reading and writing HTTP on the node, without the way to the client."
+    return dashboard(
+        "foglearn-serving",
+        "Serving",
+        "Requests, errors, latency, versions and rollouts of the jobs that serve a model.",
+        [variable("job", "label_values(fog_serving_answering_nodes, job)", "Job")],
+        [
+            stat("Nodes that answer", "short", f"fog_serving_answering_nodes{J}", legend="{{job}}", red_below=1),
+            stat("Requests", "reqps", requests, legend="{{job}}"),
+            stat("Errors", "percentunit", f"{rate('fog_serving_errors_total', 'job', J)} / ({requests} > 0)", legend="{{job}}", red_above=0.01),
+            stat("Last rollout", "short", f"fog_rollout_state{J}", legend="{{job}}, version {{version}}: {{state}}", text="name"),
+            stat("Shadowed requests", "short", f"fog_rollout_shadowed_requests{J}", legend="{{job}}"),
+            stat("Stuck nodes", "short", f"fog_rollout_stuck_nodes{J}", "They have failed to catch up.", "{{job}}", red_above=1),
+            series("Requests by node", "reqps", (rate("fog_serving_requests_total", "job, node", J), "{{job}} {{node}}"), stack=True),
+            series("Errors by reason", "reqps", (f"{rate('fog_serving_errors_total', 'job, reason', J)} > 0", "{{job}} {{reason}}"), stack=True),
+            series("Latency by stage, median", "s", (f"histogram_quantile(0.5, {buckets})", "{{job}} {{stage}}"), about=stages),
+            series("Latency by stage, 95 %", "s", (f"histogram_quantile(0.95, {buckets})", "{{job}} {{stage}}"), about=stages),
+            series("Version by node", "short", (f"fog_serving_version{J}", "{{node}} {{model}}")),
+            series("Agreement on the canaries", "percentunit", (f"fog_rollout_agreement_ratio{J}", "{{job}}"), top=1, bottom=None),
+            series(
+                "Energy of a request, now",
+                "joule",
+                (f"{by('job, source', f'rate({TRAINED}{RATE})')} / on (job) group_left () ({requests} > 0)", "{{job}} {{source}}"),
+                about="Compute and radio, without the power at rest. Too low if some nodes do not know their energy.",
+                stack=True,
+            ),
+            series(
+                "Energy of a request, since the job began",
+                "joule",
+                (f"fog_serving_request_joules{J}", "{{job}} {{use}} {{source}}"),
+                about="work: compute and radio; idle: the nodes' power at rest, divided among the requests.",
+                stack=True,
+            ),
+        ],
+    )
+
+
+DASHBOARDS: Final = {"fleet": fleet, "job": job, "node": node, "energy": energy, "serving": serving}
 
 
 def texts() -> dict[str, str]:

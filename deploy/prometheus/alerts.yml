@@ -81,3 +81,46 @@ groups:
         annotations:
           summary: 'Job {{ $labels.job }} has used {{ $value | humanizePercentage }} of its {{ $labels.budget }} budget.'
           description: At 100 % it ends with the model that it has.
+
+      - alert: FogServingDown
+        expr: fog_serving_answering_nodes == 0 and on (job) fog_job_state{state="running"} == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: 'No node is known to answer for {{ $labels.job }}.'
+          description: '`fogctl job status {{ $labels.job }}` says why. Nodes that are only cut off go on answering over HTTP.'
+
+      - alert: FogServingErrors
+        # not for the mistakes of clients
+        expr: |
+          sum by (job, reason) (rate(fog_serving_errors_total{reason=~"not_ready|queue_full|deadline|failed"}[5m]))
+            > on (job) group_left () 0.01 * sum by (job) (rate(fog_serving_requests_total[5m]))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Over 1 % of the requests to {{ $labels.job }} end with {{ $labels.reason }}.'
+          description: 'For queue_full and deadline, add nodes or send less. Otherwise see `fogctl job status {{ $labels.job }}`; `fogctl rollout MODEL --rollback` undoes a rollout.'
+
+      - alert: FogRolloutWaiting
+        expr: fog_rollout_state{state!~"done|rolled_back"} == 1 and on (job) fog_job_state{state="running"} == 1
+        for: 1h
+        labels: {severity: info}
+        annotations:
+          summary: 'The rollout of {{ $labels.job }} has waited for an hour.'
+          description: '`fogctl rollout --job {{ $labels.job }}` says for what; `--promote` goes on without the gates, `--abort` goes back.'
+
+      - alert: FogRolloutRolledBack
+        # for half an hour
+        expr: fog_rollout_state{state="rolled_back"} unless last_over_time(fog_rollout_state{state="rolled_back"}[1d] offset 30m)
+        labels: {severity: info}
+        annotations:
+          summary: 'The rollout of {{ $labels.job }} went back.'
+          description: '`fogctl rollout --job {{ $labels.job }}` shows what decided.'
+
+      - alert: FogRolloutNodesStuck
+        expr: fog_rollout_stuck_nodes > 0 and on (job) fog_job_state{state="running"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Nodes of {{ $labels.job }} keep another version.'
+          description: '`fogctl rollout --job {{ $labels.job }}` says why, and how they try again.'

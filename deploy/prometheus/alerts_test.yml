@@ -152,6 +152,66 @@ tests:
               summary: Job digits has used 85% of its bytes budget.
               description: At 100 % it ends with the model that it has.
 
+  - name: a job that serves has trouble; one whose clients err has none
+    interval: 1m
+    input_series:
+      - {series: 'fog_job_state{job="digits",state="running"}', values: '1x120'}
+      - {series: 'fog_job_state{job="well",state="running"}', values: '1x120'}
+      - {series: 'fog_job_state{job="paused",state="paused"}', values: '1x120'}
+      - {series: 'fog_serving_answering_nodes{job="digits"}', values: '2x10 0x10'}
+      - {series: 'fog_serving_answering_nodes{job="paused"}', values: '0x120'}
+      - {series: 'fog_serving_requests_total{job="digits",node="pi-1"}', values: '0+1000x120'}
+      - {series: 'fog_serving_requests_total{job="well",node="pi-1"}', values: '0+1000x120'}
+      - {series: 'fog_serving_errors_total{job="digits",reason="queue_full"}', values: '0x10 20+20x20'}
+      - {series: 'fog_serving_errors_total{job="well",reason="deadline"}', values: '0+5x120'}
+      - {series: 'fog_serving_errors_total{job="well",reason="bad_input"}', values: '0+500x120'}
+      - {series: 'fog_rollout_state{job="digits",version="4",state="canary"}', values: '1x70 stale'}
+      - {series: 'fog_rollout_state{job="digits",version="4",state="rolled_back"}', values: '_x71 1x50'}
+      - {series: 'fog_rollout_state{job="well",version="2",state="done"}', values: '1x120'}
+      - {series: 'fog_rollout_stuck_nodes{job="digits"}', values: '0x10 1x20'}
+    alert_rule_test:
+      - {eval_time: 100m, alertname: FogJobStalled, exp_alerts: []}
+      - {eval_time: 12m, alertname: FogServingDown, exp_alerts: []}
+      - eval_time: 15m
+        alertname: FogServingDown
+        exp_alerts:
+          - exp_labels: {severity: critical, job: digits}
+            exp_annotations:
+              summary: No node is known to answer for digits.
+              description: '`fogctl job status digits` says why. Nodes that are only cut off go on answering over HTTP.'
+      - {eval_time: 12m, alertname: FogServingErrors, exp_alerts: []}
+      - eval_time: 25m
+        alertname: FogServingErrors
+        exp_alerts:
+          - exp_labels: {severity: warning, job: digits, reason: queue_full}
+            exp_annotations:
+              summary: Over 1 % of the requests to digits end with queue_full.
+              description: 'For queue_full and deadline, add nodes or send less. Otherwise see `fogctl job status digits`; `fogctl rollout MODEL --rollback` undoes a rollout.'
+      - {eval_time: 55m, alertname: FogRolloutWaiting, exp_alerts: []}
+      - eval_time: 65m
+        alertname: FogRolloutWaiting
+        exp_alerts:
+          - exp_labels: {severity: info, job: digits, version: '4', state: canary}
+            exp_annotations:
+              summary: The rollout of digits has waited for an hour.
+              description: '`fogctl rollout --job digits` says for what; `--promote` goes on without the gates, `--abort` goes back.'
+      - {eval_time: 110m, alertname: FogRolloutRolledBack, exp_alerts: []}
+      - eval_time: 75m
+        alertname: FogRolloutRolledBack
+        exp_alerts:
+          - exp_labels: {severity: info, job: digits, version: '4', state: rolled_back}
+            exp_annotations:
+              summary: The rollout of digits went back.
+              description: '`fogctl rollout --job digits` shows what decided.'
+      - {eval_time: 12m, alertname: FogRolloutNodesStuck, exp_alerts: []}
+      - eval_time: 20m
+        alertname: FogRolloutNodesStuck
+        exp_alerts:
+          - exp_labels: {severity: warning, job: digits}
+            exp_annotations:
+              summary: Nodes of digits keep another version.
+              description: '`fogctl rollout --job digits` says why, and how they try again.'
+
   - name: recorded sums
     interval: 15s
     input_series:

@@ -27,6 +27,7 @@ from fogctl.verbs import (
     plan,
     predict,
     registry,
+    rollout,
     serving,
     top,
     topology,
@@ -53,6 +54,7 @@ validate.register(app)
 predict.register(app)
 infer.register(app)
 serving.register(app)
+rollout.register(app)
 plan.register(app)
 topology.register(app)
 top.register(app)

@@ -18,7 +18,7 @@ from broker.test_coordinator import Scene
 from fog_common.bus.base import BrokerConfig
 from fog_common.bus.mqtt import MqttBus
 from fog_common.program.ports import free_port
-from fog_common.telemetry.metrics import METRICS
+from fog_common.telemetry.metrics import METRICS, SERVING
 from fog_common.wire import topics
 from fog_common.wire.messages import Announce, Heartbeat
 from fogctl.fleet.broker import Broker
@@ -171,7 +171,9 @@ def test_the_page_is_clean_complete_and_on_loopback(watched: Watched):
     checked = promtool("check", "metrics", stdin=text.encode())
     assert (checked.returncode, checked.stdout, checked.stderr) == (0, b"", b"")
     families = {family.name: family for family in text_string_to_metric_families(text)}
-    assert {metric.name.removesuffix("_total") for metric in METRICS} - {"fog_node_stopped"} == families.keys()  # all agents run
+    assert {metric.name.removesuffix("_total") for metric in METRICS if metric not in SERVING} - {
+        "fog_node_stopped"
+    } == families.keys()  # all agents run
     assert watched.page("/nothing")[0] == 404
     import psutil
 

@@ -13,7 +13,7 @@ from e2e.conftest import Fleet
 from fog_common.bus.base import Connected
 from fog_common.bus.mqtt import MqttBus
 from fog_common.config import read
-from fog_common.telemetry.metrics import METRICS
+from fog_common.telemetry.metrics import METRICS, SERVING
 from fog_common.wire import topics
 from fogctl.fleet.broker import find_mosquitto
 from fogctl.verbs.demo import DIGITS
@@ -68,7 +68,7 @@ def test_every_panel_has_data_of_a_fleet_that_learns(tmp_path: Path):
     ):
         fleet.wait_for_nodes(client, 4)
         say_nonsense(fleet)
-        asked = [one for one in queries() if not metric_names(one.expression) & SENSORS]
+        asked = [one for one in queries() if one.dashboard != "serving" and not metric_names(one.expression) & SENSORS]
         first = client.request("job.submit", spec=job("digits"))["job"]
         fleet.in_round(client, first, 3)
         left = without_data(server, asked, 25.0)
@@ -86,7 +86,7 @@ def test_every_panel_has_data_of_a_fleet_that_learns(tmp_path: Path):
         assert not without_data(server, of_sources, 25.0)
         seen |= {series["metric"]["__name__"] for series in server.query('{__name__=~"fog_.*"}')}
         names = {name.removesuffix("_bucket") for name in seen}
-        assert not {metric.name for metric in METRICS} - names - SENSORS - {"fog_node_stopped"}  # all agents run
+        assert not {metric.name for metric in METRICS if metric not in SERVING} - names - SENSORS - {"fog_node_stopped"}  # all agents run
         for group in yaml.safe_load((DEPLOY / "prometheus" / "recording.yml").read_text())["groups"]:
             for rule in group["rules"]:
                 server.until(rule["record"])

@@ -10,7 +10,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from e2e.conftest import Fleet
-from fog_common.telemetry.metrics import METRICS
+from fog_common.telemetry.metrics import METRICS, SERVING
 from fogctl.app import run
 from fogctl.client import Client
 from fogctl.fleet.broker import find_mosquitto
@@ -46,7 +46,7 @@ def test_a_running_fleet_shows_every_metric_of_the_list(tmp_path: Path):
         fleet.wait_for_nodes(client, 4)
         job = fleet.submit(client, train={"rounds": 100_000}, budgets={"time_s": 3600, "joules": 1e9})
         fleet.in_round(client, job, 20)
-        wanted = {metric.name for metric in METRICS} - NOT_HERE.keys()
+        wanted = {metric.name for metric in METRICS if metric not in SERVING} - NOT_HERE.keys()
         missing: set[str] = wanted
         seen: dict[str, dict[tuple[str, ...], float]] = {}
         for _ in range(200):  # reports come every two seconds; each look waits for an answer of the coordinator

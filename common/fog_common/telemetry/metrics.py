@@ -1,7 +1,7 @@
 """Every exported metric, once: name, kind, help, labels, and what agents and workers call it. Pure; no dependency.
 
 Base units (seconds, bytes, joules, watts, ratios from 0 to 1); labels are closed sets or ids of the fleet: node, site, job, role, plane,
-direction, source, and small vocabularies (state, op, use, budget, reason, version). Never a round number, a task id, or a text.
+direction, source, model, and small vocabularies (state, op, use, budget, reason, stage, version). Never a round number, a task id, or a text.
 A value that is not known is absent, never 0.
 """
 
@@ -32,6 +32,25 @@ class Metric(Struct, frozen=True):
 
 _NODE = ("node", "site")
 _WORKER = ("job", "node")
+
+SERVING: Final = (
+    Metric("fog_serving_requests_total", "counter", "Inference requests that have ended, with an answer or an error.", _WORKER),
+    Metric("fog_serving_errors_total", "counter", "Requests that ended with an error.", ("job", "reason")),
+    Metric("fog_serving_latency_seconds", "histogram", "Time of a request on its node by stage: queue, compute, network.", ("job", "stage")),
+    Metric("fog_serving_version", "gauge", "Version of the model that answers on the node.", (*_WORKER, "model")),
+    Metric("fog_serving_answering_nodes", "gauge", "Nodes that report, and on which a version answers.", ("job",)),
+    Metric(
+        "fog_serving_request_joules",
+        "gauge",
+        "Mean energy of a request since the job began, by how it is known and by use: work (compute and radio), idle (the nodes' power at rest).",
+        ("job", "source", "use"),
+    ),
+    Metric("fog_rollout_state", "gauge", "1 for the phase of the job's last rollout, with its new version.", ("job", "version", "state")),
+    Metric("fog_rollout_shadowed_requests", "gauge", "Requests that the canaries have computed with both versions.", ("job",)),
+    Metric("fog_rollout_agreement_ratio", "gauge", "Part of these requests on which both versions agree, 0 to 1.", ("job",)),
+    Metric("fog_rollout_stuck_nodes", "gauge", "Nodes that have failed to catch up, and keep another version.", ("job",)),
+)
+"""The metrics that only jobs that serve have."""
 
 METRICS: Final = (
     # -- the coordinator itself ------------------------------------------------------------
@@ -129,6 +148,7 @@ METRICS: Final = (
     Metric("fog_worker_queued_ops", "gauge", "Computations that wait.", _WORKER),
     Metric("fog_worker_resident_bytes", "gauge", "Resident memory of the worker.", _WORKER),
     Metric("fog_worker_step_seconds", "gauge", "Time that the node computes in a training step.", _WORKER),
+    *SERVING,
 )
 BY_NAME: Final = {metric.name: metric for metric in METRICS}
 
@@ -232,14 +252,16 @@ def add_worker(samples: Samples, job: str, node: str, gauges: Mapping[str, float
             samples.setdefault(metric, []).append(((job, node), value))
 
 
-def add_histogram(samples: Samples, name: str, bounds: tuple[float, ...], counts: Iterable[float], total: float) -> None:
+def add_histogram(
+    samples: Samples, name: str, bounds: tuple[float, ...], counts: Iterable[float], total: float, labels: tuple[str, ...] = ()
+) -> None:
     """counts: observations of each bucket (not cumulative), one more than bounds; total: the sum of all observed values."""
     reached, buckets = 0.0, samples.setdefault(f"{name}_bucket", [])
     for bound, count in zip((*bounds, math.inf), counts, strict=True):
         reached += count
-        buckets.append((("+Inf" if bound == math.inf else f"{bound:g}",), reached))
-    samples.setdefault(f"{name}_sum", []).append(((), total))
-    samples.setdefault(f"{name}_count", []).append(((), reached))
+        buckets.append(((*labels, "+Inf" if bound == math.inf else f"{bound:g}"), reached))
+    samples.setdefault(f"{name}_sum", []).append((labels, total))
+    samples.setdefault(f"{name}_count", []).append((labels, reached))
 
 
 # -- series --------------------------------------------------------------------------------

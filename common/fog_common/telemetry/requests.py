@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from typing import Final, Literal, get_args
 
-from fog_common.telemetry.metrics import bucket
+from fog_common.telemetry.metrics import Samples, add_histogram, bucket
 
 RequestStage = Literal["queue", "compute", "network"]
 """queue: until the request's batch begins; compute: of that batch; network: the rest of its time on the node (read, decode, encode, write)."""
@@ -34,3 +35,12 @@ def observe(counters: dict[str, float], stage: RequestStage, seconds: float) -> 
     name, total = BUCKETS[stage][bucket(REQUEST_LE, seconds)], SECONDS[stage]
     counters[name] = counters.get(name, 0.0) + 1.0
     counters[total] = counters.get(total, 0.0) + max(0.0, seconds)
+
+
+def add_requests(samples: Samples, job: str, sums: Mapping[str, float], by_node: Mapping[str, float]) -> None:
+    """Samples of a job's requests. sums: the counters of its workers; by_node: their REQUESTS. Series begin at 0, so that a rate sees the first error."""
+    samples.setdefault("fog_serving_requests_total", []).extend(((job, node), count) for node, count in by_node.items())
+    samples.setdefault("fog_serving_errors_total", []).extend(((job, reason), sums.get(name, 0.0)) for reason, name in ERRORS.items())
+    for stage in STAGES:
+        counts = [sums.get(name, 0.0) for name in BUCKETS[stage]]
+        add_histogram(samples, "fog_serving_latency_seconds", REQUEST_LE, counts, sums.get(SECONDS[stage], 0.0), (job, stage))

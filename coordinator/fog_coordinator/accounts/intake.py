@@ -214,6 +214,8 @@ class Intake:
         if not count:
             return
         self._quote(now, job, node.node, "{} gave the job up" if worker.given_up else "the worker on {} ended", why)
+        if job.serving is not None and job.serving.rollout is not None:
+            job.serving.rollout.crashed(node.node, why, worker.given_up)
         if job.state == PREPARING and not (job.under_way or job.serves) and count >= MAX_CRASHES:
             job.problems = [cut(f"{node.node}: its worker ended {count} times: {why}")]
             self._docket.end(now, job, FAILED, job.problems[0])

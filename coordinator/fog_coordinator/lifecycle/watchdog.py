@@ -10,6 +10,7 @@ from fog_coordinator.lifecycle import join
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.lifecycle.replan import relocate
 from fog_coordinator.placement.eligible import is_there, occupied, worker_of
+from fog_coordinator.serving.director import Director
 from fog_coordinator.serving.members import review
 from fog_coordinator.state.book import Entry
 from fog_coordinator.state.jobs import Job
@@ -27,6 +28,7 @@ class Watchdog:
 
     def __init__(self, docket: Docket) -> None:
         self._docket = docket
+        self.director = Director(docket)
         self.connected = True
         self.sweep_at: float | None = None
         """Time of the next sweep; None before the first event."""
@@ -39,6 +41,7 @@ class Watchdog:
         if self.connected:
             for node in docket.registry.silent(now):
                 self.node_changed(now, node)
+            self.director.sweep(now)
         self._sweeps += 1
         every = max(1, len(docket.registry) // NODES_PER_SWEEP)
         if again := self._sweeps >= max(LOOK_AGAIN, every):

@@ -34,6 +34,7 @@ from fog_common.wire.messages import TaskState, WorkerState
 from fog_coordinator.core import Core
 from fog_coordinator.reading import plans, status
 from fog_coordinator.reading.headline import headline, last_number
+from fog_coordinator.reading.serving_metrics import add_serving
 from fog_coordinator.reading.sources import sources
 from fog_coordinator.state.book import Entry
 from fog_coordinator.state.counts import by_plane
@@ -120,12 +121,15 @@ class Exporter:
                 samples.setdefault(metric, []).append(((job.id, *labels), value))
 
         add("fog_job_state", 1.0, status.shown_state(core, job))
-        add("fog_job_round", float(status.current_round(core, job)))
-        add("fog_job_rounds", float(job.rounds))
         add("fog_job_view", float(job.view))
         add("fog_job_wall_seconds", job.age_s(job.ended_at if job.ended_at is not None else now) if job.started_at is not None else None)
         newest = history.rounds.get(history.newest)
-        add("fog_job_progress_timestamp_seconds", max(job.since, newest.at if newest is not None else 0.0))
+        if job.serves:  # without rounds it cannot stall
+            add_serving(samples, core.book[job.id], core.registry, fresh)
+        else:
+            add("fog_job_round", float(status.current_round(core, job)))
+            add("fog_job_rounds", float(job.rounds))
+            add("fog_job_progress_timestamp_seconds", max(job.since, newest.at if newest is not None else 0.0))
         if newest is not None:
             before = history.rounds.get(history.newest - 1)
             add("fog_job_round_seconds", duration(newest.record, before.record if before is not None else None))
@@ -177,6 +181,8 @@ class Exporter:
             if worker is not None and worker.phase == READY:
                 workers[name] = worker
                 add_worker(samples, job.id, name, worker.gauges)
+        if job.serves:
+            return
         states = {(name, state.task): state for name, worker in workers.items() for state in worker.tasks if state.since}
         for seat in job.seats:
             state = states.get((seat.node, seat.task))

@@ -17,6 +17,7 @@ from fog_coordinator.core import Core
 from fog_coordinator.placement.eligible import Refusal, absent, worker_of
 from fog_coordinator.serving.members import applicants
 from fog_coordinator.serving.reports import serving_state
+from fog_coordinator.serving.wording import rollout_line
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.rules import READY, REFUSED
@@ -69,6 +70,8 @@ def serving_line(job: Job, shown: ServingShown) -> str:
     others = [
         f"{count} node{'s' * (count > 1)} {state}" for state, count in Counter(server.state for server in shown.nodes if not server.version).items()
     ]
+    if job.serving is not None and (rollout := job.serving.rollout) is not None and not rollout.settled:
+        others.append(rollout_line(shown.model, rollout))
     return "; ".join([*(versions[:4] or [f"no node answers with {shown.model}:{shown.version}"]), *others, requests])
 
 

@@ -36,6 +36,7 @@ from fog_common.wire.api.verbs import (
     ReadModel,
     ReadNode,
     ReadPush,
+    ReadRollout,
     ReadTop,
     ReadTree,
     ReadUpload,
@@ -45,6 +46,8 @@ from fog_common.wire.api.verbs import (
     RemoveNode,
     ResumeJob,
     SetNode,
+    StartRollout,
+    SteerRollout,
     StopJob,
     SubmitJob,
     TagModel,
@@ -59,6 +62,7 @@ from fog_coordinator.reading.headline import best_round
 from fog_coordinator.reading.logs import job_log, worker_log
 from fog_coordinator.reading.nodes import node_details, node_summary, tasks_on
 from fog_coordinator.reading.overview import overview
+from fog_coordinator.reading.rollouts import read_rollout, start_rollout, steer_rollout
 from fog_coordinator.state import audit
 from fog_coordinator.state.effects import ShareResult
 from fog_coordinator.state.jobs import Job
@@ -200,6 +204,12 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
             if not 1 <= question.lines <= audit.LONGEST:
                 raise ConfigError(f"lines: expected 1 to {audit.LONGEST}, got {question.lines}")
             body = AuditLog(now=now, entries=core.audit.last(question.lines))
+        case ReadRollout():
+            body = read_rollout(core, now, question)
+        case StartRollout():
+            body = start_rollout(core, now, user, id, question)
+        case SteerRollout():
+            body = steer_rollout(core, now, user, id, question)
         case ReadTree():
             body = _tree(core, now, question)
         case _:

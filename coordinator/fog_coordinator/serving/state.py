@@ -10,6 +10,7 @@ from fog_common.ids import Id
 from fog_common.wire.inputs import Scale
 from fog_common.wire.serving import Export, Release
 from fog_common.wire.types import MANY, Whole
+from fog_coordinator.serving.rollout import Rollout
 
 
 class ServedVersion(Struct, frozen=True):
@@ -34,8 +35,22 @@ class ServedVersion(Struct, frozen=True):
 class Serving(Struct):
     model: Id
     active: ServedVersion
+    rollout: Rollout | None = None
+    """The present or last one."""
+    others: Annotated[dict[Whole, ServedVersion], Meta(max_length=MANY)] = {}
+    """Its further versions, by number."""
 
     @property
     def held(self) -> tuple[ServedVersion, ...]:
-        """Versions that any node is to have loaded."""
-        return (self.active,)
+        """Versions that any node may have to load."""
+        return (self.active, *self.others.values())
+
+    def release(self, version: int, node: str) -> Release:
+        return self.others.get(version, self.active).release(node)
+
+    def follow(self) -> None:
+        """Make the rollout's stable version the active one, and drop those that it needs no more."""
+        assert self.rollout is not None
+        needed = self.rollout.versions()
+        self.others = {served.version: served for served in self.held if served.version in needed}
+        self.active = self.others.pop(self.rollout.stable)

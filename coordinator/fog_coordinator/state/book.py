@@ -8,6 +8,7 @@ from typing import Any
 from msgspec import Struct
 
 from fog_common.errors import ConfigError
+from fog_common.telemetry.requests import REQUESTS
 from fog_common.wire.api.states import ENDED, FAILED, PLACED
 from fog_common.wire.messages import DesiredJob
 from fog_common.wire.planes import Planes
@@ -33,6 +34,8 @@ class JobCounters(Struct, frozen=True):
     sums: dict[str, float]
     """As in Tally."""
     energy_by: dict[str, float]
+    requests: dict[str, float]
+    """Of a job that serves: node -> its inference requests."""
 
 
 class Entry:
@@ -104,7 +107,8 @@ class Entry:
         return [self.job.row(), self.tally.row(self.job.id), *self.usage.rows()]
 
     def _counters(self) -> JobCounters:
-        return JobCounters(self.job.sent(), self.job.ideal_bytes(), dict(self.tally.sums), dict(self.job.energy_by))
+        requests = {node: self.tally.of(node, REQUESTS) or 0.0 for node in self.tally.nodes()} if self.job.serves else {}
+        return JobCounters(self.job.sent(), self.job.ideal_bytes(), dict(self.tally.sums), dict(self.job.energy_by), requests)
 
     @property
     def seats(self) -> Mapping[str, Seat]:

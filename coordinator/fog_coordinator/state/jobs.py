@@ -251,7 +251,8 @@ class Job(Struct, dict=True):
     def model_versions(self) -> set[tuple[str, int]]:
         """(name, version) of the models of the registry that it needs until it ends."""
         if self.serving is not None:
-            return {(self.serving.model, served.version) for served in self.serving.held}
+            numbers = {self.serving.active.version} if self.serving.rollout is None else self.serving.rollout.versions()
+            return {(self.serving.model, number) for number in numbers}
         return set() if self.pinned is None else {self.pinned}
 
     def is_light(self, node: str, roles: Collection[str]) -> bool:

@@ -85,7 +85,7 @@ def test_a_table_has_one_row_for_a_node_however_often_its_labels_changed():
 
 def test_uids_are_unique():
     uids = [load(path)["uid"] for path in DASHBOARDS]
-    assert uids == ["foglearn-energy", "foglearn-fleet", "foglearn-job", "foglearn-node"]
+    assert uids == ["foglearn-energy", "foglearn-fleet", "foglearn-job", "foglearn-node", "foglearn-serving"]
 
 
 def test_panels_and_rules_ask_only_for_metrics_that_exist():

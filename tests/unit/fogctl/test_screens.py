@@ -30,6 +30,7 @@ from fog_sim.world import Simulation
 from fogctl.app import app
 from fogctl.verbs.doctor import Check
 from support.paths import ROOT, TESTS
+from support.rollouts import RolloutWorld
 from support.serving import ServingWorld
 from support.terminal import SimClient, Terminal
 
@@ -125,6 +126,22 @@ def serving(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.type("job pause serve-digits", "job resume serve-digits", "job stop serve-digits", "job logs serve-digits", pace_s=3.0)
 
 
+def rollouts(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A version that disagrees, one that passes, and one that gets no requests."""
+    world = RolloutWorld("node-2")
+    terminal.client = SimClient(world)
+    for content in (b"standin:contrary", b"third"):
+        world.add_model(content)
+    terminal.type("rollout m")
+    terminal.type("rollout m:3 --canary 10", "rollout m:3 --abort", "rollout m --canary 5%", code=2)
+    terminal.type("rollout m:2 --min-requests 20", pace_s=1.0, code=1)
+    world.nodes["node-3"].power_loss(silent=False)
+    terminal.type("rollout m", "rollout m:3 --canary 10% --min-requests 20", "rollout m --rollback", pace_s=1.0)
+    world.busy = ()
+    terminal.type("rollout m:3", pace_s=5.0, code=5)
+    terminal.type("rollout m --promote", pace_s=1.0)
+
+
 def catalogue(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Commands that describe the program."""
     terminal.type("--help", "job --help", "methods list", "methods show fedavg", "models list", "models show lenet5", "paper list")
@@ -157,7 +174,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("width", [80, 120])
-@pytest.mark.parametrize("scene", [running, ended, serving, registry, asking, catalogue, local])
+@pytest.mark.parametrize("scene", [running, ended, serving, registry, asking, rollouts, catalogue, local])
 def test_screens(scene: Callable[[Terminal, pytest.MonkeyPatch], None], width: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))

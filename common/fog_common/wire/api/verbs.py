@@ -7,7 +7,7 @@ arguments are refused.
 
 from __future__ import annotations
 
-from typing import Any, ClassVar, Final, Generic, TypeVar
+from typing import Any, ClassVar, Final, Generic, Literal, TypeVar
 
 from msgspec import Struct
 
@@ -19,6 +19,7 @@ from fog_common.wire.api.jobs import JobList, JobLog, JobNow, JobRemoved, JobRes
 from fog_common.wire.api.logs import WorkerLog
 from fog_common.wire.api.models import ModelDetails, ModelList, ModelRemoved, ModelTagged, Pushed, VersionTag
 from fog_common.wire.api.plans import DryRun
+from fog_common.wire.api.rollouts import RolloutStatus
 from fog_common.wire.api.trust import AuditLog, NodeSet, OperatorRole, Right
 from fog_common.wire.logs import LineCount, LogCursor
 from fog_common.wire.serving import Precision, StoredFile
@@ -212,6 +213,34 @@ class RemoveModel(Question[ModelRemoved], frozen=True):
     model: str
 
 
+class ReadRollout(Question[RolloutStatus], frozen=True):
+    """Of the job, or of the one that serves the model; with neither, of the only one that serves."""
+
+    verb, body = "rollout.status", RolloutStatus
+    job: str = ""
+    model: str = ""
+
+
+class StartRollout(Question[RolloutStatus], frozen=True):
+    """Refused during the rollout of another version. For the one under way it changes the policy; for the one that is served, nodes that
+    have failed to catch up try again."""
+
+    verb, body, needs = "rollout.start", RolloutStatus, "submit"
+    job: str
+    model: str
+    """NAME:N or NAME:TAG."""
+    policy: dict[str, Any] = {}
+    """Fields of RolloutPolicy."""
+
+
+class SteerRollout(Question[RolloutStatus], frozen=True):
+    """abort is refused for a rollout that is done, rollback is not; neither goes further back than the last rollout."""
+
+    verb, body, needs = "rollout.steer", RolloutStatus, "submit"
+    job: str
+    action: Literal["promote", "abort", "rollback"]
+
+
 class ListNodes(Question[NodeList], frozen=True):
     verb, body = "node.list", NodeList
 
@@ -293,6 +322,9 @@ QUESTIONS: Final[dict[str, type[Question[Any]]]] = {
         TagModel,
         RemoveModel,
         OpenInference,
+        ReadRollout,
+        StartRollout,
+        SteerRollout,
         ListNodes,
         ReadTop,
         ReadNode,

@@ -24,7 +24,24 @@ from fog_common.telemetry.metrics import (
 from support.paths import TESTS
 
 GOLDEN = TESTS / "golden" / "metric_names.txt"
-LABELS = {"node", "site", "job", "role", "plane", "direction", "source", "state", "op", "use", "budget", "reason", "version", "name"}
+LABELS = {
+    "node",
+    "site",
+    "job",
+    "role",
+    "plane",
+    "direction",
+    "source",
+    "state",
+    "op",
+    "use",
+    "budget",
+    "reason",
+    "version",
+    "name",
+    "model",
+    "stage",
+}
 UNITS = ("_seconds", "_bytes", "_joules", "_grams", "_watts", "_celsius", "_ratio", "_bytes_per_second", "_timestamp_seconds")
 
 

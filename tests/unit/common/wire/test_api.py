@@ -33,6 +33,7 @@ from fog_common.wire.api.verbs import (
     ReadModel,
     ReadNode,
     ReadPush,
+    ReadRollout,
     ReadTop,
     ReadTree,
     ReadUpload,
@@ -42,6 +43,8 @@ from fog_common.wire.api.verbs import (
     RemoveNode,
     ResumeJob,
     SetNode,
+    StartRollout,
+    SteerRollout,
     StopJob,
     SubmitJob,
     TagModel,
@@ -50,7 +53,7 @@ from fog_common.wire.messages import Reply
 from fog_coordinator.reading import verbs
 from fog_coordinator.state.effects import Answer
 from support.reports import MeasuringNode
-from support.serving import serving_job, standin_version
+from support.serving import ServingWorld, serving_job, standin_version
 from support.stand_ins import SPEC, World
 
 ASKED: list[Question[Any]] = [
@@ -88,6 +91,7 @@ ASKED: list[Question[Any]] = [
     SubmitJob(serving_job("asked", "asked")),
     OpenInference("asked"),
 ]
+ROLLOUTS: list[Question[Any]] = [StartRollout("s", "m:2"), ReadRollout(), SteerRollout("s", "abort")]
 
 
 @pytest.fixture(scope="module")
@@ -107,12 +111,21 @@ def world() -> World:
 
 
 def test_every_verb_is_asked_here() -> None:
-    assert {question.verb for question in ASKED} == set(QUESTIONS)
+    assert {question.verb for question in (*ASKED, *ROLLOUTS)} == set(QUESTIONS)
 
 
 def test_a_reply_comes_out_of_the_wire_as_it_went_in(world: World) -> None:
     for question in ASKED:  # in order: some need the earlier ones
         over_the_wire(world, question)
+
+
+def test_so_does_that_of_a_rollout() -> None:
+    world = ServingWorld(1).serve()
+    world.add_model(b"second")
+    for question in ROLLOUTS:
+        body = world.coordinator.ask(question)
+        heard = messages.decode(messages.encode(Reply("r", body)))
+        assert isinstance(heard, Reply) and msgspec.convert(heard.body, question.body) == body
 
 
 def over_the_wire(world: World, question: Question[Any]) -> None:

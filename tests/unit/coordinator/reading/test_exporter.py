@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.telemetry.exposition import render
-from fog_common.telemetry.metrics import BY_NAME, METRICS, Samples
+from fog_common.telemetry.metrics import BY_NAME, METRICS, SERVING, Samples
 from fog_common.wire import messages
 from fog_common.wire.messages import Announce, Heartbeat, Presence
 from fog_coordinator.core import Core
@@ -82,7 +82,7 @@ def test_every_metric_of_the_table_is_exported():
     assert samples["fog_job_headline"] == {("digits", "accuracy"): 0.03, ("digits", "loss"): 1 / 3, ("digits", "examples_s"): 12.5}
     assert {name for metric in METRICS for name in samples if name.startswith(metric.name)} == samples.keys()
     missing = [metric.name for metric in METRICS if not samples.get(metric.name) and not samples.get(f"{metric.name}_bucket")]
-    assert not missing
+    assert missing == [metric.name for metric in SERVING]
     assert samples["fog_job_stragglers"] == {("digits",): 1.0}
     assert samples["fog_job_staleness_rounds"] == {("digits",): 1.0}  # as the root measured it
     awaited = samples["fog_worker_awaited"]

@@ -1,0 +1,54 @@
+"""Whether a version can replace the one that a job serves, as far as that is known before a node tries. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from fog_common.errors import Refused
+from fog_common.wire.api.models import ModelVersion
+from fog_common.wire.api.rollouts import RolloutPolicy
+from fog_common.wire.serving import Signature, TensorSpec
+from fog_common.wire.text import printable
+from fog_coordinator.models.registry import ModelRegistry
+from fog_coordinator.placement.eligible import is_there, unfit_for
+from fog_coordinator.serving.state import ServedVersion
+from fog_coordinator.serving.versions import served_version
+from fog_coordinator.state.jobs import Job
+from fog_coordinator.state.nodes import Registry
+from fog_coordinator.state.troubles import listed, merged
+
+
+def checked_candidate(job: Job, version: ModelVersion, policy: RolloutPolicy, models: ModelRegistry, registry: Registry) -> ServedVersion | None:
+    """The version in the job's precision; None while its export is pending. Refused if it has none, would break clients, or does not fit a node."""
+    assert job.serving is not None
+    active = job.serving.active
+    if (served := served_version(models, version, active.export.precision)) is None:
+        return None
+    if not policy.breaking and (changes := "; ".join(_changes(active.export.signature, served.export.signature))):
+        raise Refused(
+            f"{version.ref} would break clients of {version.name}:{active.version}: {printable(changes, 1000)}; "
+            "if they are ready for that, say --breaking"
+        )
+    nodes = (node for node in map(registry.get, job.roster) if node is not None and is_there(node))
+    if unfit := merged((node.node, reason.text) for node in nodes if (reason := unfit_for(node, served, job)) is not None):
+        raise Refused(f"{version.ref} cannot run on {'; '.join(unfit[:3])}; `fogctl node drain NODE` leaves a node out")
+    return served
+
+
+def _changes(old: Signature, new: Signature) -> Iterator[str]:
+    """Names that one version does not know are not a change."""
+    for kind, before, after in (
+        ("input", _described(old.inputs), _described(new.inputs)),
+        ("output", _described(old.outputs), _described(new.outputs)),
+        ("class", old.classes, new.classes),
+        ("feature", old.features, new.features),
+    ):
+        if before and after and len(before) != len(after):
+            yield f"its {kind} list is {listed(after)}, not {listed(before)}"
+        elif before and after and before != after:
+            index = next(index for index, name in enumerate(before) if name != after[index])
+            yield f"its {kind} {index} is {after[index]!r}, not {before[index]!r}"
+
+
+def _described(specs: Sequence[TensorSpec]) -> tuple[str, ...]:
+    return tuple(f"{spec.name} {spec.datatype} {list(spec.shape)}" for spec in specs)

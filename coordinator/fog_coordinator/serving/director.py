@@ -1,0 +1,135 @@
+"""Drives rollouts: gives each the newest reports of its nodes, journals what it decides, and has the nodes told. Pure.
+
+Sweeps do this, and heartbeats nothing. The time between two steps grows with the job's nodes, so that the mean cost does not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from msgspec.structs import replace
+
+from fog_common.errors import FogError
+from fog_common.telemetry.requests import REQUESTS
+from fog_common.wire.api.states import RUNNING
+from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.placement.eligible import UNHEARD, absent, worker_of
+from fog_coordinator.serving.candidate import checked_candidate
+from fog_coordinator.serving.reports import serving_state
+from fog_coordinator.serving.rollout import CRASHES, NodeReport, Rollout
+from fog_coordinator.serving.state import Serving
+from fog_coordinator.serving.wording import rollout_line
+from fog_coordinator.state.jobs import Job
+from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.rules import REFUSED
+from fog_coordinator.state.troubles import cut, listed, merged
+
+NODES_PER_S: Final = 1000
+"""Nodes of a job whose reports are read in a second."""
+SILENT_S: Final = 30.0
+"""Age from which a worker's last report says nothing of the present."""
+FETCHES: Final = 2
+"""Failed downloads after which a node cannot get a version."""
+
+
+class Director:
+    def __init__(self, docket: Docket) -> None:
+        self._docket = docket
+        self._last: dict[str, tuple[float, dict[str, float]]] = {}
+        """Job -> (time of its last step, node -> its requests then)."""
+
+    def sweep(self, now: float) -> None:
+        """Call at every sweep while the bus is connected."""
+        last, self._last, docket = self._last, {}, self._docket
+        for job in docket.book.jobs:
+            rollout = job.serving.rollout if job.serving is not None and job.state == RUNNING else None
+            if rollout is None or (rollout.settled and not rollout.behind) or docket.desk.is_behind(job):
+                continue
+            at, requests = self._last[job.id] = last.get(job.id, (now, {}))
+            pause_s = len(job.roster) / NODES_PER_S
+            if job.id not in last or now - at >= pause_s:  # the time for which the coordinator stood still does not count
+                self._step(now, job, min(now - at, pause_s + 2 * docket.rules.sweep_s), requests)
+
+    def start(self, now: float, job: Job, rollout: Rollout, user: str) -> None:
+        """Begin a rollout in a job whose last one has ended."""
+        assert job.serving is not None
+        if (last := job.serving.rollout) is not None:
+            rollout.attempt, rollout.behind = last.attempt + 1, last.behind
+        job.serving.rollout = rollout
+        self._docket.raise_view(now, job, f"{user} rolls out {job.serving.model}:{rollout.new}")
+        self._step(now, job, 0.0, {})
+
+    @contextmanager
+    def changing(self, now: float, job: Job, line: str = "") -> Iterator[Rollout]:
+        """The job's rollout; what the block changes is journalled, logged and told. line: for the log, if a person has asked."""
+        (serving, rollout), docket = _of(job), self._docket
+        stage, stable = (rollout.phase, rollout.attempt), rollout.stable
+        trials, behind = set(rollout.trials), {node: trial.why for node, trial in rollout.behind.items()}
+        yield rollout
+        lines = [line] if line else []
+        late = [node for node, why in behind.items() if node not in rollout.behind or rollout.behind[node].why != why]
+        moved = [*trials.symmetric_difference(rollout.trials), *late]
+        stuck = [(node, trial) for node in late if (trial := rollout.behind.get(node)) is not None and trial.why]
+        lines += merged((node, f"stays with {serving.model}:{trial.fallback}: {trial.why}") for node, trial in stuck)[:3]
+        if stage[0] == rollout.phase == "canary" and trials != rollout.trials.keys():
+            lines.append(f"canaries of {serving.model}:{rollout.new}: {listed(sorted(rollout.trials)) or 'none'}")
+        for text in lines:
+            docket.log(now, job, text)
+        serving.follow()
+        if rollout.stable != stable:  # every node's table gets the new view, by which an older journal is found out
+            docket.desk.forget_tables(job)
+        if (rollout.phase, rollout.attempt) != stage:
+            docket.raise_view(now, job, rollout_line(serving.model, rollout))
+        elif lines or moved:
+            docket.write(job)
+            for node in moved:
+                docket.desk.changed(node)
+
+    def _step(self, now: float, job: Job, elapsed_s: float, requests: dict[str, float]) -> None:
+        docket = self._docket
+        with self.changing(now, job) as rollout:
+            if rollout.phase == "exporting":
+                self._take_export(job)
+            nodes = filter(job.seating.on, rollout.behind) if rollout.settled else job.roster
+            reports = {name: node_report(job, docket.registry.get(name), requests.get(name)) for name in nodes}
+            self._last[job.id] = now, {name: report.requests for name, report in reports.items()}
+            for name in rollout.step(now, elapsed_s, reports):
+                if (worker := worker_of(job, docket.registry.get(name))) is not None:
+                    job.stale[name] = worker.incarnation
+                    docket.desk.changed(name, renew=True)
+
+    def _take_export(self, job: Job) -> None:
+        (serving, rollout), models = _of(job), self._docket.models
+        try:
+            served = checked_candidate(job, models.resolve(f"{serving.model}:{rollout.new}"), rollout.policy, models, self._docket.registry)
+        except FogError as error:
+            rollout.go_back(cut(str(error)))
+            return
+        if served is not None:
+            serving.others[served.version] = served
+            rollout.exported()
+
+
+def node_report(job: Job, node: Node | None, requests_before: float | None = None) -> NodeReport:
+    """A node that has not been heard since the coordinator's start counts as there; one that refuses the job does not."""
+    if node is None:
+        return NodeReport(there=False)
+    worker, state = worker_of(job, node), serving_state(job, node)
+    crashing = node.node in job.ends and job.ends[node.node].times >= CRASHES
+    there = absent(node) in (None, UNHEARD) and (worker is None or worker.phase != REFUSED)
+    if worker is None or state is None or job.serving is None or job.is_stale(node.node, worker.incarnation):
+        return NodeReport(there, crashing=crashing)
+    if worker.age_s >= SILENT_S:
+        return NodeReport(there, silent=True)
+    if lacking := {each.file: each.text for each in worker.fetching if each.why and each.failures >= FETCHES}:
+        failed = {served.version: lacking[served.export.whole] for served in job.serving.held if served.export.whole in lacking}
+        state = replace(state, failed=state.failed | failed)
+    requests = worker.counters.get(REQUESTS, 0.0)
+    return NodeReport(there, state, 0.0 if requests_before is None else max(0.0, requests - requests_before), requests, crashing=crashing)
+
+
+def _of(job: Job) -> tuple[Serving, Rollout]:
+    assert job.serving is not None and job.serving.rollout is not None
+    return job.serving, job.serving.rollout

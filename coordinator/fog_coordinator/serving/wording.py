@@ -1,0 +1,52 @@
+"""A rollout in words: where it stands, and how a person goes on. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from fog_coordinator.serving.gates import SECOND_LOOK, failed_gates
+from fog_coordinator.serving.rollout import Rollout
+from fog_coordinator.state.troubles import listed
+
+_OPTIONS = {"agreement": "--min-agreement", "p95": "--max-slowdown", "errors": "--max-more-errors"}
+
+
+def rollout_line(model: str, rollout: Rollout, awaited: Sequence[str] = ()) -> str:
+    """awaited: see Rollout.awaited."""
+    old, new = f"{model}:{rollout.old}", f"{model}:{rollout.new}"
+    nodes = listed(sorted(rollout.trials), 3)
+    if not nodes and rollout.phase in ("canary", "loading", "switching"):
+        return f"{new} waits for a node that serves"
+    line = {
+        "exporting": f"{new} is being exported",
+        "canary": f"{new} {'stays' if rollout.stalled else 'is'} a canary on {nodes}: {_progress(rollout)}",
+        "loading": f"{new} is being loaded beside {old} on {nodes}",
+        "switching": f"{new} takes over on {nodes}",
+        "done": f"{new} has replaced {old}",
+        "rolling_back": f"{new} is being rolled back: {rollout.why}",
+        "rolled_back": f"{new} was rolled back to {old}: {rollout.why}",
+    }[rollout.phase]
+    return f"{line}; waits for {listed(sorted(awaited), 3)}" if awaited else line
+
+
+def rollout_advice(model: str, rollout: Rollout) -> str:
+    """'' if there is nothing to do."""
+    if rollout.stalled and not rollout.trials:
+        return f"if {model}:{rollout.old} lets no worker run, stop the job, and `fogctl serve {model}:{rollout.new}`"
+    if rollout.phase == "canary":
+        return f"it goes on by itself as requests come; `fogctl rollout {model} --promote` skips the gates, `--abort` goes back"
+    if rollout.phase == "rolled_back" and (gates := [each.gate for each in failed_gates(rollout.policy, rollout.counts) or ()]):
+        lead = "a better model disagrees, too: if this one is better" if gates == ["agreement"] else "if that is acceptable"
+        return f"{lead}, repeat `fogctl rollout {model}:{rollout.new}` with {' and '.join(_OPTIONS[gate] for gate in gates)}"
+    if rollout.settled and any(trial.why for trial in rollout.behind.values()):
+        return f"`fogctl rollout {model}:{rollout.stable}` lets the nodes that are behind try again"
+    return f"`fogctl rollout {model} --rollback` goes back" if rollout.phase == "done" else ""
+
+
+def _progress(rollout: Rollout) -> str:
+    counts, needed = rollout.counts, rollout.policy.min_requests
+    if counts.requests >= needed and failed_gates(rollout.policy, counts) is None:
+        text = f"{counts.requests} of up to {SECOND_LOOK * needed} shadowed requests, as its p95 is a little too high"
+    else:
+        text = f"{'only ' * rollout.stalled}{counts.requests} of {needed} shadowed requests"
+    return f"{text} ({counts.skipped} more were beyond method.shadow_budget)" if counts.skipped else text

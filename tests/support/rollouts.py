@@ -1,0 +1,63 @@
+"""A simulated fleet that serves under a steady load, and rolls versions out."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+from fog_common.wire.api.rollouts import SETTLED, RolloutStatus
+from fog_common.wire.api.verbs import ReadRollout
+from fog_coordinator.core import Core
+from fog_learning.inference.messages import InferAnswer, InferReply
+from support.serving import REQUEST, ServingWorld
+
+NODES = ("node-1", "node-2", "node-3")
+
+
+def everywhere(version: int) -> dict[str, int]:
+    return dict.fromkeys(NODES, version)
+
+
+class RolloutWorld(ServingWorld):
+    """The job `s` serves `m:1` on NODES."""
+
+    def __init__(self, *busy: str) -> None:
+        super().__init__()
+        for node in self.nodes.values():
+            node.slowness = 0.01
+        self.busy = busy
+        """Nodes that get four requests a second."""
+        self.replies = Counter[int | None]()
+        """Of these requests, by the version that answered; None: no answer."""
+        self.serve()
+        self._ask()
+        self.wait(6.0)
+
+    def _ask(self) -> None:
+        for node in self.busy:
+            self.nodes[node].ask("s", REQUEST, self._count)
+        self.kernel.after(0.25, self._ask)
+
+    def _count(self, reply: InferReply | None) -> None:
+        self.replies[reply.version if isinstance(reply, InferAnswer) else None] += 1
+
+    @property
+    def core(self) -> Core:
+        assert self.coordinator.core is not None
+        return self.coordinator.core
+
+    @property
+    def rollout(self) -> RolloutStatus:
+        return self.coordinator.ask(ReadRollout())
+
+    def roll_out(self, content: bytes = b"second", **policy: Any) -> RolloutWorld:
+        self.do("rollout.start", job="s", model=self.add_model(content), policy={"min_requests": 20, **policy})
+        return self
+
+    def steer(self, action: str) -> RolloutWorld:
+        self.do("rollout.steer", job="s", action=action)
+        return self
+
+    def settled(self) -> RolloutStatus:
+        self.until(lambda: self.rollout.phase in SETTLED)
+        return self.rollout

@@ -1,0 +1,224 @@
+"""Rollouts in a simulated fleet: the real coordinator, agents, hosts and machines, with stand-in models."""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from fog_common.files.store import stored_file
+from fog_common.runtime.effects import Compute
+from fog_common.wire.messages import Request
+from fog_common.wire.serving import TensorSpec
+from fog_coordinator.models.registry import NoExport
+from fog_coordinator.reading import verbs
+from fog_coordinator.state.operators import Operators
+from fog_sim.faults import Kind
+from fog_sim.worker import SimWorker
+from support.rollouts import NODES, RolloutWorld, everywhere
+from support.serving import SIGNATURE
+
+
+def poison(monkeypatch: pytest.MonkeyPatch, nodes: tuple[str, ...] = NODES, crashes: bool = True) -> None:
+    """On these nodes the load of version 2 ends the worker, or never ends."""
+    done = SimWorker._op_done
+
+    def op_done(worker: SimWorker, compute: Compute, *results: Any) -> None:
+        if compute.op != "load" or compute.argument.version != 2 or worker.home.name not in nodes:
+            done(worker, compute, *results)
+        elif crashes:
+            worker.kill()
+            worker.home.worker_exited(worker, -11)
+
+    monkeypatch.setattr(SimWorker, "_op_done", op_done)
+
+
+def test_forward_and_back_without_losing_a_request():
+    world = RolloutWorld("node-2")
+    assert world.do("rollout.start", job="s", model=world.add_model(b"second"))["canaries"] == ["node-2"]
+    world.until(lambda: world.rollout.counts.requests > 150)
+    assert world.replies.keys() == {1} and "m:2 is a canary on node-2" in world.status("s")["line"]
+    assert [node for node in NODES if stored_file(b"second").digest in world.nodes[node].disk.files.names()] == ["node-2"]
+    world.busy = NODES
+    end = world.settled()
+    assert (end.phase, end.answering, world.answering()) == ("done", {2: 3}, everywhere(2))
+    assert end.counts.requests >= 200 and [gate.passed for gate in end.gates] == [True] * 4
+    assert world.core.book["s"].job.model_versions() == {("m", 1), ("m", 2)}
+    assert "--rollback" in world.refused("rollout.steer", job="s", action="abort")
+    for _ in range(2):
+        assert (world.steer("rollback").settled().phase, world.answering()) == ("rolled_back", everywhere(1))
+    assert world.replies.keys() == {1, 2} and world.core.book["s"].job.model_versions() == {("m", 1)}
+
+
+@pytest.mark.parametrize(
+    ("content", "why", "advice"),
+    [
+        (b"standin:contrary", "agreement 0%, needed at least 98%", "--min-agreement"),
+        (b"standin:slow", "p95 2.000 ms, needed at most 1.2 x 1.000 ms", "--max-slowdown"),
+        (b"standin:failing", "errors 100%, needed at most 0% + 0.1%", "--max-more-errors"),
+        (b"standin:broken", "it is not a model", ""),
+        (b"damaged", "node-1: cannot get file", ""),
+    ],
+)
+def test_a_bad_version_never_answers(content: bytes, why: str, advice: str):
+    world = RolloutWorld("node-1").roll_out(content)
+    world.coordinator.files.contents[stored_file(b"damaged").digest] = b"Damaged"
+    end = world.settled()
+    assert end.phase == "rolled_back" and why in end.line and advice in end.advice
+    assert end.line in world.log("s") and world.replies.keys() == {1}
+    assert world.roll_out(b"third").settled().answering == {3: 3}
+
+
+def test_without_requests_it_stays_a_canary_until_a_person_decides():
+    world = RolloutWorld().roll_out()
+    world.wait(150.0)
+    assert world.rollout.stalled and world.rollout.line == "m:2 stays a canary on node-1: only 0 of 20 shadowed requests"
+    assert "--abort" in world.refused("rollout.start", job="s", model=world.add_model(b"third"))
+    policy = world.do("rollout.start", job="s", model="m:2", policy={"min_agreement": 0.5})["policy"]
+    assert (policy["min_requests"], policy["min_agreement"]) == (20, 0.5)
+    assert world.steer("abort").settled().answering == {1: 3}
+    assert "--canary 0%" in world.refused("rollout.steer", job="s", action="promote")
+    assert world.do("rollout.start", job="s", model="m:1")["line"] == "s serves m:1 already"
+    assert world.roll_out().steer("promote").steer("promote").settled().answering == {4: 3}
+
+
+def test_the_canary_goes_where_the_requests_are():
+    world = RolloutWorld("node-1").roll_out()
+    world.nodes["node-1"].power_loss()
+    world.busy = ("node-3",)
+    end = world.settled()
+    assert (end.answering, end.behind) == ({2: 2}, {"node-1": ""})
+
+
+@pytest.mark.parametrize(
+    ("fields", "why"),
+    [
+        ({"signature": replace(SIGNATURE, classes=("a", "c", "b"))}, "its class 1 is 'c', not 'b'; if they are ready for that, say --breaking"),
+        ({"signature": replace(SIGNATURE, inputs=(TensorSpec("input", "FP32", (-1, 5)),))}, "its input 0 is 'input FP32 [-1, 5]'"),
+        ({"signature": replace(SIGNATURE, own_scale=True)}, "lacks the numbers of this node"),
+        ({"memory_bytes": 10**12}, "MB needed"),
+    ],
+)
+def test_what_cannot_work_is_refused_and_changes_nothing(fields: dict[str, Any], why: str):
+    world = RolloutWorld()
+    for node in world.core.registry:
+        node.gauges["memory_free_bytes"] = 1e9
+    model, row = world.add_model(b"other", **fields), world.core.book["s"].job.row()
+    assert why in world.refused("rollout.start", job="s", model=model)
+    assert world.core.book["s"].job.row() == row
+    if "--breaking" in why:
+        world.do("rollout.start", job="s", model=model, policy={"breaking": True, "canary": 0})
+        assert world.settled().answering == {2: 3}
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_it_waits_for_the_export(fails: bool, monkeypatch: pytest.MonkeyPatch):
+    world = RolloutWorld("node-1")
+    monkeypatch.setattr(world.core.models, "export", lambda *_: NoExport("soon", pending=True))
+    world.roll_out().wait(5.0)
+    assert world.rollout.phase == "exporting" and ("m", 2) in world.core.book["s"].job.model_versions()
+    monkeypatch.undo()
+    if fails:
+        monkeypatch.setattr(world.core.models, "export", lambda *_: NoExport("no export"))
+    assert world.settled().line == ("m:2 was rolled back to m:1: no export" if fails else "m:2 has replaced m:1")
+    assert not fails or world.refused("rollout.start", job="s", model="m:2") == "no export"
+
+
+@pytest.mark.parametrize(("node", "away_s"), [("node-1", 0.0), ("node-3", 0.0), ("node-1", 300.0)])
+def test_a_version_that_crashes_a_worker_goes_back(node: str, away_s: float, monkeypatch: pytest.MonkeyPatch):
+    poison(monkeypatch, (node,))
+    world = RolloutWorld("node-1").roll_out()
+    if away_s:
+        world.until(lambda: not world.nodes[node].workers)
+        world.busy = ()
+        world.strike("kill_coordinator", seconds=away_s)
+        world.wait(away_s)
+    end = world.settled()
+    assert f"{node}: its worker ended 2 times: killed by SIGSEGV" in end.line and 2 not in world.replies
+    assert world.answering() == everywhere(1)
+
+
+@pytest.mark.parametrize("forward", [True, False])
+def test_another_version_revives_a_node_that_gave_the_job_up(forward: bool, monkeypatch: pytest.MonkeyPatch):
+    world = RolloutWorld()
+    world.roll_out(canary=0).settled()
+    poison(monkeypatch, ("node-3",))
+    world.strike("kill_worker", "node-3")
+    world.wait(100.0)
+    world.until(lambda: world.servers()["node-3"].state == "refused")
+    (world.roll_out(b"third", canary=0) if forward else world.steer("rollback")).settled()
+    world.until(lambda: world.answering() == everywhere(3 if forward else 1))
+
+
+def test_a_worker_whose_load_hangs_is_replaced(monkeypatch: pytest.MonkeyPatch):
+    poison(monkeypatch, crashes=False)
+    world = RolloutWorld().roll_out(load_timeout_s=10)
+    assert world.settled().line.endswith("the load does not end")
+    assert world.roll_out(b"third", canary=0).settled().answering == {3: 3}
+
+
+def test_nodes_that_were_away_catch_up_or_keep_their_version(monkeypatch: pytest.MonkeyPatch):
+    poison(monkeypatch, ("node-3",))
+    world = RolloutWorld("node-1")
+    world.strike("cut", "node-2", 60.0)
+    world.strike("power_loss", "node-3", 60.0)
+    assert (world.roll_out().settled().phase, world.answering()) == ("done", {"node-1": 2, "node-2": 1})
+    world.busy = ()
+    world.until(lambda: world.rollout.behind["node-3"] and world.answering() == {**everywhere(2), "node-3": 1})
+    assert any(line.startswith("node-3: stays with m:1: its worker ended 2 times") for line in world.log("s"))
+    monkeypatch.undo()
+    world.do("rollout.start", job="s", model="m:2")
+    world.until(lambda: not world.rollout.behind)
+    assert world.answering() == everywhere(2)
+
+
+@pytest.mark.parametrize("phase", ["canary", "loading", "switching"])
+@pytest.mark.parametrize("fault", ["kill_coordinator", "restart_broker", "kill_worker"])
+def test_it_survives_a_restart_in_each_phase(phase: str, fault: Kind):
+    world = RolloutWorld("node-1").roll_out(min_requests=40, load_timeout_s=20)
+    world.until(lambda: world.rollout.phase == phase and world.rollout.counts.requests)
+    world.strike(fault, "node-1" if fault == "kill_worker" else "", 25.0)
+    world.wait(25.0)
+    assert world.settled().phase == "done" and (fault == "kill_worker" or None not in world.replies)
+    world.until(lambda: world.answering() == everywhere(2))
+
+
+def test_a_pause_stops_its_clock():
+    world = RolloutWorld().roll_out(canary=0, load_timeout_s=10)
+    world.do("job.pause", job="s")
+    world.wait(30.0)
+    assert world.rollout.stalled
+    world.do("job.resume", job="s")
+    assert world.settled().answering == {2: 3}
+
+
+def test_an_older_journal_does_not_undo_it():
+    world = RolloutWorld()
+    older = copy.deepcopy(world.coordinator.rows["jobs"])
+    world.roll_out(canary=0).settled()
+    world.wait(2.0)
+    world.coordinator.kill()
+    world.coordinator.rows["jobs"] = older
+    world.coordinator.boot()
+    world.wait(20.0)
+    assert (world.rollout.new, world.answering()) == (2, everywhere(2))
+
+
+def test_only_owner_and_admins_may_and_a_repeated_request_does_nothing():
+    world = RolloutWorld()
+    world.core.operators = Operators({"operator": "submit", "ada": "submit", "bob": "read", "eve": "admin"})
+    start = Request("once", "rollout.start", {"job": "s", "model": world.add_model(b"standin:broken")})
+
+    def code(user: str, request: Request) -> int:
+        verbs.answer(world.core, world.kernel.now, user, "x", request)
+        world.wait(1.5)
+        return world.coordinator.replies.pop("x").exit_code
+
+    assert [code(user, start) for user in ("ada", "bob", "node-1", "eve")] == [4, 4, 4, 0]
+    assert code("ada", Request("r", "rollout.steer", {"job": "s", "action": "abort"})) == 4 and code("bob", Request("r", "rollout.status")) == 0
+    began = world.settled().started_at
+    assert [entry.user for entry in world.core.audit.last(9) if (entry.verb, entry.outcome) == ("rollout.start", "done")] == ["eve"]
+    world.strike("kill_coordinator")
+    assert code("eve", start) == 0 and world.rollout.started_at == began
