@@ -270,7 +270,8 @@ def _seat_row(now: float, job: Job, table: DesiredJob, method: Method) -> None:
     """Give a serving job the one task of a node's table. A rollout that was under way ends with the version that answers by the newest table."""
     assert table.deployment is not None
     (peer,), release = table.placement.tasks, table.deployment.active
-    if job.serving is None or table.placement.view > (job.serving.active.adopted_view or job.view):
+    adopted_view = job.serving.active.adopted_view if job.serving is not None and job.serving.rollout is None else 0  # a later rollout stands
+    if job.serving is None or table.placement.view > (adopted_view or job.view):
         scales = dict(job.serving.active.scales) if job.serving is not None and job.serving.active.export == release.export else {}
         job.serving = Serving(table.deployment.model, ServedVersion(release.version, release.export, scales, table.placement.view))
     if release.scale is not None and job.serving.active.export == release.export:

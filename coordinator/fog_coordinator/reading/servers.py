@@ -104,11 +104,10 @@ def _member(job: Job, node: Node) -> ServerShown:
     if report is not None and report.answering:
         url, note = report.url if _URL.fullmatch(report.url) else "", "; ".join(filter(None, [*notes, report.why_no_url]))
         return ServerShown(node=node.node, state="answering", version=report.answering, url=url, note=printable(note, LONGEST))
+    refuses = worker.phase == REFUSED or (worker.phase == "queued" and worker.problems)
     broken = failed or worker.phase == "exited" or any(file.failures >= 2 for file in worker.fetching)
     note = "; ".join(notes) or ("loads the model" if worker.phase == READY else "its worker starts")
-    return ServerShown(
-        node=node.node, state="refused" if worker.phase == REFUSED else "failed" if broken else "starting", note=printable(note, LONGEST)
-    )
+    return ServerShown(node=node.node, state="refused" if refuses else "failed" if broken else "starting", note=printable(note, LONGEST))
 
 
 def _count(sums: dict[str, float], *names: str) -> int:

@@ -63,6 +63,7 @@ from fog_coordinator.reading.logs import job_log, worker_log
 from fog_coordinator.reading.nodes import node_details, node_summary, tasks_on
 from fog_coordinator.reading.overview import overview
 from fog_coordinator.reading.rollouts import read_rollout, start_rollout, steer_rollout
+from fog_coordinator.reading.servers import serving_shown
 from fog_coordinator.state import audit
 from fog_coordinator.state.effects import ShareResult
 from fog_coordinator.state.jobs import Job
@@ -239,8 +240,8 @@ def _ping(core: Core, now: float) -> Pong:
 
 
 def _result(core: Core, now: float, job: Job, wanted: str) -> JobResult:
-    if job.serves:
-        raise Refused(f"{job.id} is a serving job and has no result; `fogctl model pull {job.spec['model']['registry']}` fetches its model")
+    if (served := serving_shown(core, job)) is not None:
+        raise Refused(f"{job.id} is a serving job and has no result; `fogctl model pull {served.model}:{served.version}` fetches its model")
     if job.state != FINISHED and not (job.state in ENDED and job.digest):  # a job that was cancelled, or failed at its end, may have a model
         raise Refused(f"{job.id} is {job.state.replace('_', ' ')} and has no result{': ' + job.why if job.why else ''}")
     history, round_ = core.book[job.id].history, _kept_round(core, job, wanted)

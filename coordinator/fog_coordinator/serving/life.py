@@ -32,7 +32,7 @@ def check_service(file: JobFile, book: Book, models: ModelRegistry, registry: Re
     version = models.resolve(file.model["registry"])
     if (other := book.serving(version.name)) is not None:
         ways = f"`fogctl rollout {version.ref}` changes its version, `fogctl job stop {other.job.id}` ends it"
-        raise Refused(f"{other.job.id} serves {version.name} already; {ways}")
+        raise Refused(f"job {other.job.id} serves {version.name} already; {ways}")
     if version.card is not None and version.card.scale == "per_node":
         known = sorted(version.card.scales)
         selected = {*file.nodes.select.names, *(node.node for node in simple.matching(file.nodes, registry))}

@@ -171,6 +171,7 @@ def test_the_agent_holds_to_its_own_limit_of_memory():
     limited(world, "node-1", memory_mb=200)
     world.serve().submit(serving_job(world.add_model(b"other", "n"), "t"))
     world.until(lambda: "waits for memory: needs 110 MB, 90 of 200" in world.servers("t")["node-1"].note)
+    assert world.servers("t")["node-1"].state == "refused"
 
 
 def test_pause_resume_stop_and_rm():
