@@ -1,6 +1,6 @@
 """All figures, side by side in one run: a table here, bench/results/latest.json for machines.
 
-python -m bench [--rounds N] [--only rounds|fleet|workers|averaging|split|simulation|observability|movement]
+python -m bench [--rounds N] [--only rounds|fleet|workers|averaging|split|simulation|observability|movement|serving]
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from bench import observability, sim_scale, workers
 from bench.movement import scale
+from bench.serving import bars
 from fog_common.errors import FogError
 
 RESULTS: Final = Path(__file__).parent / "results" / "latest.json"
@@ -39,6 +40,7 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
     **workers.BARS,
     **observability.BARS,
     **scale.BARS,
+    **bars.BARS,
 }
 
 
@@ -47,9 +49,9 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=40)
     parser.add_argument(
         "--only",
-        choices=("rounds", "fleet", "workers", "averaging", "split", "simulation", "observability", "movement"),
+        choices=("rounds", "fleet", "workers", "averaging", "split", "simulation", "observability", "movement", "serving"),
         default=None,
-        help="a part: round time, bytes and memory, workers, the op, split training, the simulator, what it costs to be seen, planning of data movement",
+        help="a part: round time, bytes and memory, workers, the op, split training, the simulator, what it costs to be seen, planning of data movement, serving",
     )
     options = parser.parse_args()
     results: dict[str, Any] = {}
@@ -77,6 +79,10 @@ def main() -> int:
         results |= observability.measure()
     if options.only in (None, "movement"):
         results |= scale.measure()
+    if options.only in (None, "serving"):
+        from bench.serving import live
+
+        results |= live.measure()
     about = {
         "machine": platform.machine(),
         "cores": os.cpu_count(),

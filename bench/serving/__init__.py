@@ -1,0 +1,1 @@
+"""What serving costs, on a real agent's worker."""

@@ -1,0 +1,69 @@
+"""Closed loops of requests. The HTTP client is bare sockets, since a library would cost more than the server that is measured."""
+
+from __future__ import annotations
+
+import json
+import re
+import select
+import socket
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+_HEAD: Final = re.compile(rb"HTTP/1.1 (\d+).*?\r\ncontent-length: (\d+).*?\r\n\r\n", re.DOTALL)
+TIMEOUT_S: Final = 60.0
+
+
+def posted(model: str, images: Any, binary: bool = True) -> bytes:
+    """A whole HTTP request for these float32 images."""
+    values = {"parameters": {"binary_data_size": images.nbytes}} if binary else {"data": images.ravel().tolist()}
+    tensor = {"name": "input", "datatype": "FP32", "shape": images.shape, **values}
+    text = json.dumps({"inputs": [tensor], "parameters": {"binary_data_output": binary}}).encode()
+    body, extra = (text + images.tobytes(), f"Inference-Header-Content-Length: {len(text)}\r\n") if binary else (text, "")
+    return f"POST /v2/models/{model}/infer HTTP/1.1\r\nHost: bench\r\n{extra}Content-Length: {len(body)}\r\n\r\n".encode() + body
+
+
+def http_loop(url: str, request: bytes, in_flight: int, seconds: float) -> tuple[list[float], float]:
+    """(seconds of each request, requests a second), with one request at a time on each of so many connections. Any status but 200 ends the run."""
+    address, latencies, sent = urlsplit(url), [], {}
+    with ExitStack() as stack:
+        lines = [stack.enter_context(socket.create_connection((address.hostname, address.port))) for _ in range(in_flight)]
+        received = dict.fromkeys(lines, b"")
+        began = time.perf_counter()
+        for line in lines:
+            line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            sent[line] = time.perf_counter()
+            line.sendall(request)
+        while sent:
+            if not (readable := select.select(sent, [], [], TIMEOUT_S)[0]):
+                raise SystemExit(f"bench: {url} does not answer")
+            for line in readable:
+                if not (part := line.recv(1 << 16)):
+                    raise SystemExit(f"bench: {url} has closed a connection")
+                received[line] += part
+                if _complete(received[line]):
+                    latencies.append((now := time.perf_counter()) - sent.pop(line))
+                    if now < began + seconds:
+                        sent[line], received[line] = now, b""
+                        line.sendall(request)
+        return latencies, len(latencies) / (time.perf_counter() - began)
+
+
+def _complete(response: bytes) -> bool:
+    head = _HEAD.match(response)
+    if head is None or len(response) < head.end() + int(head[2]):
+        return False
+    if head[1] != b"200":
+        raise SystemExit(f"bench: status {head[1].decode()}: {response[head.end() :].decode()}")
+    return True
+
+
+def bare_loop(run: Callable[[], object], seconds: float) -> tuple[list[float], float]:
+    """As http_loop, of calls in this thread."""
+    latencies, began = [], time.perf_counter()
+    while (now := time.perf_counter()) < began + seconds:
+        run()
+        latencies.append(time.perf_counter() - now)
+    return latencies, len(latencies) / (now - began)

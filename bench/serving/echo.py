@@ -1,0 +1,27 @@
+"""`python -m bench.serving.echo`: the worker's HTTP server, which returns each body. Prints its URL, and ends with its standard input."""
+
+from __future__ import annotations
+
+import sys
+
+from fog_agent.http.config import HttpConfig
+from fog_agent.http.server import HttpServer
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+
+from fog_agent.worker.heap import keep_freed_memory
+
+
+async def echo(scope: Scope, receive: Receive, send: Send) -> None:
+    await Response(await Request(scope, receive).body())(scope, receive, send)
+
+
+if __name__ == "__main__":
+    keep_freed_memory()
+    server = HttpServer(echo, HttpConfig(port=0))
+    server.start()
+    sys.stdout.write(f"{server.url}\n")
+    sys.stdout.flush()
+    sys.stdin.read()
+    server.close()
