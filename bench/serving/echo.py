@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import sys
 
-from fog_agent.http.config import HttpConfig
-from fog_agent.http.server import HttpServer
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
+from fog_agent.http.config import HttpConfig
+from fog_agent.http.server import HttpServer
 from fog_agent.worker.heap import keep_freed_memory
 
 

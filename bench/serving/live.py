@@ -19,7 +19,6 @@ from typing import Any, Final
 import msgspec
 import numpy as np
 import psutil
-from fogctl.inference import InferenceClient
 
 from bench.serving.clients import bare_loop, http_loop, posted
 from fog_common.wire.api.jobs import CARD, ModelCard
@@ -35,6 +34,7 @@ from fogctl.client import Client
 from fogctl.files import upload
 from fogctl.fleet.local_fleet import LocalFleet
 from fogctl.following import poll, until_answering
+from fogctl.inference import InferenceClient
 
 SHAPE: Final = (1, 28, 28)
 IN_FLIGHT: Final = 16
@@ -53,7 +53,9 @@ class Served:
         self.session = runtime_session(export_source(result).whole)
         client.ask(PushModel(self.name, stored := upload(client, result)))
         poll(client, ReadPush(self.name, stored), lambda pushed: bool(pushed.model))
-        job = client.ask(SubmitJob({"name": self.name, "method": {"name": "serve"}, "model": {"registry": self.name}, "nodes": {"select": {"names": [node]}}}))
+        job = client.ask(
+            SubmitJob({"name": self.name, "method": {"name": "serve"}, "model": {"registry": self.name}, "nodes": {"select": {"names": [node]}}})
+        )
         serving = until_answering(client, job.job, lambda text: None, 120.0).serving
         assert serving is not None
         self.url, (self.pid,) = serving.nodes[0].url, fleet.workers_of(node)

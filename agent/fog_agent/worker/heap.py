@@ -23,3 +23,9 @@ def keep_freed_memory() -> None:
     if mallopt is not None and mallopt(_M_MMAP_THRESHOLD, MAPPED_BYTES):  # a system with 32 bits may refuse
         mallopt(_M_TRIM_THRESHOLD, KEPT_BYTES)
         mallopt(_M_ARENA_MAX, 1)
+
+
+def return_freed_memory() -> None:
+    """Give all free pages back: loading a model frees several times its size, which no round will use again. Does nothing without glibc."""
+    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        trim(0)

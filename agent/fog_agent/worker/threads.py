@@ -33,7 +33,7 @@ from fog_agent.worker.diary import Diary
 from fog_agent.worker.disk import DiskThread, Saved, SaveRefused, SaveUnfit
 from fog_agent.worker.effects import Connect, Note, Prepare, Reslot, Subscribe, Trace, Unsubscribe
 from fog_agent.worker.frames import Assign, State, Stop, WorkerSetup
-from fog_agent.worker.heap import keep_freed_memory
+from fog_agent.worker.heap import keep_freed_memory, return_freed_memory
 from fog_agent.worker.hosting import Prepared
 from fog_agent.worker.opqueue import OpDone, OpFailed, OpQueue
 from fog_agent.worker.speed import measured_speed
@@ -81,6 +81,8 @@ class Worker:
         self._ops: dict[bool, OpQueue] = {}
         """By Compute.aside; each has a thread."""
         self._tickets = Tickets()
+        self._trimmed = Offering()
+        """The one after which freed memory was last returned."""
         self._memory = (0.0, -inf)
         """(resident bytes, time of the read)."""
         self._bus: MqttBus | None = None
@@ -279,6 +281,9 @@ class Worker:
 
     def _send(self, report: State) -> None:
         """Send a report to the daemon, with the CPU seconds and the memory of this process."""
+        if (offering := self.offering).model and offering is not self._trimmed:
+            self._trimmed = offering
+            threading.Thread(target=return_freed_memory, name="trim", daemon=True).start()
         if self._http is not None:
             self._http.open()  # its port may have become free
             report = State(self._http.reported(report.state, self._setup.metrics), report.urgent)

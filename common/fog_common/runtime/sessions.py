@@ -23,6 +23,8 @@ SESSIONS: Final = 256
 CALLS_BYTES: Final = 64 << 20
 """Most sessions, and most bytes of their present calls; the one that has been silent for longest is closed first."""
 IDLE_S: Final = 300.0
+UNACKNOWLEDGED: Final = 32
+"""Most answers on their way to a peer without a session; a further one drops them."""
 
 
 def in_session(session: str, call: int, frame: bytes | bytearray) -> bytes:
@@ -64,7 +66,8 @@ class IngressSessions:
 
     def make_way(self, peer: str) -> bool:
         """Prepare for an answer to an ingress peer. False for a session that was closed."""
-        if peer in self._calls and self._mail.give_up(peer, peer, ""):
+        full = peer in self._calls or sum(send.to == peer for _, _, send in self._mail.sends()) >= UNACKNOWLEDGED
+        if full and self._mail.give_up(peer, peer, ""):
             self._endpoint.forget_peer(peer)
         return peer in self._calls or SESSION_MARK not in peer
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 from fog_common.errors import OpError, WireError
 from fog_common.telemetry.speed import Speed
@@ -17,7 +17,7 @@ from fog_learning.job.sections import JobFile
 from fog_learning.methods import method_of
 from fog_learning.ops.row import function_of
 
-NOMINAL_FLOPS = 1e9
+NOMINAL_FLOPS: Final = 1e9
 """FLOP/s by which the simulator times the versions of a rollout; only their ratio counts."""
 
 

@@ -16,7 +16,7 @@ from fog_learning.backend.base import OpResult
 from fog_learning.backend.sessions import SessionBackend
 from fog_learning.inference.checks import request_problem
 from fog_learning.inference.messages import InferRefusal, InferRequest, InferTensor, InferTensors
-from fog_learning.inference.ops import LoadReport, ShadowResult, ShadowTrial
+from fog_learning.inference.ops import ShadowResult, ShadowTrial
 from fog_learning.inference.session import BadOutput, Feed, ModelSession, feed_of
 from fog_learning.ops.row import Arguments
 
@@ -36,8 +36,8 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers:
         failure = "the self-test failed: "
         session = ModelSession(graph, release, int(numbers["max_batch"]))
     except Exception as error:
-        return {"result": LoadReport(failure + printable(" ".join(str(error).split()) or type(error).__name__, 400))}, {}
-    return {"session": session, "result": LoadReport(batches=session.batches)}, {}
+        return {"result": failure + printable(" ".join(str(error).split()) or type(error).__name__, 400)}, {}
+    return {"session": session, "result": ""}, {}
 
 
 def infer(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:

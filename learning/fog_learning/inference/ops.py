@@ -2,7 +2,7 @@
 
 | op     | refs            | argument              | outputs | result                               |
 |--------|-----------------|-----------------------|---------|--------------------------------------|
-| load   |                 | Release               | session | LoadReport                           |
+| load   |                 | Release               | session | why it cannot run, or ''             |
 | infer  | session         | inputs of each request|         | outputs or InferRefusal, for each    |
 | shadow | active, standby | ShadowTrial           |         | ShadowResult                         |
 
@@ -19,13 +19,6 @@ from fog_learning.inference.messages import InferTensors
 from fog_learning.ops.row import Arguments, Op, Work
 
 AgreeBy = Literal["auto", "class", "value"]
-
-
-class LoadReport(Struct, frozen=True):
-    why: str = ""
-    """The version cannot run here, for a person; '' if it has passed its self-test."""
-    batches: bool = False
-    """The signature allows that requests are joined, and the self-test has found nothing against it."""
 
 
 class ShadowTrial(Struct, frozen=True):

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import prod
-from typing import Any, Final, Protocol
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fog_common.errors import OpError
-from fog_common.wire.serving import Release, TensorSpec
+from fog_common.wire.serving import Release
 from fog_learning.inference.checks import DTYPES, ITEM_BYTES, fits
 from fog_learning.inference.messages import MAX_TENSOR_BYTES, InferTensor
 
 Feed = dict[str, NDArray[Any]]
 """Inputs by name."""
-FREE_LENGTHS: Final = (1, 32, 224)
-"""The self-test tries these for axes of any length, since a graph does not say how long they must be at least."""
 
 
 class Runnable(Protocol):
@@ -42,7 +40,6 @@ class ModelSession:
     def __init__(self, graph: Runnable, release: Release, max_batch: int) -> None:
         """Runs the self-test. max_batch: most rows of one run. OpError, or an error of the runtime, if the version cannot run."""
         self.signature = signature = release.export.signature
-        self.batches = False
         self._graph, self._max_batch = graph, max_batch
         self._names = [spec.name for spec in signature.outputs]
         self._scale: Feed = {}
@@ -50,8 +47,7 @@ class ModelSession:
             if release.scale is None:
                 raise OpError("the model scales its inputs by each node's own numbers, and has none for this node")
             self._scale = {"shift": np.array(release.scale.shift, np.float64), "divide": np.array(release.scale.divide, np.float64)}
-        length = self._self_test()
-        self.batches = signature.batches and self._rows_are_independent(length)
+        self._self_test()
 
     def run(self, feed: Feed) -> list[NDArray[Any]]:
         """The signature's outputs. BadOutput, or an error of the runtime, whose text may quote an input."""
@@ -59,7 +55,7 @@ class ModelSession:
         for piece in self._pieces(feed):
             parts.append(outputs := self._graph.run(self._names, piece | self._scale))
             for spec, output in zip(self.signature.outputs, outputs, strict=True):
-                shape = (_rows(piece), *spec.shape[1:]) if self.batches else spec.shape
+                shape = (_rows(piece), *spec.shape[1:]) if self.signature.batches else spec.shape
                 if output.dtype != DTYPES[spec.datatype] or (output.shape != shape and not fits(output.shape, shape)):
                     raise BadOutput(f"output {spec.name!r} is {output.dtype} {list(output.shape)}, the signature says {spec.datatype} {list(shape)}")
                 size += output.nbytes
@@ -74,51 +70,23 @@ class ModelSession:
     def _pieces(self, feed: Feed) -> list[Feed]:
         """The memory of a run grows with its rows, so a long request is cut."""
         most = self._max_batch
-        if not self.batches or _rows(feed) <= most:
+        if not self.signature.batches or _rows(feed) <= most:
             return [feed]
         return [{name: array[first : first + most] for name, array in feed.items()} for first in range(0, _rows(feed), most)]
 
-    def _self_test(self) -> int:
-        """Compute one made-up row; returns the length of free axes with which that works."""
-        errors = []
-        for length in FREE_LENGTHS if any(-1 in spec.shape[1:] for spec in self.signature.inputs) else FREE_LENGTHS[:1]:
-            try:
-                outputs = self.run(self._example(1, length))
-            except Exception as error:
-                errors.append(error)
-                continue
-            if any(np.isnan(output).any() for output in outputs):
-                raise OpError("its outputs hold NaN")
-            return length
-        raise errors[0]
-
-    def _rows_are_independent(self, length: int) -> bool:
-        """Whether two rows give together what they give alone; otherwise one request would change the answer to another."""
-        if any(spec.shape[:1] != (-1,) for spec in (*self.signature.inputs, *self.signature.outputs)):
-            return False
-        try:
-            both = self._example(2, length)
-            alone = [self.run({name: array[row : row + 1] for name, array in both.items()}) for row in range(2)]
-            return all(
-                len(joined) == 2 and np.allclose(joined, np.concatenate(rows), rtol=1e-3, atol=1e-4)
-                for joined, *rows in zip(self.run(both), *alone, strict=True)
-            )
-        except Exception:
-            return False
-
-    def _example(self, rows: int, length: int) -> Feed:
-        shapes = {spec: _shape(spec, rows, length) for spec in self.signature.inputs}
-        if sum(prod(shape) * ITEM_BYTES[spec.datatype] for spec, shape in shapes.items()) > MAX_TENSOR_BYTES:
-            raise OpError(f"its smallest request has more than {MAX_TENSOR_BYTES >> 20} MB")
-        # Values fall from 1 towards 0: valid as indices, and as floats also for a logarithm or a division.
-        return {
-            spec.name: np.linspace(1.0, 0.1, prod(shape), dtype=np.float32).astype(DTYPES[spec.datatype]).reshape(shape)
-            for spec, shape in shapes.items()
-        }
-
-
-def _shape(spec: TensorSpec, rows: int, length: int) -> tuple[int, ...]:
-    return tuple(size if size >= 0 else length if axis else rows for axis, size in enumerate(spec.shape))
+    def _self_test(self) -> None:
+        """Compute made-up inputs: two rows if requests may be joined. Other axes of any length have length 1."""
+        feed, size = {}, 0
+        for spec in self.signature.inputs:
+            shape = [abs(length) for length in spec.shape]
+            if (size := size + prod(shape) * ITEM_BYTES[spec.datatype]) > MAX_TENSOR_BYTES:
+                raise OpError(f"its smallest request has more than {MAX_TENSOR_BYTES >> 20} MB")
+            if self.signature.batches:
+                shape[:1] = [2]
+            # From 1 towards 0: valid as indices, and as floats also for a logarithm or a division.
+            feed[spec.name] = np.linspace(1.0, 0.1, prod(shape), dtype=np.float32).astype(DTYPES[spec.datatype]).reshape(shape)
+        if any(np.isnan(output).any() for output in self.run(feed)):
+            raise OpError("its outputs hold NaN")
 
 
 def _rows(feed: Feed) -> int:

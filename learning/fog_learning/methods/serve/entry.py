@@ -13,7 +13,7 @@ from fog_common.telemetry.requests import count_request, observe
 from fog_common.wire.serving import ServingState
 from fog_learning.inference.checks import request_problem
 from fog_learning.inference.messages import InferAnswer, InferRefusal, InferReply, InferRequest, InferTensors, RefusalReason, tensor_bytes
-from fog_learning.inference.ops import LoadReport, ShadowResult
+from fog_learning.inference.ops import ShadowResult
 from fog_learning.methods.serve.backlog import Admitted, Caller, RequestQueue
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.remembered import Remembered
@@ -97,7 +97,7 @@ class EntryTask(Machine, kw_only=True):
             case Ran(("load",), refs):
                 self.versions.end_load(event.result, refs.get("session"))
             case Failed(("load",), why):
-                self.versions.end_load(LoadReport(why), None)
+                self.versions.end_load(why, None)
             case _:
                 result, seconds = (event.result, event.seconds) if isinstance(event, Ran) else (ShadowResult(0.0, 0.0, None), 1.0)
                 self.shadow_at = now + seconds * (1 / self.plan.shadow_budget - 1)

@@ -6,7 +6,6 @@ from msgspec import Struct
 
 from fog_common.runtime.machine import Ref
 from fog_common.wire.serving import Deployment, Release
-from fog_learning.inference.ops import LoadReport
 
 
 class RunningVersion(Struct, frozen=True, gc=False):
@@ -64,15 +63,16 @@ class NodeVersions(Struct):
             self.loading = release, self.attempt
         return release
 
-    def end_load(self, report: LoadReport, session: Ref | None) -> None:
+    def end_load(self, why: str, session: Ref | None) -> None:
+        """why: there is no session."""
         assert self.loading is not None
         (release, attempt), self.loading = self.loading, None
         if not self._is_wanted(release):
             return
         if session is not None:
-            self.loaded[release.version] = release, RunningVersion(release.version, session, report.batches, release.export.flops)
+            self.loaded[release.version] = release, RunningVersion(release.version, session, release.export.signature.batches, release.export.flops)
         elif attempt == self.attempt:
-            self.failed[release.version] = release, report.why
+            self.failed[release.version] = release, why
         self._choose()
 
     def _is_wanted(self, release: Release) -> bool:

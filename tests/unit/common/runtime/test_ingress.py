@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fog_common.runtime.machine import Save, Send
+from fog_common.runtime.sessions import UNACKNOWLEDGED
 from fog_common.wire import topics
 from support.puppets import Asker, Puppets, Word, gone, peer
 
@@ -87,6 +88,15 @@ def test_after_a_table_without_it_it_is_refused_and_its_answers_are_forgotten():
     puppets.place(ingress=MAY, places=PLACES)
     ask(puppets, gateway, text="ask")
     assert gateway.heard == ["server: 42"]
+
+
+def test_answers_that_a_peer_never_acknowledges_do_not_pile_up():
+    gateway = Asker("gateway")
+    puppets = job(gateway, orders={**ORDERS, "server": {"word ask": [ANSWER] * 100}}, ingress=MAY, places=PLACES)
+    gateway.ask(puppets.now, "server", "ask", "n")
+    for topic, payload in gateway.take(puppets.now):
+        puppets.hosts["n"].on_frame(puppets.now, topics.parse(topic), payload)
+    assert 0 < len(puppets.hosts["n"].mail.sends()) <= UNACKNOWLEDGED
 
 
 def test_a_question_waits_for_a_task_that_is_not_open_and_for_a_table_that_names_the_asker():

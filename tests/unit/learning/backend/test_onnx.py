@@ -18,8 +18,10 @@ from fog_common.wire.serving import ShadowCounts, Signature, TensorSpec
 from fog_learning.export.trial import TrialSession
 from fog_learning.inference.messages import InferRequest, InferTensor
 from fog_learning.inference.session import feed_of
+from fog_sim.costs import torch_backend
 from support.entry import SIGNATURE, HandWorker, request
 from support.exported import small_export
+from support.serving import REQUEST, ServingWorld
 
 
 def model(body: str, ends: str = "(float[N,3] x) => (float[N,3] y)") -> bytes:
@@ -61,7 +63,7 @@ def test_an_export_answers_with_the_nodes_own_scale_and_not_without():
         (model("y = Neg(z)", "(float[N,3] z) => (float[N,3] y)"), "no input 'x'"),
         (model("y = Neg(x)", "(float[1,3] x) => (float[1,3] y)"), "has shape [1, 3], the signature says [-1, 3]"),
         (model("y = Cast<to = 11>(x)", "(float[N,3] x) => (double[N,3] y)"), "output 'y' is float64"),
-        (model("y = Concat<axis = 1>(x, x)", "(float[N,3] x) => (float[N,6] y)"), "output 'y' is float32 [1, 6]"),
+        (model("y = Concat<axis = 1>(x, x)", "(float[N,3] x) => (float[N,6] y)"), "output 'y' is float32 [2, 6]"),
         (model("n = Neg(x) y = Sqrt(n)"), "the self-test failed: its outputs hold NaN"),
     ],
     ids=["truncated", "custom op", "input", "fixed batch", "datatype", "shape", "nan"],
@@ -83,7 +85,7 @@ def test_a_graph_cannot_read_files_of_the_node(tmp_path: Path, monkeypatch: pyte
 
 
 def test_requests_are_not_joined_if_the_graph_mixes_rows():
-    worker = serving(model("y = Softmax<axis = 0>(x)"))
+    worker = serving(model("y = Softmax<axis = 0>(x)"), replace(SIGNATURE, batches=False))
     assert [values(reply) for reply in worker.all([request()] * 3)] == [[[1, 1, 1]]] * 3
 
 
@@ -122,6 +124,12 @@ def test_an_equal_model_of_microseconds_is_timed_as_equal_and_a_slower_one_is_no
     assert 1 / 1.2 <= same.standby_p95_s / same.active_p95_s <= 1.2
     slow = shadowed(model("h0 = Sin(x) " + " ".join(f"h{n + 1} = Sin(h{n})" for n in range(100)) + " y = Sin(h100)"), count=20)
     assert slow.standby_p95_s > 1.2 * slow.active_p95_s
+
+
+def test_the_simulator_serves_with_the_real_runtime():
+    files, world = small_export(), ServingWorld(1, torch_backend)
+    world.serve(world.add_model(files.whole, signature=files.export.signature))
+    assert world.infer("node-1").outputs[0].data == TrialSession(files.whole).run(feed_of(REQUEST.inputs))[0].tobytes()
 
 
 def test_the_worker_needs_neither_torch_nor_onnx_and_turns_the_runtimes_telemetry_off():

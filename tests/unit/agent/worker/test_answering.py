@@ -1,0 +1,61 @@
+"""The threads of a live worker that serves, without a broker."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from concurrent.futures import Future
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from fog_agent.worker import pipe, threads
+from fog_agent.worker.frames import Assign, Stop, WorkerSetup
+from fog_common.bus.base import BrokerConfig
+from fog_common.files.folder import FileFolder
+from fog_common.wire.serving import Deployment, Export, Release
+from fog_learning.backend.standin_sessions import StandinSessions
+from fog_learning.inference.session import ModelSession
+from support.entry import SIGNATURE, desired, request
+
+LIMIT_S = 60.0
+
+
+def test_a_load_that_hangs_stalls_no_answer_and_a_run_that_hangs_loses_no_request(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    daemon, own = socket.socketpair()
+    daemon.settimeout(LIMIT_S)
+    worker = threads.Worker(own, WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), str(tmp_path), "digits", 1))
+    over, trimmed, thread = threading.Event(), threading.Event(), threading.Thread(target=worker.run, daemon=True)
+    monkeypatch.setattr(worker, "_connect", lambda filters: None)
+    monkeypatch.setattr(worker, "_read_pipe", lambda: None)  # it would end this process
+    monkeypatch.setattr(threads, "first_backend", lambda setup, job, wanted: StandinSessions(job, {}, 1))
+    monkeypatch.setattr(threads, "return_freed_memory", trimmed.set)
+
+    def deploy(version: int, until: str) -> None:
+        export = Export("float32", FileFolder.under(tmp_path).put(b"v%d" % version), SIGNATURE)
+        worker.handle(Assign(desired(Deployment("digits", Release(version, export, present=True)), deadline_s=LIMIT_S)))
+        while not any(getattr(task.serving, until) == version for task in pipe.receive(daemon).state.tasks):
+            pass
+
+    def ask(**fields: Any) -> Future[Any]:
+        reply: Future[Any] = Future()
+        worker.ask(request(**fields), reply.set_result)
+        return reply
+
+    with daemon, own:
+        thread.start()
+        pipe.receive(daemon)
+        assert ask().result(0).reason == "not_ready"
+        deploy(1, "answering")
+        assert trimmed.wait(LIMIT_S)
+        monkeypatch.setattr(StandinSessions, "open", lambda *arguments: over.wait())
+        deploy(2, "loading")
+        assert ask().result(LIMIT_S).version == 1
+        monkeypatch.setattr(ModelSession, "run", lambda *arguments: over.wait())
+        waiting = ask()
+        assert ask(deadline_s=0.01).result(LIMIT_S).reason == "deadline"
+        worker._inbox.put(Stop())
+        thread.join()
+        over.set()
+        assert waiting.result(0).reason == ask().result(0).reason == "not_ready"
