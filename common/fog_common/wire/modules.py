@@ -45,6 +45,11 @@ class ShippedModule(Struct, frozen=True, kw_only=True):
         return f"foglearn module v1\n{self.file.digest}\n{self.name}\n{self.factory}\n".encode()
 
     @property
+    def code(self) -> tuple[str, str]:
+        """(digest, factory): equal for modules that make the same model."""
+        return self.file.digest, self.factory
+
+    @property
     def reference(self) -> str:
         return f"{self.name}:{self.version}"
 

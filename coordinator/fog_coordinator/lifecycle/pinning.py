@@ -4,17 +4,46 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
+from fog_common.errors import ConfigError
+from fog_common.wire.modules import ShippedModule, pinned_module
 from fog_common.wire.serving import StoredFile
-from fog_coordinator.models.registry import ModelRegistry
+from fog_coordinator.models.modules import check_model_name, held_module, named_module
+from fog_coordinator.models.registry import ModelRegistry, only_code
 from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import Method
+from fog_learning.models import model_name
 
 
 def pin(file: JobFile, method: Method, models: ModelRegistry) -> tuple[JobFile, tuple[StoredFile, ...]]:
     """(the job with the number of its model's version, the files that its workers need to start). ConfigError for an unknown model or version."""
+    module = _module(file, method, models)
+    file, files = _pin_version(file, method, models)
+    model = {key: value for key, value in file.model.items() if key != "module"}
+    if module is None:
+        return replace(file, model=model), files
+    return replace(file, model={**model, "module": msgspec.to_builtins(module)}), (*files, module.file)
+
+
+def _module(file: JobFile, method: Method, models: ModelRegistry) -> ShippedModule | None:
+    """The shipped code that the job runs. A job that serves runs none, since it has an export."""
+    if (wanted := registered_model(file)) is not None:
+        version = models.resolve(wanted.registry)
+        if version.module is not None:
+            raise ConfigError(only_code(version))
+        trained = None if method.serves else version.trained_module
+        return None if trained is None else held_module(models, trained)
+    if method.gives_model:
+        check_model_name(models, file.name)
+    if (copied := pinned_module(file.model)) is not None:  # from the spec of an earlier job
+        return held_module(models, copied)
+    return named_module(models, file.model["module"]) if "module" in file.model else None
+
+
+def _pin_version(file: JobFile, method: Method, models: ModelRegistry) -> tuple[JobFile, tuple[StoredFile, ...]]:
     if (wanted := registered_model(file)) is None:
         return file, ()
     version = models.resolve(wanted.registry)
@@ -23,5 +52,7 @@ def pin(file: JobFile, method: Method, models: ModelRegistry) -> tuple[JobFile, 
 
 def unpinned(spec: dict[str, Any]) -> dict[str, Any]:
     """What a job file and the same job after `pin` have in common."""
-    model = spec["model"]
+    model = {key: value for key, value in spec["model"].items() if key != "module"}
+    if "module" in spec["model"] and "registry" not in model:
+        return {**spec, "model": {**model, "module": model_name(spec["model"]).partition(":")[0]}}
     return {**spec, "model": {**model, "registry": model["registry"].partition(":")[0]}} if "registry" in model else spec

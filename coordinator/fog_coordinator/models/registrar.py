@@ -104,7 +104,7 @@ class Registrar:
 
     def _prune(self, now: float, newest: ModelVersion) -> None:
         """Each operator's versions count apart, or one could delete those of another by pushing."""
-        keep, used = self._docket.rules.keep, model_uses(self._docket.book, self._docket.registry)
+        keep, used = self._docket.rules.keep, model_uses(self._docket.book, self._docket.registry, self._models)
         own = [version for version in self._models.versions(newest.name) if version.user == newest.user]
         for version in own[:-keep]:
             if not (version.tags or version.ref in used or version.ref in self._spared):

@@ -29,6 +29,10 @@ class NoExport(Struct, frozen=True):
     """It is being written or checked; jobs are looked at again when that ends."""
 
 
+def only_code(version: ModelVersion) -> str:
+    return f"{version.ref} is a module without weights; train it first, by a job with `model: {{module: {version.ref}}}`"
+
+
 def needs_torch(version: ModelVersion) -> bool:
     """Whether only a node can export it."""
     return version.card is not None and is_own(version.card.model)
@@ -92,6 +96,8 @@ class ModelRegistry:
         pending = NoExport(f"the coordinator prepares the {precision} export of {version.ref}", pending=True)
         if precision in self.pending(version):
             return pending
+        if version.module is not None:
+            return NoExport(only_code(version))
         if version.format == "onnx":
             return NoExport(f"{version.ref} was pushed as ONNX and runs as it is; leave out the precision")
         if precision != "float32" or needs_torch(version):
@@ -116,6 +122,8 @@ class ModelRegistry:
     def add(self, version: ModelVersion, after: int = 0) -> ModelVersion:
         """The version with the next number of its name. after: a number that is known to be taken."""
         version = replace(version, number=max(self._last(version.name), after) + 1)
+        if version.module is not None:
+            version = replace(version, module=replace(version.module, version=version.number))
         self._put(version.name, version.number, version)
         return version
 

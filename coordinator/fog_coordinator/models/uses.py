@@ -1,22 +1,32 @@
-"""The jobs that need a version, which therefore stays. Pure."""
+"""The jobs and models that need a version, which therefore stays. Pure."""
 
 from __future__ import annotations
 
 from fog_common.wire.api.models import ModelUse, UsePurpose
+from fog_coordinator.models.registry import ModelRegistry
 from fog_coordinator.serving.reports import serving_state
 from fog_coordinator.state.book import Book
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Registry
 
 
-def model_uses(book: Book, nodes: Registry) -> dict[str, tuple[ModelUse, ...]]:
-    """`NAME:N` -> its uses by jobs that have not ended."""
+def model_uses(book: Book, nodes: Registry, models: ModelRegistry) -> dict[str, tuple[ModelUse, ...]]:
+    """`NAME:N` -> its uses by jobs that have not ended and, of a module, by versions with its weights."""
     uses: dict[str, tuple[ModelUse, ...]] = {}
     for job in (entry.job for entry in book.live):
         for name, number in sorted(job.model_versions()):
             states = {seat.node: serving_state(job, nodes.get(seat.node)) for seat in job.seats}
             answering = tuple(sorted(node for node, state in states.items() if state is not None and state.answering == number))
             uses[f"{name}:{number}"] = (*uses.get(f"{name}:{number}", ()), ModelUse(job=job.id, purpose=_purpose(job, number), nodes=answering))
+        if (module := job.module) is not None:
+            uses[module.reference] = (*uses.get(module.reference, ()), ModelUse(job=job.id, purpose="code"))
+    trained: dict[tuple[str, ...], list[ModelUse]] = {}
+    for version in models:
+        if (module := version.trained_module) is not None:
+            trained.setdefault((module.name, *module.code), []).append(ModelUse(model=version.ref, purpose="code"))
+    for version in models:
+        if version.module is not None and (users := trained.get((version.name, *version.module.code))):
+            uses[version.ref] = (*uses.get(version.ref, ()), *users)
     return uses
 
 

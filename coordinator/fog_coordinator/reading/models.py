@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from fog_common.errors import ConfigError, FogError, Refused
-from fog_common.wire.api.models import LATEST, ModelDetails, ModelList, ModelRemoved, ModelRow, ModelTagged, Pushed, split_reference
-from fog_common.wire.api.verbs import PushModel, ReadModel, ReadPush, TagModel
+from fog_common.wire.api.models import LATEST, ModelDetails, ModelList, ModelRemoved, ModelRow, ModelTagged, ModelVersion, Pushed, split_reference
+from fog_common.wire.api.verbs import PushModel, PushModule, ReadModel, ReadPush, TagModel
+from fog_common.wire.serving import StoredFile
 from fog_coordinator.core import Core
+from fog_coordinator.models.modules import check_model_name
 from fog_coordinator.models.registry import NoExport
 from fog_coordinator.models.uses import model_uses
 from fog_coordinator.state.effects import CheckModel
@@ -20,7 +24,7 @@ MOST_PUSHES: Final = 8
 
 def listed(core: Core, now: float, name: str) -> ModelList:
     versions = core.models.versions(core.models.resolve(name).name) if name else list(core.models)
-    uses = model_uses(core.book, core.registry)
+    uses = model_uses(core.book, core.registry, core.models)
     rows = (
         ModelRow(
             model=version.ref,
@@ -46,7 +50,7 @@ def details(core: Core, now: float, question: ReadModel) -> ModelDetails:
     return ModelDetails(
         now=now,
         version=version,
-        uses=model_uses(core.book, core.registry).get(version.ref, ()),
+        uses=model_uses(core.book, core.registry, core.models).get(version.ref, ()),
         pending=core.models.pending(version),
         missing=tuple(sorted({file.digest for file in version.files if not core.files.has(file)})),
     )
@@ -58,8 +62,8 @@ def _pushed_as(core: Core, check: CheckModel) -> str:
 
 def push(core: Core, user: str, question: PushModel) -> Pushed:
     checks, check = core.models.checks, CheckModel(question.model, 0, question.file, user=user)
-    if not core.files.has(check.source):
-        raise ConfigError(f"file {check.source.digest[:12]} has not been uploaded; push it again")
+    _check_uploaded(core, check.source)
+    check_model_name(core.models, check.name)
     if ref := _pushed_as(core, check):
         return Pushed(model=ref, repeated=True)
     if not checks.has(check) and sum(other.user == check.user for other in checks) >= MOST_PUSHES:
@@ -101,12 +105,31 @@ def remove(core: Core, user: str, ref: str) -> ModelRemoved:
         return ModelRemoved(model=ref)
     version = None if (name, number) in core.models.unreadable else core.models.resolve(ref)
     _check_owner(core, user, ref, version.user if version is not None else "")
-    if uses := model_uses(core.book, core.registry).get(ref):
-        raise Refused(f"{ref} is {' and '.join(use.text for use in uses)}; remove it when no job needs it")
+    if uses := model_uses(core.book, core.registry, core.models).get(ref):
+        raise Refused(f"{ref} is {' and '.join(use.text for use in uses)}; remove it when nothing needs it")
     if version is not None and version.tags:
         raise Refused(f"{ref} is tagged {', '.join(version.tags)}; first `fogctl model tag {ref} {version.tags[0]} --remove`")
     core.models.remove(name, number)
     return ModelRemoved(model=ref)
+
+
+def push_module(core: Core, now: float, user: str, question: PushModule) -> Pushed:
+    module, name = question.module, question.model
+    if module.name != name:
+        raise ConfigError(f"module: it is signed as {module.name!r}, not as {name!r}")
+    _check_uploaded(core, module.file)
+    versions = core.models.versions(name)
+    coming = [*(entry.job.name for entry in core.book.live if entry.method.gives_model), *(check.name for check in core.models.checks)]
+    if name in coming or any(version.module is None for version in versions):
+        raise ConfigError(f"{name!r} is the name of a trained model, and a module needs a name of its own; choose another (--name)")
+    if versions and versions[-1].module == replace(module, version=versions[-1].number):
+        return Pushed(model=versions[-1].ref, repeated=True)
+    return Pushed(model=core.registrar.add(now, ModelVersion(name=name, source=module.file, format="py", user=user, module=module)).ref)
+
+
+def _check_uploaded(core: Core, file: StoredFile) -> None:
+    if not core.files.has(file):
+        raise ConfigError(f"file {file.digest[:12]} has not been uploaded; push it again")
 
 
 def _check_owner(core: Core, user: str, ref: str, owner: str) -> None:

@@ -28,6 +28,7 @@ from fog_common.wire.api.verbs import (
     Ping,
     PlanJob,
     PushModel,
+    PushModule,
     PutFile,
     Question,
     ReadAudit,
@@ -121,6 +122,8 @@ def _admit(core: Core, user: str, request: Request) -> None:
 def _subject(request: Request) -> str:
     """What a request is about, for the audit log: 'digits', 'pi-1 tier=fog'."""
     said = {name: value for name, value in request.arguments.items() if value and name not in ("spec", "token", "session")}
+    if isinstance(module := said.pop("module", None), dict):
+        said |= {name: module.get(name) for name in ("file", "factory")}
     if isinstance(file := said.get("file"), dict):
         said["file"] = str(file.get("digest"))[:12]
     if "discard" in said:
@@ -179,6 +182,8 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
             body = models.details(core, now, question)
         case PushModel():
             body = models.push(core, user, question)
+        case PushModule():
+            body = models.push_module(core, now, user, question)
         case ReadPush():
             body = models.push_state(core, question)
         case TagModel():

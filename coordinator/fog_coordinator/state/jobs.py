@@ -16,6 +16,7 @@ from fog_common.wire.consent import RowTerms
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import Inputs, Moments
 from fog_common.wire.messages import Placement
+from fog_common.wire.modules import ShippedModule, pinned_module
 from fog_common.wire.planes import Planes
 from fog_common.wire.serving import StoredFile
 from fog_common.wire.types import (
@@ -247,6 +248,11 @@ class Job(Struct, dict=True):
         """Bytes that the job's worker on a node is expected to need; 0: unknown, or the node has no task."""
         seats = self.seating.on(node)
         return min(LARGEST, self.serving_bytes() if self.serves and seats else worker_bytes(self.needs.get(seat.role, 0) for seat in seats))
+
+    @property
+    def module(self) -> ShippedModule | None:
+        """The shipped code that it runs."""
+        return pinned_module(self.spec.get("model", {}))
 
     def model_versions(self) -> set[tuple[str, int]]:
         """(name, version) of the models of the registry that it needs until it ends."""

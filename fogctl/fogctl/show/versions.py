@@ -19,11 +19,11 @@ def version_cells(row: ModelRow) -> tuple[str, ...]:
     return (
         row.model,
         ",".join(row.tags) or "-",
-        f"job {row.job}" if row.job else "push",
+        f"job {row.job}" if row.job else "module" if row.format == "py" else "push",
         next((f"{name} {number(value)}" for name, value in row.metrics.items()), "-"),
         size(row.source.size_bytes),
         ",".join(row.exports) or "-",
-        ", ".join(use.job for use in row.uses) or "-",
+        ", ".join(use.job or use.model for use in row.uses) or "-",
         moment(row.created_at)[:-3],
         row.source.digest[:12],
     )
@@ -48,6 +48,10 @@ def _facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
     yield "from", f"job {version.job}: {version.method}, after round {version.rounds}" if version.job else "a push"
     yield "file", f"{version.format}, {size(version.source.size_bytes)}"
     yield "digest", version.source.digest
+    if version.module is not None:
+        yield "factory", version.module.factory
+        yield "key", version.module.key or "none: it is unsigned"
+    yield "module", module.title if (module := version.trained_module) is not None else ""
     yield "data", version.data
     yield "metrics", ", ".join(f"{name} {number(value)}" for name, value in version.metrics.items())
     if version.card is not None:
@@ -63,7 +67,7 @@ def _facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
 def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
     from fog_learning.models import model_name
 
-    yield "model", model_name(card.model)
+    yield "model", "" if "module" in card.model else model_name(card.model)
     named = card.inputs.classes if card.inputs is not None else ()
     yield "classes", _some(named) or (f"0 to {card.outputs - 1}" if card.outputs and card.loss == "cross_entropy" else "")
     yield "scaling", card.scale + (f", known of {_some(list(card.scales))}" if card.scales else "")

@@ -157,6 +157,7 @@ def summary(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
     else:
         rows.append(("rounds", f"{status.round} of {status.rounds}"))
     rows += [("nodes", str(status.nodes)), ("wall time", duration(status.wall_s))]
+    rows += [("module", status.module.title)] if status.module else []
     rows += [("model in the registry", status.version)] if status.version else []
     rows += [("note", status.heads_with_data)] if status.heads_with_data else []
     rows += participation_rows(status)

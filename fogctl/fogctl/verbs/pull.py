@@ -34,7 +34,7 @@ def pull(
         str, typer.Option("--node", metavar="NODE", help="Whose scale goes into the file (data.scale: per_node).", autocompletion=node_names)
     ] = "",
 ) -> None:
-    """Fetch a version: the .safetensors that `fogctl predict` reads, or ONNX."""
+    """Fetch a version: the .safetensors that `fogctl predict` reads, ONNX, or a module's source."""
     from fog_common import config
     from fogctl.following import poll
     from fogctl.result import check_folder

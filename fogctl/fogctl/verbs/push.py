@@ -9,21 +9,33 @@ import typer
 
 from fog_common.errors import ConfigError
 from fog_common.ids import checked_id, is_id
-from fog_common.wire.api.verbs import PushModel, ReadPush
+from fog_common.signing import signed
+from fog_common.wire.api.verbs import PushModel, PushModule, ReadPush
+from fog_common.wire.modules import ShippedModule
 from fogctl.completion import model_names
 from fogctl.session import Session
+from fogctl.verbs.key import KeyOption, read_key
 
 
 def push(
     session: Session,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="A .onnx file, or a .safetensors file of `fogctl job result` or `model pull`.")],
     name: Annotated[str, typer.Option("--name", metavar="NAME", help="Of the model (default: that of the file).", autocompletion=model_names)] = "",
+    module: Annotated[bool, typer.Option("--module", help="FILE is Python code for jobs (model.module). It is signed, and not run here.")] = False,
+    factory: Annotated[str, typer.Option(metavar="NAME", help="The module's class or function that makes the model.")] = "",
+    key: KeyOption = None,
+    unsigned: Annotated[bool, typer.Option("--unsigned", help="Do not sign the module: it runs only where its digest is trusted.")] = False,
 ) -> None:
-    """Add a file as the next version of a model, if it passes the coordinator's check."""
+    """Add a file as the next version of a model, if it passes the coordinator's check, or of a module."""
     from fogctl.files import upload
     from fogctl.following import poll
 
     file = file.expanduser()
+    if module:
+        _push_module(session, file, _name(file, name), factory, key, unsigned)
+        return
+    if factory or key or unsigned or file.suffix == ".py":
+        raise ConfigError("code is pushed as `fogctl model push --module FILE.py --factory NAME`; other files take no --factory, --key or --unsigned")
     if file.suffix not in (".onnx", ".safetensors"):
         raise ConfigError(f"{file}: expected a .onnx or .safetensors file")
     if not file.is_file():
@@ -38,8 +50,30 @@ def push(
     session.out.result(body, [f"{file.name} is {body.model}{' already' if body.repeated else ''}"])
 
 
+def _push_module(session: Session, file: Path, name: str, factory: str, key: Path | None, unsigned: bool) -> None:
+    from fog_common.files.store import stored_file
+    from fogctl.files import upload
+    from fogctl.module_source import read_source
+
+    if key and unsigned:
+        raise ConfigError("--unsigned and --key exclude each other")
+    source = read_source(file, factory)
+    module = ShippedModule(name=name, factory=factory, file=stored_file(source))
+    if not unsigned:
+        module = signed(module, read_key(key))
+    with session.client() as client:
+        upload(client, source)
+        body = client.ask(PushModule(name, module))
+    lines = [
+        f"{file.name} is {body.model}{' already' if body.repeated else ''}; a job says `model: {{module: {body.model}}}`",
+        f"it runs on the nodes whose policy.modules.{'digests' if unsigned else 'keys'} has",
+        module.key or module.file.digest,
+    ]
+    session.out.result(body, lines)
+
+
 def _name(file: Path, given: str) -> str:
-    stem = file.name.partition(".")[0]
+    stem = file.name.partition(".")[0].replace("_", "-")
     if not given and not is_id(stem):
         raise ConfigError(f"{stem!r} cannot be the name of a model; say --name, with 1 to 32 of a-z, 0-9 and '-'")
     return checked_id(given or stem, "--name")

@@ -11,6 +11,7 @@ from fog_common.wire.api.verbs import ListModels, ReadModel, RemoveModel, TagMod
 from fogctl.completion import model_names
 from fogctl.session import Session, command
 from fogctl.show.versions import COLUMNS, version_cells, version_lines
+from fogctl.verbs.key import key_
 from fogctl.verbs.pull import ModelArgument, pull
 from fogctl.verbs.push import push
 
@@ -36,6 +37,7 @@ def show(session: Session, model: ModelArgument) -> None:
 
 command(app, "pull")(pull)
 command(app, "push")(push)
+command(app, "key", connects=False)(key_)
 
 
 @command(app, "tag")
@@ -58,7 +60,7 @@ def remove_(
     model: Annotated[str, typer.Argument(metavar="NAME:N", help="One version, by its number.", autocompletion=model_names)],
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
 ) -> None:
-    """Delete a version with its exports, unless it is tagged or a job needs it."""
+    """Delete a version with its exports, unless it is tagged or still needed."""
     if not yes and not session.out.json and sys.stdin.isatty():
         typer.confirm(f"Delete {model} from the registry?", abort=True, err=True)
     with session.client() as client:

@@ -12,8 +12,10 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from fog_common import config
 from fog_common.errors import ConfigError, Refused
 from fog_common.ids import is_id
+from fog_common.wire.api.models import Reference
 from fog_common.wire.modules import pinned_module
 from fog_learning.models.layers import Shape
 from fog_learning.models.spec import Block, BlockFacts, ModelSpec
@@ -42,7 +44,6 @@ MODELS: dict[str, ModelEntry] = {
 }
 
 _FACTORY = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
-_REFERENCE = re.compile(r"[a-z0-9][a-z0-9-]{0,31}(:[a-z0-9][a-z0-9-]{0,31})?")
 
 
 def is_own(model: Mapping[str, Any]) -> bool:
@@ -129,8 +130,8 @@ def _parse(model: dict[str, Any]) -> tuple[ModelEntry | None, Any, Shape | None,
     if is_own(rest):
         kind = "import" if "import" in rest else "module"
         factory, arguments = rest.pop(kind), rest.pop("arguments", {})
-        if kind == "module" and pinned_module(model) is None and not _REFERENCE.fullmatch(factory):
-            raise ConfigError(f"model.module must be NAME, NAME:N or NAME:TAG, got {factory!r}; `fogctl model push --module` gives a file a name")
+        if kind == "module" and pinned_module(model) is None:
+            config.convert(factory, Reference, key="model.module")
         if kind == "import" and not (isinstance(factory, str) and _FACTORY.fullmatch(factory)):
             raise ConfigError(f'model.import must look like "package.module:Factory", got {factory!r}')
         if not isinstance(arguments, dict) or any(not isinstance(key, str) for key in arguments):

@@ -19,7 +19,8 @@ from fog_common.wire.modules import MAX_MODULE_BYTES, ShippedModule
 
 NOT_SUBMITTED: Final = 'model.module: only a job that is submitted gets a module of the registry; here say `import: "FILE:Factory"` instead'
 
-_admitted: dict[ShippedModule, bytes] = {}
+_admitted: dict[tuple[str, str], bytes] = {}
+"""ShippedModule.code -> source."""
 
 
 def admit_module(module: ShippedModule, path: Path) -> None:
@@ -31,11 +32,11 @@ def admit_module(module: ShippedModule, path: Path) -> None:
         raise Refused(f"module {module.title} does not run: {path} cannot be read: {error.strerror}") from None
     if (digest := blake3(source).hexdigest()) != module.file.digest:
         raise Refused(f"module {module.title} does not run: {path} is altered or another file, its digest is {digest[:12]}")
-    _admitted[module] = source
+    _admitted[module.code] = source
 
 
 def is_admitted(module: ShippedModule) -> bool:
-    return module in _admitted
+    return module.code in _admitted
 
 
 def run_module(module: ShippedModule) -> ModuleType:
@@ -43,11 +44,11 @@ def run_module(module: ShippedModule) -> ModuleType:
 
     Its name is made of its digest, and `sys.path` stays as it is, so that it takes the place of no installed module.
     """
-    if module not in _admitted:
+    if not is_admitted(module):
         raise Refused(f"module {module.title} is not trusted here")
     name = f"_foglearn_module_{module.file.digest}"
     if name not in sys.modules:
-        source, filename = _admitted[module], f"<module {module.title}>"
+        source, filename = _admitted[module.code], f"<module {module.title}>"
         namespace = sys.modules[name] = ModuleType(name)  # dataclasses and torch's tracers look a class's module up
         namespace.__file__ = filename
         try:

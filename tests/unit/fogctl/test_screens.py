@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import typer
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from msgspec.structs import replace
 
 from fog_common.wire.api.logs import WorkerLog
@@ -142,6 +143,16 @@ def rollouts(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.type("rollout m --promote", pace_s=1.0)
 
 
+def modules(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A module is signed and pushed; no node trusts its key."""
+    monkeypatch.setattr(Ed25519PrivateKey, "generate", lambda: Ed25519PrivateKey.from_private_bytes(bytes(32)))
+    Path("gait.py").write_text("class Net: ...\n")
+    Path("walk.yaml").write_text("name: walk\nmethod: {name: fedavg}\nmodel: {module: gait}\n")
+    terminal.type("model key --new --key ada.pem", "model push --module gait.py --factory Net --key ada.pem", "submit walk.yaml")
+    terminal.type("model list", "model show gait")
+    terminal.type("job status walk", pace_s=30.0)
+
+
 def catalogue(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Commands that describe the program."""
     terminal.type("--help", "job --help", "methods list", "methods show fedavg", "models list", "models show lenet5", "paper list")
@@ -174,7 +185,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("width", [80, 120])
-@pytest.mark.parametrize("scene", [running, ended, serving, registry, asking, rollouts, catalogue, local])
+@pytest.mark.parametrize("scene", [running, ended, serving, registry, modules, asking, rollouts, catalogue, local])
 def test_screens(scene: Callable[[Terminal, pytest.MonkeyPatch], None], width: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))

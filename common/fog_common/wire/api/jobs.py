@@ -14,6 +14,7 @@ from fog_common.wire.api.rows import RowsMoved
 from fog_common.wire.api.serving import ServingShown
 from fog_common.wire.api.slots import SlotShown
 from fog_common.wire.inputs import Inputs, Scale
+from fog_common.wire.modules import ShippedModule
 from fog_common.wire.types import Whole
 
 
@@ -217,6 +218,8 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     """Of the weights; '' before the end."""
     version: str = ""
     """`NAME:N` of its model, as long as the registry has it."""
+    module: ShippedModule | None = None
+    """The shipped code that it runs."""
 
 
 class Submitted(Struct, frozen=True, kw_only=True):
@@ -281,7 +284,7 @@ class ModelCard(Struct, frozen=True, kw_only=True):
 
     job: str
     model: dict[str, Any]
-    """The job file's `model` section: a name with its parameters, or `import` and `arguments`."""
+    """The job file's `model` section: a name with its parameters, or `arguments` with `import` or `module` (a ShippedModule)."""
     outputs: int | None = None
     inputs: Inputs | None = None
     """Shape, scale and names of inputs and outputs; null: the job had no data."""

@@ -10,6 +10,7 @@ from msgspec import Meta, Struct
 from fog_common.errors import ConfigError
 from fog_common.ids import Id
 from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.modules import ShippedModule, pinned_module
 from fog_common.wire.serving import Export, Precision, StoredFile
 
 _TAG: Final = r"[a-z][a-z0-9-]{0,31}"
@@ -20,9 +21,15 @@ LATEST: Final = "latest"
 
 Reference = Annotated[str, Meta(pattern=rf"^{_REFERENCE.pattern}\Z", description=_FORMS)]
 VersionTag = Annotated[str, Meta(pattern=rf"^{_TAG}\Z", description="1 to 32 of a-z, 0-9 and '-', beginning with a letter")]
-ModelFormat = Literal["safetensors", "onnx"]
-UsePurpose = Literal["deployed", "candidate", "way_back", "input"]
-_PURPOSES: Final = {"deployed": "deployed by", "candidate": "in a rollout of", "way_back": "the way back of", "input": "read by"}
+ModelFormat = Literal["safetensors", "onnx", "py"]
+UsePurpose = Literal["deployed", "candidate", "way_back", "input", "code"]
+_PURPOSES: Final = {
+    "deployed": "deployed by",
+    "candidate": "in a rollout of",
+    "way_back": "the way back of",
+    "input": "read by",
+    "code": "the code of",
+}
 
 
 def split_reference(text: str) -> tuple[str, int | str]:
@@ -54,6 +61,8 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     """The method's headline numbers come first."""
     card: ModelCard | None = None
     """Architecture, classes and scaling; null for a pushed ONNX file."""
+    module: ShippedModule | None = None
+    """Not null: the version is the code of a model, without weights."""
     tags: tuple[str, ...] = ()
     exports: dict[Precision, Export] = {}
     failed: dict[Precision, str] = {}
@@ -62,6 +71,14 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     @property
     def ref(self) -> str:
         return f"{self.name}:{self.number}"
+
+    @property
+    def trained_module(self) -> ShippedModule | None:
+        """The shipped module whose weights it has."""
+        try:
+            return None if self.card is None else pinned_module(self.card.model)
+        except ConfigError:  # the card of a pushed file may hold anything
+            return None
 
     @property
     def files(self) -> list[StoredFile]:
@@ -73,16 +90,18 @@ def files_of(export: Export) -> list[StoredFile]:
 
 
 class ModelUse(Struct, frozen=True, kw_only=True):
-    """A job that has not ended needs a version."""
+    """A job that has not ended needs a version, or a trained model needs its module."""
 
-    job: str
+    job: str = ""
+    model: str = ""
+    """`NAME:N` of that model."""
     purpose: UsePurpose
     nodes: tuple[str, ...] = ()
     """Nodes on which it answers now."""
 
     @property
     def text(self) -> str:
-        return f"{_PURPOSES[self.purpose]} job {self.job}"
+        return f"{_PURPOSES[self.purpose]} {self.model or 'job ' + self.job}"
 
 
 class ModelDetails(Struct, frozen=True, kw_only=True):

@@ -22,6 +22,7 @@ from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.rollouts import RolloutStatus
 from fog_common.wire.api.trust import AuditLog, NodeSet, OperatorRole, Right
 from fog_common.wire.logs import LineCount, LogCursor
+from fog_common.wire.modules import ShippedModule
 from fog_common.wire.serving import Precision, StoredFile
 from fog_common.wire.types import Hash, Whole
 
@@ -189,6 +190,14 @@ class PushModel(Question[Pushed], frozen=True):
     file: StoredFile
 
 
+class PushModule(Question[Pushed], frozen=True):
+    """An uploaded Python file becomes a version."""
+
+    verb, body, needs = "module.push", Pushed, "submit"
+    model: Id
+    module: ShippedModule
+
+
 class ReadPush(Question[Pushed], frozen=True):
     """An error with the reason if the file has failed its check."""
 
@@ -318,6 +327,7 @@ QUESTIONS: Final[dict[str, type[Question[Any]]]] = {
         ListModels,
         ReadModel,
         PushModel,
+        PushModule,
         ReadPush,
         TagModel,
         RemoveModel,

@@ -25,6 +25,7 @@ from fog_common.wire.api.verbs import (
     Ping,
     PlanJob,
     PushModel,
+    PushModule,
     PutFile,
     Question,
     ReadAudit,
@@ -50,6 +51,7 @@ from fog_common.wire.api.verbs import (
     TagModel,
 )
 from fog_common.wire.messages import Reply
+from fog_common.wire.modules import ShippedModule
 from fog_coordinator.reading import verbs
 from fog_coordinator.state.effects import Answer
 from support.reports import MeasuringNode
@@ -68,6 +70,7 @@ ASKED: list[Question[Any]] = [
     ReadUpload("d" * 64, "s"),
     PushModel("own", stored_file(b"stored")),
     ReadPush("own", stored_file(b"stored")),
+    PushModule("net", ShippedModule(name="net", factory="Net", file=stored_file(b"stored"))),
     TagModel("own:1", "stable"),
     ListModels(),
     ReadModel("own:stable"),

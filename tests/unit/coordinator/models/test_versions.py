@@ -75,7 +75,7 @@ def test_the_newest_five_stay_and_whatever_is_tagged_or_deployed():
     assert world.do("audit")["entries"][-1]["what"] == "m:3 keep=5"
     assert "is tagged stable" in world.refused("model.rm", model="m:1")
     assert "is deployed by job s" in world.refused("model.rm", model="m:2")
-    assert world.do("model.show", model="m:2")["uses"] == [{"job": "s", "purpose": "deployed", "nodes": ["node-1"]}]
+    assert world.do("model.show", model="m:2")["uses"] == [{"job": "s", "model": "", "purpose": "deployed", "nodes": ["node-1"]}]
     world.do("job.pause", job="s")
     world.refused("model.rm", model="m:2")
     world.do("job.cancel", job="s")

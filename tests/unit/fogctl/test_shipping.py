@@ -1,0 +1,118 @@
+"""Keys, pushed modules, and the jobs that name them, on a simulated fleet."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from cryptography.hazmat.primitives.asymmetric.ed448 import Ed448PrivateKey
+from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, NoEncryption, PrivateFormat
+
+from fog_common import signing
+from fog_common.files.store import stored_file
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.api.models import ModelVersion
+from fog_common.wire.api.verbs import ListModels, ReadJob, ReadModel, SubmitJob
+from fog_common.wire.modules import ShippedModule
+from support.operated import Operated
+from support.shipped import module_file, ran_in
+from support.terminal import Terminal
+
+PUSH = "model push --module gait.py --factory Net"
+WAITS: dict[str, Any] = {"name": "walk", "method": {"name": "fedavg"}, "model": {"module": "gait"}, "nodes": {"count": 99}}
+
+
+@pytest.fixture
+def terminal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Terminal:
+    """With the module gait:1, and the job `walk` that names it."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    module_file(tmp_path)
+    terminal = Terminal(monkeypatch, 200, Operated(1))
+    terminal.client.wait(3.0)
+    terminal.type("model key --new", PUSH)
+    terminal.client.ask(SubmitJob(WAITS, "once"))
+    return terminal
+
+
+def said(terminal: Terminal, command: str, code: int = 0) -> str:
+    terminal.type(command, code=code)
+    return terminal.screens[-1][1]
+
+
+def module_of(terminal: Terminal, job: str = "walk") -> ShippedModule:
+    module = terminal.client.ask(ReadJob(job)).module
+    assert module is not None
+    return module
+
+
+def listed(terminal: Terminal) -> list[str]:
+    return [row.model for row in terminal.client.ask(ListModels()).versions]
+
+
+def test_a_job_keeps_the_version_of_its_submit_and_nobody_runs_it_on_the_way(terminal: Terminal, tmp_path: Path):
+    first = Path("gait.py").read_bytes()
+    assert "gait:1 already" in said(terminal, PUSH)
+    module_file(tmp_path, "#")
+    assert "is gait:2" in said(terminal, PUSH) and terminal.client.ask(SubmitJob(WAITS, "once")).repeated
+    module = module_of(terminal)
+    assert (module.reference, module.file, module.key) == ("gait:1", stored_file(first), said(terminal, "model key")) and signing.is_signed(module)
+    assert Path(said(terminal, "model pull gait:1")).read_bytes() == first and not ran_in(tmp_path)
+    assert (tmp_path / "foglearn" / "signing.pem").stat().st_mode & 0o077 == 0
+
+
+def test_a_module_stays_for_a_job_and_for_a_version(terminal: Terminal, tmp_path: Path):
+    for number in range(2, 9):
+        module_file(tmp_path, f"#{number}")
+        terminal.type(PUSH)
+        if number == 2:
+            card = ModelCard(job="j", model={"module": msgspec.to_builtins(terminal.client.ask(ReadModel("gait")).version.module)})
+            core = terminal.client.world.coordinator.core
+            assert core is not None
+            core.models.add(ModelVersion(name="trained", source=stored_file(b"weights"), card=card))
+    assert listed(terminal) == [*(f"gait:{number}" for number in (8, 7, 6, 5, 4, 2, 1)), "trained:1"]
+    assert "the code of job walk" in said(terminal, "model rm gait:1 --yes", 4)
+    assert "the code of trained:1" in said(terminal, "model rm gait:2 --yes", 4)
+    terminal.type("job cancel walk --yes", "model rm trained:1 --yes", "model rm gait:1 --yes", "model rm gait:2 --yes")
+
+
+def test_bad_input_is_explained_and_changes_nothing(terminal: Terminal):
+    key = said(terminal, "model key")
+    files = {"bad.py": "class Net(:", "near.py": "from . import x\nclass Net: ...", "long.py": "#" * 1_000_001, "gait.onnx": "standin"}
+    for name, text in (files | {"job.yaml": "name: other\nmethod: {name: fedavg}\nmodel: {module: gait}\n"}).items():
+        Path(name).write_text(text)
+    for command, why in {
+        "model key --new": "File exists",
+        "model push gait.py": "--module FILE.py --factory NAME",
+        "model push --module gait.py": "--factory: say",
+        "model push --module gait.py --factory system": "does not define system",
+        "model push --module bad.py --factory Net": "line 1",
+        "model push --module near.py --factory Net": "only this file travels",
+        "model push --module long.py --factory Net": "at most 1000000 B",
+        f"{PUSH} --key absent": "fogctl model key --new",
+        f"{PUSH} --key gait.py": "not a private key",
+        f"{PUSH} --name ../x": "not allowed",
+        f"{PUSH} --name walk": "a module needs a name of its own",
+        "model push gait.onnx": "is a module in the registry",
+        "model pull gait --onnx": "train it first",
+        "serve gait": "train it first",
+        "submit job.yaml --name gait": "is a module in the registry",
+        "submit job.yaml --set model.module=gait:7": "no version 7",
+        "submit job.yaml --set model.module=gait.py": "NAME:TAG",
+        "sim job.yaml": "only a job that is submitted",
+    }.items():
+        assert why in said(terminal, command, 1 if "pull" in command else 2), command
+    assert listed(terminal) == ["gait:1"] and said(terminal, "model key") == key
+
+
+def test_keys_of_openssh_and_with_a_passphrase_are_read():
+    key = signing.private_key(signing.new_key())
+    locked = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"secret"))
+    for content in (locked, key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption())):
+        assert signing.public_line(signing.private_key(content, lambda: "secret")) == signing.public_line(key)
+    with pytest.raises(ValueError, match="passphrase"):
+        signing.private_key(locked)
+    with pytest.raises(ValueError, match="not an Ed25519 key"):
+        signing.private_key(Ed448PrivateKey.generate().private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
