@@ -78,6 +78,16 @@ def all_nodes(nodes: Iterable[NodeProto]) -> Iterator[NodeProto]:
             yield from all_nodes(graph.node)
 
 
+def protobuf_parts(message: Any) -> Iterator[Any]:
+    """A protobuf message and all messages in it, so that no place for a tensor or a node can be forgotten."""
+    yield message
+    if not isinstance(message, TensorProto):
+        for field, value in message.ListFields():
+            if field.message_type is not None:
+                for inner in [value] if hasattr(value, "ListFields") else value:
+                    yield from protobuf_parts(inner)
+
+
 def fed_inputs(graph: GraphProto) -> list[ValueInfoProto]:
     """Inputs that a caller has to give; old files list their weights as inputs, too."""
     weights = {tensor.name for tensor in graph.initializer}

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from math import prod
-from typing import Any, Final
+from typing import Final
 
 import onnx
 from onnx import FunctionProto, GraphProto, ModelProto, NodeProto, SparseTensorProto, TensorProto, helper, inliner, numpy_helper
 
 from fog_common.errors import ConfigError
-from fog_learning.export.graph import all_nodes, fed_inputs, subgraphs
+from fog_learning.export.graph import all_nodes, fed_inputs, protobuf_parts, subgraphs
 
 MOST_VALUES: Final = 1 << 28
 """Of one tensor: 1 GiB in float32."""
@@ -64,19 +64,9 @@ def screen(content: bytes) -> tuple[int, int]:
         raise ConfigError(f"the file is not valid ONNX: {error}") from None
 
 
-def _parts(message: Any) -> Iterator[Any]:
-    """A protobuf message and all messages in it, so that no place for a tensor or a node can be forgotten."""
-    yield message
-    if not isinstance(message, TensorProto):
-        for field, value in message.ListFields():
-            if field.message_type is not None:
-                for inner in [value] if hasattr(value, "ListFields") else value:
-                    yield from _parts(inner)
-
-
 def _check_parts(model: ModelProto) -> None:
     functions = {(function.domain, function.name, function.overload): function for function in model.functions}
-    for part in _parts(model):
+    for part in protobuf_parts(model):
         if isinstance(part, TensorProto):
             if part.external_data or part.data_location != TensorProto.DEFAULT:
                 raise ConfigError(

@@ -50,6 +50,8 @@ class TrialSession:
             raise ConfigError(f"onnxruntime cannot load the model: {error}") from None
         self.dtypes = {each.name: np.dtype(_TYPES[each.type][1]) for each in self._session.get_inputs()}
         self.own_scale = self.inputs[1:] == tuple(TensorSpec(name, "FP64", (-1,)) for name in SCALE_INPUTS)
+        if self.own_scale:
+            self.inputs = self.inputs[:1]
 
     def run(self, values: Mapping[str, Any]) -> list[Array]:
         """All outputs. values: at least the inputs, by name, of any type of numbers."""
@@ -61,17 +63,17 @@ class TrialSession:
 
 def tried_signature(session: TrialSession) -> Signature:
     """What a model takes and gives, as runs on random values show it. Axes of any length have length 1 in them, but for that of the batch."""
-    inputs = session.inputs[:1] if session.own_scale else session.inputs
+    inputs = session.inputs
     if not (inputs and session.outputs):
         raise ConfigError("the model needs at least one input and one output")
-    example = _drawn(session, inputs, 1, 0)
+    example = drawn_inputs(session, 1, 0)
     results = session.run(example)
     for spec, result, again in zip(session.outputs, results, session.run(example), strict=True):
         if result.size and not np.isfinite(result).any():
             raise ConfigError(f"output {spec.name!r} of the model is not finite on a trial input")
         if not np.array_equal(result, again, equal_nan=True):
             raise ConfigError(f"output {spec.name!r} of the model differs from run to run; export the model in evaluation mode")
-    batches = all(spec.shape[:1] == (-1,) and -1 not in spec.shape[1:] for spec in inputs) and _batches(session, inputs)
+    batches = all(spec.shape[:1] == (-1,) and -1 not in spec.shape[1:] for spec in inputs) and _batches(session)
     outputs = tuple(_observed(spec, result, batches) for spec, result in zip(session.outputs, results, strict=True))
     classes, features = _names(session, "classes", outputs[0].shape[-1:]), _names(session, "features", inputs[0].shape[1:2])
     return Signature(inputs, outputs, classes, features, batches=batches, own_scale=session.own_scale)
@@ -92,28 +94,28 @@ def _observed(spec: TensorSpec, result: Array, batches: bool) -> TensorSpec:
     return TensorSpec(spec.name, spec.datatype, (-1, *result.shape[1:]) if batches else shape)
 
 
-def _drawn(session: TrialSession, inputs: tuple[TensorSpec, ...], rows: int, seed: int) -> dict[str, Array]:
+def drawn_inputs(session: TrialSession, rows: int, seed: int) -> dict[str, Array]:
     """Positive numbers, which grow with the seed; whole ones are 0 or 1, as they may be indices."""
     random = np.random.default_rng(seed)
     values: dict[str, Array] = dict(zip(SCALE_INPUTS, (np.zeros(1), np.ones(1)), strict=True))
-    for spec in inputs:
+    for spec in session.inputs:
         drawn = random.random([rows if length < 0 else length for length in spec.shape], np.float32)
         values[spec.name] = drawn * 4**seed if session.dtypes[spec.name].kind == "f" else drawn > 0.5
     return values
 
 
-def _batches(session: TrialSession, inputs: tuple[TensorSpec, ...]) -> bool:
+def _batches(session: TrialSession) -> bool:
     """Whether each row gets its own answer: nearly the same as alone, and exactly the same among other rows."""
-    batch = _drawn(session, inputs, ROWS, 0)
+    batch = drawn_inputs(session, ROWS, 0)
     try:
         together = session.run(batch)
         if any(result.shape[:1] != (ROWS,) for result in together):
             return False
         for row in range(ROWS):
-            at, others = slice(row, row + 1), _drawn(session, inputs, ROWS, row + 1)
-            for spec in inputs:
+            at, others = slice(row, row + 1), drawn_inputs(session, ROWS, row + 1)
+            for spec in session.inputs:
                 others[spec.name][at] = batch[spec.name][at]
-            single = session.run(batch | {spec.name: batch[spec.name][at] for spec in inputs})
+            single = session.run(batch | {spec.name: batch[spec.name][at] for spec in session.inputs})
             for joined, alone, among in zip(together, single, session.run(others), strict=True):
                 if alone.shape != joined[at].shape or not np.array_equal(joined[at], among[at]):
                     return False

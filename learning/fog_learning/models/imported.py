@@ -48,7 +48,7 @@ def block_names(module: nn.Module, input_shape: Shape) -> tuple[str, ...]:
     hooks = [child.register_forward_pre_hook(_noting(used, prefix + name)) for name, child in children]
     try:
         with torch.no_grad(), torch.random.fork_rng(devices=[]):
-            module(_examples(module, input_shape, SIZES[0]))
+            module(trial_examples(module, input_shape, SIZES[0]))
     except Exception as error:  # a user's module may raise any exception
         raise ConfigError(f"the module does not take examples of shape {tuple(input_shape)}: {error}") from None
     finally:
@@ -82,8 +82,8 @@ def split(module: nn.Module, input_shape: Shape, before: list[str]) -> list[nn.M
     whole = copy.deepcopy(module).train()
     where = " and ".join(before)
     try:
-        with _quiet(), torch.random.fork_rng(devices=[]):
-            pipe = make(copy.deepcopy(whole), (_examples(module, input_shape, SIZES[0]),), split_spec=dict.fromkeys(before, point.BEGINNING))
+        with quiet_export(), torch.random.fork_rng(devices=[]):
+            pipe = make(copy.deepcopy(whole), (trial_examples(module, input_shape, SIZES[0]),), split_spec=dict.fromkeys(before, point.BEGINNING))
             stages = [pipe.get_stage_module(index) for index in range(len(before) + 1)]
     except Exception as error:  # the splitter may raise any exception, even RecursionError
         raise ConfigError(f"the module cannot be cut before {where}: {_reason(error)}") from None
@@ -109,12 +109,12 @@ def facts(module: nn.Module, input_shape: Shape) -> tuple[tuple[BlockFacts, ...]
         flops = done
         if index + 1 == len(names):
             with torch.no_grad(), torch.random.fork_rng(devices=[]):
-                shape, flops = tuple(module(_examples(module, input_shape, SIZES[0])).shape[1:]), total
+                shape, flops = tuple(module(trial_examples(module, input_shape, SIZES[0])).shape[1:]), total
         else:
             try:
                 front = split(module, input_shape, [names[index + 1]])[0]
                 with torch.no_grad(), torch.random.fork_rng(devices=[]):
-                    shape = tuple(front(_examples(module, input_shape, SIZES[0])).shape[1:])
+                    shape = tuple(front(trial_examples(module, input_shape, SIZES[0])).shape[1:])
                 flops = _flops(front, input_shape)
             except ConfigError as error:
                 impossible[name] = str(error)
@@ -127,7 +127,7 @@ def facts(module: nn.Module, input_shape: Shape) -> tuple[tuple[BlockFacts, ...]
 def whole(module: nn.Module, input_shape: Shape) -> BlockFacts:
     """The module as one block."""
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
-        shape = tuple(module(_examples(module, input_shape, SIZES[0])).shape[1:])
+        shape = tuple(module(trial_examples(module, input_shape, SIZES[0])).shape[1:])
     size, parameters = torch.empty(0, dtype=_dtype(module)).element_size(), sum(parameter.numel() for parameter in module.parameters())
     return BlockFacts("all", tuple(input_shape), shape, parameters, parameters * size, _flops(module, input_shape), prod(shape) * size)
 
@@ -148,7 +148,7 @@ def _splitter() -> tuple[Callable[..., Any], Any]:
 
 
 @contextlib.contextmanager
-def _quiet() -> Iterator[None]:
+def quiet_export() -> Iterator[None]:
     """Silence torch.export, which prints whole graphs when it fails; our error names the reason."""
     logger = logging.getLogger("torch")
     level = logger.level
@@ -215,7 +215,7 @@ def _check_weights(whole: nn.Module, stages: list[nn.Module], where: str) -> Non
 
 def _check_results(whole: nn.Module, stages: list[nn.Module], input_shape: Shape, where: str) -> None:
     for size in SIZES:
-        x = _examples(whole, input_shape, size)
+        x = trial_examples(whole, input_shape, size)
         outputs = []
         for parts in ([whole], stages):
             with torch.no_grad(), torch.random.fork_rng(devices=[]):
@@ -235,7 +235,7 @@ def _check_batches(module: nn.Module, input_shape: Shape) -> None:
     """ConfigError if outputs of an example depend on its batch, or a pass changes a buffer."""
     trial = copy.deepcopy(module)
     before = {name: buffer.clone() for name, buffer in trial.named_buffers()}
-    x = _examples(module, input_shape, max(SIZES))
+    x = trial_examples(module, input_shape, max(SIZES))
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
         trial.train()(x)
         changed = next((name for name, buffer in trial.named_buffers() if not torch.equal(buffer, before[name])), None)
@@ -263,7 +263,7 @@ def _dtype(module: nn.Module) -> torch.dtype:
     return next((parameter.dtype for parameter in module.parameters()), torch.float32)
 
 
-def _examples(module: nn.Module, input_shape: Shape, size: int) -> Tensor:
+def trial_examples(module: nn.Module, input_shape: Shape, size: int) -> Tensor:
     """Fixed random examples, (size, *input_shape); 0 and 1 for a module that takes whole numbers."""
     generator = torch.Generator().manual_seed(size)
     drawn = torch.randn(size, *input_shape, dtype=torch.float64, generator=generator)
@@ -275,5 +275,5 @@ def _flops(module: nn.Module, input_shape: Shape) -> int:
     from torch.utils.flop_counter import FlopCounterMode
 
     with torch.no_grad(), torch.random.fork_rng(devices=[]), FlopCounterMode(display=False) as counter:
-        module(_examples(module, input_shape, SIZES[0]))
+        module(trial_examples(module, input_shape, SIZES[0]))
     return int(counter.get_total_flops()) // SIZES[0]

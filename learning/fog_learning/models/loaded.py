@@ -18,6 +18,7 @@ from fog_learning.models.card import check_shapes, class_names, joint_spec, node
 from fog_learning.models.joint import network
 from fog_learning.models.layers import Shape
 from fog_learning.models.shipped import admit_module, is_admitted
+from fog_learning.models.spec import ModelSpec
 from fog_learning.ops.values import Weights, decode
 
 
@@ -126,13 +127,14 @@ def load(path: str | Path, node: str = "", allow_models: Collection[str] = ()) -
     if sources:
         module = network(joint_spec(path, card, sources, weights), dtype)
     else:
-        module, inputs = _plain(path, card, inputs, weights, dtype, allow_models), node_inputs(path, card, inputs, node)
+        spec = resolve_model(card.model, inputs.shape, card.outputs)
+        module, inputs = built_module(path, spec, weights, dtype, allow_models), node_inputs(path, card, inputs, node)
     module.load_state_dict(weights)
     return LoadedModel(module, card, inputs, sources, dtype).eval()
 
 
-def _plain(path: str, card: ModelCard, inputs: Inputs, weights: Weights, dtype: torch.dtype, allow_models: Collection[str]) -> nn.Module:
-    spec = resolve_model(card.model, inputs.shape, card.outputs)
+def built_module(path: str, spec: ModelSpec, weights: Weights, dtype: torch.dtype, allow_models: Collection[str]) -> nn.Module:
+    """A module into which the weights of a result fit. Arguments and errors as of `load`."""
     if isinstance(spec.shipped, ShippedModule):
         _consent(path, spec.shipped, allow_models)
     elif spec.factory and not is_allowed(spec.factory, allow_models):

@@ -1,0 +1,117 @@
+"""A user's own nn.Module as ONNX nodes, by torch's exporter. Imports torch.
+
+The module is exported once, with the inputs of its blocks as further outputs; these are the borders at which the graph may be cut.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from importlib.util import find_spec
+from typing import Any, Final
+
+import numpy as np
+import torch
+from onnx import ModelProto, compose
+from torch import Tensor, nn
+
+from fog_common.errors import ConfigError
+from fog_common.wire.tensors import Buffer
+from fog_learning.export.graph import INPUT, OPSET, GraphWriter, protobuf_parts, rows_info
+from fog_learning.export.result import SUBJECT
+from fog_learning.export.trial import TrialSession
+from fog_learning.models import imported
+from fog_learning.models.loaded import built_module
+from fog_learning.models.spec import ModelSpec
+from fog_learning.ops.values import decode
+
+TOLERANCE: Final = 1e-4
+"""Largest difference from torch's outputs."""
+TRIAL_ROWS: Final = (1, 3, 32)
+
+
+class _Tapped(nn.Module):  # type: ignore[misc]
+    """Rows -> ((B, outputs), the input of each of these blocks that takes one tensor)."""
+
+    def __init__(self, module: nn.Module, outputs: int, blocks: tuple[str, ...]) -> None:
+        super().__init__()
+        self.module, self.outputs, self.blocks = module, outputs, blocks
+
+    def forward(self, rows: Tensor) -> tuple[Tensor, ...]:
+        taps: list[Tensor] = []
+
+        def tap(block: nn.Module, inputs: tuple[Any, ...]) -> None:
+            taps.append(inputs[0] if inputs and isinstance(inputs[0], Tensor) else rows)
+
+        hooks = [self.module.get_submodule(name).register_forward_pre_hook(tap) for name in self.blocks]
+        try:
+            return self.module(rows).reshape(-1, self.outputs), *taps
+        finally:
+            for hook in hooks:
+                hook.remove()
+
+
+def write_module(allow_models: Collection[str], writer: GraphWriter, value: str, spec: ModelSpec, content: Buffer) -> tuple[str, int]:
+    """A ModuleWriter, after the node's allow-list. Its borders are candidates: `blocks.exactly_cut` tries them.
+
+    Refused: the module may not run here. ConfigError: it cannot be built or exported, or its export gives other outputs.
+    """
+    if find_spec("onnxscript") is None:
+        raise ConfigError("torch's exporter needs the package onnxscript on this node: pip install onnxscript")
+    weights = decode(bytearray(content))
+    module = built_module(SUBJECT, spec, weights, torch.float32, allow_models)
+    module.load_state_dict(weights)
+    try:
+        names = imported.block_names(module.eval(), spec.input_shape) or ("all",)
+    except ConfigError:
+        names = ("all",)
+    proto = _exported(_Tapped(module, spec.classes, names[1:]).eval(), spec)
+    _compare(module, proto, spec)
+    graph = compose.add_prefix_graph(proto.graph, "module/")
+    writer.node("Identity", [value], graph.input[0].name)
+    writer.graph.node.extend(graph.node)
+    writer.graph.initializer.extend(graph.initializer)
+    output, *taps = graph.output
+    for name, info in zip(names, taps, strict=False):
+        tensor = info.type.tensor_type
+        shape = tuple(dim.dim_value for dim in tensor.shape.dim)
+        if shape[:1] == (0,) and all(shape[1:]):  # rows along the first axis
+            writer.borders[name] = rows_info(info.name, tensor.elem_type, shape[1:])
+    return writer.border(names[-1], output.name, (spec.classes,)), imported.whole(module, spec.input_shape).flops
+
+
+def _exported(tapped: _Tapped, spec: ModelSpec) -> ModelProto:
+    example = imported.trial_examples(tapped.module, spec.input_shape, 2)
+    try:
+        with imported.quiet_export():
+            proto: ModelProto = torch.onnx.export(
+                tapped,
+                (example,),
+                dynamo=True,
+                opset_version=OPSET,
+                input_names=[INPUT],
+                dynamic_shapes=({0: torch.export.Dim.DYNAMIC},),
+                verbose=False,
+            ).model_proto
+    except Exception as error:  # a user's module may raise any exception
+        cause = str(error.__cause__ or error).strip().partition("\n")[0][:300]
+        why = "its control flow depends on data; write forward without Python branches on tensor values" if "data-dependent" in cause else cause
+        raise ConfigError(f"torch cannot export model {spec.name}: {why}") from None
+    for part in protobuf_parts(proto):  # these hold the module's source lines and the node's paths
+        for field in {"metadata_props", "doc_string"}.intersection(part.DESCRIPTOR.fields_by_name):
+            part.ClearField(field)
+    return proto
+
+
+def _compare(module: nn.Module, proto: ModelProto, spec: ModelSpec) -> None:
+    session = TrialSession(proto.SerializeToString())
+    for size in TRIAL_ROWS:
+        rows = imported.trial_examples(module, spec.input_shape, size)
+        made = session.run({INPUT: rows.numpy()})[0]
+        with torch.no_grad():
+            expected = module(rows).reshape(-1, spec.classes).numpy()
+        same = made.shape == expected.shape and np.array_equal(np.isfinite(made), finite := np.isfinite(expected))
+        difference = float(np.abs(made[finite] - expected[finite]).max(initial=0)) if same else np.inf
+        if difference > TOLERANCE:
+            raise ConfigError(
+                f"the export of model {spec.name} differs from torch by {difference:.2g} in a batch of {size}; allowed is {TOLERANCE:g}"
+            )

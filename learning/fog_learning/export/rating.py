@@ -1,0 +1,49 @@
+"""Raw rows for an exported model, and its metrics on them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+from msgspec import Struct
+
+from fog_common.errors import ConfigError
+from fog_common.wire.inputs import Scale
+from fog_learning.export.files import BATCH_ROWS
+from fog_learning.export.scale import SCALE_INPUTS
+from fog_learning.export.trial import TrialSession
+from fog_learning.ops.arrays import Array
+from fog_learning.rounds.rating import rated_numbers, regression_part
+
+
+class RawRows(Struct, frozen=True):
+    """Examples as they are stored."""
+
+    inputs: dict[str, Array]
+    """Name of an input -> (rows, *shape)."""
+    labels: Array
+    """(rows,) numbers of classes, or targets in floating point."""
+    scale: Scale | None = None
+    """For `Signature.own_scale`."""
+
+    def batches(self, session: TrialSession) -> Iterator[dict[str, Array]]:
+        """All inputs of the session's model, in its types."""
+        numbers = {} if self.scale is None else {key: np.array(getattr(self.scale, key), np.float64) for key in SCALE_INPUTS}
+        for first in range(0, len(self.labels), BATCH_ROWS):
+            yield numbers | {name: rows[first : first + BATCH_ROWS].astype(session.dtypes[name]) for name, rows in self.inputs.items()}
+
+
+def metrics(session: TrialSession, rows: RawRows) -> dict[str, float]:
+    """accuracy, or rmse and r2, on at least one row. ConfigError for outputs that are not finite."""
+    outputs = np.concatenate([session.run(batch)[0] for batch in rows.batches(session)])
+    if not np.isfinite(outputs).all():
+        raise ConfigError("the model's outputs are not finite on this node's held-out rows")
+    if rows.labels.dtype.kind != "f":
+        return {"accuracy": float((outputs.argmax(1) == rows.labels).mean())}
+    targets = rows.labels.reshape(outputs.shape)
+    return rated_numbers(regression_part(np.square(outputs - targets).mean(0).tolist(), targets.mean(0).tolist(), targets.var(0).tolist()))
+
+
+def lost(before: dict[str, float], after: dict[str, float]) -> dict[str, float]:
+    """Metric -> by how much it has become worse."""
+    return {name: round(after[name] - value if name == "rmse" else value - after[name], 12) for name, value in before.items()}
