@@ -152,7 +152,7 @@ def checked_end(status: JobStatus) -> JobStatus:
     """The status of a finished job. JobFailed if it ended otherwise, ConfigError if the nodes' preflight refused it."""
     if status.state == FINISHED:
         return status
-    if status.serving is not None:
+    if not status.rounds:
         raise JobFailed(f"{status.job}: {status.line}")
     why = status.why or "; ".join(status.problems) or "no reason is known"
     if status.state == CANCELLED:

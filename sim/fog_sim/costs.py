@@ -46,6 +46,8 @@ def torch_backend(job: JobFile, slots: dict[str, int], roster_size: int, allow_m
     """The real ops and their costs. allow_models: modules and factories that `model.import` may name."""
     if method_of(job).serves:
         return open_backend("onnx", job, slots, roster_size, simulated=True), nominal_costs(job, 0)
+    if method_of(job).gives_exports:
+        return open_backend("exports", job, slots, roster_size, allow_models=allow_models), nominal_costs(job, 0)
     from fog_sim.exact import ExactBackend
 
     backend = ExactBackend(job, slots, roster_size, device="cpu", threads=1, evaluates=True, allow_models=allow_models)

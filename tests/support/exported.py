@@ -10,6 +10,7 @@ from fog_common.wire.api.jobs import CARD, ModelCard
 from fog_common.wire.inputs import Inputs
 from fog_learning.export.files import ExportFiles
 from fog_learning.export.source import export_source
+from fog_learning.export.trial import TrialSession
 from fog_learning.models import resolve_model
 from fog_learning.models.drawn import first_weights
 from fog_learning.ops.arrays import Arrays
@@ -32,3 +33,14 @@ def small_result(
 def small_export(seed: int = 0, **options: Any) -> ExportFiles:
     """The export of `small_result`; by default `input` FP32 (B, 4) -> `output` FP32 (B, 3)."""
     return export_source(small_result(seed, **options))
+
+
+def answer(files: ExportFiles, **values: Any) -> Any:
+    """The first output for these inputs; the chain of the blocks must give the same bits."""
+    whole = TrialSession(files.whole).run(values)[0]
+    last = whole
+    for block in files.export.blocks.values():
+        session = TrialSession(files.contents[block.digest])
+        last = values[session.outputs[0].name] = session.run(values)[0]
+    assert last.tobytes() == whole.tobytes()
+    return whole

@@ -47,6 +47,8 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
         os.environ.setdefault("NUMPY_MADVISE_HUGEPAGE", "0")  # huge pages in the heap make memory resident that nothing uses
     if method_of(job).serves:
         return open_backend("onnx" if setup.backend == "torch" else "standin_sessions", job, *slots)
+    if method_of(job).gives_exports:
+        return open_backend("exports", job, *slots, paths=setup.datasets, allow_models=setup.allow_models)
     if desired.light and setup.backend == "torch" and find_spec("numpy") is not None:
         from fog_learning.backend.plain import PlainBackend
 

@@ -70,11 +70,18 @@ _record_decoder = msgspec.msgpack.Decoder(Record)
 _commands_decoder = msgspec.msgpack.Decoder(list[Send | Cast | Run | Cancel | WakeAt | Save | Rewind | Close | Measure | Finish])
 
 
+class _NoMessage(Struct):
+    """Stands for the messages of a method that has none: no bytes decode to it."""
+
+    def __post_init__(self) -> None:
+        raise ValueError("the method has no messages")
+
+
 class Codebook:
     """Typed encoding of one method's machines and messages."""
 
     def __init__(self, program: Program) -> None:
-        self._message_decoder = decoder_of(*program.messages)
+        self._message_decoder = decoder_of(*(program.messages or (_NoMessage,)))
         self._messages: Any = self._message_decoder.type
         self._machines = program.machines
 

@@ -16,6 +16,7 @@ from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import Method
 from fog_learning.models import model_name
+from fog_learning.models.card import card_for
 
 
 def pin(file: JobFile, method: Method, models: ModelRegistry) -> tuple[JobFile, tuple[StoredFile, ...]]:
@@ -47,12 +48,24 @@ def _pin_version(file: JobFile, method: Method, models: ModelRegistry) -> tuple[
     if (wanted := registered_model(file)) is None:
         return file, ()
     version = models.resolve(wanted.registry)
-    return replace(file, model={**file.model, "registry": version.ref}), () if method.serves else (version.source,)
+    model = {**_as_written(file.model), "registry": version.ref}
+    if method.serves:
+        return replace(file, model=model), ()
+    if version.card is None:
+        raise ConfigError(f"model.registry: method {method.name} takes the result of a job, which {version.ref} is not")
+    named = file.nodes.select.names
+    described = {"source": version.source, "card": card_for(version.card, named[0] if len(named) == 1 else "")}
+    return replace(file, model=model | msgspec.json.decode(msgspec.json.encode(described))), (version.source,)
 
 
 def unpinned(spec: dict[str, Any]) -> dict[str, Any]:
     """What a job file and the same job after `pin` have in common."""
-    model = {key: value for key, value in spec["model"].items() if key != "module"}
+    model = {key: value for key, value in _as_written(spec["model"]).items() if key != "module"}
     if "module" in spec["model"] and "registry" not in model:
         return {**spec, "model": {**model, "module": model_name(spec["model"]).partition(":")[0]}}
     return {**spec, "model": {**model, "registry": model["registry"].partition(":")[0]}} if "registry" in model else spec
+
+
+def _as_written(model: dict[str, Any]) -> dict[str, Any]:
+    """Without the keys that only the coordinator sets."""
+    return {key: value for key, value in model.items() if key not in ("source", "card")}

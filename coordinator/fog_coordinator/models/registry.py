@@ -102,7 +102,9 @@ class ModelRegistry:
             return NoExport(f"{version.ref} was pushed as ONNX and runs as it is; leave out the precision")
         if precision != "float32" or needs_torch(version):
             failed = f" (the last one was refused: {version.failed[precision]})" if precision in version.failed else ""
-            return NoExport(f"{version.ref} has no {precision} export{failed}; `fogctl model export {version.ref}` makes it on a node")
+            return NoExport(
+                f"{version.ref} has no {precision} export{failed}; `fogctl model export {version.ref} --precision {precision}` makes it on a node"
+            )
         if why := self.checks.failure(check_of(version)):
             return NoExport(f"{version.ref} cannot be exported: {why}")
         if start:

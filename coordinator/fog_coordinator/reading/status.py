@@ -135,12 +135,12 @@ def line(core: Core, now: float, job: Job) -> str:
         return waits(core, now, job)[0].what
     if job.state in ENDED:
         history = core.book[job.id].history
-        rounds = f"after {history.newest} of {job.rounds} rounds"
+        rounds = f" after {history.newest} of {job.rounds} rounds" if job.rounds else ""
         idle = [] if job.state == FAILED else idle_lines(core.book[job.id])
         why = "; ".join(text for text in (job.why, *idle) if text)
         if (rest := why.removeprefix(f"{job.state} ")) != why:
-            return f"{job.state} {rounds}, {rest}"  # cancelled after 3 of 9 rounds, by its user
-        return f"{job.state} {rounds}{f': {why}' if why else ''}"
+            return f"{job.state}{rounds}, {rest}"  # cancelled after 3 of 9 rounds, by its user
+        return f"{job.state}{rounds}{f': {why}' if why else ''}"
     if job.state == PAUSED:
         return f"{job.why} after {current_round(core, job)} of {job.rounds} rounds; `fogctl job resume {job.id}` goes on"
     found = waits(core, now, job)
@@ -148,7 +148,7 @@ def line(core: Core, now: float, job: Job) -> str:
         return found[0].what
     texts = [_sentence(wait, now) for wait in found if not wait.minor]
     if job.state == RUNNING:
-        head = f"round {current_round(core, job)}: "
+        head = f"round {current_round(core, job)}: " if job.rounds else ""
         return head + ("; ".join(texts) if texts else "computing")
     return "; ".join(texts) or job.state
 

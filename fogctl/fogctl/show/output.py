@@ -142,7 +142,7 @@ def state_text(state: str, draining: bool, stopped: bool = False) -> str:
 
 def rounds_text(job: JobSummary) -> str:
     """'3/30'; '-' for a serving job."""
-    return "-" if job.serving is not None else f"{job.round}/{job.rounds}"
+    return f"{job.round}/{job.rounds}" if job.rounds else "-"
 
 
 def literal(value: Any) -> str:

@@ -11,6 +11,7 @@ from fog_common.wire.api.verbs import ListModels, ReadModel, RemoveModel, TagMod
 from fogctl.completion import model_names
 from fogctl.session import Session, command
 from fogctl.show.versions import COLUMNS, version_cells, version_lines
+from fogctl.verbs.exporting import VERB, export
 from fogctl.verbs.key import key_
 from fogctl.verbs.pull import ModelArgument, pull
 from fogctl.verbs.push import push
@@ -38,6 +39,7 @@ def show(session: Session, model: ModelArgument) -> None:
 command(app, "pull")(pull)
 command(app, "push")(push)
 command(app, "key", connects=False)(key_)
+command(app, VERB)(export)
 
 
 @command(app, "tag")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Sequence
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -13,6 +13,9 @@ from fog_common.wire.api.verbs import PlanJob, SubmitJob
 from fogctl.jobfile import SetOption
 from fogctl.session import Session, command
 from fogctl.verbs.jobs import AtMost, show_answering
+
+if TYPE_CHECKING:
+    from fog_common.config import Document
 
 VERB: Final = "serve"
 """Also the name of the method whose job file the command writes."""
@@ -53,12 +56,11 @@ def serving_spec(model: str, on: Sequence[str], precision: str, name: str | None
 
     document = config.Document({"name": f"{VERB}-{split_reference(model)[0]}"[:32], "method": {"name": VERB}, "model": {"registry": model}}, "")
     document = document.overridden("--precision", "model.precision", precision)
-    for key, values in _selection(on).items():
-        document = document.overridden("--on", f"nodes.select.{key}", values)
-    return job_spec(changed_job(document, name=name, sets=sets))
+    return job_spec(changed_job(with_selection(document, on), name=name, sets=sets))
 
 
-def _selection(on: Sequence[str]) -> dict[str, list[str]]:
+def with_selection(document: Document, on: Sequence[str]) -> Document:
+    """The job file with the nodes of the options --on. ConfigError for a wrong one."""
     select: dict[str, list[str]] = {}
     for text in on:
         key, _, values = text.partition("=")
@@ -67,4 +69,6 @@ def _selection(on: Sequence[str]) -> dict[str, list[str]]:
         select.setdefault(SELECTORS[key], []).extend(values.split(","))
     if {"tier", "names"} <= select.keys():
         raise ConfigError("--on: node= names the nodes, whatever their tier; leave tier= out")
-    return select
+    for key, chosen in select.items():
+        document = document.overridden("--on", f"nodes.select.{key}", chosen)
+    return document

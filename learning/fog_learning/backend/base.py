@@ -27,6 +27,7 @@ BACKENDS: Final = {
     "torch": ("fog_learning.backend.torch", "TorchBackend"),
     "plain": ("fog_learning.backend.plain", "PlainBackend"),
     "onnx": ("fog_learning.backend.onnx", "OnnxBackend"),
+    "exports": ("fog_learning.backend.exports", "ExportBackend"),
     "standin_sessions": ("fog_learning.backend.standin_sessions", "StandinSessions"),
     "standin": ("fog_learning.backend.standin", "StandinBackend"),
     "shares": ("fog_learning.backend.shares", "SharesBackend"),

@@ -19,8 +19,8 @@ from fog_learning.export.graph import BlockModel
 from fog_learning.export.screening import screen
 from fog_learning.export.trial import TrialSession, tried_signature
 
-COPIES: Final = 3
-"""Of the weights while a session opens: the file, the parsed model, the packed tensors."""
+COPIES: Final = 2
+"""While a session opens it holds so many of the file (read, parsed), and so many of the constants (plain, packed)."""
 BATCH_ROWS: Final = 32
 MEASURED_STEP_BYTES: Final = 64 << 20
 """Measured memory counts in such steps, so that the estimate for a usual model is the same each time."""
@@ -50,7 +50,7 @@ def checked_file(content: bytes) -> ExportFiles:
     session = TrialSession(content)
     signature = tried_signature(session)
     grown = psutil.Process().memory_info().rss - before
-    estimate = COPIES * max(constant_bytes, len(content)) + row_bytes * (BATCH_ROWS if signature.batches else 1)
+    estimate = COPIES * (len(content) + max(constant_bytes, len(content))) + row_bytes * (BATCH_ROWS if signature.batches else 1)
     export = Export("float32", stored_file(content), signature, max(estimate, grown - grown % MEASURED_STEP_BYTES))
     try:
         msgspec.json.decode(msgspec.json.encode(export), type=Export)

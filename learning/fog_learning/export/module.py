@@ -6,7 +6,6 @@ The module is exported once, with the inputs of its blocks as further outputs; t
 from __future__ import annotations
 
 from collections.abc import Collection
-from importlib.util import find_spec
 from typing import Any, Final
 
 import numpy as np
@@ -55,8 +54,6 @@ def write_module(allow_models: Collection[str], writer: GraphWriter, value: str,
 
     Refused: the module may not run here. ConfigError: it cannot be built or exported, or its export gives other outputs.
     """
-    if find_spec("onnxscript") is None:
-        raise ConfigError("torch's exporter needs the package onnxscript on this node: pip install onnxscript")
     weights = decode(bytearray(content))
     module = built_module(SUBJECT, spec, weights, torch.float32, allow_models)
     module.load_state_dict(weights)

@@ -14,17 +14,16 @@ from onnx import ModelProto, TensorProto, helper, numpy_helper
 from fog_common.errors import ConfigError
 from fog_common.wire.inputs import Inputs, Scale
 from fog_learning.export.graph import OUTPUT, GraphWriter, rows_info
+from fog_learning.models.card import needs_float64
 
 SCALE_INPUTS: Final = ("shift", "divide")
 """The further inputs of a graph with `Signature.own_scale`."""
-LARGEST_OFFSET: Final = 2.0**14
-"""In deviations. Beyond it float32 rounds a raw value by a thousandth of a deviation or more, so the graph takes FP64."""
 
 
 def write_input(writer: GraphWriter, name: str, scales: Sequence[Inputs], own_scale: bool = False) -> str:
     """Add an input of raw rows; the name of the scaled rows, in float32. scales: one, or with `own_scale` that of each node."""
     inputs = scales[0]
-    wide = any(np.any(np.abs(each.shift) / LARGEST_OFFSET > np.abs(each.divide)) for each in scales)
+    wide = any(map(needs_float64, scales))
     writer.graph.input.append(rows_info(name, TensorProto.DOUBLE if wide else TensorProto.FLOAT, inputs.shape))
     columns = (-1, *(1,) * (len(inputs.shape) - 1))
     value = name if wide else writer.node("Cast", [name], f"{name}.wide", to=TensorProto.DOUBLE)

@@ -3,32 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import msgspec
 import numpy as np
-import onnxruntime
 
 from fog_common.errors import ConfigError
 from fog_common.wire.serving import Datatype, Signature, TensorSpec
 from fog_common.wire.types import Names
+from fog_learning.backend.onnx import runtime_session
 from fog_learning.export.scale import SCALE_INPUTS
+from fog_learning.inference.checks import DTYPES
 from fog_learning.ops.arrays import Array
 
-_TYPES: Final[dict[str, tuple[Datatype, str]]] = {
-    "tensor(bool)": ("BOOL", "?"),
-    "tensor(uint8)": ("UINT8", "u1"),
-    "tensor(uint16)": ("UINT16", "u2"),
-    "tensor(uint32)": ("UINT32", "u4"),
-    "tensor(uint64)": ("UINT64", "u8"),
-    "tensor(int8)": ("INT8", "i1"),
-    "tensor(int16)": ("INT16", "i2"),
-    "tensor(int32)": ("INT32", "i4"),
-    "tensor(int64)": ("INT64", "i8"),
-    "tensor(float16)": ("FP16", "f2"),
-    "tensor(float)": ("FP32", "f4"),
-    "tensor(double)": ("FP64", "f8"),
-}
+_RENAMED: Final = {"FP16": "float16", "FP32": "float", "FP64": "double"}
+_TYPES: Final[dict[str, Datatype]] = {f"tensor({_RENAMED.get(name, name.lower())})": name for name in get_args(Datatype)}
+"""By onnxruntime's names."""
 ROWS: Final = 5
 
 
@@ -36,11 +26,8 @@ class TrialSession:
     """A model in onnxruntime, on one thread."""
 
     def __init__(self, content: bytes) -> None:
-        options = onnxruntime.SessionOptions()
-        options.intra_op_num_threads, options.log_severity_level = 1, 4
-        options.add_session_config_entry("session.load_model_format", "ONNX")
         try:
-            self._session = onnxruntime.InferenceSession(content, options, providers=["CPUExecutionProvider"], enable_fallback=0)
+            self._session = runtime_session(content)
             self.inputs = tuple(_spec("input", each) for each in self._session.get_inputs())
             self.outputs = tuple(_spec("output", each) for each in self._session.get_outputs())
             self.metadata: dict[str, str] = self._session.get_modelmeta().custom_metadata_map
@@ -48,7 +35,7 @@ class TrialSession:
             raise
         except Exception as error:  # those of onnxruntime have no common base
             raise ConfigError(f"onnxruntime cannot load the model: {error}") from None
-        self.dtypes = {each.name: np.dtype(_TYPES[each.type][1]) for each in self._session.get_inputs()}
+        self.dtypes = {spec.name: np.dtype(DTYPES[spec.datatype]) for spec in self.inputs}
         self.own_scale = self.inputs[1:] == tuple(TensorSpec(name, "FP64", (-1,)) for name in SCALE_INPUTS)
         if self.own_scale:
             self.inputs = self.inputs[:1]
@@ -84,7 +71,7 @@ def _spec(kind: str, argument: Any) -> TensorSpec:
         raise ConfigError(f"{kind} {argument.name!r} of the model is a {argument.type}; only tensors of numbers or booleans can be served")
     if not (argument.name.isprintable() and len(argument.name) <= 128):
         raise ConfigError(f"{kind} {argument.name[:128]!r} of the model needs a name of at most 128 printable characters")
-    return TensorSpec(argument.name, _TYPES[argument.type][0], tuple(n if isinstance(n, int) and n >= 0 else -1 for n in argument.shape))
+    return TensorSpec(argument.name, _TYPES[argument.type], tuple(n if isinstance(n, int) and n >= 0 else -1 for n in argument.shape))
 
 
 def _observed(spec: TensorSpec, result: Array, batches: bool) -> TensorSpec:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from msgspec import Struct
 
 from fog_common import config
+from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import Reference, split_reference
 from fog_common.wire.modules import ShippedModule
-from fog_common.wire.serving import Precision
+from fog_common.wire.serving import Precision, StoredFile
 from fog_learning.job.sections import JobFile
 
 
@@ -17,6 +18,9 @@ class RegisteredModel(Struct, frozen=True, forbid_unknown_fields=True):
     precision: Precision = "float32"
     module: ShippedModule | None = None
     """Set by the coordinator: the code of the version's model, if the job runs it."""
+    source: StoredFile | None = None
+    card: ModelCard | None = None
+    """Set by the coordinator for a job that does not serve: the version's file, and its description."""
 
     @property
     def name(self) -> str:

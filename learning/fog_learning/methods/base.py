@@ -152,6 +152,10 @@ def all_blocks(plan: Struct) -> Sequence[str]:
     return ()
 
 
+def no_rounds(job: JobFile, plan: Struct) -> int:
+    return 0
+
+
 def train_rounds(job: JobFile, plan: Struct) -> int:
     return job.train.rounds
 
@@ -216,7 +220,7 @@ class Method(Struct, frozen=True):
 
     def light_roles(self, job: JobFile) -> list[str]:
         """Roles whose tasks need no torch in this job. Of a user's own module they know only what the file of `model.weights` says."""
-        if is_own(job.model) and not job.model.get("weights"):
+        if (is_own(job.model) and not job.model.get("weights")) or is_own((job.model.get("card") or {}).get("model", {})):
             return []
         rates = "evaluation" in self.sections and job.evaluation.at_root
         return [role.name for role in self.roles if role.light and not (rates and role.name == self.root)]

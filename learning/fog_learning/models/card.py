@@ -6,7 +6,8 @@ A card may come from anybody. `path` names the result in errors; weights are ten
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from itertools import cycle, islice
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -14,12 +15,15 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError, WireError
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD, ModelCard
-from fog_common.wire.inputs import Inputs
+from fog_common.wire.inputs import Inputs, Scale
 from fog_learning.job.views import View
 from fog_learning.models import resolve_model
 from fog_learning.models.layers import Shape
 from fog_learning.models.sources import JointSpec, branch, check_ours
 from fog_learning.models.spec import ModelSpec
+
+LARGEST_OFFSET: Final = 2.0**14
+"""In deviations. Beyond it float32 rounds a raw value by up to a thousandth of a deviation, or more."""
 
 
 def read_card(path: str, content: tensors.Buffer, card: ModelCard | None = None) -> tuple[ModelCard, Inputs]:
@@ -38,6 +42,23 @@ def read_card(path: str, content: tensors.Buffer, card: ModelCard | None = None)
     if card.inputs is None:
         raise ConfigError(f"{path}: its job had no data, so the shape of its inputs is unknown")
     return card, card.inputs
+
+
+def needs_float64(scale: Inputs | Scale) -> bool:
+    """Whether raw rows of this scale lie too far from 0 for float32."""
+    columns = islice(zip(cycle(scale.shift), cycle(scale.divide)), max(len(scale.shift), len(scale.divide)))
+    return any(abs(shift) / LARGEST_OFFSET > abs(divide) for shift, divide in columns)
+
+
+def card_for(card: ModelCard, node: str) -> ModelCard:
+    """The card as a node that exports the model gets it: one made-up scale, which needs the same type of input, stands for those of the others.
+
+    A model over several sources keeps all scales, since they are a part of its graph.
+    """
+    if card.sources or not card.scales:
+        return card
+    others = Scale((2 * LARGEST_OFFSET if any(map(needs_float64, card.scales.values())) else 0.0,), (1.0,))
+    return replace(card, scales={"": others} | {name: scale for name, scale in card.scales.items() if name == node})
 
 
 def class_names(card: ModelCard, inputs: Inputs) -> tuple[str, ...]:

@@ -16,7 +16,7 @@ from fog_common.wire.consent import Statistic
 Arguments = Mapping[str, float | int | str]
 """Numbers and names that a machine gives to a Run."""
 
-Engine = Literal["plain", "torch", "onnx"]
+Engine = Literal["plain", "torch", "onnx", "exports"]
 """The library that computes an op, by the name of its backend. plain: numpy alone."""
 
 TOUCH_FLOPS: Final = 8.0
@@ -94,7 +94,8 @@ class Op(Struct, frozen=True, kw_only=True):
     family: str
     """Label `op` of the metrics."""
     engine: Engine = "torch"
-    """plain: the function takes an ArrayBackend and Arrays, in any worker; torch: a TensorBackend and Weights; onnx: a SessionBackend."""
+    """plain: the function takes an ArrayBackend and Arrays, in any worker; torch: a TensorBackend and Weights; onnx: a SessionBackend;
+    exports: an ExportBackend."""
     flops: Callable[[Work, Arguments], float] = touch
     """FLOPs of one run."""
     steps: Callable[[Arguments], float] = no_step

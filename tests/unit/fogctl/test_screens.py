@@ -97,7 +97,7 @@ def registry(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     world.run("digits", 600.0)
     Path("gate.onnx").write_bytes(b"standin")
     terminal.type("model push gate.onnx", "model tag digits:1 stable", "model pull digits:stable", "model pull digits --onnx", pace_s=1.0)
-    terminal.type("model list", "model show digits", "model show gate", "model rm gate:1 --yes")
+    terminal.type("model list", "model show digits", "model show gate", "model export digits --precision float32", "model rm gate:1 --yes")
 
 
 def asking(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -42,6 +42,8 @@ ORDINARY: Final = {"entry", "front", "junction", "keeper", "peer", "segment", "s
 KNOWN: Final[dict[tuple[str, str], int]] = {
     ("coordinator/fog_coordinator/reading/topology.py", "aggregator"): 1,
     ("fogctl/fogctl/verbs/serving.py", "serve"): 1,  # the name of the command
+    ("fogctl/fogctl/verbs/exporting.py", "export"): 1,  # the same
+    ("fogctl/fogctl/show/versions.py", "export"): 1,  # the title of a column
     ("sim/fog_sim/campaign/chaos.py", "trainer"): 1,
 }
 """(file, name, role, tag or module) that is still known outside -> how often. The list and its numbers only shrink."""
@@ -84,10 +86,10 @@ def words() -> dict[str, set[str]]:
 
 def said(text: str) -> list[str]:
     """The names of methods and roles in a text, each as often as it stands there as a word. `fog` is also the first word of the product's
-    programs, topics and metrics, ops of other methods cut a model (`split_init`), and `serve` is a usual verb:
+    programs, topics and metrics, ops of other methods cut a model (`split_init`), and `serve` and `export` are usual verbs:
     these count alone and in a dotted path to the method."""
-    found = re.findall(rf"(?<![A-Za-z0-9])(?:{'|'.join(words().keys() - {'fog', 'split', 'serve'})})(?![A-Za-z0-9])", text)
-    return found + re.findall(r"^(?:fog|split|serve)$|(?<=\bmethods\.)(?:fog|split|serve)\b", text)
+    found = re.findall(rf"(?<![A-Za-z0-9])(?:{'|'.join(words().keys() - {'fog', 'split', 'serve', 'export'})})(?![A-Za-z0-9])", text)
+    return found + re.findall(r"^(?:fog|split|serve|export)$|(?<=\bmethods\.)(?:fog|split|serve|export)\b", text)
 
 
 @cache

@@ -11,7 +11,7 @@ from fog_common.runtime.machine import Machine, Peer
 from fog_learning.inference.messages import MESSAGES
 from fog_learning.inference.ops import INFERENCE_OPS
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.base import Method, Role
+from fog_learning.methods.base import Method, Role, no_rounds
 from fog_learning.methods.serve.entry import EntryTask
 from fog_learning.methods.serve.plan import Plan
 
@@ -19,10 +19,6 @@ from fog_learning.methods.serve.plan import Plan
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     assert isinstance(plan, Plan)
     return EntryTask(plan=plan)
-
-
-def no_rounds(job: JobFile, plan: Struct) -> int:
-    return 0
 
 
 METHOD = Method(

@@ -1,0 +1,91 @@
+"""Bytes, time and accuracy of each precision, for examples that a simulated fleet has trained. Run it on an idle machine.
+
+    python -m bench.exports [NAME ...]
+
+Exit code 1: float32 differs from torch by more than 1e-4 on the test rows. `mnist-cnn` needs its data in FOGLEARN_DATA.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+import tempfile
+import time
+import timeit
+from functools import partial
+from pathlib import Path
+from typing import Final, get_args
+
+import numpy as np
+import torch
+
+import fog_learning
+from fog_common.files.store import load_file
+from fog_common.wire.api.verbs import ReadModel
+from fog_common.wire.serving import Precision
+from fog_learning.backend.onnx import runtime_session
+from fog_learning.data import load_dataset
+from fog_learning.export.source import export_source
+from fog_learning.job.reading import load_job
+from fog_learning.job.sections import job_spec
+from fog_sim.costs import torch_backend
+from fog_sim.links import PRESETS
+from fog_sim.world import Simulation
+from fogctl.result import described
+from fogctl.show.output import write
+
+EXAMPLES: Final = Path(__file__).parents[1] / "examples"
+BAR: Final = 1e-4
+COLUMNS: Final = ("example", "weights", "bytes", "export, CPU s", "one row, µs", "accuracy", "points lost", "largest difference from torch")
+
+
+def measure(example: str) -> bool:
+    """Print the rows of an example; whether float32 is within the bar."""
+    job, world = load_job(EXAMPLES / f"{example}.yaml"), Simulation(4, PRESETS["lan"], torch_backend, seed=1)
+    dataset, store = load_dataset(job.data.name, {}, os.environ), world.coordinator.files
+    world.run(world.submit(job_spec(job)), 36_000.0)
+    version = world.coordinator.ask(ReadModel(job.name)).version
+    source = b"".join(described(memoryview(load_file(store, version.source)), version.card))
+    batches, within = np.array_split(dataset.test_x.astype(np.float32), 100), True
+    with tempfile.TemporaryDirectory() as folder, torch.no_grad():
+        Path(folder, "result").write_bytes(source)
+        module = fog_learning.load(Path(folder, "result"))
+        expected = np.concatenate([module(torch.from_numpy(batch)).numpy() for batch in batches])
+    for precision in get_args(Precision):
+        began = time.process_time()
+        if precision == "float32":
+            content, lost = export_source(source).whole, ""
+        else:
+            model = {"registry": version.ref, "precision": precision}
+            spec = {"name": precision, "method": {"name": "export"}, "model": model, "data": {"name": job.data.name}, "nodes": {"count": 1}}
+            if why := world.run(world.submit({**spec, "seed": job.seed}), 600.0)["why"]:
+                _row(example, precision, why)
+                continue
+            world.kernel.run(world.kernel.now + 10.0)  # the coordinator checks the files
+            export = world.coordinator.ask(ReadModel(job.name)).version.exports[precision]
+            content, lost = load_file(store, export.whole), f"{100 * export.lost['accuracy']:.2f}"
+        cpu_s, run = time.process_time() - began, partial(runtime_session(content).run, None)
+        outputs = np.concatenate([run({"input": batch})[0] for batch in batches])
+        row_s = np.median(timeit.repeat(partial(run, {"input": batches[0][:1]}), number=1, repeat=2000))
+        accuracy, difference = (outputs.argmax(1) == dataset.test_y).mean(), np.abs(outputs - expected).max()
+        _row(example, precision, f"{len(content)}", f"{cpu_s:.2f}", f"{1e6 * row_s:.0f}", f"{accuracy:.4f}", lost, f"{difference:.1e}")
+        within &= precision != "float32" or bool(difference <= BAR)
+    return within
+
+
+def _row(*cells: str) -> None:
+    write(f"| {' | '.join(cells)} |")
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("examples", nargs="*", metavar="NAME", default=["digits", "mnist-cnn"], help="a job file of examples/ that learns classes")
+    examples = parser.parse_args().examples
+    _row(*COLUMNS)
+    _row(*["---"] * len(COLUMNS))
+    return 0 if min(map(measure, examples)) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

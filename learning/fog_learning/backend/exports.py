@@ -1,0 +1,78 @@
+"""The backend of a job that exports a version of the registry. Its values are bytes; its ops are in fog_learning.export.ops. Imports no torch."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from importlib.util import find_spec
+from typing import Any
+
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError, FogError
+from fog_common.telemetry.speed import Speed
+from fog_common.wire.findings import BlockReport, ClassSet
+from fog_common.wire.inputs import ExampleSet, Inputs
+from fog_learning.backend.base import OpResult
+from fog_learning.backend.outline import job_dataset
+from fog_learning.data import Dataset, load_dataset
+from fog_learning.export.plan import ExportPlan
+from fog_learning.job.registered import registered_model
+from fog_learning.job.sections import JobFile
+from fog_learning.methods import plan_of
+from fog_learning.models import is_own, resolve_model
+from fog_learning.ops.row import function_of
+
+
+class ExportBackend:
+    """paths, allow_models: the agent's `datasets:` and `allow_models:`. ConfigError for a job that no coordinator has completed."""
+
+    classes: ClassSet | None = None
+    examples: ExampleSet | None = None
+    blocks: tuple[BlockReport, ...] = ()
+    weights = layout = ""
+
+    def __init__(
+        self, job: JobFile, slots: Mapping[str, int], roster_size: int, paths: Mapping[str, str] | None = None, allow_models: Sequence[str] = ()
+    ) -> None:
+        wanted, (self._method, plan) = registered_model(job), plan_of(job)
+        if wanted is None or wanted.card is None or wanted.source is None or not isinstance(plan, ExportPlan):
+            raise ConfigError("the job needs a model of a coordinator's registry; submit it")
+        self.card, self.source, self.precision, self.plan = wanted.card, wanted.source, wanted.precision, plan
+        self.job = replace(job, loss="mse" if self.card.loss == "mse" else "cross_entropy")
+        self.allow_models, self._paths = allow_models, paths or {}
+
+    @cached_property
+    def dataset(self) -> Dataset:
+        """DataError if this node does not have it."""
+        return job_dataset(self.job, load_dataset, self._paths, os.environ, self.job.data)
+
+    def preflight(self) -> list[str]:
+        own = is_own(self.card.model)
+        if lacking := [name for name in ("onnx", "onnxruntime", *(("torch", "onnxscript") if own else ())) if find_spec(name) is None]:
+            extra = "foglearn[export-torch]" if own else "foglearn[export]"
+            return [f"this node lacks {', '.join(lacking)}: pip install '{extra}', or choose another node"]
+        try:
+            if own:
+                resolve_model(self.card.model, (1,), 1, self.allow_models)
+        except FogError as error:
+            return [str(error)]
+        return []
+
+    def speed(self) -> Speed:
+        """Without figures of ops, because the standard op needs torch."""
+        return Speed()
+
+    def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
+        """The one task has all rows of its node."""
+
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+        result: OpResult = function_of(self._method.op(op).function)(self, task, inputs, numbers)
+        return result
+
+    def encode(self, value: Any) -> bytes:
+        return bytes(value)
+
+    def decode(self, content: Any) -> bytes:
+        return bytes(content)

@@ -1,0 +1,72 @@
+"""The ops of a job that exports a model. Their values are bytes. Only a user's own module imports torch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError
+from fog_common.files.store import load_file
+from fog_learning.backend.base import OpResult
+from fog_learning.backend.exports import ExportBackend
+from fog_learning.export.blocks import exactly_cut
+from fog_learning.export.files import ExportFiles, model_files
+from fog_learning.export.graph import BlockModel
+from fog_learning.export.precision import with_float16, with_int8
+from fog_learning.export.rating import lost, metrics
+from fog_learning.export.result import result_model
+from fog_learning.export.rows import model_rows
+from fog_learning.export.trial import TrialSession, tried_signature
+from fog_learning.methods.base import EXPORTS
+from fog_learning.models import is_own
+from fog_learning.ops.row import Arguments
+from fog_learning.rounds.rating import EXAMPLES
+
+
+def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
+    """The version in the job's precision. numbers: `node`. Gives `converted`, and the metrics lost on so many `examples`, if rows here can tell."""
+    card, precision, job = backend.card, backend.precision, backend.job
+    model = _float32(backend, load_file(inputs["files"], backend.source))
+    session = held = None
+    if precision != "float32" and not (why := _unrated(backend)):
+        session = TrialSession(model.proto.SerializeToString())
+        calibration, held = model_rows(backend.dataset, job, backend.plan, card, tried_signature(session), str(numbers["node"]))
+        model = with_int8(model, calibration.batches(session)) if precision == "int8" else with_float16(model)
+    elif precision == "int8":
+        raise ConfigError(f"int8 needs rows to calibrate and rate it, but {why}; use float16")
+    elif precision == "float16":
+        model = with_float16(model)
+    files = model_files(model if card.sources else exactly_cut(model), precision)
+    figures = {}
+    if session is not None and held is not None:
+        figures = lost(metrics(session, held), metrics(TrialSession(files.whole), held)) | {EXAMPLES: float(len(held.labels))}
+    return {"converted": msgspec.msgpack.encode(files)}, figures
+
+
+def hand_in_files(backend: ExportBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
+    """The refs of the job's result. numbers: the metrics lost; they have passed the machine, so the node's policy has had its say."""
+    files = msgspec.msgpack.decode(inputs["converted"], type=ExportFiles)
+    export = replace(files.export, lost={name: float(value) for name, value in numbers.items()})
+    return {EXPORTS: msgspec.json.encode([export]), **{f"file-{at}": content for at, content in enumerate(files.contents.values())}}, {}
+
+
+def _float32(backend: ExportBackend, source: bytes) -> BlockModel:
+    if not is_own(backend.card.model):
+        return result_model(source, backend.card)
+    from fog_learning.export.module import write_module
+
+    return result_model(source, backend.card, partial(write_module, backend.allow_models))
+
+
+def _unrated(backend: ExportBackend) -> str:
+    """Why this node's rows may not be used; '' if they may."""
+    data = backend.job.data
+    if backend.card.sources and data.local:
+        return "each source of the model has its rows on a node of its own"
+    if data.local and min(len(backend.dataset.train_y), backend.plan.calibration_rows) < data.min_rows:
+        return f"fewer than {data.min_rows} training rows (data.min_rows) would tell too much of each"
+    return "" if len(backend.dataset.test_y) else f"data set {data.name} has no held-out rows here"

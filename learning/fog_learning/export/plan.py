@@ -1,0 +1,16 @@
+"""The `method` section of a job that exports a model. Pure."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from fog_common.ids import Id
+from fog_learning.job.sections import Count
+from fog_learning.job.views import Transform, View
+
+
+class ExportPlan(Struct, frozen=True, forbid_unknown_fields=True):
+    calibration_rows: Count = 512
+    """int8: training rows, drawn by the job's seed, from which the ranges of the activations are taken."""
+    views: dict[Id, Transform | View] = {}
+    """`data.views` of the job that has trained the model."""

@@ -1,0 +1,58 @@
+"""The rows of a node's data set as an exported model takes them."""
+
+from __future__ import annotations
+
+import numpy as np
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.serving import Signature
+from fog_learning.data import Dataset
+from fog_learning.data.views import seen
+from fog_learning.export.plan import ExportPlan
+from fog_learning.export.rating import RawRows
+from fog_learning.job.sections import JobFile
+from fog_learning.job.views import WHOLE, View
+from fog_learning.ops.arrays import Array
+
+
+def model_rows(dataset: Dataset, job: JobFile, plan: ExportPlan, card: ModelCard, signature: Signature, node: str) -> tuple[RawRows, RawRows]:
+    """(training rows for a calibration, held-out rows). ConfigError if shape, columns or classes are not the model's, or the node has no scale."""
+    views = replace(job.data, views=plan.views).seen
+    if card.sources:
+        views = {name: views.get(name, View(channels=list(source.channels))) for name, source in card.sources.items()}
+    views = views or {"": WHOLE}
+    _check_fit(dataset, list(views.values()), signature)
+    if signature.own_scale and node not in card.scales:
+        raise ConfigError("each node scaled its rows in its own way (data.scale: per_node); name one that has trained the model: --on node=NAME")
+
+    def rows(x: Array, y: Array, ids: Array | None) -> RawRows:
+        assert ids is not None
+        parts = {name: seen(x, ids, view, "view", job.seed, name) for name, view in views.items()}
+        if card.sources:
+            return RawRows(parts, y)
+        scale = card.scales[node] if signature.own_scale else None
+        return RawRows({signature.inputs[0].name: np.concatenate(list(parts.values()))}, np.concatenate([y] * len(parts)), scale)
+
+    drawn = dataset.numbered().limited(plan.calibration_rows, None, job.seed)
+    return rows(drawn.train_x, drawn.train_y, drawn.ids), rows(drawn.test_x, drawn.test_y, drawn.test_ids)
+
+
+def _check_fit(dataset: Dataset, views: list[View], signature: Signature) -> None:
+    def misfit(what: str, found: object, wanted: object) -> ConfigError:
+        return ConfigError(
+            f"data set {dataset.name} has {what} {str(found)[:200]}, the model {str(wanted)[:200]}; give the data with which it was trained"
+        )
+
+    for slot, view in enumerate(views):
+        shape = signature.inputs[min(slot, len(signature.inputs) - 1)].shape[1:]
+        if view.misfit(dataset.input_shape) or view.shape(dataset.input_shape) != shape:
+            raise misfit("examples of shape", dataset.input_shape, shape)
+    if (features := views[0].of(dataset.features)) != signature.features:
+        raise misfit("the columns", features, signature.features)
+    if dataset.class_names != signature.classes[: len(dataset.class_names)]:
+        raise misfit("the classes", dataset.class_names, signature.classes)
+    outputs = signature.outputs[0].shape[-1]
+    if dataset.classes > outputs or (dataset.classes < outputs and not signature.classes):
+        raise misfit("a number of classes or targets of", dataset.classes, outputs)

@@ -1,0 +1,58 @@
+"""Export: one node writes a version of the registry as ONNX files of `model.precision`, where that needs rows or torch (ADR 29).
+
+| op            | inputs            | numbers in | outputs                              | numbers out                 |
+|---------------|-------------------|------------|--------------------------------------|-----------------------------|
+| convert_model | the node's files  | node       | converted                            | metrics lost, `examples`    |
+| hand_in_files | converted         | the losses | `exports` (JSON), each file          |                             |
+
+The task saves nothing: after a crash it begins again, and writes the same bytes.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from fog_common.errors import ConfigError
+from fog_common.runtime.machine import Machine, Peer
+from fog_learning.export.plan import ExportPlan
+from fog_learning.job.checks import refuse_idle
+from fog_learning.job.registered import registered_model
+from fog_learning.job.sections import JobFile
+from fog_learning.methods.base import Method, Role, no_rounds
+from fog_learning.methods.export.converter import Converter
+from fog_learning.ops.row import Op
+
+
+def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
+    wanted = registered_model(job)
+    assert wanted is not None
+    return Converter(precision=wanted.precision, node=peer.node)
+
+
+def check(job: JobFile, plan: Struct) -> None:
+    refuse_idle(job.data, "data", ("views",), "one node has the rows of all views, which method.views names")
+    refuse_idle(job.data, "data", ("scale", "partition"), "the model has its scale, and one node has all rows")
+    if (job.nodes.count or len(job.nodes.select.names)) != 1:
+        raise ConfigError("nodes: one node exports a model; say `nodes: {count: 1}`")
+
+
+METHOD = Method(
+    name="export",
+    title="ONNX files of a trained model",
+    source="onnxruntime's static quantisation, torch's ONNX exporter",
+    plan=ExportPlan,
+    roles=(Role("converter", Converter, bound="slot", light=True),),
+    messages=(),
+    ops=(
+        Op(name="convert_model", function="fog_learning.export.ops:convert_model", family="convert", engine="exports", files=True, tells="rating"),
+        Op(name="hand_in_files", function="fog_learning.export.ops:hand_in_files", family="convert", engine="exports"),
+    ),
+    root="converter",
+    build=build,
+    sections=("data",),
+    check=check,
+    rounds=no_rounds,
+    gives_model=False,
+    gives_exports=True,
+    registered=True,
+)
