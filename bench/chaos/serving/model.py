@@ -1,0 +1,42 @@
+"""A model whose right answer is known to the bit: each row plus a fraction that tells the version. Sums are exact, however requests are batched."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+import numpy as np
+from blake3 import blake3
+from numpy.typing import NDArray
+
+from fog_common.wire.api.jobs import CARD, ModelCard
+from fog_common.wire.inputs import Inputs
+from fog_learning.models import resolve_model
+from fog_learning.ops.arrays import Arrays
+
+NAME: Final = "loop"
+WIDTH: Final = 4
+Rows = NDArray[np.float32]
+
+
+def result_file(version: int, contrary: bool = False) -> bytes:
+    """As a job would write it. All versions choose the same class, except a contrary one."""
+    inputs = Inputs((WIDTH,), (0.0,), (1.0,), classes=tuple("abcd"))
+    card = ModelCard(job=NAME, model={"name": "mlp", "hidden": [WIDTH]}, outputs=WIDTH, inputs=inputs)
+    values = np.eye(WIDTH), np.zeros(WIDTH), np.eye(WIDTH) * (-1 if contrary else 1), np.full(WIDTH, version / 1024)
+    names = resolve_model(card.model, inputs.shape, WIDTH).parameter_shapes()
+    weights = {name: value.astype(np.float32) for name, value in zip(names, values, strict=True)}
+    return bytes(Arrays(weights).encode({CARD: msgspec.json.encode(card).decode()}))
+
+
+def rows_of(client: int, number: int) -> Rows:
+    """(1 to 3, WIDTH); no two requests have a row in common."""
+    return np.array([(client, *divmod(number, 1024), row) for row in range(1 + number % 3)], np.float32)
+
+
+def digest_of(values: bytes) -> str:
+    return str(blake3(values).hexdigest())
+
+
+def right_digest(client: int, number: int, version: int) -> str:
+    return digest_of((rows_of(client, number) + np.float32(version / 1024)).tobytes())

@@ -1,0 +1,59 @@
+"""A module that no node has installed is pushed, trained, exported and served, as docs/registry.md says."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from e2e.conftest import Fleet
+from support.cli import data_of, run
+from support.shipped import module_file, ran_in
+
+
+@pytest.mark.slow
+def test_from_a_file_to_an_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
+    def fogctl(command: str) -> dict[str, Any]:
+        code, out, _ = run(capsys, *command.split(), "--json")
+        assert code == 0, out
+        return data_of(out)
+
+    def job(name: str, module: str = "gait", **sections: Any) -> str:
+        model = {"module": module, "arguments": {"hidden": 32}}
+        return fleet.submit(client, name=name, model=model, train={"rounds": 3}, nodes={"select": {"names": ["agent-1"]}}, **sections)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    _, module = module_file(tmp_path)
+    Path("rows.json").write_text(json.dumps(np.random.default_rng(1).integers(0, 17, (5, 1, 8, 8)).tolist()))
+    policy = {"modules": {"keys": [fogctl("model key --new")["key"]]}}
+    with Fleet(tmp_path, 1, agent_options={"policy": policy}) as fleet, fleet.client(60.0) as client:
+        monkeypatch.setenv("FOGLEARN_BROKER", f"127.0.0.1:{fleet.broker_config.port}")
+        fleet.wait_for_nodes(client, 2, 300.0)
+        fogctl("model key --new --key eve.pem")
+        for name, option, why in (("bare", "--unsigned", "is unsigned"), ("eves", "--key eve.pem", "a key that this node does not trust")):
+            fogctl(f"model push --module gait.py --factory Net --name {name} {option}")
+            (problem,) = fleet.until(client, job("refused", name), lambda status: status["state"] == "failed", "failed")["problems"]
+            assert f"module {name}:1" in problem and why in problem
+        assert not ran_in(tmp_path) and not (tmp_path / "agent-1" / "files" / module.file.digest).exists()
+
+        fogctl("model push --module gait.py --factory Net")
+        for name, method in (("walk", {"name": "fedavg"}), ("cut", {"name": "fcddt", "cut": "auto"})):
+            status = fleet.finished(client, job(name, method=method), 300.0)
+            assert status["metrics"]["accuracy"] > 0.3 and status["module"]["file"]["digest"] == module.file.digest
+            assert fogctl(f"model show {name}")["version"]["card"]["model"]["module"] == status["module"]
+        fogctl("model export walk:1")
+        fleet.start_agent("wary", policy={})
+        fleet.wait_for_nodes(client, 3)
+        fogctl("serve walk:1 --on node=wary")
+        served = fogctl("infer walk rows.json")["answers"]
+        assert ran_in(tmp_path).isdisjoint({os.getpid(), *fleet.workers_of("wary"), *(process.pid for process in fleet.processes.values())})
+        fogctl("model pull walk:1")
+        fogctl("model pull gait:1")
+    assert run(capsys, "predict", "walk.v1.safetensors", "rows.json")[0] == 4
+    for one, other in zip(served, fogctl("predict walk.v1.safetensors rows.json --allow-model gait.v1.py")["answers"], strict=True):
+        assert one["scores"] == pytest.approx(other["scores"], abs=1e-4)
