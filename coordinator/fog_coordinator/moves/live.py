@@ -127,9 +127,9 @@ def leaves_in(job: Job, seat: Seat, node: Node | None) -> int | None:
 
 
 def _state_on_leaving(job: Job, seat: Seat, node: Node | None) -> TaskState | None:
-    """Last report of a live task with data, if its node drains; otherwise None."""
+    """Last report of a live task with data, if its node drains; otherwise None. A task that serves has no round to finish."""
     worker = worker_of(job, node)
-    if node is None or not node.online or not node.leaving or seat.movable or not seat.incarnation:
+    if job.serves or node is None or not node.online or not node.leaving or seat.movable or not seat.incarnation:
         return None
     if worker is None or worker.incarnation != seat.incarnation:
         return None

@@ -12,7 +12,7 @@ from fog_agent.policy import Policy
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.inputs import Scale
 from support.operated import spec
-from support.serving import SIGNATURE, ServingWorld, serving_job
+from support.serving import REQUEST, SIGNATURE, ServingWorld, serving_job
 
 ALL = {"node-1": 1, "node-2": 1, "node-3": 1}
 MB = 1_000_000
@@ -90,6 +90,21 @@ def test_a_drained_node_goes_and_comes_back():
     assert world.answering() == {"node-3": 1} and not world.nodes["node-1"].workers and not world.nodes["node-2"].alive
     world.do("node.drain", node="node-1", undo=True)
     world.until(lambda: "node-1" in world.answering())
+
+
+def test_a_drain_does_not_wait_for_requests_that_keep_coming():
+    world, replies = ServingWorld().serve(), []
+
+    def ask(reply: object = True) -> None:
+        replies.append(reply)
+        if reply is not None:
+            world.kernel.after(0.001, lambda: world.nodes["node-1"].ask("s", REQUEST, ask))
+
+    for _ in range(3):
+        ask()
+    world.do("node.drain", node="node-1")
+    world.wait(2.0)
+    assert not world.nodes["node-1"].workers and replies.count(None) == 3
 
 
 def test_a_node_that_is_not_selected_any_more_leaves_without_disturbing_the_others():
