@@ -32,7 +32,7 @@ help:
 	@echo "make bench   measure against a bare MQTT loop, numpy and torch; writes bench/results/latest.json"
 	@echo "make bench-peers  install Flower and NVIDIA FLARE into .peers and measure them beside foglearn (ARGS=--help)"
 	@echo "make bench-scale  the coordinator with 250 to 5 000 stand-in agents, played and live (about six minutes; ARGS=\"--nodes 1000\")"
-	@echo "make chaos   the long tests: 5 000 simulated and more than 50 live schedules of faults (about half an hour)"
+	@echo "make chaos   the long tests: 5 000 simulated and more than 50 live schedules of faults, and serving under faults (about half an hour)"
 	@echo "make attacks mutated messages against fleets with jobs of fedavg and fog, for ten minutes (ARGS=\"--minutes 60 --jobs fog-d2d\")"
 	@echo "make clean   remove caches and build outputs (rm -rf .venv to begin anew)"
 

@@ -42,7 +42,7 @@ def test_from_a_file_to_an_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         assert not ran_in(tmp_path) and not (tmp_path / "agent-1" / "files" / module.file.digest).exists()
 
         fogctl("model push --module gait.py --factory Net")
-        for name, method in (("walk", {"name": "fedavg"}), ("cut", {"name": "fcddt", "cut": "auto"})):
+        for name, method in (("walk", {"name": "fedavg"}), ("cut", {"name": "fcddt", "cut": 1})):
             status = fleet.finished(client, job(name, method=method), 300.0)
             assert status["metrics"]["accuracy"] > 0.3 and status["module"]["file"]["digest"] == module.file.digest
             assert fogctl(f"model show {name}")["version"]["card"]["model"]["module"] == status["module"]

@@ -16,6 +16,9 @@ from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.verbs import ListModels, ReadJob, ReadModel, SubmitJob
 from fog_common.wire.modules import ShippedModule
+from fog_coordinator.core import Core
+from fog_coordinator.lifecycle.pinning import pin
+from fog_learning.models import model_name
 from support.operated import Operated
 from support.shipped import module_file, ran_in
 from support.terminal import Terminal
@@ -52,6 +55,26 @@ def listed(terminal: Terminal) -> list[str]:
     return [row.model for row in terminal.client.ask(ListModels()).versions]
 
 
+def add_trained(terminal: Terminal) -> Core:
+    """`trained:1`, with weights of the newest module."""
+    card = ModelCard(job="j", model={"module": msgspec.to_builtins(terminal.client.ask(ReadModel("gait")).version.module)})
+    core = terminal.client.world.coordinator.core
+    assert core is not None
+    core.models.add(ModelVersion(name="trained", source=stored_file(b"weights"), card=card))
+    return core
+
+
+def test_an_export_gets_the_code_of_its_weights_with_the_newest_signature_and_serving_gets_none(terminal: Terminal, tmp_path: Path):
+    core, file = add_trained(terminal), module_of(terminal).file
+    assert core.book["walk"].job.files == (file,)
+    terminal.type("model key --new --key next.pem", f"{PUSH} --key next.pem")
+    module_file(tmp_path, "#")
+    terminal.type(PUSH)
+    for method, name in (("export", "gait:2"), ("serve", "")):
+        job, files = pin(*core.check({"name": "j", "method": {"name": method}, "model": {"registry": "trained"}, "nodes": {"count": 1}}), core.models)
+        assert (model_name(job.model), file in files) == (name, bool(name))
+
+
 def test_a_job_keeps_the_version_of_its_submit_and_nobody_runs_it_on_the_way(terminal: Terminal, tmp_path: Path):
     first = Path("gait.py").read_bytes()
     assert "gait:1 already" in said(terminal, PUSH)
@@ -68,10 +91,7 @@ def test_a_module_stays_for_a_job_and_for_a_version(terminal: Terminal, tmp_path
         module_file(tmp_path, f"#{number}")
         terminal.type(PUSH)
         if number == 2:
-            card = ModelCard(job="j", model={"module": msgspec.to_builtins(terminal.client.ask(ReadModel("gait")).version.module)})
-            core = terminal.client.world.coordinator.core
-            assert core is not None
-            core.models.add(ModelVersion(name="trained", source=stored_file(b"weights"), card=card))
+            add_trained(terminal)
     assert listed(terminal) == [*(f"gait:{number}" for number in (8, 7, 6, 5, 4, 2, 1)), "trained:1"]
     assert "the code of job walk" in said(terminal, "model rm gait:1 --yes", 4)
     assert "the code of trained:1" in said(terminal, "model rm gait:2 --yes", 4)
