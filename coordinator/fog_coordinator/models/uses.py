@@ -33,4 +33,7 @@ def model_uses(book: Book, nodes: Registry, models: ModelRegistry) -> dict[str, 
 def _purpose(job: Job, number: int) -> UsePurpose:
     if not job.serves:
         return "input"
-    return "deployed" if job.serving is None or job.serving.active.version == number else "candidate"
+    rollout = job.serving.rollout if job.serving is not None else None
+    if rollout is None or number == rollout.stable:
+        return "deployed"
+    return "candidate" if number == rollout.new else "way_back"

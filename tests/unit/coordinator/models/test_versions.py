@@ -86,6 +86,19 @@ def test_the_newest_five_stay_and_whatever_is_tagged_or_deployed():
     assert {*world.coordinator.files.names()} == {version.source.digest for version in world.coordinator.core.models}
 
 
+def test_the_candidate_of_a_rollout_stays_and_then_its_way_back():
+    world = ServingWorld(1)
+    add(world, 2, exports={})
+    world.serve("m:1").do("rollout.start", job="s", model="m:2")
+    add(world, 5)
+    assert "is in a rollout of job s" in world.refused("model.rm", model="m:2")
+    world.do("rollout.steer", job="s", action="promote")
+    world.until(lambda: world.do("rollout.status")["phase"] == "done")
+    add(world, 1)
+    assert "is the way back of job s" in world.refused("model.rm", model="m:1")
+    assert listed(world)[-3:] == ["m:4", "m:2", "m:1"]
+
+
 def test_a_deployed_file_stays_when_its_export_is_replaced():
     world = ServingWorld(1)
     old, new = (Export("float32", world.coordinator.files.put(content), SIGNATURE) for content in (b"old", b"new"))
