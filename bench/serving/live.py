@@ -1,6 +1,7 @@
 """A local fleet serves untrained models of the zoo for images of 28 x 28, with one thread.
 
 The worker, the same HTTP server as an echo, and a bare session take short turns, so that a change of the machine's speed hits all three.
+Each figure is the median of the turns.
 """
 
 from __future__ import annotations
@@ -38,8 +39,8 @@ from fogctl.inference import InferenceClient
 
 SHAPE: Final = (1, 28, 28)
 IN_FLIGHT: Final = 16
-TURNS: Final = 5
-TURN_S: Final = 0.2
+TURNS: Final = 9
+TURN_S: Final = 0.15
 BROKER_REQUESTS: Final = 1500
 """More than a node remembers."""
 IMAGES: Final = np.random.default_rng(0).integers(0, 256, (32, *SHAPE)).astype(np.float32)
@@ -105,8 +106,9 @@ def measure() -> dict[str, dict[str, Any]]:
 def _latency(served: Served, echo: str, binary: bool) -> dict[str, float]:
     request = posted(served.name, IMAGES[:1], binary)
     turns = [(http_loop(served.url, request, 1, TURN_S), http_loop(echo, request, 1, TURN_S / 2), served.bare(1)) for _ in range(TURNS)]
-    ours, echoed, bare = (1000 * median(median(latencies) for latencies, _ in each) for each in zip(*turns, strict=True))
-    return {"value": ours / (1.3 * (echoed + bare) + 0.5), "ms": ours, "echo_ms": echoed, "bare_ms": bare}
+    ms = [[1000 * median(latencies) for latencies, _ in turn] for turn in turns]
+    ratio = median(ours / (1.3 * (echoed + bare) + 0.5) for ours, echoed, bare in ms)
+    return {"value": ratio, **dict(zip(("ms", "echo_ms", "bare_ms"), np.median(ms, axis=0).tolist(), strict=True))}
 
 
 def _rate(served: Served, echo: str, rows: int) -> dict[str, float]:
@@ -117,12 +119,12 @@ def _rate(served: Served, echo: str, rows: int) -> dict[str, float]:
     ]
     ours, echoed, bare = (round(rows * median(rate for _, rate in each)) for each in zip(*turns, strict=True))
     return {
-        "value": ours / bare,
+        "value": median(turn[0][1] / turn[2][1] for turn in turns),
         "served": ours,
         "bare": bare,
         "bare_32": round(32 / median(served.bare(32)[0])),
         "echo": echoed,
-        "echo_ratio": echoed / bare,
+        "echo_ratio": median(turn[1][1] / turn[2][1] for turn in turns),
     }
 
 

@@ -63,7 +63,7 @@ class Mirror:
         self.held: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self.url, self.counters = "", dict[str, float]()
 
-    def ask(self, request: InferRequest, on_reply: Callable[[InferReply], None]) -> None:
+    def ask(self, request: InferRequest, on_reply: Callable[[InferReply], None], soon: object = None) -> None:
         self.last = request
         answer = InferAnswer(tuple(each for each in request.inputs if each.name in (request.outputs or [each.name])), request.version or 3)
         if problem := request_problem(request, self.offering.signatures[3]):

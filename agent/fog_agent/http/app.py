@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import hmac
 import logging
+import threading
 import time
 import traceback
 from collections import deque
@@ -151,17 +152,19 @@ class InferenceApp:
         return response, reply.queue_s + reply.compute_s
 
     def _ask(self, request: InferRequest) -> asyncio.Future[InferReply]:
-        loop = asyncio.get_running_loop()
+        loop, thread = asyncio.get_running_loop(), threading.get_ident()
         future: asyncio.Future[InferReply] = loop.create_future()
 
         def on_reply(reply: InferReply) -> None:
             self._replies.append((future, reply))
-            if not self._woken:  # the replies of a batch share one wake-up
+            if threading.get_ident() == thread:
+                self._deliver()
+            elif not self._woken:  # the replies of a batch share one wake-up
                 self._woken = True
                 with contextlib.suppress(RuntimeError):  # the server has closed
                     loop.call_soon_threadsafe(self._deliver)
 
-        self._worker.ask(request, on_reply)
+        self._worker.ask(request, on_reply, loop.call_soon)
         return future
 
     def _deliver(self) -> None:

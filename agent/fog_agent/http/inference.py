@@ -17,10 +17,11 @@ class Inference(Protocol):
         """The versions that take requests now. Takes no lock."""
         ...
 
-    def ask(self, request: InferRequest, on_reply: Callable[[InferReply], None]) -> None:
+    def ask(self, request: InferRequest, on_reply: Callable[[InferReply], None], soon: Callable[[Callable[[], None]], object] | None = None) -> None:
         """Hand a request to the task, which checks and counts it.
 
         on_reply: is called exactly once, by the deadline or when the worker stops; from any thread, perhaps before this returns, and under the
         worker's lock, so that it must neither block nor ask.
+        soon: `call_soon` of the asking thread's event loop, which then computes short batches itself.
         """
         ...

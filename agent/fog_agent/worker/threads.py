@@ -4,7 +4,7 @@
 
 There is one thread each for the bus, for ops, for the disk and for frames of the daemon. The first three pass their events to the core
 themselves, one at a time, and perform its effects (ADR 26). The main thread does so for timers and for the frames of the daemon.
-A worker that serves has a further thread for ops that run aside, and takes requests on the thread that asks.
+A worker that serves takes requests on the thread that asks, and has further ways to run ops (fog_agent.worker.lanes).
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ from fog_agent.worker.effects import Connect, Note, Prepare, Reslot, Subscribe, 
 from fog_agent.worker.frames import Assign, State, Stop, WorkerSetup
 from fog_agent.worker.heap import keep_freed_memory, return_freed_memory
 from fog_agent.worker.hosting import Prepared
-from fog_agent.worker.opqueue import OpDone, OpFailed, OpQueue
+from fog_agent.worker.lanes import OpLanes, Soon
+from fog_agent.worker.opqueue import OpDone, OpFailed
 from fog_agent.worker.speed import measured_speed
 from fog_agent.worker.store import JobStore
 from fog_agent.worker.tickets import NO_TASK, Tickets
@@ -78,8 +79,8 @@ class Worker:
         """Held by the thread that works on the core."""
         self._wakes_at = 0.0
         """Time until which the main thread sleeps."""
-        self._ops: dict[bool, OpQueue] = {}
-        """By Compute.aside; each has a thread."""
+        self._ops = OpLanes(self._run_op, self.handle)
+        self._files = FileFolder.under(Path(setup.state_dir))
         self._tickets = Tickets()
         self._trimmed = Offering()
         """The one after which freed memory was last returned."""
@@ -125,33 +126,33 @@ class Worker:
         except queue.Empty:
             return None
 
-    def handle(self, item: Any) -> None:
+    def handle(self, item: Any, soon: Soon | None = None) -> None:
         """Pass an item (None: only time has passed) to the core, then perform its effects. For any thread; an error ends the worker."""
         with self._turn:
             if not self._ended.is_set():
-                self._guarded(item)
+                self._guarded(item, soon)
 
-    def ask(self, request: InferRequest, on_reply: Callable[[InferReply], None]) -> None:
+    def ask(self, request: InferRequest, on_reply: Callable[[InferReply], None], soon: Soon | None = None) -> None:
         """See fog_agent.http.inference."""
         with self._turn:
             if self._ended.is_set():
                 on_reply(NO_TASK)
             else:
-                self._guarded(Requested(self._tickets.issue(on_reply), request))
+                self._guarded(Requested(self._tickets.issue(on_reply), request), soon)
 
     @property
     def offering(self) -> Offering:
         return Offering() if self.core.host is None else self.core.host.offering
 
-    def _guarded(self, item: Any) -> None:
+    def _guarded(self, item: Any, soon: Soon | None) -> None:
         try:
-            self._step(item)
+            self._step(item, soon)
         except Exception as error:
             self._ended.set()
             self._inbox.put(error)
             self._tickets.refuse_all()
 
-    def _step(self, item: Any) -> None:
+    def _step(self, item: Any, soon: Soon | None) -> None:
         now, core = time.monotonic(), self.core
         match item:
             case Requested(ticket, message):
@@ -170,7 +171,7 @@ class Worker:
                 core.on_save_refused(now, why)
             case SaveUnfit(persist, why):
                 core.on_save_unfit(now, persist, why)
-        self._perform()
+        self._perform(soon)
         if (due := core.next_timer()) <= (now := time.monotonic()):
             core.on_timer(now)
             self._perform()
@@ -182,8 +183,7 @@ class Worker:
     def _end(self) -> None:
         if self._http is not None:
             self._http.close()
-        for ops in self._ops.values():
-            ops.close()
+        self._ops.close()
         if self._disk is not None:
             self._disk.close()
         if self._bus is not None:
@@ -191,7 +191,7 @@ class Worker:
 
     # -- effects ---------------------------------------------------------------------------
 
-    def _perform(self) -> None:
+    def _perform(self, soon: Soon | None = None) -> None:
         published = False
         while effects := self.core.take():
             for effect in effects:
@@ -201,11 +201,11 @@ class Worker:
                             self._connection.queue(topic, payload)
                         published = True
                     case Compute():
-                        self._queue_of(effect.aside).put(effect)
+                        self._ops.put(effect, soon)
                     case Respond():
                         self._tickets.redeem(effect)
                     case Withdraw(serial):
-                        for unbegun in filter(None, (ops.withdraw(serial) for ops in self._ops.values())):
+                        if (unbegun := self._ops.withdraw(serial)) is not None:
                             self.core.on_withdrawn(unbegun)
                     case Persist():
                         assert self._disk is not None
@@ -319,24 +319,13 @@ class Worker:
                 return
             self._inbox.put(frame)
 
-    def _queue_of(self, aside: bool) -> OpQueue:
-        if aside not in self._ops:
-            self._ops[aside] = OpQueue()
-            threading.Thread(target=self._run_ops, args=(self._ops[aside],), name="aside" if aside else "ops", daemon=True).start()
-        return self._ops[aside]
-
-    def _run_ops(self, ops: OpQueue) -> None:
-        files = FileFolder.under(Path(self._setup.state_dir))
-        while (compute := ops.get()) is not None:
-            self.handle(self._run_op(compute, files))
-
-    def _run_op(self, compute: Compute, files: FileFolder) -> OpDone | OpFailed:
+    def _run_op(self, compute: Compute) -> OpDone | OpFailed:
         host, prepared = self.core.host, self._prepared
         assert host is not None and prepared is not None
         clock = time.thread_time if self._setup.shares_machine else time.perf_counter
         began = clock()
         try:
-            outputs, numbers = hosting.run(host, prepared.job, prepared.backend, compute, files)
+            outputs, numbers = hosting.run(host, prepared.job, prepared.backend, compute, self._files)
         except OpError as error:
             log.exception("op failed op=%s task=%s", compute.op, compute.task)
             return OpFailed(compute, str(error))

@@ -46,8 +46,8 @@ def infer(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers
     if len(feeds) > 1:
         with suppress(Exception):
             joined = {name: np.concatenate([feed[name] for feed in feeds]) for name in feeds[0]}
+            outputs, answers, end = session.run(joined), [], 0
             if _not_finite(session.signature, joined) is None:
-                outputs, answers, end = session.run(joined), [], 0
                 for request in inputs["argument"]:
                     first, end = end, end + request[0].shape[0]
                     answers.append(_tensors(session.signature, [output[first:end] for output in outputs]))
@@ -56,12 +56,14 @@ def infer(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers
 
 
 def _alone(session: ModelSession, feed: Feed) -> InferTensors | InferRefusal:
+    """The values are checked after the run: numpy gives up the interpreter's lock, and before the run the server is busy with the last answers."""
+    try:
+        result: InferTensors | InferRefusal = _tensors(session.signature, session.run(feed))
+    except Exception as error:
+        result = InferRefusal("failed", f"the model failed on this request: {error if isinstance(error, BadOutput) else type(error).__name__}")
     if (name := _not_finite(session.signature, feed)) is not None:
         return InferRefusal("bad_input", f"input {name!r} holds NaN or infinity, the model takes finite values only")
-    try:
-        return _tensors(session.signature, session.run(feed))
-    except Exception as error:
-        return InferRefusal("failed", f"the model failed on this request: {error if isinstance(error, BadOutput) else type(error).__name__}")
+    return result
 
 
 def _not_finite(signature: Signature, feed: Feed) -> str | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from fog_common.runtime.machine import Ref
-from fog_common.wire.serving import Deployment, Release
+from fog_common.wire.serving import Deployment, Export, Release
 
 
 class RunningVersion(Struct, frozen=True, gc=False):
@@ -15,7 +15,7 @@ class RunningVersion(Struct, frozen=True, gc=False):
     session: Ref
     batches: bool
     flops: float
-    """Of one row."""
+    """Of one row; 0: unknown."""
 
 
 class NodeVersions(Struct):
@@ -70,7 +70,10 @@ class NodeVersions(Struct):
         if not self._is_wanted(release):
             return
         if session is not None:
-            self.loaded[release.version] = release, RunningVersion(release.version, session, release.export.signature.batches, release.export.flops)
+            self.loaded[release.version] = (
+                release,
+                RunningVersion(release.version, session, release.export.signature.batches, _row_flops(release.export)),
+            )
         elif attempt == self.attempt:
             self.failed[release.version] = release, why
         self._choose()
@@ -90,6 +93,13 @@ class NodeVersions(Struct):
             self.answering = standby.version
         kept = {self.answering, *(release.version for release in self.wanted)}
         self.loaded = {version: held for version, held in self.loaded.items() if version in kept}
+
+
+def _row_flops(export: Export) -> float:
+    """Of a foreign file two for each weight, as a guess; 0 if the work depends on more than the number of rows."""
+    if any(-1 in spec.shape[export.signature.batches :] for spec in export.signature.inputs):
+        return 0.0
+    return export.flops or export.whole.size_bytes / 2
 
 
 def _same(one: Release, other: Release) -> bool:

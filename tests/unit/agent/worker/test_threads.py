@@ -16,7 +16,6 @@ from fog_agent.worker.frames import WorkerSetup
 from fog_agent.worker.opqueue import OpDone
 from fog_agent.worker.threads import Worker
 from fog_common.bus.base import BrokerConfig, Denied
-from fog_common.files.store import MemoryFiles
 from fog_common.runtime.effects import Compute
 
 WAITS_S: Final = 0.05
@@ -35,7 +34,7 @@ def test_on_a_machine_of_several_agents_an_op_is_not_busy_while_it_waits(shares:
         monkeypatch.setattr(hosting, "run", waits)
         worker.core = SimpleNamespace(host=worker)  # type: ignore[assignment]
         worker._prepared = SimpleNamespace(job=None, backend=None)  # type: ignore[assignment]
-        done = worker._run_op(Compute(1, "trainer-0", 0, ("trained",), "train", {}, {}, {}), MemoryFiles())
+        done = worker._run_op(Compute(1, "trainer-0", 0, ("trained",), "train", {}, {}, {}))
     assert isinstance(done, OpDone)
     assert (done.seconds < WAITS_S) == shares
 
