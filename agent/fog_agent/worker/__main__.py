@@ -1,6 +1,7 @@
 """`python -m fog_agent.worker --fd N`: the worker process."""
 
 import gc
+import os
 import sys
 
 if __name__ == "__main__":
@@ -9,4 +10,7 @@ if __name__ == "__main__":
 
     gc.freeze()
     gc.enable()
-    raise SystemExit(main(int(sys.argv[sys.argv.index("--fd") + 1])))
+    code = main(int(sys.argv[sys.argv.index("--fd") + 1]))
+    if "onnxruntime" in sys.modules:  # a run that ends while the interpreter shuts down aborts the process, and a core dump would hold inputs
+        os._exit(code)
+    raise SystemExit(code)

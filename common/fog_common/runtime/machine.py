@@ -3,7 +3,7 @@
     class Server(Machine):                      # the fields are the whole state
         def step(self, event: Event, now: float) -> list[Command]: ...
 
-A machine sees refs and numbers, never tensors, sockets, clocks, threads or logs. `now` is seconds of job time, which is
+A machine sees refs and numbers, never tensors (but see RunOn), sockets, clocks, threads or logs. `now` is seconds of job time, which is
 stored in `Save` and continues from there. Randomness is a function of (seed, slot, step). The same machines run live
 and simulated. Contract of the host (fog_common.runtime.host):
 

@@ -20,9 +20,9 @@ from fog_learning.inference.ops import ShadowResult, ShadowTrial
 from fog_learning.inference.session import BadOutput, Feed, ModelSession, feed_of
 from fog_learning.ops.row import Arguments
 
-TIMED_PAIRS: Final = 5
+TIMED_PAIRS: Final = 9
 TIMING_S: Final = 0.02
-"""A shadowed request is timed so many times in each version, or until the timing has taken so many CPU seconds."""
+"""A shadowed request is timed so many times in each version, or until that has taken so many CPU seconds; at least twice."""
 
 
 def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
@@ -81,8 +81,8 @@ def _tensors(signature: Signature, outputs: Sequence[NDArray[Any]]) -> InferTens
 def shadow(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
     """Compare the answers of two versions to one request, then time them.
 
-    They run in turns, so that each finds the caches as the other left them. Of these pairs the one with the median ratio counts: a disturbance
-    that hits one run of a pair does not decide.
+    They run in turns, so that each finds the caches as the other left them. The shortest run of each counts: the first ones are slow
+    for the version that begins, and other threads disturb single ones.
     """
     trial: ShadowTrial = inputs["argument"]
     active, standby, feed = inputs["active"], inputs["standby"], feed_of(trial.inputs)
@@ -90,10 +90,10 @@ def shadow(backend: SessionBackend, task: str, inputs: Mapping[str, Any], number
     if old is None or new is None:
         return {"result": ShadowResult(float(old is new), None if old is None else 0.0, None if new is None else 0.0)}, {}
     pairs: list[tuple[float, float]] = []
-    while len(pairs) % 2 == 0 or (len(pairs) < TIMED_PAIRS and sum(map(sum, pairs)) < TIMING_S):
+    while len(pairs) < 2 or (len(pairs) < TIMED_PAIRS and sum(map(sum, pairs)) < TIMING_S):
         pairs.append((active.seconds(feed), standby.seconds(feed)))
-    pairs.sort(key=lambda pair: pair[1] / (pair[0] or 1.0))
-    return {"result": ShadowResult(_agreement(trial, old, new, active.signature, standby.signature), *pairs[len(pairs) // 2])}, {}
+    active_s, standby_s = map(min, zip(*pairs, strict=True))
+    return {"result": ShadowResult(_agreement(trial, old, new, active.signature, standby.signature), active_s, standby_s)}, {}
 
 
 def _tried(session: ModelSession, trial: ShadowTrial, feed: Feed) -> NDArray[Any] | None:

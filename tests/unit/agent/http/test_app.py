@@ -125,7 +125,7 @@ def test_errors_are_counted_unless_the_task_has_or_they_answer_a_probe():
 
 
 def test_a_fault_is_logged_without_its_text(served, monkeypatch, caplog):
-    monkeypatch.setattr(served, "ask", lambda request, _: int(request.id))
+    monkeypatch.setattr(served, "ask", lambda request, *_: int(request.id))
     assert fetch(served.url, INFER, body({"id": "secret"}))[0] == 500
     assert "ValueError" in caplog.text and "secret" not in caplog.text
 
