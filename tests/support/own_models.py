@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import torch
 from torch import Tensor, nn
 
 
@@ -32,3 +33,13 @@ class Skipping(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         x = self.dropout(self.first(self.norm(self.conv(x)).relu().view(x.size(0), -1)))
         return self.head(x + self.outer(self.inner(x).relu()))
+
+
+class TwoFaced(nn.Linear):
+    """Computes something else while it is exported."""
+
+    def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
+        super().__init__(input_shape[0], classes)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return super().forward(x) + (0.5 if torch.compiler.is_compiling() else 0.0)

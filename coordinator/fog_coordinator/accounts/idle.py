@@ -68,7 +68,7 @@ def note_end(entry: Entry, node: str, worker: WorkerState, why: str) -> int:
 def idle(entry: Entry) -> Iterator[Idle]:
     """Nodes that gave nothing in some rounds, in the order of their slots."""
     job, history = entry.job, entry.history
-    if job.serves:
+    if not job.rounds:
         return
     of_task: dict[str, list[OpFault]] = {}
     for key, fault in job.faults.items():

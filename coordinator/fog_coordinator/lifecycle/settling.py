@@ -84,5 +84,5 @@ class Settling:
                 docket.log(now, job, text)
             nodes = len(job.participants())
             passed = f"{nodes - len(without)} of {nodes} nodes, without {', '.join(without)}" if without else f"{nodes} nodes"
-            docket.log(now, job, f"preflight passed on {passed}: training begins")
+            docket.log(now, job, f"preflight passed on {passed}: {'training' if job.rounds else 'the job'} begins")
         return True

@@ -98,7 +98,9 @@ def _of_preflight(core: Core, now: float, job: Job) -> list[Said]:
         who = tuple(group.nodes)
         found.append(Said(f"waiting for {listed(who)}: {group.text}", who, min(since[name] for name in who)))
     if not pending:
-        found.append(Said("preflight done, training is about to begin" if not problems else "; ".join(problems), since=now))
+        found.append(
+            Said(f"preflight done, {'training' if job.rounds else 'the job'} is about to begin" if not problems else "; ".join(problems), since=now)
+        )
     return found
 
 
@@ -153,6 +155,8 @@ def _worded(job: Job, seat: Seat, node: Node | None, wait: Wait) -> Said:
             what = f"{task} is to leave {name}, which drains: no other node can take it{against}"
         case "round end":
             what = f"{task} finishes its round on {name}, which drains, and leaves in"
+        case "node back" | "worker back" if not job.rounds:
+            what = f"{task} waits for {name}: {_lack_text(job, node, 'absent' if wait.kind == 'node back' else 'worker')}; it counts as lost in"
         case "node back":
             what = f"{name} is gone, {why or 'its connection ended'}; the round goes on without {task} in"
         case "word":

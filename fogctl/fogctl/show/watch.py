@@ -154,7 +154,7 @@ def summary(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
     rows += source_rows(status.sources, status.headline, details)
     if (serving := status.serving) is not None:
         rows += [("model", f"{serving.model}:{serving.version}, {serving.precision}"), ("requests", f"{serving.requests}, {serving.errors} failed")]
-    else:
+    elif status.rounds:
         rows.append(("rounds", f"{status.round} of {status.rounds}"))
     rows += [("nodes", str(status.nodes)), ("wall time", duration(status.wall_s))]
     rows += [("module", status.module.title)] if status.module else []

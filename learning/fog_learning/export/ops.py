@@ -17,7 +17,7 @@ from fog_learning.export.blocks import exactly_cut
 from fog_learning.export.files import ExportFiles, model_files
 from fog_learning.export.graph import BlockModel
 from fog_learning.export.precision import with_float16, with_int8
-from fog_learning.export.rating import lost, metrics
+from fog_learning.export.rating import lost, metrics, outputs_of
 from fog_learning.export.result import result_model
 from fog_learning.export.rows import model_rows
 from fog_learning.export.trial import TrialSession, tried_signature
@@ -35,6 +35,7 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
     if precision != "float32" and not (why := _unrated(backend)):
         session = TrialSession(model.proto.SerializeToString())
         calibration, held = model_rows(backend.dataset, job, backend.plan, card, tried_signature(session), str(numbers["node"]))
+        outputs_of(session, calibration)  # an error of the quantiser would quote the row on which the model fails
         model = with_int8(model, calibration.batches(session)) if precision == "int8" else with_float16(model)
     elif precision == "int8":
         raise ConfigError(f"int8 needs rows to calibrate and rate it, but {why}; use float16")

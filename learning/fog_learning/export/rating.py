@@ -33,9 +33,17 @@ class RawRows(Struct, frozen=True):
             yield numbers | {name: rows[first : first + BATCH_ROWS].astype(session.dtypes[name]) for name, rows in self.inputs.items()}
 
 
+def outputs_of(session: TrialSession, rows: RawRows) -> Array:
+    """(rows, outputs). ConfigError without the runtime's reason, which may quote a value of a row."""
+    try:
+        return np.concatenate([session.run(batch)[0] for batch in rows.batches(session)])
+    except ConfigError:
+        raise ConfigError("the model fails on rows of this node; give the data with which it was trained") from None
+
+
 def metrics(session: TrialSession, rows: RawRows) -> dict[str, float]:
     """accuracy, or rmse and r2, on at least one row. ConfigError for outputs that are not finite."""
-    outputs = np.concatenate([session.run(batch)[0] for batch in rows.batches(session)])
+    outputs = outputs_of(session, rows)
     if not np.isfinite(outputs).all():
         raise ConfigError("the model's outputs are not finite on this node's held-out rows")
     if rows.labels.dtype.kind != "f":

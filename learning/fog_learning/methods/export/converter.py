@@ -40,7 +40,7 @@ class Converter(Machine, kw_only=True):
         return []
 
     def waiting(self, now: float) -> Waiting | None:
-        return None if self.done else Waiting(f"the export in {self.precision}")
+        return None if self.done else Waiting(f"exporting in {self.precision}")
 
     def _end(self, finish: Finish) -> list[Command]:
         done, self.done = self.done, True

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import onnx
 import pytest
 from msgspec.structs import replace
@@ -14,7 +15,9 @@ from onnx import ModelProto, TensorProto
 from fog_common.errors import ConfigError
 from fog_common.files.store import MemoryFiles
 from fog_common.wire.serving import TensorSpec
+from fog_learning.export.rating import RawRows, metrics
 from fog_learning.export.source import check_claimed, export_source
+from fog_learning.export.trial import TrialSession
 from support.exported import small_export, small_result
 
 OPSETS = 'opset_import: ["": 18, "own": 1, "com.microsoft": 1]'
@@ -140,6 +143,12 @@ def test_what_only_a_run_shows_ends_at_a_limit_with_one_sentence(tmp_path: Path,
     command = [sys.executable, "-m", "fog_learning.export", "m.onnx", "files", f"--cpu-s={cpu_s}"]
     end = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (end.returncode, end.stdout, (tmp_path / "files").exists()) == (2, f"the model's trial {said}\n", False)
+
+
+def test_a_model_that_fails_on_a_row_does_not_quote_it():
+    proto = model("t = Constant<value = float[2] {1, 2}>() i = Cast<to=7>(x) y = Gather(t, i)")
+    with pytest.raises(ConfigError, match=r"^the model fails on rows of this node\D+$"):
+        metrics(TrialSession(proto.SerializeToString()), RawRows({"x": np.full((1, 4), 4711)}, np.zeros(1, int)))
 
 
 def test_the_export_of_a_node_is_checked_like_a_foreign_file():

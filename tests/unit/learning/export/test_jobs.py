@@ -86,6 +86,7 @@ def sign_of_a(**card: Any) -> bytes:
 def test_each_precision_has_the_accuracy_that_it_loses_and_can_be_served(fleet: Fleet):
     fleet.train()
     assert "`fogctl model export m:1 --precision int8`" in fleet.type("serve m --precision int8", 4)
+    fleet.type("job rm m --yes")
     fleet.type("model export m")
     digits, trained = load_dataset("digits", {}, {}), fleet.version.metrics["accuracy"]
     for precision in ("float32", "float16", "int8"):
@@ -168,6 +169,7 @@ def test_a_worker_that_is_killed_after_each_op_hands_in_the_same_files(fleet: Fl
     monkeypatch.setattr(worker.hosting, "run", run_and_die)
     fleet.type(command)
     assert (fleet.version.number, fleet.version.exports) == (2, undisturbed) and ops.count("convert_model") > 1
+    assert fleet.world.status("m-v2-int8")["line"] == "finished"
 
 
 def own_result(factory: str, shape: tuple[int, ...]) -> bytes:
@@ -184,6 +186,8 @@ def test_a_module_of_ones_own_is_exported_on_a_node_and_cut_where_that_is_exact(
     expected = fog_learning.load("m.safetensors", allow_models=["support.own_models"])(torch.from_numpy(rows)).detach().numpy()
     assert np.abs(answer(files, input=rows) - expected).max() <= 1e-4
     assert list(files.export.blocks)[-3:] == ["first", "outer", "head"] and b"own_models" not in files.whole
+    fleet.push(own_result("support.own_models:TwoFaced", (2,)))
+    assert "differs from torch by 0.5" in fleet.type("model export m --precision float32", 1)
 
 
 def test_a_module_that_the_node_does_not_allow_does_not_run(fleet: Fleet):
