@@ -1,0 +1,69 @@
+"""A model's file on its way through a real bridge, while agent, coordinator and broker are killed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import pytest
+from onnx import TensorProto, helper, numpy_helper
+
+from fog_common.files.folder import FileFolder
+from fog_common.files.store import load_file, partial_name
+from fog_common.wire.api.verbs import ReadJob, ReadModel, SubmitJob
+from fogctl import app
+from fogctl.fleet.local_fleet import LocalFleet
+from fogctl.fleet.proxy import Proxy
+from fogctl.following import until_answering
+from support.serving import serving_job
+
+RATE = 1_000_000
+
+
+def dense(megabytes: int) -> bytes:
+    weights = np.random.default_rng(1).random((250 * megabytes, 1000), dtype=np.float32)
+    ends = [helper.make_tensor_value_info(name, TensorProto.FLOAT, ["batch", size]) for name, size in zip("xy", weights.shape, strict=True)]
+    graph = helper.make_graph([helper.make_node("MatMul", ["x", "w"], ["y"])], "dense", ends[:1], ends[1:], [numpy_helper.from_array(weights, "w")])
+    return helper.make_model(graph, ir_version=8, opset_imports=[helper.make_opsetid("", 17)]).SerializeToString()
+
+
+@pytest.mark.slow
+def test_a_fetch_goes_on_after_each_kill(tmp_path: Path):
+    (tmp_path / "m.onnx").write_bytes(dense(40))
+    with (
+        Proxy() as proxy,
+        LocalFleet(tmp_path, 1, backend="standin", sites=1, bridge_port=lambda site, port: proxy.link(site, "127.0.0.1", port).port) as fleet,
+        fleet.client(120.0) as client,
+    ):
+        fleet.wait_for_nodes(client, 2)
+        assert app.run(["model", "push", str(tmp_path / "m.onnx"), "--broker", client.where]) == 0
+        file, disk = client.ask(ReadModel("m")).version.exports["float32"].whole, FileFolder.under(tmp_path / "agent-1")
+        proxy.links["site-1"].shape(rate_bytes_s=RATE)
+        client.ask(SubmitJob(serving_job()))
+
+        def until(condition: Callable[[], bool]) -> None:
+            limit = client.now() + 120.0
+            while not condition():
+                assert client.now() < limit, fleet.log("agent-1")
+                client.pump(client.now() + 0.1)
+
+        def progress() -> None:
+            before = disk.size(partial_name(file.digest)) or 0
+            until(lambda: (disk.size(partial_name(file.digest)) or 0) > before + 3 * RATE)
+
+        until(lambda: "of 40.0 MB" in str(client.ask(ReadJob("s")).serving))
+        progress()
+        fleet.kill("agent-1")
+        fleet.start_agent("agent-1")
+        progress()
+        fleet.kill("coordinator")
+        fleet.start_coordinator()
+        progress()
+        fleet.restart_broker()
+        progress()
+        proxy.links["site-1"].heal()
+        until_answering(client, "s", lambda text: None, 120.0)
+        assert load_file(disk, file) and disk.names() == [file.digest]
+        assert fleet.taps["site-1"].bytes["to"] < file.size_bytes + 3 * RATE
+        assert "Traceback" not in fleet.log("agent-1") + fleet.log("coordinator")
