@@ -11,7 +11,7 @@ from fog_common.runtime.shelf import Shelf, kept
 
 
 class SimDisk:
-    """Content of one node's disk by job. full: the disk refuses Saves."""
+    """Content of one node's disk by job. full: the disk refuses Saves and files."""
 
     def __init__(self) -> None:
         self.incarnations: dict[str, int] = {}
@@ -19,7 +19,14 @@ class SimDisk:
         self.blobs: dict[str, dict[str, memoryview]] = {}
         self.records: dict[str, list[tuple[Record, bool]]] = {}
         self.files = MemoryFiles()
-        self.full = False
+
+    @property
+    def full(self) -> bool:
+        return not self.files.capacity_bytes
+
+    @full.setter
+    def full(self, full: bool) -> None:
+        self.files.capacity_bytes = 0 if full else MemoryFiles().capacity_bytes
 
     def view(self, job: str) -> JobDisk:
         return JobDisk(self.blobs.setdefault(job, {}), self.records.setdefault(job, []))

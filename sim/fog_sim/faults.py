@@ -30,7 +30,7 @@ Kind = Literal[
     "reset",  # the node's connections are reset, once
     "slow",  # SLOW_LATENCY_S and SLOW_RATE_BYTES_S for `seconds`
     "drain",  # fogctl node drain; undone after `seconds`
-    "disk_full",  # Saves fail for `seconds`
+    "disk_full",  # Saves fail, and in the simulator fetches of files, for `seconds`
     "cut_site",  # the site `node` has no way to the cloud for `seconds`; needs links with `d2d`
     "clock_ahead",  # the wall clock of the node ("": of the coordinator) is CLOCK_S ahead for `seconds`
     "clock_behind",  # the same clock is CLOCK_S behind; both have no effect in virtual time, which has no wall clock

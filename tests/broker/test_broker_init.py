@@ -128,6 +128,18 @@ def test_a_node_hears_its_inbox_and_casts_and_nothing_else(lan: Path) -> None:
         assert pi_1.heard_until(own) == [cast, own]
 
 
+def test_a_file_reaches_only_the_node_that_it_is_sent_to(lan: Path) -> None:
+    with Someone(lan, "agent-pi-1.yaml") as node, Someone(lan, "coordinator.yaml") as coordinator:
+        assert isinstance(node.connect("fog/v1/main/#"), Connected)
+        assert isinstance(coordinator.connect(topics.TO.filter(fleet="main", node="coordinator")), Connected)
+        peers = [("home", "pi-2", topics.FILES), ("cloud", "operator", topics.files_kind("s1")), ("home", "pi-1", topics.FILES)]
+        for site, user, kind in peers:
+            node.publish(query := topics.to_coordinator("main", user, kind))
+            coordinator.publish(piece := topics.from_coordinator("main", site, user, kind))
+        assert coordinator.heard_until(query) == [query]
+        assert node.heard_until(piece) == [piece]
+
+
 def test_nobody_writes_in_anothers_name(lan: Path) -> None:
     with Someone(lan, "agent-pi-1.yaml") as victim, Someone(lan, "agent-pi-2.yaml") as liar:
         assert isinstance(victim.connect(*topics.inbox_filters("main", "home", "pi-1", "ctl"), topics.CAST.filter(fleet="main")), Connected)

@@ -15,7 +15,7 @@ Ops are exact numbers (fog_sim.campaign.books), so that what is counted can be c
 
 Scenarios take turns: a star that drops late updates, one with a quorum that takes them and with a second cloud node, trees over sites with
 brokers of their own, once averaged upwards and once from neighbour to neighbour; peers on a ring without a server; sources of one model; rows that move; rows that are shared;
-a star and a tree that sample their clients.
+a star and a tree that sample their clients. A job that serves gets as many schedules as each of these, on top (fog_sim.campaign.serving).
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.config import read
-from fog_common.runtime.saves import Record
 from fog_common.wire.consent import Circle, RowPolicies
-from fog_common.wire.messages import Placement
 from fog_coordinator.state.rules import Rules
 from fog_learning.backend.base import Backend
 from fog_learning.job.reading import job_from
 from fog_learning.job.sections import JobFile
+from fog_sim.campaign import serving
 from fog_sim.campaign.books import JointBook, RingBook, StarBook, TreeBook, Verdict
+from fog_sim.campaign.inspector import Inspector, Played
 from fog_sim.campaign.rows import RowBook
 from fog_sim.campaign.sampled import unlike_the_draw
 from fog_sim.campaign.shared import SharedBook
 from fog_sim.costs import Costs, nominal_costs
-from fog_sim.faults import ON_FLEET, ON_NODES, Fault, Kind, Schedule, random_schedule
+from fog_sim.faults import ON_FLEET, ON_NODES, Kind, Schedule, random_schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.shape import Group, NodePlace, places, uniform
 from fog_sim.world import Simulation
@@ -80,8 +80,6 @@ SITES = Fleet(
 )
 MAX_HOST_BYTES: Final = 64_000
 """Of blobs: about thirty models of the stand-in."""
-MAX_BACKLOG: Final = 128
-"""Letters and events that wait in one host."""
 ON_ITS_WAY_S: Final = 30.0
 """An update that was made durable, or whose node was away, so shortly before the job's end need not have come."""
 BACK_S: Final = 60.0
@@ -145,81 +143,6 @@ TWO_A_ROUND: Final = {"participation": {"count": 2}, "train": {"rounds": 32}}
 SAMPLED = Scenario("sampled", {**JOB, **TWO_A_ROUND}, (*uniform(4), CLOUD_2), LONG, StarBook)
 SAMPLED_TREE = replace(SIDEWAYS, name="sampled-tree", job={**SIDEWAYS.job, **TWO_A_ROUND})
 SCENARIOS: Final = (STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE)
-STORY_LINES: Final = 20
-"""Of each host."""
-CORE_LINES: Final = 60
-"""Of the coordinator."""
-
-
-class Played(Struct, frozen=True):
-    """One schedule's run."""
-
-    seed: int
-    scenario: str
-    faults: tuple[Fault, ...]
-    state: str
-    line: str
-    wall_s: float
-    """Virtual seconds."""
-    whole: bool
-    """Every round held every slot's update; with client sampling, of every slot that the seed chooses."""
-    violations: tuple[str, ...]
-    story: tuple[str, ...] = ()
-    """Last stimuli of the coordinator and of the hosts, if there was a violation."""
-
-
-class Inspector:
-    """Observations while a job runs: the most that a host held, which updates were made durable and when, which rounds were shown as closed, and
-    which invariants were broken."""
-
-    def __init__(self, world: Simulation, job: str, max_bytes: int) -> None:
-        self.world, self.job, self.max_bytes = world, job, max_bytes
-        self.shown: dict[int, tuple[int, int]] = {}  # round -> (updates, examples)
-        self.taken_back: dict[int, str] = {}
-        self.durable: dict[tuple[int, int], float] = {}  # (slot, round) -> virtual seconds
-        self.too_much: dict[str, str] = {}
-        self.unsound: dict[str, str] = {}  # violation -> its text with the time
-        self.all_live = True
-        """No table of the running job has lacked a task below the root."""
-        world.on_saved = self.saved
-        for node in world.nodes.values():
-            node.on_table = self.table
-
-    def table(self, placement: Placement) -> None:
-        if any(peer.live for peer in placement.tasks):
-            self.all_live &= all(peer.live for peer in placement.tasks if peer.task != placement.root)
-
-    def saved(self, node: str, record: Record, replica: bool) -> None:
-        role, _, slot = record.task.partition("-")
-        if role == "trainer" and not replica and record.label > 0:
-            self.durable.setdefault((int(slot), record.label), self.world.kernel.now)
-
-    def second(self) -> None:
-        core = self.world.coordinator.core
-        for wrong in core.validate_state() if core is not None else ():
-            self.unsound.setdefault(wrong, f"coordinator at {self.world.kernel.now:.1f} s: {wrong}")
-        rounds = core.book[self.job].history.rounds if core is not None and self.job in core.book else {}
-        for number, item in rounds.items():
-            now = (item.record.updates, item.record.examples)
-            if self.shown.setdefault(number, now) != now:
-                self.taken_back[number] = f"round {number} was shown with (updates, examples) {self.shown[number]}, then with {now}"
-        for node in self.world.nodes.values():
-            for worker in node.workers.values():
-                if worker.core.host is None:
-                    continue
-                host = worker.core.host
-                held, waiting = host.refs.blobs.size_bytes, host.backlog
-                for wrong in host.validate():
-                    self.too_much[wrong] = f"{node.name}: {wrong}"
-                if held > self.max_bytes or waiting > MAX_BACKLOG:
-                    self.too_much[node.name] = f"{node.name} holds {held} B of blobs, {waiting} letters and events"
-
-    def story(self) -> tuple[str, ...]:
-        core = self.world.coordinator.core
-        lines = core.story(self.job)[-CORE_LINES:] if core is not None and self.job in core.book else []
-        hosts = [(node.name, worker.core.host) for node in self.world.nodes.values() for worker in node.workers.values()]
-        heard = [f"{name} {line}" for name, host in hosts if host is not None for line in list(host.story())[-STORY_LINES:]]
-        return (*(f"coordinator {line}" for line in lines), *heard)
 
 
 def play(seed: int, schedule: Schedule, scenario: Scenario = STAR, reference: bytes | None = None) -> tuple[Played, bytes]:
@@ -300,11 +223,28 @@ def campaign(first: int, count: int, *, kinds: tuple[Kind, ...] = (), scenarios:
         schedule = random_schedule(seed, nodes, horizon_s=30.0, faults=faults, longest_s=25.0, kinds=allowed, sites=scenario.sites)
         try:
             outcomes.append(play(seed, schedule, scenario, references[scenario.name])[0])
-        except Exception as error:  # a machine or host that raises would end its worker: the worst of violations, and no reason to stop
-            where = traceback.extract_tb(error.__traceback__)[-1]
-            found = f"{type(error).__name__}: {error} ({Path(where.filename).name}:{where.lineno})"
-            outcomes.append(Played(seed, scenario.name, tuple(schedule.faults), "crashed", "", 0.0, False, (found,)))
+        except Exception as error:
+            outcomes.append(_crashed(seed, scenario.name, schedule, error))
     return outcomes
+
+
+def serving_campaign(first: int, count: int) -> list[Played]:
+    """`count` seeded schedules against a job that serves."""
+    outcomes = []
+    for seed in range(first, first + count):
+        schedule = serving.serving_schedule(seed)
+        try:
+            outcomes.append(serving.ServingRun(seed, schedule).play())
+        except Exception as error:
+            outcomes.append(_crashed(seed, serving.NAME, schedule, error))
+    return outcomes
+
+
+def _crashed(seed: int, scenario: str, schedule: Schedule, error: Exception) -> Played:
+    """A machine or host that raises would end its worker: the worst of violations, and no reason to stop."""
+    where = traceback.extract_tb(error.__traceback__)[-1]
+    found = f"{type(error).__name__}: {error} ({Path(where.filename).name}:{where.lineno})"
+    return Played(seed, scenario, tuple(schedule.faults), "crashed", "", 0.0, False, (found,))
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -312,11 +252,12 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="fog_sim.campaign.chaos", description=str(__doc__).splitlines()[0])
     parser.add_argument("--schedules", type=int, default=5000)
     parser.add_argument("--first", type=int, default=0, help="seed of the first schedule")
-    parser.add_argument("--only", choices=[scenario.name for scenario in SCENARIOS], help="one kind of job")
+    parser.add_argument("--only", choices=[*(scenario.name for scenario in SCENARIOS), serving.NAME], help="one kind of job")
     options = parser.parse_args(arguments)
     began = time.perf_counter()
     played = tuple(scenario for scenario in SCENARIOS if options.only in (None, scenario.name))
-    outcomes = campaign(options.first, options.schedules, scenarios=played)
+    served = serving_campaign(options.first, {None: options.schedules // len(SCENARIOS), serving.NAME: options.schedules}.get(options.only, 0))
+    outcomes = [*(campaign(options.first, options.schedules, scenarios=played) if played else ()), *served]
     bad = [outcome for outcome in outcomes if outcome.violations]
     for outcome in bad:
         faults = [f"{fault.at:g} {fault.kind} {fault.node} {fault.seconds:g}" for fault in outcome.faults]
@@ -330,6 +271,12 @@ def main(arguments: list[str] | None = None) -> int:
             f"{scenario.name}: {len(some)} schedules, {sum(len(outcome.faults) for outcome in some)} faults, "
             f"{sum(bool(outcome.violations) for outcome in some)} with violations, {sum(outcome.whole for outcome in some)} with every update in every "
             f"round; job time median {walls[len(walls) // 2]:.1f} s, worst {walls[-1]:.1f} s (simulated)"
+        )
+    if served:
+        print(  # noqa: T201
+            f"{serving.NAME}: {len(served)} schedules, {sum(len(outcome.faults) for outcome in served)} faults, "
+            f"{sum(bool(outcome.violations) for outcome in served)} with violations; {sum(outcome.requests[0] for outcome in served)} requests, "
+            f"{sum(outcome.requests[1] for outcome in served)} answered"
         )
     print(f"{len(outcomes)} schedules: {len(bad)} with violations; {time.perf_counter() - began:.0f} s real")  # noqa: T201
     return 1 if bad else 0
