@@ -40,6 +40,7 @@ class OutgoingPiece:
         limits = _LIMITS.within(smallest(_LIMITS.chunk_bytes, payload_bytes, query.payload_bytes))
         self._endpoint = Endpoint(_ME, topics.FILES, topics.FILES, incarnation, blobs, limits)
         self._endpoint.send(now, _PEER, Content("", "", b"%d" % query.ticket, (BlobMeta(digest, len(content)),)), query.ticket)
+        self._blobs = blobs
 
     @property
     def answered(self) -> bool:
@@ -58,6 +59,11 @@ class OutgoingPiece:
         frames = _frames(self._endpoint)
         self.sent_bytes += sum(map(len, frames))
         return frames
+
+    def close(self) -> None:
+        """Free the bytes now: an endpoint has reference cycles, and the collector may come hundreds of MB later."""
+        self._endpoint.forget_peer(_PEER.node)
+        self._blobs.clear()
 
 
 class IncomingPiece:

@@ -68,3 +68,4 @@ class PieceSender:
     def _drop(self, receiver: Hashable) -> None:
         if (piece := self._pieces.pop(receiver, None)) is not None:
             self.held_bytes -= piece.size_bytes
+            piece.close()

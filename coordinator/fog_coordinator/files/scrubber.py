@@ -7,7 +7,7 @@ from typing import Final
 from fog_common.files.check import DigestCheck
 from fog_common.files.store import FileStore
 
-BYTES_PER_S: Final = 10_000_000
+BYTES_PER_S: Final = 100_000_000
 """Mean rate at which one file is read again and again, at most."""
 LEAST_PAUSE_S: Final = 1.0
 

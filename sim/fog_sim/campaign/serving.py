@@ -14,11 +14,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from fog_common.wire.api.rollouts import SETTLED, RolloutStatus
-
 from fog_common.config import read
 from fog_common.files.store import digest_in
 from fog_common.wire import pieces, topics
+from fog_common.wire.api.rollouts import SETTLED, RolloutStatus
 from fog_common.wire.api.verbs import ReadRollout
 from fog_common.wire.pieces import PieceQuery
 from fog_sim.campaign.clients import SIGNATURE, ClientBook
@@ -40,16 +39,17 @@ FILE_BYTES: Final = 150_000
 POLICY: Final = {"canary": 0.5, "min_requests": 8}
 FLAWS: Final = ("broken", "contrary", "slow", "failing", "damaged")
 """Those of fog_learning.backend.standin_sessions, and a file that is damaged on the coordinator's disk."""
+STORM: Final = 30
 HORIZON_S: Final = 60.0
 LIMIT_S: Final = 600.0
 HOST_BYTES: Final = 64_000
 
 
 def serving_schedule(seed: int) -> Schedule:
-    """1 to 6 faults, and a node that joins."""
+    """1 to 6 faults or a storm of them, and a node that joins."""
     nodes, sites = [place.name for place in NODES], sorted({place.site for place in NODES})
     kinds: tuple[Kind, ...] = (*(kind for kind in ON_NODES if not kind.startswith("clock")), *ON_FLEET, "cut_site", "kill_worker", "kill_coordinator")
-    drawn = random_schedule(seed, nodes, horizon_s=HORIZON_S, faults=1 + seed % 6, longest_s=25.0, kinds=kinds, sites=sites)
+    drawn = random_schedule(seed, nodes, horizon_s=HORIZON_S, faults=seed % 7 or STORM, longest_s=25.0, kinds=kinds, sites=sites)
     return Schedule([*drawn.faults, Fault(float(seed * 7 % 60), "join", LATECOMER)])
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import random
 import tracemalloc
 from typing import Any
@@ -72,6 +73,19 @@ def test_a_thousand_silent_receivers_take_bounded_memory_and_keep_nobody_out(hol
     assert fetched(holdings).done
     holdings.on_timer(IDLE_S)
     assert holdings.sender.held_bytes == 0
+
+
+def test_pieces_are_freed_without_the_collector(holdings: Holdings):
+    gc.disable()
+    tracemalloc.start()
+    try:
+        for ticket in range(3):
+            holdings.on_frame(0.0, FilePeer("pi-1"), pieces.encode(PieceQuery(ticket, FILE.digest, 0, MOST_PIECE_BYTES)), 0)
+        assert fetched(holdings).done
+        assert tracemalloc.get_traced_memory()[0] < 500_000
+    finally:
+        tracemalloc.stop()
+        gc.enable()
 
 
 def test_frames_are_as_short_as_the_receiver_asks(holdings: Holdings):
