@@ -44,7 +44,7 @@ KNOWN: Final[dict[tuple[str, str], int]] = {
     ("fogctl/fogctl/verbs/serving.py", "serve"): 1,  # the name of the command
     ("fogctl/fogctl/verbs/exporting.py", "export"): 1,  # the same
     ("fogctl/fogctl/show/versions.py", "export"): 1,  # the title of a column
-    ("sim/fog_sim/campaign/chaos.py", "trainer"): 1,
+    ("sim/fog_sim/campaign/inspector.py", "trainer"): 1,
 }
 """(file, name, role, tag or module) that is still known outside -> how often. The list and its numbers only shrink."""
 
