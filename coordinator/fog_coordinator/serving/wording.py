@@ -46,7 +46,7 @@ def rollout_advice(model: str, rollout: Rollout) -> str:
 def _progress(rollout: Rollout) -> str:
     counts, needed = rollout.counts, rollout.policy.min_requests
     if counts.requests >= needed and failed_gates(rollout.policy, counts) is None:
-        text = f"{counts.requests} of up to {SECOND_LOOK * needed} shadowed requests, as its p95 is a little too high"
+        text = f"{counts.requests} of up to {SECOND_LOOK * needed} shadowed requests, as its p95 is too high so far"
     else:
         text = f"{'only ' * rollout.stalled}{counts.requests} of {needed} shadowed requests"
     return f"{text} ({counts.skipped} more were beyond method.shadow_budget)" if counts.skipped else text

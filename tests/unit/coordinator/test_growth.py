@@ -11,6 +11,8 @@ from bench.scale.agents import JOB, stand_ins
 from bench.scale.played import PlayedFleet
 
 from fog_common.bus.base import Connected
+from fog_common.wire.messages import Heartbeat
+from support.serving import ServingWorld
 
 FEW, MANY = 20, 100
 BUDGETS = {"bytes": 10**12, "node_bytes": 10**12, "node_cpu_s": 1e6, "node_joules": 1e9}
@@ -81,3 +83,20 @@ def test_nodes_that_come_together_join_in_one_view():
     fleet.until_training()
     assert (len(job.roster), job.view) == (30, view + 2), "one view with their seats, one in which they are live"
     assert fleet.core.validate_state() == []
+
+
+def test_a_node_costs_the_same_in_a_rollout_of_any_size():
+    figures = []
+    for nodes in (4, 24):
+        world, meter = ServingWorld(nodes).serve(), LineCount()
+        world.do("rollout.start", job="s", model=world.add_model(b"second"), policy={"canary": 0.5})
+        world.wait(8.0)
+        core, now = world.coordinator.core, world.kernel.now
+        node = core.registry.get("node-1")
+        meter()
+        core.on_heartbeat(now, Heartbeat(node.node, node.nonce, node.number, tuple(node.workers.values())))
+        heartbeat = meter()
+        meter()
+        core.director.sweep(now + 1.0)
+        figures.append((heartbeat, (meter() - heartbeat) / nodes))
+    assert all(10 < many <= 1.1 * few for few, many in zip(*figures, strict=True)), figures

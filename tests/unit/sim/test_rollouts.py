@@ -10,6 +10,8 @@ from msgspec.structs import replace
 
 from fog_common.files.store import stored_file
 from fog_common.runtime.effects import Compute
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.inputs import Scale
 from fog_common.wire.messages import Request
 from fog_common.wire.serving import TensorSpec
 from fog_coordinator.models.registry import NoExport
@@ -172,6 +174,16 @@ def test_nodes_that_were_away_catch_up_or_keep_their_version(monkeypatch: pytest
     world.do("rollout.start", job="s", model="m:2")
     world.until(lambda: not world.rollout.behind)
     assert world.answering() == everywhere(2)
+
+
+def test_a_late_node_without_its_scale_answers_with_the_old_version():
+    world = RolloutWorld()
+    world.strike("kill_agent", "node-3", 20.0)
+    card = ModelCard(job="a", model={}, scale="per_node", scales=dict.fromkeys(NODES[:2], Scale((0.0,), (1.0,))))
+    world.do("rollout.start", job="s", model=world.add_model(b"own", signature=replace(SIGNATURE, own_scale=True), card=card), policy={"canary": 0})
+    world.until(lambda: world.rollout.behind.get("node-3"))
+    world.wait(15.0)
+    assert world.answering() == {**everywhere(2), "node-3": 1}
 
 
 @pytest.mark.parametrize("phase", ["canary", "loading", "switching"])
