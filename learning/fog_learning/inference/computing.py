@@ -86,12 +86,14 @@ def shadow(backend: SessionBackend, task: str, inputs: Mapping[str, Any], number
     """
     trial: ShadowTrial = inputs["argument"]
     active, standby, feed = inputs["active"], inputs["standby"], feed_of(trial.inputs)
-    old, new = _tried(active, trial, feed), _tried(standby, trial, feed)
+    order = -1 if trial.standby_first else 1
+    sessions = (active, standby)[::order]
+    old, new = [_tried(session, trial, feed) for session in sessions][::order]
     if old is None or new is None:
         return {"result": ShadowResult(float(old is new), None if old is None else 0.0, None if new is None else 0.0)}, {}
-    pairs: list[tuple[float, float]] = []
+    pairs: list[list[float]] = []
     while len(pairs) < 2 or (len(pairs) < TIMED_PAIRS and sum(map(sum, pairs)) < TIMING_S):
-        pairs.append((active.seconds(feed), standby.seconds(feed)))
+        pairs.append([session.seconds(feed) for session in sessions][::order])
     active_s, standby_s = map(min, zip(*pairs, strict=True))
     return {"result": ShadowResult(_agreement(trial, old, new, active.signature, standby.signature), active_s, standby_s)}, {}
 

@@ -28,6 +28,8 @@ class ShadowTrial(Struct, frozen=True):
     agree_by: AgreeBy
     rtol: float
     atol: float
+    standby_first: bool = False
+    """The first run of a pair is the slower one, so requests take turns."""
 
 
 class ShadowResult(Struct, frozen=True):

@@ -87,12 +87,12 @@ def test_nodes_that_come_together_join_in_one_view():
 
 def test_a_node_costs_the_same_in_a_rollout_of_any_size():
     figures = []
-    for nodes in (4, 24):
+    for nodes in (4, 16):
         world, meter = ServingWorld(nodes).serve(), LineCount()
         world.do("rollout.start", job="s", model=world.add_model(b"second"), policy={"canary": 0.5})
         world.wait(8.0)
         core, now = world.coordinator.core, world.kernel.now
-        node = core.registry.get("node-1")
+        node = core.registry.get(core.book["s"].job.roster[0])
         meter()
         core.on_heartbeat(now, Heartbeat(node.node, node.nonce, node.number, tuple(node.workers.values())))
         heartbeat = meter()

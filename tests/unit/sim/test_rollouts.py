@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from itertools import cycle
 from typing import Any
 
 import pytest
@@ -17,6 +18,7 @@ from fog_common.wire.serving import TensorSpec
 from fog_coordinator.models.registry import NoExport
 from fog_coordinator.reading import verbs
 from fog_coordinator.state.operators import Operators
+from fog_learning.inference.session import ModelSession
 from fog_sim.faults import Kind
 from fog_sim.worker import SimWorker
 from support.rollouts import NODES, RolloutWorld, everywhere
@@ -71,6 +73,13 @@ def test_a_bad_version_never_answers(content: bytes, why: str, advice: str):
     assert end.phase == "rolled_back" and why in end.line and advice in end.advice
     assert end.line in world.log("s") and world.replies.keys() == {1}
     assert world.roll_out(b"third").settled().answering == {3: 3}
+
+
+def test_the_order_of_the_timed_runs_favours_neither_version(monkeypatch: pytest.MonkeyPatch):
+    times = cycle([0.02, 0.01])
+    monkeypatch.setattr(ModelSession, "seconds", lambda *_: next(times))
+    counts = RolloutWorld("node-1").roll_out().settled().counts
+    assert counts.active_p95_s == counts.standby_p95_s > 0
 
 
 def test_without_requests_it_stays_a_canary_until_a_person_decides():
@@ -186,7 +195,7 @@ def test_a_late_node_without_its_scale_answers_with_the_old_version():
     assert world.answering() == {**everywhere(2), "node-3": 1}
 
 
-@pytest.mark.parametrize("phase", ["canary", "loading", "switching"])
+@pytest.mark.parametrize("phase", [*(pytest.param(phase, marks=pytest.mark.slow) for phase in ("canary", "loading")), "switching"])
 @pytest.mark.parametrize("fault", ["kill_coordinator", "restart_broker", "kill_worker"])
 def test_it_survives_a_restart_in_each_phase(phase: str, fault: Kind):
     world = RolloutWorld("node-1").roll_out(min_requests=40, load_timeout_s=20)

@@ -59,7 +59,7 @@ class Shadowing(Struct):
             {"active": active.session, "standby": standby.session},
             ("shadow", self.attempt),
             {"flops": 2 * copy.rows * (active.flops + standby.flops)},
-            argument=ShadowTrial(copy.request.inputs, plan.agree_by, plan.rtol, plan.atol),
+            argument=ShadowTrial(copy.request.inputs, plan.agree_by, plan.rtol, plan.atol, standby_first=self.requests % 2 == 1),
             aside=True,
         )
 
