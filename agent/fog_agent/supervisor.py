@@ -35,6 +35,8 @@ CONNECT_S: Final = 60.0
 """Seconds after which a worker is started anew that does not reach the broker, although this daemon does."""
 LATE_S: Final = 5.0
 """Seconds by which a timer is late after a pause of this daemon, at least; the worker then has as long to report anew."""
+STEADY_S: Final = 10.0
+"""A worker that serves, and ends sooner after its start, is restarted ever later, although it has loaded its model."""
 MOST_ENDS: Final = 8
 """Ends of a job's workers in a row, without lasting work, after which none is started any more: the pauses between them take two minutes."""
 CANNOT_START: Final = 127
@@ -176,7 +178,9 @@ class Supervisor:
         if slot.start_s is None and state.phase in ("connecting", "ready"):
             slot.start_s = now - slot.started_at
         if state.advanced:
-            slot.failures = slot.ends = 0
+            slot.ends = 0
+            if not slot.serves or now >= slot.started_at + STEADY_S:
+                slot.failures = 0
         if state.phase != "connecting" or not connected:
             slot.connecting_since = None
         elif slot.connecting_since is None:

@@ -22,7 +22,7 @@ def posted(model: str, images: Any, binary: bool = True) -> bytes:
     tensor = {"name": "input", "datatype": "FP32", "shape": images.shape, **values}
     text = json.dumps({"inputs": [tensor], "parameters": {"binary_data_output": binary}}).encode()
     body, extra = (text + images.tobytes(), f"Inference-Header-Content-Length: {len(text)}\r\n") if binary else (text, "")
-    return f"POST /v2/models/{model}/infer HTTP/1.1\r\nHost: bench\r\n{extra}Content-Length: {len(body)}\r\n\r\n".encode() + body
+    return f"POST /v2/models/{model}/infer HTTP/1.1\r\nHost: localhost\r\n{extra}Content-Length: {len(body)}\r\n\r\n".encode() + body
 
 
 def http_loop(url: str, request: bytes, in_flight: int, seconds: float) -> tuple[list[float], float]:

@@ -33,6 +33,8 @@ PATIENCE_S: Final = 1.0
 """Silence after which the next node is asked as well; it grows by as much whenever all were asked."""
 REPEAT_S: Final = 5.0
 """Silence after which a worker that has accepted a request gets it again."""
+MOST_COMPUTING: Final = 2
+"""Nodes that may compute one request at a time, so that slow answers do not load the whole fleet."""
 PAUSE_S: Final = 0.1
 """Time before the coordinator, or a node that has refused, is asked again."""
 SHUN_S: Final = 10.0
@@ -70,14 +72,22 @@ class InferenceClient:
     def signature(self) -> Signature:
         return self.route.signatures[self.route.version]
 
-    def infer(self, inputs: Sequence[InferTensor], id: str = "", deadline_s: float = 10.0) -> tuple[str, InferAnswer]:
+    def signature_of(self, version: int) -> Signature:
+        """Of a version that has answered. FogError if the job does not know it any more."""
+        if version not in self.route.signatures:
+            self.route = self._client.ask(self._question)
+        if version not in self.route.signatures:
+            raise FogError(f"{self.route.model}:{version} has answered, but is no longer served; ask for {self.route.model}:{self.route.version}")
+        return self.route.signatures[version]
+
+    def infer(self, inputs: Sequence[InferTensor], id: str = "", deadline_s: float = 10.0, version: int = 0) -> tuple[str, InferAnswer]:
         """(the node that answered, its answer). All tries have the same id, by default a random one, and an id goes first to the same node.
 
-        ConfigError for inputs that the model does not take, JobFailed if it fails on them, TimedOut after `deadline_s`.
+        version: 0 = as the client was opened. ConfigError for inputs that the model does not take, JobFailed if it fails on them, TimedOut after `deadline_s`.
         """
         if sum(len(tensor.data) for tensor in inputs) > MAX_TENSOR_BYTES:
             raise ConfigError(f"a request may have {MAX_TENSOR_BYTES} bytes; send fewer rows at a time")
-        request, until = InferRequest(tuple(inputs), id or secrets.token_hex(12), self._version), self._clock() + deadline_s
+        request, until = InferRequest(tuple(inputs), id or secrets.token_hex(12), version or self._version), self._clock() + deadline_s
         self._calls, self._client.on_bulk = {}, self._on_frame
         if self._failed_at and min(self._failed_at.values()) + SHUN_S <= self._clock():
             self._failed_at = {}
@@ -90,6 +100,8 @@ class InferenceClient:
                     break
                 call = self._calls.get(target.node)
                 if call is None or call.target != target or not call.goes_on(now):
+                    if call is None and sum(each.is_computed(now) for each in self._calls.values()) >= MOST_COMPUTING:
+                        break
                     call = self._calls[target.node] = _Call(self._client, target, replace(request, deadline_s=min(until - now, LARGEST)), now)
                 call.heard_at = now
                 if answered := self._wait(call, PATIENCE_S * turns, until):
@@ -153,6 +165,9 @@ class _Call:
     def goes_on(self, now: float) -> bool:
         """Whether the request is still on its way, which the endpoint sees to, or is probably being computed."""
         return self.reply is None and (self._endpoint.has(self._number) or now < self._frame_at + REPEAT_S)
+
+    def is_computed(self, now: float) -> bool:
+        return self.goes_on(now) and not self._endpoint.has(self._number)
 
     def next_timer(self) -> float:
         at = self._endpoint.next_timer()

@@ -14,7 +14,7 @@ import numpy as np
 
 from fog_agent.http.errors import HttpError
 from fog_agent.http.request import parse_request
-from fog_common.errors import ConfigError, FogError, WireError
+from fog_common.errors import ConfigError, WireError
 from fog_common.wire.serving import Signature, TensorSpec
 from fog_learning.data import Columns
 from fog_learning.data.asked import Asked, matched
@@ -39,13 +39,11 @@ def served_answers(model: InferenceClient, words: Sequence[str], id: str, deadli
     words: FILE, `-`, or NAME=FILE for each input. deadline_s: of each request. ConfigError if the rows do not fit; errors of `infer`.
     """
     asked, arrays = _piped(model.signature) if list(words) == ["-"] else _read(words, model.signature)
-    replies = [
-        model.infer(inputs, f"{id}-{number}" if id and number else id, deadline_s) for number, inputs in enumerate(_requests(arrays, model.signature))
-    ]
-    version = replies[0][1].version
-    if version not in model.route.signatures or any(answer.version != version for _, answer in replies):
-        raise FogError(f"{model.route.model} is being rolled out, and another version has answered; ask for one, as {model.route.model}:{version}")
-    signature = model.route.signatures[version]
+    replies, version = [], 0
+    for number, inputs in enumerate(_requests(arrays, model.signature)):
+        replies.append(model.infer(inputs, f"{id}-{number}" if id and number else id, deadline_s, version))
+        version = replies[0][1].version  # during a rollout, too, one version answers for the whole file
+    signature = model.signature_of(version)
     outputs = _joined(replies, signature)
     first = outputs[signature.outputs[0].name]
     if first.shape[:1] != (len(asked.names),):  # not one answer for each row

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import hmac
 import logging
+import re
 import threading
 import time
 import traceback
@@ -52,6 +53,7 @@ MEDIA_TYPES: Final = (b"", b"application/json", b"application/octet-stream", b"a
 JSON: Final = "application/json"
 
 _ROUTES: Final = [(compile_path(path)[0], endpoint) for path, endpoint in ENDPOINTS.items()]
+_THIS_MACHINE: Final = re.compile(rb"(localhost|[0-9.]+|\[[0-9a-f:.]+\])(:[0-9]+)?", re.IGNORECASE)
 _JSON_LENGTH: Final = JSON_LENGTH.lower().encode()
 _version = cache(version)
 
@@ -106,6 +108,8 @@ class InferenceApp:
                 raise HttpError("unauthorized", "send this node's token as `Authorization: Bearer TOKEN`", headers={"www-authenticate": "Bearer"})
         if not self._token and b"origin" in headers:  # any web page can make a browser post to loopback
             raise HttpError("unauthorized", "requests of web pages need a token; set http.token_file in the agent's configuration", 403)
+        if not self._token and not _THIS_MACHINE.fullmatch(headers.get(b"host", b"localhost")):  # DNS rebinding
+            raise HttpError("unauthorized", "without a token this server answers to localhost and to its address only; see the header Host", 403)
         if not endpoint:
             raise HttpError("not_found", "no such path; there are /v2, /v2/health/live|ready and /v2/models/NAME[/versions/N][/ready|/infer]")
         if method not in (allowed := ("POST",) if endpoint == "infer" else ("GET", "HEAD")):

@@ -12,29 +12,35 @@ from numpy.typing import NDArray
 from fog_common.errors import OpError
 from fog_common.wire.serving import Export
 from fog_learning.backend.sessions import SessionBackend, modelled_seconds
-from fog_learning.inference.checks import fits
-from fog_learning.inference.session import Feed, Runnable
+from fog_learning.inference.checks import fits, has_free_axes
+from fog_learning.inference.session import BadOutput, Feed, Runnable, Terminable
 
 FATAL: Final = 4
 """Level of the runtime's own log, whose errors may quote inputs."""
 
 
-def runtime_session(content: bytes, threads: int = 1) -> Any:
-    """An InferenceSession that reads no other file and logs nothing. Errors are the runtime's."""
+def runtime_session(content: bytes, threads: int = 1, memory_bytes: int = 0) -> Any:
+    """An InferenceSession that reads no other file and logs nothing. memory_bytes: most that its tensors may take; 0: any. Errors are the runtime's."""
     onnxruntime.set_default_logger_severity(FATAL)
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads, options.inter_op_num_threads, options.log_severity_level = threads, 1, FATAL
     options.add_session_config_entry("session.intra_op.allow_spinning", "0")  # a node that waits for requests uses no CPU
     options.add_session_config_entry("session.load_model_format", "ONNX")
     options.add_session_config_entry("session.model_external_initializers_file_folder_path", os.devnull)
+    if memory_bytes:
+        cpu = onnxruntime.OrtMemoryInfo("Cpu", onnxruntime.OrtAllocatorType.ORT_ARENA_ALLOCATOR, 0, onnxruntime.OrtMemType.DEFAULT)
+        # One region, so that runs of changing sizes do not fragment it; pages count once they are used. Earlier sessions keep their arenas.
+        onnxruntime.create_and_register_allocator(cpu, onnxruntime.OrtArenaCfg(memory_bytes, 0, min(memory_bytes, 1 << 30), 1 << 20))
+        options.add_session_config_entry("session.use_env_allocators", "1")
+        options.enable_mem_pattern = False  # it keeps a plan for every size that was asked
     session = onnxruntime.InferenceSession(content, options, ["CPUExecutionProvider"], enable_fallback=0, read_config_from_model=0)
     session._model_bytes = None  # the runtime keeps the whole file only to fall back to another provider
     return session
 
 
 class OnnxBackend(SessionBackend):
-    def open(self, content: bytes, export: Export) -> Runnable:
-        session = runtime_session(content, self._threads)
+    def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
+        session = runtime_session(content, self._threads, export.memory_bytes + run_bytes if has_free_axes(export.signature) else 0)
         shapes = {each.name: [size if isinstance(size, int) else -1 for size in each.shape] for each in session.get_inputs()}
         for spec in export.signature.inputs:
             if spec.name not in shapes:
@@ -48,8 +54,17 @@ class _Graph:
     def __init__(self, session: Any, modelled_s: float | None) -> None:
         self._session, self._modelled_s = session, modelled_s
 
-    def run(self, outputs: list[str], feed: Feed) -> list[NDArray[Any]]:
-        arrays: list[NDArray[Any]] = self._session.run(outputs, feed)
+    def options(self) -> Terminable:
+        options: Terminable = onnxruntime.RunOptions()
+        return options
+
+    def run(self, outputs: list[str], feed: Feed, options: Terminable | None = None) -> list[NDArray[Any]]:
+        try:
+            arrays: list[NDArray[Any]] = self._session.run(outputs, feed, options)
+        except Exception as error:
+            if "Available memory of" in str(error):
+                raise BadOutput("it needs more memory than method.run_mb allows; send smaller inputs") from None
+            raise
         return arrays
 
     def seconds(self, outputs: list[str], feed: Feed) -> float:

@@ -35,8 +35,8 @@ class SessionBackend(ABC):
         self._functions = {row.name: function_of(row.function) for row in method_of(job).ops if row.engine == "onnx"}
 
     @abstractmethod
-    def open(self, content: bytes, export: Export) -> Runnable:
-        """The graph in a file. Any error if it is broken, or contradicts the signature."""
+    def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
+        """The graph in a file. run_bytes: most memory for its runs, if it has free axes. Any error if it is broken, or contradicts the signature."""
 
     def preflight(self) -> list[str]:
         return []

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import prod
+from types import SimpleNamespace
 from typing import Any, Final
 
 import numpy as np
@@ -23,13 +24,13 @@ from fog_common.wire.serving import Export, Signature, TensorSpec
 from fog_learning.backend.sessions import SessionBackend
 from fog_learning.inference.checks import DTYPES
 from fog_learning.inference.messages import InferTensor, InferTensors
-from fog_learning.inference.session import Feed, Runnable, feed_of
+from fog_learning.inference.session import Feed, Runnable, Terminable, feed_of
 
 RUN_S: Final = 0.001
 
 
 class StandinSessions(SessionBackend):
-    def open(self, content: bytes, export: Export) -> Runnable:
+    def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
         if b"standin:broken" in content:
             raise OpError("it is not a model")
         return _Graph(content, export.signature)
@@ -46,7 +47,10 @@ class _Graph:
         self._digest, self._signature, self._runs = blake3(content).digest(), signature, 0
         self._contrary, self._slow, self._failing = (b"standin:" + word in content for word in (b"contrary", b"slow", b"failing"))
 
-    def run(self, outputs: list[str], feed: Feed) -> list[NDArray[Any]]:
+    def options(self) -> Terminable:
+        return SimpleNamespace(terminate=False)
+
+    def run(self, outputs: list[str], feed: Feed, options: Terminable | None = None) -> list[NDArray[Any]]:
         self._runs += 1
         if self._failing and self._runs > 1:
             raise OpError("it fails")

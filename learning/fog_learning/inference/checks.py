@@ -65,3 +65,8 @@ def _tensor_problem(tensor: InferTensor, spec: TensorSpec) -> str:
 
 def _names(tensors: Sequence[InferTensor | TensorSpec]) -> str:
     return printable(", ".join(repr(tensor.name) for tensor in tensors), 300) or "none"
+
+
+def has_free_axes(signature: Signature) -> bool:
+    """Whether a request decides the size of a run by more than its number of rows."""
+    return any(-1 in spec.shape[signature.batches :] for spec in signature.inputs)

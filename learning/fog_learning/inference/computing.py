@@ -17,7 +17,7 @@ from fog_learning.backend.sessions import SessionBackend
 from fog_learning.inference.checks import request_problem
 from fog_learning.inference.messages import InferRefusal, InferRequest, InferTensor, InferTensors
 from fog_learning.inference.ops import ShadowResult, ShadowTrial
-from fog_learning.inference.session import BadOutput, Feed, ModelSession, feed_of
+from fog_learning.inference.session import BadOutput, Feed, ModelSession, Terminable, feed_of
 from fog_learning.ops.row import Arguments
 
 TIMED_PAIRS: Final = 9
@@ -26,13 +26,13 @@ TIMING_S: Final = 0.02
 
 
 def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
-    """Check a file against its digest, open it, and run the self-test. numbers: max_batch."""
+    """Check a file against its digest, open it, and run the self-test. numbers: max_batch, run_bytes."""
     release: Release = inputs["argument"]
     failure = ""
     try:
         content = load_file(inputs["files"], release.export.whole)
         failure = "the file does not load: "
-        graph = backend.open(content, release.export)
+        graph = backend.open(content, release.export, int(numbers["run_bytes"]))
         failure = "the self-test failed: "
         session = ModelSession(graph, release, int(numbers["max_batch"]))
     except Exception as error:
@@ -41,24 +41,30 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers:
 
 
 def infer(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
-    """Compute requests that differ in their first axis only as one batch; if that fails, each alone."""
+    """Compute requests that differ in their first axis only as one batch; if that fails, each alone. numbers: batch, its number."""
     session, feeds = inputs["session"], [feed_of(request) for request in inputs["argument"]]
+    options = session.begin(int(numbers["batch"]))
     if len(feeds) > 1:
         with suppress(Exception):
             joined = {name: np.concatenate([feed[name] for feed in feeds]) for name in feeds[0]}
-            outputs, answers, end = session.run(joined), [], 0
+            outputs, answers, end = session.run(joined, options), [], 0
             if _not_finite(session.signature, joined) is None:
                 for request in inputs["argument"]:
                     first, end = end, end + request[0].shape[0]
                     answers.append(_tensors(session.signature, [output[first:end] for output in outputs]))
                 return {"result": answers}, {}
-    return {"result": [_alone(session, feed) for feed in feeds]}, {}
+    return {"result": [_alone(session, feed, options) for feed in feeds]}, {}
 
 
-def _alone(session: ModelSession, feed: Feed) -> InferTensors | InferRefusal:
+def interrupt(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
+    inputs["session"].interrupt(inputs["argument"])
+    return {"result": None}, {}
+
+
+def _alone(session: ModelSession, feed: Feed, options: Terminable) -> InferTensors | InferRefusal:
     """The values are checked after the run: numpy gives up the interpreter's lock, and before the run the server is busy with the last answers."""
     try:
-        result: InferTensors | InferRefusal = _tensors(session.signature, session.run(feed))
+        result: InferTensors | InferRefusal = _tensors(session.signature, session.run(feed, options))
     except Exception as error:
         result = InferRefusal("failed", f"the model failed on this request: {error if isinstance(error, BadOutput) else type(error).__name__}")
     if (name := _not_finite(session.signature, feed)) is not None:

@@ -6,6 +6,7 @@
 | infer  | session         | inputs of each request|         | outputs or InferRefusal, for each    |
 | shadow | active, standby | ShadowTrial           |         | ShadowResult                         |
 
+`interrupt` takes a session and the number of a batch, and ends that batch before its next operator.
 A model's errors are results, and never raised: the worker logs what is raised, and a runtime's message may quote an input.
 """
 
@@ -48,5 +49,6 @@ _MODULE: Final = "fog_learning.inference.computing"
 INFERENCE_OPS: Final = (
     Op(name="load", function=f"{_MODULE}:load", family="load", engine="onnx", flops=_flops, files=True),
     Op(name="infer", function=f"{_MODULE}:infer", family="infer", engine="onnx", flops=_flops),
+    Op(name="interrupt", function=f"{_MODULE}:interrupt", family="infer", engine="onnx", flops=_flops),
     Op(name="shadow", function=f"{_MODULE}:shadow", family="shadow", engine="onnx", flops=_flops),
 )

@@ -18,17 +18,25 @@ Feed = dict[str, NDArray[Any]]
 """Inputs by name."""
 
 
+class Terminable(Protocol):
+    """Options of a run. Any thread may set `terminate`; the run then fails."""
+
+    terminate: bool
+
+
 class Runnable(Protocol):
     """A graph in a runtime. Two threads may use it at once."""
 
-    def run(self, outputs: list[str], feed: Feed) -> list[NDArray[Any]]: ...
+    def options(self) -> Terminable: ...
+
+    def run(self, outputs: list[str], feed: Feed, options: Terminable | None = None) -> list[NDArray[Any]]: ...
 
     def seconds(self, outputs: list[str], feed: Feed) -> float:
         """CPU seconds of one run."""
 
 
 class BadOutput(OpError):
-    """An output contradicts the signature or is too large. The text has no values."""
+    """An output contradicts the signature, or it or its run is too large. The text has no values."""
 
 
 def feed_of(inputs: Sequence[InferTensor]) -> Feed:
@@ -42,6 +50,9 @@ class ModelSession:
         self.signature = signature = release.export.signature
         self._graph, self._max_batch = graph, max_batch
         self._names = [spec.name for spec in signature.outputs]
+        self._batch = 0, graph.options()
+        """Number and options of the newest batch."""
+        self._interrupted = 0
         self._scale: Feed = {}
         if signature.own_scale:
             if release.scale is None:
@@ -49,16 +60,32 @@ class ModelSession:
             self._scale = {"shift": np.array(release.scale.shift, np.float64), "divide": np.array(release.scale.divide, np.float64)}
         self._self_test()
 
-    def run(self, feed: Feed) -> list[NDArray[Any]]:
+    def begin(self, batch: int) -> Terminable:
+        """Options for the runs of the batch with this number."""
+        self._batch = _, options = batch, self._graph.options()
+        if self._interrupted == batch:
+            options.terminate = True
+        return options
+
+    def interrupt(self, batch: int) -> None:
+        """From another thread; before, while or after that batch runs."""
+        self._interrupted = batch
+        number, options = self._batch
+        if number == batch:
+            options.terminate = True
+
+    def run(self, feed: Feed, options: Terminable | None = None) -> list[NDArray[Any]]:
         """The signature's outputs. BadOutput, or an error of the runtime, whose text may quote an input."""
         parts, size = [], 0
         for piece in self._pieces(feed):
-            parts.append(outputs := self._graph.run(self._names, piece | self._scale))
+            parts.append(outputs := self._graph.run(self._names, piece | self._scale, options))
             for spec, output in zip(self.signature.outputs, outputs, strict=True):
                 shape = (_rows(piece), *spec.shape[1:]) if self.signature.batches else spec.shape
                 if output.dtype != DTYPES[spec.datatype] or (output.shape != shape and not fits(output.shape, shape)):
                     raise BadOutput(f"output {spec.name!r} is {output.dtype} {list(output.shape)}, the signature says {spec.datatype} {list(shape)}")
                 size += output.nbytes
+            if self.signature.classes and np.isnan(outputs[0]).any():
+                raise BadOutput("its outputs hold NaN, so that they name no class")
             if size > MAX_TENSOR_BYTES:
                 raise BadOutput(f"the outputs have more than {MAX_TENSOR_BYTES >> 20} MB")
         return parts[0] if len(parts) == 1 else [np.concatenate(pieces) for pieces in zip(*parts, strict=True)]

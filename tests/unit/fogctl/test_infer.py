@@ -179,3 +179,12 @@ def test_only_operators_are_in_the_table_after_a_restart(monkeypatch, stays):
     else:
         with pytest.raises(Refused, match="no operator"):
             model.infer(REQUEST.inputs)
+
+
+def test_a_slow_request_is_computed_by_two_nodes_at_most(monkeypatch):
+    monkeypatch.setattr("fog_learning.methods.serve.versions._row_flops", lambda export: 1e15)
+    world = ServingWorld(4).serve()
+    with pytest.raises(TimedOut):
+        InferenceClient(Operator(world), "m").infer(REQUEST.inputs, deadline_s=4.5)
+    world.wait(20.0)
+    assert sum(bool(server.requests) for server in world.servers().values()) == 2

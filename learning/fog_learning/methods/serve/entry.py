@@ -16,7 +16,7 @@ from fog_learning.inference.messages import InferAnswer, InferRefusal, InferRepl
 from fog_learning.inference.ops import ShadowResult
 from fog_learning.methods.serve.backlog import Admitted, Caller, RequestQueue
 from fog_learning.methods.serve.plan import Plan
-from fog_learning.methods.serve.remembered import Remembered
+from fog_learning.methods.serve.remembered import KeptAnswer, Remembered
 from fog_learning.methods.serve.shadowing import Shadowing
 from fog_learning.methods.serve.versions import NodeVersions
 from fog_learning.ops.row import TOUCH_FLOPS
@@ -28,6 +28,9 @@ class EntryTask(Machine, kw_only=True):
     queue: RequestQueue = field(default_factory=RequestQueue)
     batch: list[Admitted] = field(default_factory=list)
     """The requests that are being computed."""
+    batches: int = 0
+    interrupted: int = 0
+    """Numbers of the newest batch, and of the newest that was interrupted."""
     began: float = 0.0
     remembered: Remembered = field(default_factory=Remembered)
     shadowing: Shadowing = field(default_factory=Shadowing)
@@ -79,7 +82,7 @@ class EntryTask(Machine, kw_only=True):
                 return self._admit(sender, request, now)
             case Woke():
                 self.alarm = None
-                return self._expire(now)
+                return [*self._expire(now), *self._interrupt()]
             case Deployed(deployment):
                 self.versions.deploy(deployment)
                 return self._versions_changed()
@@ -94,6 +97,8 @@ class EntryTask(Machine, kw_only=True):
                 return self._end_batch(event.result, now)
             case Failed(("infer",), why):
                 return self._end_batch([InferRefusal("failed", why)] * len(self.batch), now)
+            case Ran(("interrupt", _)) | Failed(("interrupt", _)):
+                return []
             case Ran(("load",), refs):
                 self.versions.end_load(event.result, refs.get("session"))
             case Failed(("load",), why):
@@ -111,13 +116,13 @@ class EntryTask(Machine, kw_only=True):
     def _admit(self, to: int | str, request: InferRequest, now: float) -> list[Command]:
         plan, queue, size = self.plan, self.queue, tensor_bytes(request.inputs)
         caller = Caller(to, request.id, request.digest() if request.id else "")
-        if caller.id and (known := self.remembered.answers.get(caller.key)) is not None:
-            return [self._reply(caller, InferAnswer(*known, caller.id, caller.digest))]
         if size > plan.request_bytes:
             return [self._refuse(caller, "too_large", f"the inputs have {size} bytes, at most {plan.request_bytes} are taken; send fewer rows")]
         if (held := self.versions.loaded.get(request.version or self.versions.answering)) is None:
             return [self._refuse(caller, *self._absent(request.version))]
         release, runner = held
+        if caller.id and (kept := self.remembered.recall(caller.key, runner.signature, now)) is not None:
+            return [self._repeat(caller, kept)]
         if problem := request_problem(request, release.export.signature):
             return [self._refuse(caller, "bad_input", problem)]
         if len(queue.waiting) >= plan.queue_requests or queue.size_bytes + size > plan.queue_bytes:
@@ -146,8 +151,19 @@ class EntryTask(Machine, kw_only=True):
                 return self._wake(until)
         self.batch, self.began = self.queue.take(indices), now
         runner, inputs = self.batch[0].runner, [each.request.inputs for each in self.batch]
+        self.batches += 1
+        flops = runner.flops * sum(each.rows for each in self.batch)
+        return [RunOn("infer", {"session": runner.session}, ("infer",), {"flops": flops, "batch": self.batches}, argument=inputs)]
+
+    def _interrupt(self) -> list[Command]:
+        """End a batch for which no request waits any more."""
+        if not self.batch or self.interrupted == self.batches or not all(each.refused for each in self.batch):
+            return []
+        self.interrupted = self.batches
         return [
-            RunOn("infer", {"session": runner.session}, ("infer",), {"flops": runner.flops * sum(each.rows for each in self.batch)}, argument=inputs)
+            RunOn(
+                "interrupt", {"session": self.batch[0].runner.session}, ("interrupt", self.batches), {"flops": 0}, argument=self.batches, aside=True
+            )
         ]
 
     def _end_batch(self, results: list[InferTensors | InferRefusal], now: float) -> list[Command]:
@@ -162,7 +178,19 @@ class EntryTask(Machine, kw_only=True):
                 commands.append(self._answer(admitted, result, now))
             if not isinstance(result, InferRefusal) or result.reason == "failed":
                 self.shadowing.offer(admitted)
-        return commands
+        return commands + self._waiting_repeats({each.caller.id for each in batch if each.caller.id}, now)
+
+    def _waiting_repeats(self, ids: set[str], now: float) -> list[Command]:
+        """Answer the requests in the queue that repeat one of these, which were just computed."""
+        kept = {
+            index: answer
+            for index, each in enumerate(self.queue.waiting if ids else ())
+            if each.caller.id in ids and (answer := self.remembered.recall(each.caller.key, each.runner.signature, now))
+        }
+        return [self._repeat(each.caller, answer) for each, answer in zip(self.queue.take([*kept]), kept.values(), strict=True)]
+
+    def _repeat(self, caller: Caller, kept: KeptAnswer) -> Command:
+        return self._reply(caller, InferAnswer(kept.outputs, kept.version, caller.id, caller.digest))
 
     def _answer(self, admitted: Admitted, outputs: InferTensors, now: float) -> Command:
         caller, version, queue_s, compute_s = admitted.caller, admitted.runner.version, self.began - admitted.came, now - self.began
@@ -170,7 +198,10 @@ class EntryTask(Machine, kw_only=True):
             by_name = {tensor.name: tensor for tensor in outputs}
             outputs = tuple(by_name[name] for name in admitted.request.outputs)
         if caller.id:
-            outputs, version = self.remembered.first(self.plan, caller.key, outputs, version)
+            signature = admitted.runner.signature
+            if (kept := self.remembered.recall(caller.key, signature, now)) is not None:
+                return self._repeat(caller, kept)
+            self.remembered.keep(self.plan, caller.key, KeptAnswer(outputs, version, signature, now + self.plan.remember_s))
         observe(self.counters, "queue", queue_s)
         observe(self.counters, "compute", compute_s)
         return self._reply(caller, InferAnswer(outputs, version, caller.id, caller.digest, queue_s, compute_s))
@@ -209,7 +240,17 @@ class EntryTask(Machine, kw_only=True):
         if (release := self.versions.begin_load()) is None:
             return [self._offering()]
         flops = TOUCH_FLOPS * release.export.whole.size_bytes
-        return [self._offering(), RunOn("load", {}, ("load",), {"max_batch": self.plan.max_batch, "flops": flops}, argument=release, aside=True)]
+        return [
+            self._offering(),
+            RunOn(
+                "load",
+                {},
+                ("load",),
+                {"max_batch": self.plan.max_batch, "run_bytes": self.plan.run_mb << 20, "flops": flops},
+                argument=release,
+                aside=True,
+            ),
+        ]
 
     def _holds_dropped(self) -> bool:
         runners = [runner for _, runner in self.versions.loaded.values()]

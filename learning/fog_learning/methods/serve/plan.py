@@ -22,7 +22,13 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     queue_mb: Annotated[int, Meta(ge=1, le=1024)] = 16
     """Most MB of inputs that wait, and so also of one request."""
     remember: Annotated[int, Meta(ge=0, le=100_000)] = 1024
-    """Answers to requests with an id that are kept for repeats, within `queue_mb`."""
+    """Answers to requests with an id that are kept for repeats."""
+    remember_mb: Annotated[int, Meta(ge=1, le=1024)] = 2
+    """Most MB of them; they take about four times as much memory."""
+    remember_s: Annotated[float, Meta(gt=0, le=86_400)] = 300.0
+    """Seconds for which one of them counts."""
+    run_mb: Annotated[int, Meta(ge=1, le=1 << 20)] = 256
+    """Most MB for the runs of a model whose inputs may be of any size; a request that needs more fails (500)."""
     shadow_budget: Annotated[float, Meta(gt=0, le=1)] = 0.2
     """Share of the time in which a canary may compute shadowed requests."""
     agree_by: AgreeBy = "auto"

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import msgspec
+from blake3 import blake3
 from msgspec import Struct
 
 from fog_common.runtime.machine import Ref
 from fog_common.wire.serving import Deployment, Export, Release
+from fog_learning.inference.checks import has_free_axes
 
 
 class RunningVersion(Struct, frozen=True, gc=False):
@@ -16,6 +19,8 @@ class RunningVersion(Struct, frozen=True, gc=False):
     batches: bool
     flops: float
     """Of one row; 0: unknown."""
+    signature: bytes
+    """A digest of it."""
 
 
 class NodeVersions(Struct):
@@ -70,10 +75,9 @@ class NodeVersions(Struct):
         if not self._is_wanted(release):
             return
         if session is not None:
-            self.loaded[release.version] = (
-                release,
-                RunningVersion(release.version, session, release.export.signature.batches, _row_flops(release.export)),
-            )
+            signature = release.export.signature
+            digest = blake3(msgspec.msgpack.encode(signature)).digest(16)
+            self.loaded[release.version] = release, RunningVersion(release.version, session, signature.batches, _row_flops(release.export), digest)
         elif attempt == self.attempt:
             self.failed[release.version] = release, why
         self._choose()
@@ -97,7 +101,7 @@ class NodeVersions(Struct):
 
 def _row_flops(export: Export) -> float:
     """Of a foreign file two for each weight, as a guess; 0 if the work depends on more than the number of rows."""
-    if any(-1 in spec.shape[export.signature.batches :] for spec in export.signature.inputs):
+    if has_free_axes(export.signature):
         return 0.0
     return export.flops or export.whole.size_bytes / 2
 

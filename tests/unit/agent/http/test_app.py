@@ -91,6 +91,7 @@ BAD = [
     (body(), {"Content-Encoding": "br"}, 415, "gzip, deflate"),
     (body(), {"Content-Type": "image/png"}, 415, "application/json"),
     (body(), {"Origin": "https://example.org"}, 403, "web pages"),
+    (body(), {"Host": "127.0.0.1.example.org"}, 403, "header Host"),
     (None, {}, 405, "takes POST"),
     *((body({"id": f"refuse {why}"}), {}, status, "as asked") for why, status in (("queue_full", 503), ("deadline", 504), ("failed", 500))),
 ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import onnx
 import pytest
 from msgspec.structs import replace
 
+from fog_agent.worker import hosting
 from fog_common.wire.inputs import Scale
 from fog_common.wire.serving import ShadowCounts, Signature, TensorSpec
 from fog_learning.export.trial import TrialSession
@@ -139,3 +141,34 @@ def test_the_worker_needs_neither_torch_nor_onnx_and_turns_the_runtimes_telemetr
     )
     env = {name: value for name, value in os.environ.items() if name != "ORT_DISABLE_TELEMETRY"}
     assert subprocess.check_output([sys.executable, "-c", code], cwd=Path(__file__).parents[3], env=env, text=True) == "onnxruntime 1\n"
+
+
+def test_scores_that_overflow_name_no_class_and_spare_their_batch():
+    worker = serving(model("t = Add(x, x) y = Sub(t, t)"))
+    _, bad, good = worker.all([request(), request([[1, 2, 3e38]]), request()])
+    assert bad.reason == "failed" and "NaN" in bad.why and values(good) == [[0, 0, 0]]
+
+
+def test_a_request_whose_run_needs_too_much_memory_fails_alone():
+    square = model("t = Transpose(x) all = MatMul(x, t) y = MatMul(all, x)")
+    worker = serving(square, replace(SIGNATURE, batches=False), run_mb=8)
+    assert "method.run_mb" in worker.reply(request(np.ones((2000, 3)))).why
+    for rows in (500, 900, 1300, 2):
+        assert values(worker.reply(request(np.ones((rows, 3)))))[0] == [3 * rows] * 3
+
+
+def test_a_batch_for_which_nobody_waits_is_ended():
+    worker = serving(
+        model("""top = ReduceMax<keepdims=0>(x) turns = Cast<to=7>(top)
+        y = Loop(turns, , x) <body = turn (int64 i, bool go, float[N,3] a) => (bool on, float[N,3] b) { on = Identity(go) b = Neg(a) }>""")
+    )
+    ticket = worker.ask(request([[1, 2, 1e8]]))  # minutes
+    long = worker.ops.pop()
+    with ThreadPoolExecutor() as thread:
+        running = thread.submit(hosting.run, worker.host, worker.job, worker.backend, long, worker.files)
+        worker.wait(11.0)
+        assert worker.replies[ticket].reason == "deadline" and worker.run("interrupt")
+        outputs, numbers = running.result()
+    assert outputs["result"][0].reason == "failed"
+    worker.core.on_ran(worker.now, long, outputs, numbers, 0.0)
+    assert values(worker.reply(request())) == [[-1, -2, -3]]

@@ -95,7 +95,7 @@ def test_deadlines_hold_in_the_queue_and_while_the_model_computes():
     for ticket in (short, computed, long):
         worker.wait(1.0)
         assert worker.replies.pop(ticket).reason == "deadline" and not worker.replies
-    assert worker.run() and not worker.replies and not worker.ops
+    assert worker.run("interrupt") and worker.run() and not worker.replies and not worker.ops
 
 
 def test_the_old_version_answers_until_the_new_one_is_loaded_and_is_then_freed():
@@ -255,3 +255,21 @@ def test_nothing_grows_with_the_requests(count: int):
 
     before = blocks_after(1000)
     assert blocks_after(count) - before < 1000
+
+
+def test_an_answer_is_not_repeated_after_its_time_or_under_other_classes():
+    worker, asked = serving(remember_s=5.0), request(id="same")
+    worker.reply(asked)
+    worker.deploy(worker.release(2))
+    assert worker.reply(asked).version == 1
+    worker.wait(6.0)
+    assert worker.reply(asked).version == 2
+    worker.deploy(worker.release(3, signature=replace(SIGNATURE, classes=("c", "b", "a"))))
+    assert worker.reply(asked).version == 3
+
+
+def test_the_repeat_of_a_request_that_is_being_computed_gets_its_answer():
+    worker = serving()
+    first, other, repeat = (worker.ask(each) for each in (request(id="same"), request([[4, 5, 6]], id="same"), request(id="same")))
+    worker.run()
+    assert worker.replies[first].outputs == worker.replies[repeat].outputs and other not in worker.replies
