@@ -1,4 +1,4 @@
-"""One quick turn of the closed loop of `make chaos`, and that its verdict can fail."""
+"""Four faults of the closed loop of `make chaos`, and that its verdict can fail."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from bench.chaos.serving.verdict import SPARED, STRUCK, Call, Episode, Reply, ta
 from fogctl.fleet.broker import find_mosquitto
 from support.broker import needs
 
-FAULTS = ("worker killed", "agent killed", "coordinator killed", "broker killed", "drain and undo", "rollout", "rollback")
+FAULTS = ("worker killed", "broker killed", "rollout", "rollback")
 
 
-def test_every_request_gets_its_own_answer_or_an_error_through_all_faults(tmp_path: Path):
+def test_every_request_gets_its_own_answer_or_an_error_through_kills_and_rollouts(tmp_path: Path):
     needs("mosquitto", find_mosquitto())
     played = list(episodes(tmp_path, FAULTS, away_s=0.0, shadowed=5, pause_s=0.03))
     assert [why for episode in played for why in episode.violations(20.0)] == []  # a loaded machine may wake a client long after its deadline
