@@ -11,7 +11,7 @@ from typing import Final
 
 from fog_common.files.check import DigestCheck
 from fog_common.files.piece import IncomingPiece, next_serial
-from fog_common.files.store import FileStore, partial_name
+from fog_common.files.store import FileStore, lack_of_room, partial_name
 from fog_common.wire import pieces
 from fog_common.wire.pieces import LEAST_PIECE_BYTES, MOST_PIECE_BYTES, NoPiece, PieceLack, PieceQuery
 from fog_common.wire.serving import StoredFile
@@ -24,8 +24,6 @@ REPEAT_S: Final = 2.0
 REPEAT_MAX_S: Final = 10.0
 STALL_S: Final = 20.0
 """Time without new bytes after which the shortest piece is asked for instead; doubled each time, for a link that is only slow."""
-SPARE_BYTES: Final = 32_000_000
-"""Room on the disk that is left to journal, Saves and logs."""
 LACKS: Final[dict[PieceLack, str]] = {
     "missing": "it is missing on the disk of {}",
     "damaged": "it is damaged on the disk of {}",
@@ -106,20 +104,25 @@ class FileFetch:
             rate = len(content) / max(now - piece.asked_at, 1e-6)
             self._length, self._stall_s = int(max(LEAST_PIECE_BYTES, min(rate * PIECE_S, 4 * self._length, MOST_PIECE_BYTES))), STALL_S
             try:
-                self._store.append(self._partial, content)
-                self._go_on(now)
+                if self._has_room():  # others write to the same disk
+                    self._store.append(self._partial, content)
+                    self._go_on(now)
             except OSError as error:
                 self._unwritable(error)
 
     def _begin(self, now: float) -> None:
         self.have_bytes = self._store.size(self._partial) or 0
-        needed, free = self.file.size_bytes - self.have_bytes + SPARE_BYTES, self._store.free_bytes()
-        if needed > free:
-            self.disk_full, self.why = True, f"the disk is full: {needed / 1e6:.0f} MB must be free, {free / 1e6:.0f} MB are"
+        if not self._has_room():
             return
         if not self.file.size_bytes:
             self._store.append(self._partial, b"")
         self._go_on(now)
+
+    def _has_room(self) -> bool:
+        """Whether the rest of the file fits; if not, the try ends."""
+        self.why = lack_of_room(self._store, self.file.size_bytes - self.have_bytes)
+        self.disk_full = bool(self.why)
+        return not self.disk_full
 
     def _go_on(self, now: float) -> None:
         """Ask for the next piece, or begin the check."""

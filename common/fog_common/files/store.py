@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import errno
-from typing import Protocol
+from typing import Final, Protocol
 
 from blake3 import blake3
 
 from fog_common.errors import FogError
 from fog_common.wire.serving import StoredFile
+
+SPARE_BYTES: Final = 32_000_000
+"""Room on the disk that is left to journal, Saves and logs."""
 
 
 class BadFile(FogError):
@@ -42,6 +45,12 @@ class FileStore(Protocol):
         """Delete the file, as far as possible."""
 
     def free_bytes(self) -> int: ...
+
+
+def lack_of_room(store: FileStore, size_bytes: int) -> str:
+    """Why so many more bytes may not be written, for a person; '' if they leave SPARE_BYTES free."""
+    needed, free = size_bytes + SPARE_BYTES, store.free_bytes()
+    return f"the disk is full: {needed / 1e6:.0f} MB must be free, {free / 1e6:.0f} MB are" if needed > free else ""
 
 
 def partial_name(digest: str) -> str:

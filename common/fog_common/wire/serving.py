@@ -50,6 +50,10 @@ class TensorSpec(Struct, frozen=True):
     shape: Annotated[tuple[Label, ...], Meta(max_length=32)]
     """With the axis of the batch; -1: of any length."""
 
+    def sized(self, rows: int, length: int) -> list[int]:
+        """The shape with `rows` for a free first axis, and `length` for the other free axes."""
+        return [size if size >= 0 else length if axis else rows for axis, size in enumerate(self.shape)]
+
 
 class Signature(Struct, frozen=True):
     """What a model takes and gives."""
@@ -66,6 +70,8 @@ class Signature(Struct, frozen=True):
     """Rows along the first axis are independent, so that requests may be joined."""
     own_scale: bool = False
     """The graph has the further inputs `shift` and `divide` (FP64, one axis), which the node fills with `Release.scale`."""
+    trial_length: Annotated[int, Meta(ge=1, le=1024)] = 1
+    """A length at which the model runs, for all free axes of its inputs but the first."""
 
 
 class Export(Struct, frozen=True):
@@ -82,6 +88,8 @@ class Export(Struct, frozen=True):
     """Name -> file of each block, in order; their chain equals `whole`."""
     lost: Annotated[dict[Word, Finite], Meta(max_length=FEW)] = {}
     """Metric -> by how much it is worse than in float32, on held-out rows; {}: not measured."""
+    held_out_rows: Whole = 0
+    """On which `lost` was measured."""
 
 
 class Release(Struct, frozen=True):

@@ -25,6 +25,8 @@ from fog_learning.rounds.worth import without_parts
 
 ADOPTION_S: Final = 300.0
 """Time after a start in which the versions from before it stay: nodes may still bring a job that the journal lacks, and that serves one."""
+DATA_KEYS: Final = ("name", "label", "features", "ignore", "id", "min_rows", "local", "train_limit", "test_limit", "views")
+"""See ModelVersion.data_keys."""
 
 
 class Registrar:
@@ -82,8 +84,8 @@ class Registrar:
     def _take_export(self, version: ModelVersion, export: Export, user: str) -> None:
         if export.precision == "float32" and not needs_torch(version):
             self._models.export(version, "float32")  # the coordinator can write this one, so it takes no node's word for it
-        elif export.precision in version.exports and not self._operators.may_change(user, version.user):
-            self._models.set_export(version, export.precision, f"operator {user!r} may replace exports of its own versions only")
+        elif not self._operators.may_change(user, version.user):
+            self._models.set_export(version, export.precision, f"operator {user!r} may export its own versions only")
         else:
             self._models.checks.add(check_of(version, export))
 
@@ -135,6 +137,8 @@ def _version_of(entry: Entry, source: StoredFile) -> ModelVersion:
         job=job.id,
         method=job.method,
         data=entry.file.data.name if "data" in entry.method.sections else "",
+        data_keys={key: value for key, value in job.spec.get("data", {}).items() if key in DATA_KEYS and "data" in entry.method.sections},
+        seed=entry.file.seed,
         rounds=entry.history.newest,
         metrics=headline | numbers,
         card=card(entry),

@@ -16,6 +16,7 @@ from fog_coordinator.core import Core
 from fog_coordinator.lifecycle.pinning import pin, unpinned
 from fog_coordinator.placement import planner
 from fog_coordinator.reading import status
+from fog_coordinator.reading.models import check_owner
 from fog_coordinator.serving.life import check_service
 from fog_coordinator.state.jobs import Job
 from fog_learning.job.sections import job_spec
@@ -62,6 +63,8 @@ def submit(core: Core, now: float, user: str, id: str, question: SubmitJob) -> S
         order=0,
     )
     job.heed(file, method)
+    if method.gives_exports and job.pinned is not None and (version := core.models.get(*job.pinned)) is not None:
+        check_owner(core, user, version.ref, version.user)
     earlier = core.book.get(job.id)
     if earlier is not None:
         core.remove_job(now, earlier.job)

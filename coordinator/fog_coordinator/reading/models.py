@@ -87,7 +87,7 @@ def set_tag(core: Core, user: str, question: TagModel) -> ModelTagged:
     if holder is not None and question.remove:
         raise ConfigError(f"{holder.ref} has the tag {tag}, not {version.ref}")
     for changed in filter(None, (version, holder)):
-        _check_owner(core, user, changed.ref, changed.user)
+        check_owner(core, user, changed.ref, changed.user)
     tags = tuple(sorted({*version.tags} - {tag} if question.remove else {*version.tags, tag}))
     if len(tags) > MOST_TAGS:
         raise Refused(f"{version.ref} has {MOST_TAGS} tags already; remove one first")
@@ -104,7 +104,7 @@ def remove(core: Core, user: str, ref: str) -> ModelRemoved:
     if core.models.was_removed(name, number):
         return ModelRemoved(model=ref)
     version = None if (name, number) in core.models.unreadable else core.models.resolve(ref)
-    _check_owner(core, user, ref, version.user if version is not None else "")
+    check_owner(core, user, ref, version.user if version is not None else "")
     if uses := model_uses(core.book, core.registry, core.models).get(ref):
         raise Refused(f"{ref} is {' and '.join(use.text for use in uses)}; remove it when nothing needs it")
     if version is not None and version.tags:
@@ -132,6 +132,7 @@ def _check_uploaded(core: Core, file: StoredFile) -> None:
         raise ConfigError(f"file {file.digest[:12]} has not been uploaded; push it again")
 
 
-def _check_owner(core: Core, user: str, ref: str, owner: str) -> None:
+def check_owner(core: Core, user: str, ref: str, owner: str) -> None:
+    """Refused unless the user may change this version."""
     if not core.operators.may_change(user, owner):
         raise Refused(f"{ref} belongs to {owner or 'an unknown operator'}; operator {user!r} may change its own versions only")

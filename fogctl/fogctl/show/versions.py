@@ -79,7 +79,8 @@ def _tensors(specs: Sequence[TensorSpec]) -> str:
 
 def _lost(export: Export) -> str:
     figures = (f"accuracy {100 * value:.2f} points" if name == "accuracy" else f"{name} {value:.3g}" for name, value in export.lost.items())
-    return ", ".join(figures) or ("-" if export.precision == "float32" else "not measured")
+    rows = f" on {export.held_out_rows} rows" if export.held_out_rows else ""
+    return ", ".join(figures) + rows or ("-" if export.precision == "float32" else "not measured")
 
 
 def _some(names: Sequence[str]) -> str:

@@ -28,8 +28,6 @@ if TYPE_CHECKING:
 VERB: Final = "export"
 """Also the name of the method whose job file the command writes."""
 PRECISIONS: Final[tuple[Precision, ...]] = get_args(Precision)
-DATA_KEYS: Final = ("name", "label", "features", "ignore", "id", "min_rows", "local", "train_limit", "test_limit")
-"""Keys of the training job's `data` that say how its rows are read."""
 
 
 def export(
@@ -77,7 +75,7 @@ def _spec(client: Client, version: ModelVersion, precision: Precision, on: Seque
     from fog_learning.job.sections import job_spec
     from fogctl.jobfile import changed_job
 
-    card, trained, suffix = version.card, _training_job(client, version), f"-v{version.number}-{precision}"
+    card, suffix = version.card, f"-v{version.number}-{precision}"
     assert card is not None
     file: dict[str, Any] = {
         "name": version.name[: 32 - len(suffix)] + suffix,
@@ -85,11 +83,10 @@ def _spec(client: Client, version: ModelVersion, precision: Precision, on: Seque
         "model": {"registry": version.ref, "precision": precision},
         "nodes": {"count": 1},
     }
-    nodes = list(card.scales)
-    if trained is not None:
-        file |= {"data": {key: trained.spec["data"][key] for key in DATA_KEYS}, "seed": trained.spec["seed"]}
-        file["method"]["views"] = trained.spec["data"]["views"]
-        nodes = nodes or [task.node for task in trained.tasks if task.slot >= 0]
+    nodes = list(card.scales) or _training_nodes(client, version)
+    if version.data_keys:
+        file |= {"data": dict(version.data_keys), "seed": version.seed}
+        file["method"]["views"] = file["data"].pop("views", {})
     elif version.data or any(text.startswith(("data.name=", "data=")) for text in sets):
         file["data"] = {"name": version.data, "label": card.label, "features": list(card.inputs.features if card.inputs else ())}
     elif precision != "float32":
@@ -99,15 +96,15 @@ def _spec(client: Client, version: ModelVersion, precision: Precision, on: Seque
     return job_spec(changed_job(with_selection(config.Document(file, ""), on), sets=sets))
 
 
-def _training_job(client: Client, version: ModelVersion) -> JobStatus | None:
-    """None for a pushed version, and once the job is removed."""
+def _training_nodes(client: Client, version: ModelVersion) -> list[str]:
+    """Empty for a pushed version, and once the job is removed."""
     from fogctl.following import brief
 
     try:
         status = brief(client, version.job) if version.job else None
     except ConfigError:
-        return None
-    return status if status is not None and status.version == version.ref else None
+        return []
+    return [task.node for task in status.tasks if task.slot >= 0] if status is not None and status.version == version.ref else []
 
 
 def _run(session: Session, client: Client, spec: dict[str, Any], at_most_s: float | None) -> None:

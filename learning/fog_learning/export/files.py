@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from pathlib import Path
 from typing import Final
 
@@ -12,7 +13,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
-from fog_common.files.store import stored_file
+from fog_common.files.store import lack_of_room, stored_file
 from fog_common.wire.serving import Export, Precision
 from fog_learning.export.blocks import block_models
 from fog_learning.export.graph import BlockModel
@@ -38,9 +39,12 @@ class ExportFiles(Struct, frozen=True):
         return self.contents[self.export.whole.digest]
 
     def write(self, folder: Path) -> None:
-        """Write each file as folder/DIGEST; a file of such a name is complete."""
+        """Write each file as folder/DIGEST; a file of such a name is complete. OSError, also if they would use the disk's reserve."""
+        store = FileFolder(folder)
+        if why := lack_of_room(store, sum(map(len, self.contents.values()))):
+            raise OSError(errno.ENOSPC, why)
         for content in self.contents.values():
-            FileFolder(folder).put(content)
+            store.put(content)
 
 
 def checked_file(content: bytes) -> ExportFiles:

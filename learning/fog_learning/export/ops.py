@@ -16,6 +16,7 @@ from fog_learning.backend.exports import ExportBackend
 from fog_learning.export.blocks import exactly_cut
 from fog_learning.export.files import ExportFiles, model_files
 from fog_learning.export.graph import BlockModel
+from fog_learning.export.limits import LEAST_CALIBRATION_ROWS
 from fog_learning.export.precision import with_float16, with_int8
 from fog_learning.export.rating import lost, metrics, outputs_of
 from fog_learning.export.result import result_model
@@ -44,14 +45,15 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
     files = model_files(model if card.sources else exactly_cut(model), precision)
     figures = {}
     if session is not None and held is not None:
-        figures = lost(metrics(session, held), metrics(TrialSession(files.whole), held)) | {EXAMPLES: float(len(held.labels))}
+        figures = lost(metrics(session, held), metrics(TrialSession(files.whole), held)) | {EXAMPLES: float(len(backend.dataset.test_y))}
     return {"converted": msgspec.msgpack.encode(files)}, figures
 
 
 def hand_in_files(backend: ExportBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
-    """The refs of the job's result. numbers: the metrics lost; they have passed the machine, so the node's policy has had its say."""
+    """The refs of the job's result. numbers: those of `convert_model`; they have passed the machine, so the node's policy has had its say."""
     files = msgspec.msgpack.decode(inputs["converted"], type=ExportFiles)
-    export = replace(files.export, lost={name: float(value) for name, value in numbers.items()})
+    figures = {name: float(value) for name, value in numbers.items() if name != EXAMPLES}
+    export = replace(files.export, lost=figures, held_out_rows=int(numbers.get(EXAMPLES, 0)))
     return {EXPORTS: msgspec.json.encode([export]), **{f"file-{at}": content for at, content in enumerate(files.contents.values())}}, {}
 
 
@@ -68,6 +70,9 @@ def _unrated(backend: ExportBackend) -> str:
     data = backend.job.data
     if backend.card.sources and data.local:
         return "each source of the model has its rows on a node of its own"
-    if data.local and min(len(backend.dataset.train_y), backend.plan.calibration_rows) < data.min_rows:
+    rows = min(len(backend.dataset.train_y), backend.plan.calibration_rows)
+    if backend.precision == "int8" and rows < LEAST_CALIBRATION_ROWS:
+        return f"the ranges of fewer than {LEAST_CALIBRATION_ROWS} training rows would tell too much of each"
+    if data.local and rows < data.min_rows:
         return f"fewer than {data.min_rows} training rows (data.min_rows) would tell too much of each"
     return "" if len(backend.dataset.test_y) else f"data set {data.name} has no held-out rows here"

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import numpy as np
 from msgspec.structs import replace
-from onnx import ModelProto, TensorProto, helper, numpy_helper
+from onnx import TensorProto, helper, numpy_helper
 
 from fog_common.errors import ConfigError
 from fog_learning.export.graph import BlockModel
@@ -34,29 +34,42 @@ def with_float16(model: BlockModel) -> BlockModel:
 def with_int8(model: BlockModel, batches: Iterable[Mapping[str, Array]]) -> BlockModel:
     """Static quantisation by onnxruntime, in its QDQ format: weights by output channel, activations by their range in these batches of inputs.
 
+    The ends of each range are rounded outward to powers of two, because the exact ones are values of single rows.
     Weights use 7 bits, since x86 processors without VNNI saturate with 8 and would answer otherwise than the node that has measured. Linear
     layers give float32, so that scores are not rounded to 256 steps. A quantised border between blocks is UINT8. ConfigError if it fails.
     """
-    from onnxruntime.quantization import QuantType, quantize_static
+    from onnxruntime.quantization import QDQQuantizer, QuantType, create_calibrator
+    from onnxruntime.quantization.calibrate import TensorData
+    from onnxruntime.quantization.quant_utils import load_model_with_shape_infer
 
-    feeds = iter(batches)
+    feeds, operators = iter(batches), ["Conv", "Gemm", "MatMul", "Relu", "MaxPool"]
     with tempfile.TemporaryDirectory() as folder, _silenced():
-        source, target = Path(folder, "float32.onnx"), Path(folder, "int8.onnx")
+        source = Path(folder, "float32.onnx")
         source.write_bytes(model.proto.SerializeToString())
         try:
-            quantize_static(
-                source,
-                target,
-                SimpleNamespace(get_next=lambda: next(feeds, None)),
-                op_types_to_quantize=["Conv", "Gemm", "MatMul", "Relu", "MaxPool"],
+            calibrator = create_calibrator(source, operators, str(Path(folder, "calibration.onnx")))
+            calibrator.collect_data(SimpleNamespace(get_next=lambda: next(feeds, None)))
+            ranges = calibrator.compute_data()
+            for name in ranges:
+                lowest, highest = map(_outward, ranges[name].range_value)
+                ranges[name] = TensorData(lowest=lowest, highest=highest)
+            quantiser = QDQQuantizer(
+                load_model_with_shape_infer(source),
                 per_channel=True,
                 reduce_range=True,
-                activation_type=QuantType.QUInt8,
+                weight_qType=QuantType.QInt8,
+                activation_qType=QuantType.QUInt8,
+                tensors_range=ranges,
+                nodes_to_quantize=[],
+                nodes_to_exclude=[],
+                op_types_to_quantize=operators,
                 extra_options={"OpTypesToExcludeOutputQuantization": ["Gemm", "MatMul"]},
             )
+            quantiser.quantize_model()
+            quantiser.model.topological_sort()
         except Exception as error:  # those of onnxruntime have no common base
             raise ConfigError(f"onnxruntime cannot quantise the model: {error}") from None
-        graph = ModelProto.FromString(target.read_bytes()).graph
+    graph = quantiser.model.model.graph
     proto = deepcopy(model.proto)
     del proto.graph.node[:], proto.graph.initializer[:]
     proto.graph.node.extend(graph.node)
@@ -67,6 +80,12 @@ def with_int8(model: BlockModel, batches: Iterable[Mapping[str, Array]]) -> Bloc
         if border.name in quantised:
             border.name, border.type.tensor_type.elem_type = quantised[border.name], TensorProto.UINT8
     return replace(model, proto=proto, borders=borders)
+
+
+def _outward(end: Array) -> Array:
+    """The next power of two away from 0, which the quantiser includes in every range."""
+    with np.errstate(divide="ignore"):
+        return np.asarray(np.sign(end) * np.exp2(np.ceil(np.log2(np.abs(end)))), end.dtype)
 
 
 @contextmanager

@@ -5,7 +5,7 @@ Because of the last rule, a trial with any values shows what rows of that shape 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from math import prod
 from typing import Final
 
@@ -29,12 +29,13 @@ _RANDOM: Final = {"RandomNormal", "RandomNormalLike", "RandomUniform", "RandomUn
 _SIZED_BY: Final = {
     op: positions
     for positions, ops in (
-        (slice(0, None), "ConstantOfShape Range If NonZero Unique NonMaxSuppression StringSplit StringNormalizer ImageDecoder"),
+        (slice(0, None), "ConstantOfShape Range If NonZero Unique StringSplit StringNormalizer ImageDecoder"),
         (slice(0, None), "BlackmanWindow HammingWindow HannWindow MelWeightMatrix"),
-        (slice(1, None), "Expand Tile Reshape Resize Upsample Slice Split Squeeze Unsqueeze TopK Compress Pad CenterCropPad Col2Im AffineGrid"),
+        (slice(1, None), "Expand Tile Reshape Resize Upsample Slice Split Squeeze Unsqueeze TopK Compress CenterCropPad Col2Im AffineGrid"),
         (slice(1, None), "DFT STFT RoiAlign SplitToSequence SequenceAt SequenceErase ReduceL1 ReduceL2 ReduceLogSum ReduceLogSumExp"),
         (slice(1, None), "ReduceMax ReduceMean ReduceMin ReduceProd ReduceSum ReduceSumSquare"),
         (slice(2, None), "MaxUnpool SequenceInsert"),
+        (slice(1, None, 2), "Pad"),
         (slice(1, 2), "OneHot"),
         (slice(0, 2), "Loop"),
     )
@@ -59,7 +60,8 @@ def screen(content: bytes) -> tuple[int, int]:
         if model.functions:
             raise ConfigError("the model has functions of another opset than its own; export it with its functions inlined")
         inputs = {info.name for info in fed_inputs(model.graph)}
-        return _sizes(model, _check_flow(model.graph, inputs, {}))
+        final = {info.name for info in model.graph.output} - {name for node in all_nodes(model.graph.node) for name in node.input}
+        return _sizes(model, _check_flow(model.graph, inputs, {}, final))
     except (onnx.checker.ValidationError, onnx.shape_inference.InferenceError, RuntimeError, ValueError, TypeError, LookupError) as error:
         raise ConfigError(f"the file is not valid ONNX: {error}") from None
 
@@ -99,8 +101,11 @@ def _expanded(nodes: Iterable[NodeProto], functions: Mapping[tuple[str, str, str
             yield from _expanded(function.node, functions, depth + 1)
 
 
-def _check_flow(graph: GraphProto, varying: set[str], constants: Mapping[str, TensorProto]) -> set[str]:
-    """Refuse sizes, branches and loops that follow from a request's values. varying: names of tensors that do; those of the graph are added."""
+def _check_flow(graph: GraphProto, varying: set[str], constants: Mapping[str, TensorProto], final: Collection[str] = ()) -> set[str]:
+    """Refuse sizes, branches and loops that follow from a request's values.
+
+    varying: names of tensors that do; those of the graph are added. final: outputs of the model that no operator reads.
+    """
     constants = {**constants, **{tensor.name: tensor for tensor in graph.initializer}}
     for node in graph.node:
         if node.op_type == "Constant":
@@ -108,10 +113,10 @@ def _check_flow(graph: GraphProto, varying: set[str], constants: Mapping[str, Te
         decided = varying.intersection(node.input[_SIZED_BY.get(node.op_type, slice(0))])
         varies = node.op_type not in ("Shape", "Size") and not varying.isdisjoint(node.input)
         loops = node.op_type == "Loop"
-        if loops:
-            count = constants.get(node.input[0])
-            if count is None or numpy_helper.to_array(count).max() > MOST_ITERATIONS:
-                raise ConfigError(f"the model has a loop without a constant bound of at most {MOST_ITERATIONS} iterations")
+        if loops and not _is_bound(constants.get(node.input[0])):
+            raise ConfigError(f"the model has a loop without a constant bound of at most {MOST_ITERATIONS} iterations")
+        if node.op_type == "NonMaxSuppression" and varies:
+            _check_suppression(node, constants, final)
         for body in subgraphs(node):
             varying.update(info.name for info in body.input[2 if loops else 0 :])  # not the counter and the condition
             _check_flow(body, varying, constants)
@@ -120,12 +125,26 @@ def _check_flow(graph: GraphProto, varying: set[str], constants: Mapping[str, Te
                 decided |= varying & {body.output[0].name}
         if decided:
             raise ConfigError(
-                f"the values of a request decide how much the model's operator {node.op_type} computes, so its memory and time have no bound; "
+                f"the values of a request decide how much the model's operator {node.op_type} computes, so a trial cannot show its cost; "
                 "export the model without that step"
             )
         if varies or node.op_type == "Dropout":
             varying.update(name for name in node.output if name)
     return varying
+
+
+def _is_bound(count: TensorProto | None) -> bool:
+    return count is not None and bool(numpy_helper.to_array(count).max() <= MOST_ITERATIONS)
+
+
+def _check_suppression(node: NodeProto, constants: Mapping[str, TensorProto], final: Collection[str]) -> None:
+    if len(node.input) < 3 or not _is_bound(constants.get(node.input[2])):
+        raise ConfigError(f"the model's NonMaxSuppression needs a constant max_output_boxes_per_class of at most {MOST_ITERATIONS}")
+    if node.output[0] not in final:
+        raise ConfigError(
+            "the values of a request decide how many boxes NonMaxSuppression selects, so a trial cannot show what the steps after it cost; "
+            "end the model with the selected indices"
+        )
 
 
 def _sizes(model: ModelProto, varying: set[str]) -> tuple[int, int]:

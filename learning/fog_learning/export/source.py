@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import numpy as np
 from msgspec.structs import replace
 from onnx import ModelProto
 
@@ -12,8 +13,10 @@ from fog_common.wire.serving import Export
 from fog_common.wire.tensors import Buffer
 from fog_learning.export.files import ExportFiles, checked_file, model_files
 from fog_learning.export.graph import GraphWriter
+from fog_learning.export.limits import loss_refusal
 from fog_learning.export.result import result_model
 from fog_learning.export.screening import screen
+from fog_learning.export.trial import ROWS, TrialSession, drawn_inputs
 from fog_learning.models.spec import ModelSpec
 
 
@@ -40,16 +43,38 @@ def check_claimed(claimed: Export, store: FileStore, source: bytes, card: ModelC
     """An export that a node has made of a result, with the signature and the memory that a trial shows here.
 
     Its weights and `lost` remain the node's word. ConfigError: a file may not be served, or takes or gives other tensors than the result's
-    model. BadFile: the store lacks one.
+    model; the blocks are not those of the whole; it loses too much. BadFile: the store lacks one.
     """
     content = load_file(store, claimed.whole)
     tried = checked_file(content).export
     made, expected = ModelProto.FromString(content), result_model(source, card, _ends_only).proto
     if (made.graph.input, made.graph.output, made.metadata_props) != (expected.graph.input, expected.graph.output, expected.metadata_props):
         raise ConfigError("the exported file has other inputs, outputs or classes than the version's model")
-    for block in claimed.blocks.values():
-        screen(load_file(store, block))
+    if why := loss_refusal(claimed.precision, claimed.lost, claimed.held_out_rows, "the node"):
+        raise ConfigError(why)
+    if claimed.blocks and not _chain_holds(TrialSession(content), claimed, store):
+        raise ConfigError("the chain of the exported blocks does not give the answers of the whole model")
     return replace(claimed, signature=tried.signature, memory_bytes=tried.memory_bytes)
+
+
+def _chain_holds(whole: TrialSession, claimed: Export, store: FileStore) -> bool:
+    """Whether all blocks lead to the output of the whole model. Rounding may differ, as the node has chosen the borders on another processor."""
+    values, output = drawn_inputs(whole, ROWS, 0), whole.outputs[0].name
+    expected = whole.run(values)[0]
+    unread: set[str] = set()
+    for file in claimed.blocks.values():
+        screen(content := load_file(store, file))
+        block = TrialSession(content)
+        if len(block.outputs) != 1 or (name := block.outputs[0].name) in values:
+            return False
+        try:
+            values[name] = block.run(values)[0]
+        except ConfigError:
+            return False
+        unread = unread.difference(block.dtypes) | {name}
+    if unread != {output} or values[output].shape != expected.shape:
+        return False
+    return np.allclose(values[output], expected, rtol=1e-4, atol=1e-4, equal_nan=True)
 
 
 def _ends_only(writer: GraphWriter, value: str, spec: ModelSpec, content: Buffer) -> tuple[str, int]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
+from math import prod
 from typing import Any, Final, get_args
 
 import msgspec
@@ -14,12 +16,15 @@ from fog_common.wire.types import Names
 from fog_learning.backend.onnx import runtime_session
 from fog_learning.export.scale import SCALE_INPUTS
 from fog_learning.inference.checks import DTYPES
+from fog_learning.inference.messages import MAX_TENSOR_BYTES
 from fog_learning.ops.arrays import Array
 
 _RENAMED: Final = {"FP16": "float16", "FP32": "float", "FP64": "double"}
 _TYPES: Final[dict[str, Datatype]] = {f"tensor({_RENAMED.get(name, name.lower())})": name for name in get_args(Datatype)}
 """By onnxruntime's names."""
 ROWS: Final = 5
+LENGTHS: Final = {1: 32, 32: 64, 224: 256}
+"""Lengths at which free axes are tried, in order -> a second one, which shows the axes of outputs that follow them."""
 
 
 class TrialSession:
@@ -49,44 +54,71 @@ class TrialSession:
 
 
 def tried_signature(session: TrialSession) -> Signature:
-    """What a model takes and gives, as runs on random values show it. Axes of any length have length 1 in them, but for that of the batch."""
+    """What a model takes and gives, as runs on random values show it."""
     inputs = session.inputs
     if not (inputs and session.outputs):
         raise ConfigError("the model needs at least one input and one output")
-    example = drawn_inputs(session, 1, 0)
-    results = session.run(example)
-    for spec, result, again in zip(session.outputs, results, session.run(example), strict=True):
-        if result.size and not np.isfinite(result).any():
-            raise ConfigError(f"output {spec.name!r} of the model is not finite on a trial input")
+    length, results = _first_run(session)
+    for spec, result, again in zip(session.outputs, results, _run_at(session, 1, length), strict=True):
         if not np.array_equal(result, again, equal_nan=True):
             raise ConfigError(f"output {spec.name!r} of the model differs from run to run; export the model in evaluation mode")
     batches = all(spec.shape[:1] == (-1,) and -1 not in spec.shape[1:] for spec in inputs) and _batches(session)
-    outputs = tuple(_observed(spec, result, batches) for spec, result in zip(session.outputs, results, strict=True))
+    runs = [results]
+    if not batches and any(-1 in spec.shape for spec in inputs):
+        for sizes in ((2, length), (1, LENGTHS[length])):
+            with suppress(ConfigError):
+                runs.append(_run_at(session, *sizes))
+    outputs = tuple(_observed(spec, seen, batches) for spec, *seen in zip(session.outputs, *runs, strict=True))
     classes, features = _names(session, "classes", outputs[0].shape[-1:]), _names(session, "features", inputs[0].shape[1:2])
-    return Signature(inputs, outputs, classes, features, batches=batches, own_scale=session.own_scale)
+    return Signature(inputs, outputs, classes, features, batches=batches, own_scale=session.own_scale, trial_length=length)
+
+
+def _first_run(session: TrialSession) -> tuple[int, list[Array]]:
+    """(the first of LENGTHS at which the model runs, its outputs for one row)."""
+    if all(-1 not in spec.shape[1:] for spec in session.inputs):
+        return 1, _run_at(session, 1, 1)
+    errors = []
+    for length in LENGTHS:
+        try:
+            return length, _run_at(session, 1, length)
+        except ConfigError as error:
+            errors.append(str(error))
+    raise ConfigError(f"none of the lengths {list(LENGTHS)} suits the model's free axes; export it with fixed sizes ({errors[0]})")
+
+
+def _run_at(session: TrialSession, rows: int, length: int) -> list[Array]:
+    if sum(prod(spec.sized(rows, length)) * session.dtypes[spec.name].itemsize for spec in session.inputs) > MAX_TENSOR_BYTES:
+        raise ConfigError(f"the model's inputs have more than the {MAX_TENSOR_BYTES >> 20} MB of a request")
+    results = session.run(drawn_inputs(session, rows, 0, length))
+    for spec, result in zip(session.outputs, results, strict=True):
+        if result.size and not np.isfinite(result).any():
+            raise ConfigError(f"output {spec.name!r} of the model is not finite on a trial input")
+    return results
 
 
 def _spec(kind: str, argument: Any) -> TensorSpec:
     if argument.type not in _TYPES:
-        raise ConfigError(f"{kind} {argument.name!r} of the model is a {argument.type}; only tensors of numbers or booleans can be served")
+        hint = ": convert it with the option zipmap=False" if kind == "output" and argument.type.startswith("seq(map(") else ""
+        raise ConfigError(f"{kind} {argument.name!r} of the model is a {argument.type}; only tensors of numbers or booleans can be served{hint}")
     if not (argument.name.isprintable() and len(argument.name) <= 128):
         raise ConfigError(f"{kind} {argument.name[:128]!r} of the model needs a name of at most 128 printable characters")
     return TensorSpec(argument.name, _TYPES[argument.type], tuple(n if isinstance(n, int) and n >= 0 else -1 for n in argument.shape))
 
 
-def _observed(spec: TensorSpec, result: Array, batches: bool) -> TensorSpec:
+def _observed(spec: TensorSpec, results: list[Array], batches: bool) -> TensorSpec:
     """An output as it really is: onnxruntime does not hold a file to the shapes that it declares."""
+    result = results[0]
     declared = spec.shape if len(spec.shape) == result.ndim else (-1,) * result.ndim
-    shape = tuple(length if length == real else -1 for length, real in zip(declared, result.shape, strict=True))
+    shape = tuple(length if all(each.shape[axis : axis + 1] == (length,) for each in results) else -1 for axis, length in enumerate(declared))
     return TensorSpec(spec.name, spec.datatype, (-1, *result.shape[1:]) if batches else shape)
 
 
-def drawn_inputs(session: TrialSession, rows: int, seed: int) -> dict[str, Array]:
+def drawn_inputs(session: TrialSession, rows: int, seed: int, length: int = 1) -> dict[str, Array]:
     """Positive numbers, which grow with the seed; whole ones are 0 or 1, as they may be indices."""
     random = np.random.default_rng(seed)
     values: dict[str, Array] = dict(zip(SCALE_INPUTS, (np.zeros(1), np.ones(1)), strict=True))
     for spec in session.inputs:
-        drawn = random.random([rows if length < 0 else length for length in spec.shape], np.float32)
+        drawn = random.random(spec.sized(rows, length), np.float32)
         values[spec.name] = drawn * 4**seed if session.dtypes[spec.name].kind == "f" else drawn > 0.5
     return values
 

@@ -102,10 +102,10 @@ class ModelSession:
         return [{name: array[first : first + most] for name, array in feed.items()} for first in range(0, _rows(feed), most)]
 
     def _self_test(self) -> None:
-        """Compute made-up inputs: two rows if requests may be joined. Other axes of any length have length 1."""
+        """Compute made-up inputs: two rows if requests may be joined. Other free axes have the length of the trial."""
         feed, size = {}, 0
         for spec in self.signature.inputs:
-            shape = [abs(length) for length in spec.shape]
+            shape = spec.sized(1, self.signature.trial_length)
             if (size := size + prod(shape) * ITEM_BYTES[spec.datatype]) > MAX_TENSOR_BYTES:
                 raise OpError(f"its smallest request has more than {MAX_TENSOR_BYTES >> 20} MB")
             if self.signature.batches:

@@ -22,8 +22,8 @@ from fog_learning.models.layers import Shape
 from fog_learning.models.sources import JointSpec, branch, check_ours
 from fog_learning.models.spec import ModelSpec
 
-LARGEST_OFFSET: Final = 2.0**14
-"""In deviations. Beyond it float32 rounds a raw value by up to a thousandth of a deviation, or more."""
+LARGEST_OFFSET: Final = 32.0
+"""In deviations. Here float32 rounds a raw value by up to 2e-6 deviations, which a model may amplify 50 times before its answer is off by 1e-4."""
 
 
 def read_card(path: str, content: tensors.Buffer, card: ModelCard | None = None) -> tuple[ModelCard, Inputs]:

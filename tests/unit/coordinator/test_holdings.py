@@ -14,7 +14,7 @@ from fog_common.bus.base import Received
 from fog_common.errors import WireError
 from fog_common.files.fetch import FileFetch
 from fog_common.files.sending import IDLE_S, ROOM_BYTES, SHARE_BYTES
-from fog_common.files.store import MemoryFiles, partial_name, stored_file
+from fog_common.files.store import SPARE_BYTES, MemoryFiles, partial_name, stored_file
 from fog_common.transfer import frames
 from fog_common.wire import pieces, topics
 from fog_common.wire.messages import Announce, Profile, Reply, Request
@@ -59,6 +59,19 @@ def left_at(core: Core, now: float) -> list[str]:
         if isinstance(effect, EraseFiles):
             core.files.erase(now, effect)
     return core.files.store.names()
+
+
+def test_transfers_at_the_same_time_leave_the_reserve_of_the_disk():
+    store, sender = MemoryFiles(SPARE_BYTES + 1_500_000), MemoryFiles()
+    fetches = {name: FileFetch(0.0, store, sender.put(name.encode() * 1_000_000)) for name in "ab"}
+    holdings = Holdings(sender, lambda node: set(sender.names()), EffectQueue())
+    while not all(fetch.ended for fetch in fetches.values()):
+        for name, fetch in fetches.items():
+            fetch.on_timer(0.0)
+            for frame in [frame for payload in fetch.take() for frame in holdings.on_frame(0.0, FilePeer(name), payload, 0)]:
+                fetch.on_frame(0.0, frame)
+    assert store.free_bytes() >= SPARE_BYTES
+    assert [(fetch.done, fetch.disk_full) for fetch in fetches.values()] == [(True, False), (False, True)]
 
 
 def test_a_thousand_silent_receivers_take_bounded_memory_and_keep_nobody_out(holdings: Holdings):

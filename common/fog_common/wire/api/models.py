@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct
 
@@ -56,6 +56,9 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     """The job whose result it is; '' for a pushed file, as are `method` and `data`."""
     method: str = ""
     data: str = ""
+    data_keys: dict[str, Any] = {}
+    """Keys of the job's `data` that say how its rows are read. An export reads them so, with the job's `seed`."""
+    seed: int = 0
     rounds: int = 0
     metrics: dict[str, float] = {}
     """The method's headline numbers come first."""

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from msgspec import field
 
 from fog_common.runtime.machine import Command, Event, Failed, Finish, Machine, Numbers, Ran, Run, Started, Waiting
 from fog_common.wire.serving import Precision
+from fog_learning.export.limits import judged_metric, loss_refusal
 from fog_learning.rounds.rating import EXAMPLES
-
-MOST_LOST: Final = 0.01
-"""Of accuracy, or of r2 for a regression: one point."""
 
 
 class Converter(Machine, kw_only=True):
@@ -31,7 +27,7 @@ class Converter(Machine, kw_only=True):
                 self.lost = dict(event.numbers)
                 self.examples = self.lost.pop(EXAMPLES, 0.0)
                 why = self._refusal()
-                return self._end(Finish(why=why)) if why else [Run("hand_in_files", event.refs, ("hand_in",), dict(self.lost))]
+                return self._end(Finish(why=why)) if why else [Run("hand_in_files", event.refs, ("hand_in",), dict(event.numbers))]
             case Ran():
                 rows = {"held_out_rows": self.examples} if self.examples else {}
                 return self._end(Finish(event.refs, {f"lost_{name}": value for name, value in self.lost.items()} | rows))
@@ -47,13 +43,7 @@ class Converter(Machine, kw_only=True):
         return [] if done else [finish]
 
     def _refusal(self) -> str:
-        metric = next((name for name in ("accuracy", "r2") if name in self.lost), "")
-        if not metric and self.precision == "int8":
+        if not judged_metric(self.lost) and self.precision == "int8":
             why = "has held-out targets that do not vary" if self.lost else "withholds ratings (policy in its agent's configuration)"
             return f"int8 needs the accuracy that it loses, but {self.node} {why}; choose another node"
-        if metric and not self.lost[metric] <= MOST_LOST:
-            return (
-                f"{self.precision} loses {100 * self.lost[metric]:.2f} points of {metric} on {self.examples:.0f} held-out rows of {self.node}, "
-                f"more than {100 * MOST_LOST:g}; use a higher precision"
-            )
-        return ""
+        return loss_refusal(self.precision, self.lost, int(self.examples), self.node)

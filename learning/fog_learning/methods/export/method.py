@@ -3,7 +3,7 @@
 | op            | inputs            | numbers in | outputs                              | numbers out                 |
 |---------------|-------------------|------------|--------------------------------------|-----------------------------|
 | convert_model | the node's files  | node       | converted                            | metrics lost, `examples`    |
-| hand_in_files | converted         | the losses | `exports` (JSON), each file          |                             |
+| hand_in_files | converted         | the rating | `exports` (JSON), each file          |                             |
 
 The task saves nothing: after a crash it begins again, and writes the same bytes.
 """

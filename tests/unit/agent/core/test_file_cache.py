@@ -14,9 +14,8 @@ from fog_agent.file_cache import GIVE_WAY_S, KEEP_UNUSED
 from fog_agent.policy import DayLimits, Policy
 from fog_agent.supervisor import AgentLimits
 from fog_agent.warden import DAY_S
-from fog_common.files.fetch import SPARE_BYTES
 from fog_common.files.sending import PieceSender
-from fog_common.files.store import MemoryFiles
+from fog_common.files.store import SPARE_BYTES, MemoryFiles
 from fog_common.wire.messages import TaskState
 from fog_common.wire.serving import Deployment, Export, Release, ServingState
 from support.agent_core import COORDINATOR, PROFILE, desired, ready, wanted

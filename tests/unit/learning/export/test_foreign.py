@@ -13,14 +13,19 @@ from msgspec.structs import replace
 from onnx import ModelProto, TensorProto
 
 from fog_common.errors import ConfigError
-from fog_common.files.store import MemoryFiles
-from fog_common.wire.serving import TensorSpec
+from fog_common.files.folder import FileFolder
+from fog_common.files.store import SPARE_BYTES, MemoryFiles
+from fog_common.wire.serving import Release, TensorSpec
+from fog_learning.backend.onnx import OnnxBackend
 from fog_learning.export.rating import RawRows, metrics
 from fog_learning.export.source import check_claimed, export_source
 from fog_learning.export.trial import TrialSession
+from fog_learning.inference.session import ModelSession
+from fog_learning.job.reading import job_from
 from support.exported import small_export, small_result
+from support.serving import serving_job
 
-OPSETS = 'opset_import: ["": 18, "own": 1, "com.microsoft": 1]'
+OPSETS = 'opset_import: ["": 18, "own": 1, "ai.onnx.ml": 3, "com.microsoft": 1]'
 BODY = "<body = b (int64 i, bool c, float[N,4] v) => (bool d, float[N,4] w) {d = Identity(c) w = Sin(v)}>"
 FROM_VALUES = "m = ReduceMax<keepdims=0>(x) n = Cast<to=7>(m)"
 
@@ -42,7 +47,13 @@ def loop(count: int) -> str:
 
 
 DOUBLING = function("F0", "y = Sin(x)") + "".join(function(f"F{n + 1}", f"z = own.F{n}(x) y = own.F{n}(z)") for n in range(30))
+BOXES = "(float[1,9,4] b, float[1,1,9] s) => (int64[K,3] y)"
+FIVE = "k = Constant<value = int64[1] {5}>()"
 HOSTILE = {
+    "maps": (model("y = ai.onnx.ml.ZipMap<classlabels_int64s=[0,1]>(x)", "(float[N,2] x) => (seq(map(int64,float)) y)"), "zipmap=False"),
+    "boxes by request": (model("k = Cast<to=7>(s) y = NonMaxSuppression(b, s, k)", BOXES), "needs a constant max_output"),
+    "steps after boxes": (model(f"{FIVE} z = NonMaxSuppression(b, s, k) y = Neg(z)", BOXES), "what the steps after it cost"),
+    "padding by request": (model(f"{FROM_VALUES} y = Pad(x, n)"), "operator Pad computes"),
     "custom domain": (model("y = com.microsoft.Gelu(x)"), "custom operator 'Gelu' of domain 'com.microsoft'"),
     "operator of the runtime": (model("y = SimplifiedLayerNormalization(x, x)"), "custom operator"),
     "custom in a branch": (model(f"y = {branches('u = own.Run(x)')}(c)"), "custom operator 'Run'"),
@@ -108,6 +119,8 @@ def test_every_truncated_file_is_refused():
     [
         (model("y = Softmax<axis=1>(x)"), True),
         (model(loop(3)), True),
+        (model(f"{FIVE} y = NonMaxSuppression(b, s, k)", BOXES), False),
+        (model("p = Constant<value = int64[4] {0,1,0,-1}>() m = ReduceMin<keepdims=0>(x) y = Pad(x, p, m)"), False),
         (model("y = own.F(x)", functions=function("F", "s = Shape(x) y = Reshape(x, s)")), True),
         (model("y = Softmax<axis=0>(x)"), False),
         (model("a = Constant<value = int64 {0}>() y = CumSum(x, a)"), False),
@@ -160,3 +173,36 @@ def test_the_export_of_a_node_is_checked_like_a_foreign_file():
     for changes, said in (({"whole": hostile}, "custom"), ({"blocks": {"fc1": hostile}}, "custom"), ({"whole": other}, "other inputs")):
         with pytest.raises(ConfigError, match=said):
             check_claimed(replace(honest, **changes), store, small_result())
+
+
+def test_claimed_blocks_and_losses_are_checked():
+    store, honest = MemoryFiles(), replace(small_export().export, precision="int8", lost={"accuracy": 0.01}, held_out_rows=100)
+    other, wider = small_export(1), small_export(shape=(9,))
+    store.contents.update(small_export().contents | other.contents | wider.contents)
+    assert check_claimed(honest, store, small_result()) == honest
+    for blocks in (other.export.blocks, wider.export.blocks, honest.blocks | {"head": honest.whole}, {"head": honest.blocks["head"]}):
+        with pytest.raises(ConfigError, match="chain of the exported blocks"):
+            check_claimed(replace(honest, blocks=blocks), store, small_result())
+    for lost, rows, said in (({"accuracy": 0.5}, 100, "loses 50.00 points"), ({}, 100, "has used 0"), (honest.lost, 99, "has used 99")):
+        with pytest.raises(ConfigError, match=said):
+            check_claimed(replace(honest, lost=lost, held_out_rows=rows), store, small_result())
+
+
+@pytest.mark.parametrize(("dilation", "length"), [(2, 32), (40, 224)])
+def test_free_axes_get_a_length_that_works_also_in_the_self_test(dilation: int, length: int):
+    nodes = f"w = Constant<value = float[1,1,2,2] {{1,1,1,1}}>() y = Conv<dilations=[{dilation},{dilation}]>(x, w)"
+    files = export_source(model(nodes, "(float[N,1,H,W] x) => (float[N,1,A,B] y)").SerializeToString())
+    graph = OnnxBackend(job_from(serving_job()), {}, 1).open(files.whole, files.export, 16 << 20)
+    assert ModelSession(graph, Release(1, files.export), 8).signature.trial_length == length
+
+
+def test_an_output_that_follows_a_free_axis_is_free_whatever_the_file_declares():
+    content = model("y = Relu(x)", "(float[N,T] x) => (float[1,1] y)").SerializeToString()
+    assert export_source(content).export.signature.outputs[0].shape == (-1, -1)
+
+
+def test_an_export_leaves_the_reserve_of_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(FileFolder, "free_bytes", lambda self: SPARE_BYTES + 100)
+    with pytest.raises(OSError, match="the disk is full"):
+        small_export().write(tmp_path)
+    assert not FileFolder(tmp_path).names()

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import onnx
 import pytest
 import torch
 from msgspec.structs import replace
@@ -16,6 +17,7 @@ from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.verbs import ReadModel
 from fog_common.wire.inputs import Inputs, Scale
+from fog_coordinator.state.operators import Operators
 from fog_learning.backend.torch import TorchBackend
 from fog_learning.data import load_dataset
 from fog_learning.data.scaling import inputs_of, own_scale
@@ -107,6 +109,7 @@ def test_each_precision_has_the_accuracy_that_it_loses_and_can_be_served(fleet: 
 )
 def test_the_rows_are_those_of_the_training_job(fleet: Fleet, sections: dict[str, Any], lost: set[str]):
     fleet.train(**sections)
+    fleet.type("job rm m --yes")
     fleet.type("model export m --precision float16")
     assert fleet.version.exports["float16"].lost.keys() == lost
 
@@ -117,6 +120,35 @@ def test_int8_that_loses_more_than_a_point_is_refused_with_the_figure(fleet: Fle
     lost = 100 * load_dataset("rows", {"rows": "rows"}, {}).test_y.mean()
     assert f"int8 loses {lost:.2f} points of accuracy on 100 held-out rows of node-1" in fleet.type("model export m --set data.name=rows", 1)
     assert fleet.version.exports.keys() == {"float32", "float16"}
+
+
+def test_a_version_keeps_the_data_keys_of_its_removed_job(fleet: Fleet):
+    table(Path("rows"))
+    fleet.train(
+        data={"name": "rows", "local": True, "min_rows": 300, "test_limit": 70}, model={"name": "mlp", "input_shape": [2], "classes": 2}, seed=7
+    )
+    fleet.type("job rm m --yes")
+    assert "points on 70 rows" in fleet.type("model export m --precision float16")
+    spec = fleet.world.status("m-v1-float16")["spec"]
+    assert (spec["data"]["local"], spec["data"]["min_rows"], spec["seed"]) == (True, 300, 7)
+    assert "at least 100 held-out rows, but node-1 has used 70" in fleet.type("model export m", 1)
+
+
+def test_the_ranges_of_int8_are_not_values_of_rows(fleet: Fleet):
+    table(Path("rows"))
+    fleet.push(sign_of_a())
+    fleet.type("model export m --precision int8 --set data.name=rows")
+    numbers = {each.name: onnx.numpy_helper.to_array(each) for each in onnx.load_from_string(fleet.files("int8").whole).graph.initializer}
+    assert 255 * numbers["input.scaled_scale"] == pytest.approx(8)  # from -4 to 4
+
+
+def test_an_operator_exports_only_its_own_versions(fleet: Fleet):
+    fleet.push(sign_of_a())
+    core = fleet.world.coordinator.core
+    core.operators = Operators({fleet.version.user: "submit"})
+    core.models.add(replace(fleet.version, user="ada"))
+    assert "m:2 belongs to ada" in fleet.type("model export m --set data.name=rows", 4)
+    assert not core.book.jobs
 
 
 def test_a_node_that_withholds_ratings_tells_none(fleet: Fleet, monkeypatch: pytest.MonkeyPatch):
@@ -147,7 +179,9 @@ def test_wrong_options_and_wrong_data_change_nothing(fleet: Fleet):
         ("--set data.name=nothing", 1, "data set nothing not found"),
         ("--set data.name=digits", 1, "has examples of shape (1, 8, 8), the model (2,)"),
         ("--set data.name=rows", 1, "has the columns ('a', 'b')"),
-        ("--set data.name=rows --set data.local=true --set method.calibration_rows=1 --precision int8", 1, "data.min_rows"),
+        ("--set data.name=rows --set data.local=true --set data.min_rows=999 --precision int8", 1, "data.min_rows"),
+        ("--set data.name=rows --set method.calibration_rows=99 --precision int8", 2, "calibration_rows"),
+        ("--set data.name=rows --set data.train_limit=99 --precision int8", 1, "fewer than 100 training rows"),
     ):
         assert said in fleet.type(f"model export m {options}", code)
     assert fleet.version.exports.keys() == {"float32"}

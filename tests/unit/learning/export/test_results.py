@@ -51,12 +51,12 @@ def test_every_model_of_the_zoo_answers_as_torch_does(tmp_path: Path, name: str)
     assert files.export.signature.inputs == (TensorSpec("input", "FP32", (-1, *shape)),) and files.export.signature.batches
 
 
-@pytest.mark.parametrize(("offset", "datatype"), [(0.0, "FP32"), (10_000.3, "FP32"), (1.7e9, "FP64")])
+@pytest.mark.parametrize(("offset", "datatype"), [(0.0, "FP32"), (30.3, "FP32"), (1000.3, "FP64"), (48.137 / 0.004, "FP64"), (1.7e9, "FP64")])
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_large_offsets_of_rows_and_targets_cost_no_precision(tmp_path: Path, offset: float, datatype: str, dtype: str):
     inputs = Inputs((2,), (offset, 0.0), (1.0, 2.0), (1e7,), (50.0,), ("time", "level"))
     content = small_result(shape=(2,), dtype=dtype, inputs=inputs, outputs=1, loss="mse")
-    files, rows = export_source(content), np.random.default_rng(0).normal(inputs.shift, 1, (50, 2)).astype(f"float{datatype[2:]}")
+    files, rows = export_source(content), np.random.default_rng(0).normal(inputs.shift, 1, (50, 2))
     signature = files.export.signature
     assert (signature.inputs[0].datatype, signature.features, signature.classes) == (datatype, inputs.features, ())
     assert np.abs(answer(files, input=rows) - by_torch(tmp_path, content, rows)).max() <= 1e-4

@@ -1,0 +1,33 @@
+"""What an export with smaller weights must meet, whatever its job says. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from fog_common.wire.serving import Precision
+
+MOST_LOST: Final = 0.01
+"""Of accuracy, or of r2 for a regression: one point."""
+LEAST_HELD_OUT_ROWS: Final = 100
+"""For int8. With fewer, a single row is more than a point."""
+LEAST_CALIBRATION_ROWS: Final = 100
+"""The ranges in an int8 file would tell too much about each of fewer rows."""
+
+
+def judged_metric(lost: Mapping[str, float]) -> str:
+    """The metric to which MOST_LOST applies; '' without one."""
+    return next((name for name in ("accuracy", "r2") if name in lost), "")
+
+
+def loss_refusal(precision: Precision, lost: Mapping[str, float], rows: int, node: str) -> str:
+    """Why an export that loses so much on so many held-out rows does not count; '' if it does."""
+    metric = judged_metric(lost)
+    if precision == "int8" and (rated := rows if metric else 0) < LEAST_HELD_OUT_ROWS:
+        return f"int8 must be rated on at least {LEAST_HELD_OUT_ROWS} held-out rows, but {node} has used {rated}; give it more, or use float16"
+    if metric and not lost[metric] <= MOST_LOST:
+        return (
+            f"{precision} loses {100 * lost[metric]:.2f} points of {metric} on {rows} held-out rows of {node}, "
+            f"more than {100 * MOST_LOST:g}; use a higher precision"
+        )
+    return ""
