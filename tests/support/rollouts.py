@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
+from fog_common.files.store import stored_file
 from fog_common.wire.api.rollouts import SETTLED, RolloutStatus
 from fog_common.wire.api.verbs import ReadRollout
 from fog_coordinator.core import Core
@@ -53,6 +54,12 @@ class RolloutWorld(ServingWorld):
     def roll_out(self, content: bytes = b"second", **policy: Any) -> RolloutWorld:
         self.do("rollout.start", job="s", model=self.add_model(content), policy={"min_requests": 20, **policy})
         return self
+
+    def lose(self, content: bytes) -> None:
+        """Delete a version's file everywhere, once the nodes have dropped it."""
+        self.wait(5.0)
+        for files in (self.coordinator.files, *(node.disk.files for node in self.nodes.values())):
+            files.delete(stored_file(content).digest)
 
     def steer(self, action: str) -> RolloutWorld:
         self.do("rollout.steer", job="s", action=action)

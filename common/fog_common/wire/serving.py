@@ -116,6 +116,8 @@ class Deployment(Struct, frozen=True):
     """`standby` gets copies of requests, and its answers are compared and dropped."""
     attempt: Whole = 0
     """Number of the rollout. With a new one, the counts of shadowing begin anew and failed versions are tried again."""
+    stable: Release | None = None
+    """The job's version, if this node has failed at it and keeps another. It is not loaded: a coordinator without its journal reads it."""
 
 
 class ShadowCounts(Struct, frozen=True):
@@ -150,3 +152,5 @@ class ServingState(Struct, frozen=True):
     """For a person: 'port 8000 of 127.0.0.1 is in use; …'."""
     loading: Whole = 0
     """Version whose load has begun and not ended, even if it is no longer wanted; 0: none. It tells a load that hangs from a slow download."""
+    comparing: bool = False
+    """A shadowed request is being computed. It tells a computation that hangs from a lack of requests."""

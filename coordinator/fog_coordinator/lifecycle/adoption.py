@@ -26,8 +26,8 @@ from fog_coordinator.lifecycle.alike import agree
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.placement.eligible import role_needs
 from fog_coordinator.placement.free import free_tasks
+from fog_coordinator.serving.adopted import adopted_serving
 from fog_coordinator.serving.members import add_seat
-from fog_coordinator.serving.state import ServedVersion, Serving
 from fog_coordinator.serving.versions import restore_scales
 from fog_coordinator.state.book import Entry
 from fog_coordinator.state.effects import Tell
@@ -204,6 +204,15 @@ class Adoption:
         docket.touch(now, job)
         if asked and job.state == RUNNING:
             docket.stop(now, job, asked)
+        if job.serving is not None:
+            self._end_superseded(now, job.serving.model)
+
+    def _end_superseded(self, now: float, model: str) -> None:
+        """A model has one serving job at a time, so all but the last had ended when that was submitted."""
+        jobs = [entry.job for entry in self._docket.book.live if entry.job.serves and entry.job.pinned and entry.job.pinned[0] == model]
+        jobs.sort(key=lambda job: job.submitted_at)
+        for job in jobs[:-1]:
+            self._docket.stop(now, job, f"the later job {jobs[-1].id} serves {model}")
 
 
 def _note(known: dict[K, V], key: K, value: V) -> None:
@@ -267,15 +276,10 @@ def seat_tasks(now: float, job: Job, table: DesiredJob, file: JobFile, method: M
 
 
 def _seat_row(now: float, job: Job, table: DesiredJob, method: Method) -> None:
-    """Give a serving job the one task of a node's table. A rollout that was under way ends with the version that answers by the newest table."""
+    """Give a serving job the one task of a node's table."""
     assert table.deployment is not None
-    (peer,), release = table.placement.tasks, table.deployment.active
-    adopted_view = job.serving.active.adopted_view if job.serving is not None and job.serving.rollout is None else 0  # a later rollout stands
-    if job.serving is None or table.placement.view > (adopted_view or job.view):
-        scales = dict(job.serving.active.scales) if job.serving is not None and job.serving.active.export == release.export else {}
-        job.serving = Serving(table.deployment.model, ServedVersion(release.version, release.export, scales, table.placement.view))
-    if release.scale is not None and job.serving.active.export == release.export:
-        job.serving.active.scales[peer.node] = release.scale
+    (peer,) = table.placement.tasks
+    job.serving = adopted_serving(now, job, peer.node, table.deployment, table.placement.view)
     seat = _seat(now, peer, method, {}, {})
     if (known := job.seat(peer.task)) is None:
         add_seat(job, seat)

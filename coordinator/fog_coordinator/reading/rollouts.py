@@ -17,7 +17,7 @@ from fog_coordinator.serving.director import node_report
 from fog_coordinator.serving.gates import gate_results
 from fog_coordinator.serving.rollout import FORWARD, Rollout
 from fog_coordinator.serving.state import Serving
-from fog_coordinator.serving.wording import rollout_advice, rollout_line
+from fog_coordinator.serving.wording import further_back, rollout_advice, rollout_line
 from fog_coordinator.state.jobs import Job
 
 
@@ -111,6 +111,8 @@ def _steer(core: Core, now: float, user: str, job: Job, action: str) -> None:
         raise Refused(f"{rollout_line(model, rollout)}; `fogctl rollout {model}:{rollout.new} --canary 0%` repeats it without the gates")
     if action == "abort" and rollout.phase == "done":
         raise Refused(f"{rollout_line(model, rollout)} already; `fogctl rollout {model} --rollback` goes back")
+    if action == "rollback" and rollout.phase == "rolled_back" and rollout.previous and not rollout.not_rolled_back:
+        raise Refused(f"{model}:{rollout.new} was rolled back already; {further_back(model, rollout)}")
     if action == "promote" and rollout.phase in ("exporting", "canary"):
         with core.director.changing(now, job, f"{user} promotes {model}:{rollout.new} without the gates"):
             rollout.promote()
@@ -152,4 +154,5 @@ def _status(core: Core, now: float, job: Job, unchanged: bool = False) -> Rollou
         counts=rollout.counts,
         gates=gate_results(rollout.policy, rollout.counts),
         stalled=halted or rollout.stalled,
+        not_rolled_back=tuple(rollout.not_rolled_back),
     )

@@ -14,4 +14,5 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
         return Deployment(serving.model, serving.active.release(node))
     told = serving.rollout.assignment(node)
     standby = None if told.standby is None else serving.release(told.standby, node)
-    return Deployment(serving.model, serving.release(told.active, node), standby, told.falls_back, told.shadow, serving.rollout.attempt)
+    stable = serving.active.release(node) if told.active != serving.active.version and not told.falls_back else None
+    return Deployment(serving.model, serving.release(told.active, node), standby, told.falls_back, told.shadow, serving.rollout.attempt, stable)

@@ -22,7 +22,7 @@ from fog_coordinator.serving.rollout import CRASHES, NodeReport, Rollout
 from fog_coordinator.serving.state import Serving
 from fog_coordinator.serving.wording import rollout_line
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.nodes import STOPPED, Node
 from fog_coordinator.state.rules import REFUSED
 from fog_coordinator.state.troubles import cut, listed, merged
 
@@ -56,7 +56,7 @@ class Director:
         """Begin a rollout in a job whose last one has ended."""
         assert job.serving is not None
         if (last := job.serving.rollout) is not None:
-            rollout.attempt, rollout.behind = last.attempt + 1, last.behind
+            rollout.attempt, rollout.behind, rollout.previous = last.attempt + 1, last.behind, last.way_back
         job.serving.rollout = rollout
         self._docket.raise_view(now, job, f"{user} rolls out {job.serving.model}:{rollout.new}")
         self._step(now, job, 0.0, {})
@@ -93,7 +93,7 @@ class Director:
             if rollout.phase == "exporting":
                 self._take_export(job)
             nodes = filter(job.seating.on, rollout.behind) if rollout.settled else job.roster
-            reports = {name: node_report(job, docket.registry.get(name), requests.get(name)) for name in nodes}
+            reports = {name: node_report(job, docket.registry.get(name), requests.get(name), docket.registry.listening_since) for name in nodes}
             self._last[job.id] = now, {name: report.requests for name, report in reports.items()}
             for name in rollout.step(now, elapsed_s, reports):
                 if (worker := worker_of(job, docket.registry.get(name))) is not None:
@@ -112,7 +112,7 @@ class Director:
             rollout.exported()
 
 
-def node_report(job: Job, node: Node | None, requests_before: float | None = None) -> NodeReport:
+def node_report(job: Job, node: Node | None, requests_before: float | None = None, listening_since: float = 0.0) -> NodeReport:
     """A node that has not been heard since the coordinator's start counts as there; one that refuses the job does not."""
     if node is None:
         return NodeReport(there=False)
@@ -120,7 +120,8 @@ def node_report(job: Job, node: Node | None, requests_before: float | None = Non
     crashing = node.node in job.ends and job.ends[node.node].times >= CRASHES
     there = absent(node) in (None, UNHEARD) and (worker is None or worker.phase != REFUSED)
     if worker is None or state is None or job.serving is None or job.is_stale(node.node, worker.incarnation):
-        return NodeReport(there, crashing=crashing)
+        lost = not (there or node.online or node.why == STOPPED) and node.heard_at > listening_since
+        return NodeReport(there, crashing=crashing, lost_at=node.heard_at if lost else None, site=node.profile.site)
     if worker.age_s >= SILENT_S:
         return NodeReport(there, silent=True)
     if lacking := {each.file: each.text for each in worker.fetching if each.why and each.failures >= FETCHES}:

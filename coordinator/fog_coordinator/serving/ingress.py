@@ -53,10 +53,11 @@ class Ingress:
     def _jobs(self, model: str, number: int, node: str) -> list[Job]:
         """number: 0 = any version. node: '' = any."""
         serving, wanted = [entry.job for entry in self._docket.book.live if entry.job.serves], f"{model}:{number}" if number else model
-        jobs = [job for job in serving if any(name == model and number in (0, version) for name, version in job.model_versions())]
+        jobs = [job for job in serving if any(name == model and number in (0, version) for name, version in _running(job))]
         if not jobs:
-            served = ", ".join(sorted({f"{name}:{version}" for job in serving for name, version in job.model_versions()}))
-            raise ConfigError(f"no job serves {wanted}{f', only {served}' if served else ''}; `fogctl serve {wanted}` starts one")
+            served = ", ".join(sorted({f"{name}:{version}" for job in serving for name, version in _running(job)}))
+            advice = f"`fogctl rollout {wanted}` changes the version" if self._docket.book.serving(model) else f"`fogctl serve {wanted}` starts one"
+            raise ConfigError(f"no job serves {wanted}{f', only {served}' if served else ''}; {advice}")
         if not (running := [job for job in jobs if job.state != PAUSED]):
             raise Refused(f"{jobs[0].id}, which serves {wanted}, is paused; see `fogctl job resume`")
         if node and not (running := [job for job in running if job.seating.on(node) or not job.seats]):
@@ -89,3 +90,10 @@ class Ingress:
                     incarnation=seat.incarnation,
                     payload_bytes=facts.payload_bytes,
                 )
+
+
+def _running(job: Job) -> set[tuple[str, int]]:
+    """As Job.model_versions, without the way back, which no node has loaded."""
+    if job.serving is None or job.serving.rollout is None:
+        return job.model_versions()
+    return {(job.serving.model, number) for number in job.serving.rollout.running()}

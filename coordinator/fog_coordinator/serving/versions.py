@@ -11,11 +11,12 @@ from fog_coordinator.serving.state import ServedVersion, Serving
 
 def restore_scales(serving: Serving | None, models: ModelRegistry) -> None:
     """A version that was taken over from nodes has only their scales; the registry may still know the others."""
-    if serving is None or not serving.active.export.signature.own_scale:
+    if serving is None:
         return
-    version = models.get(serving.model, serving.active.version)
-    if version is not None and version.card is not None and serving.active.export in version.exports.values():
-        serving.active.scales.update(version.card.scales)
+    for served in serving.held:
+        version = models.get(serving.model, served.version) if served.export.signature.own_scale else None
+        if version is not None and version.card is not None and served.export in version.exports.values():
+            served.scales.update(version.card.scales)
 
 
 def served_version(models: ModelRegistry, version: ModelVersion, precision: Precision, start: bool = True) -> ServedVersion | None:

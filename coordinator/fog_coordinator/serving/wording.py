@@ -17,6 +17,7 @@ def rollout_line(model: str, rollout: Rollout, awaited: Sequence[str] = ()) -> s
     nodes = listed(sorted(rollout.trials), 3)
     if not nodes and rollout.phase in ("canary", "loading", "switching"):
         return f"{new} waits for a node that serves"
+    stuck = f", except on {listed(failed, 3)}" if (failed := rollout.not_rolled_back) else ""
     line = {
         "exporting": f"{new} is being exported",
         "canary": f"{new} {'stays' if rollout.stalled else 'is'} a canary on {nodes}: {_progress(rollout)}",
@@ -24,7 +25,7 @@ def rollout_line(model: str, rollout: Rollout, awaited: Sequence[str] = ()) -> s
         "switching": f"{new} takes over on {nodes}",
         "done": f"{new} has replaced {old}",
         "rolling_back": f"{new} is being rolled back: {rollout.why}",
-        "rolled_back": f"{new} was rolled back to {old}: {rollout.why}",
+        "rolled_back": f"{new} was rolled back to {old}{stuck}: {rollout.why}",
     }[rollout.phase]
     return f"{line}; waits for {listed(sorted(awaited), 3)}" if awaited else line
 
@@ -40,7 +41,13 @@ def rollout_advice(model: str, rollout: Rollout) -> str:
         return f"{lead}, repeat `fogctl rollout {model}:{rollout.new}` with {' and '.join(_OPTIONS[gate] for gate in gates)}"
     if rollout.settled and any(trial.why for trial in rollout.behind.values()):
         return f"`fogctl rollout {model}:{rollout.stable}` lets the nodes that are behind try again"
+    if rollout.phase == "rolled_back" and rollout.previous:
+        return further_back(model, rollout)
     return f"`fogctl rollout {model} --rollback` goes back" if rollout.phase == "done" else ""
+
+
+def further_back(model: str, rollout: Rollout) -> str:
+    return f"`fogctl rollout {model}:{rollout.previous} --canary 0%` goes back to the version before {model}:{rollout.old}"
 
 
 def _progress(rollout: Rollout) -> str:

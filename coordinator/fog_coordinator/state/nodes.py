@@ -214,6 +214,8 @@ class Registry:
 
     def __init__(self, silent_s: float, rows: list[bytes] | None = None, records: Records | None = None) -> None:
         self.silent_s = silent_s
+        self.listening_since = 0.0
+        """Time of the last connection to the broker."""
         self.records = records or Records()
         self._nodes: dict[str, Node] = {}
         for body in rows or []:
@@ -248,6 +250,7 @@ class Registry:
 
     def begin(self, now: float) -> None:
         """The coordinator can hear from now on: the silence of every node begins now."""
+        self.listening_since = now
         for node in self._nodes.values():
             node.heard_at = max(node.heard_at, now)
             if node.state == UNKNOWN and not node.since:

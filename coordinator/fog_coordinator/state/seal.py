@@ -35,4 +35,4 @@ class Seal:
 
 def _as_told(deployment: Deployment | None) -> object:
     """What a coordinator takes over of a deployment, without the agent's own mark."""
-    return None if deployment is None else (deployment.model, replace(deployment.active, present=False))
+    return None if deployment is None else (deployment.model, replace(deployment.active, present=False), deployment.stable)

@@ -27,7 +27,9 @@ MOST_NODES: Final = 10
 
 
 def register(root: typer.Typer) -> None:
-    command(root, "rollout", epilog="Exit codes: 0 done, 1 rolled back, 5 still under way, as with too few requests.")(rollout)
+    command(root, "rollout", epilog="Exit codes: 0 done, 1 rolled back unasked, or not on all nodes, 5 still under way, as with too few requests.")(
+        rollout
+    )
 
 
 def _gate(metavar: str, text: str, usual: float, **limits: Any) -> Any:
@@ -81,7 +83,7 @@ def rollout(
             status = client.ask(SteerRollout(status.job, "promote" if promote else "abort" if abort else "rollback"))
         if wait or (wait is None and (changes or at_most is not None)):
             status = _follow(client, status, session.out, at_most)
-            if status.phase == "rolled_back" and not (abort or rollback):
+            if status.phase == "rolled_back" and (status.not_rolled_back or not (abort or rollback)):
                 raise JobFailed(_sentence(status))
     session.out.result(status, _lines(status))
 

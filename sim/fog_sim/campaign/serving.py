@@ -119,7 +119,9 @@ class ServingRun:
             self.world.coordinator.request("rollout.steer", job=self._job, action="abort")
         yield from self._settle()
         rollout, flaw = self._rollout(), self._flaws[version]
-        if rollout.phase == "done" if flaw else rollout.phase != "done" and action != "abort" and not self._may_fail:
+        struck = sum(bool(fault.node) and fault.node in rollout.line for fault in self._faults)
+        excused = self._may_fail or (struck > 1 and "went offline" in rollout.line)  # faults took a canary and its replacement
+        if rollout.phase == "done" if flaw else rollout.phase != "done" and action != "abort" and not excused:
             self.violations.append(f"version {version} ({flaw or 'good'}) is {rollout.phase}: {rollout.line}")
         if action == "rollback" and rollout.phase == "done":
             yield from self._do("rollout.steer", action="rollback")

@@ -141,6 +141,8 @@ def rollouts(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     world.busy = ()
     terminal.type("rollout m:3", pace_s=5.0, code=5)
     terminal.type("rollout m --promote", pace_s=1.0)
+    world.lose(b"first")
+    terminal.type("rollout m --rollback", pace_s=1.0, code=1)
 
 
 def modules(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:

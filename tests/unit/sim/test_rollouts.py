@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from itertools import cycle
+from itertools import count, cycle
 from typing import Any
 
 import pytest
@@ -22,7 +22,7 @@ from fog_learning.inference.session import ModelSession
 from fog_sim.faults import Kind
 from fog_sim.worker import SimWorker
 from support.rollouts import NODES, RolloutWorld, everywhere
-from support.serving import SIGNATURE
+from support.serving import REQUEST, SIGNATURE
 
 
 def poison(monkeypatch: pytest.MonkeyPatch, nodes: tuple[str, ...] = NODES, crashes: bool = True) -> None:
@@ -243,3 +243,105 @@ def test_only_owner_and_admins_may_and_a_repeated_request_does_nothing():
     assert [entry.user for entry in world.core.audit.last(9) if (entry.verb, entry.outcome) == ("rollout.start", "done")] == ["eve"]
     world.strike("kill_coordinator")
     assert code("eve", start) == 0 and world.rollout.started_at == began
+
+
+def test_a_version_that_takes_nodes_down_stops_at_the_second(monkeypatch: pytest.MonkeyPatch):
+    world, done = RolloutWorld(), SimWorker._op_done
+
+    def op_done(worker: SimWorker, compute: Compute, *results: Any) -> None:
+        if compute.op == "load":
+            world.kernel.after(0.0, worker.home.power_loss)
+        else:
+            done(worker, compute, *results)
+
+    monkeypatch.setattr(SimWorker, "_op_done", op_done)
+    assert "the canary node-1 went offline, and so did the next one, node-2" in world.roll_out().settled().line
+    assert world.answering() == {"node-3": 1}
+
+
+@pytest.mark.parametrize("fault", ["kill_coordinator", "restart_broker", "cut"])
+def test_an_outage_is_not_blamed_on_the_version(fault: Kind):
+    world = RolloutWorld().roll_out()
+    world.nodes["node-1"].power_loss()
+    world.until(lambda: world.rollout.canaries == ("node-2",))
+    for target in NODES[1:] if fault == "cut" else ("",):
+        world.strike(fault, target, 60.0)
+    world.wait(100.0)
+    assert world.rollout.phase == "canary"
+
+
+@pytest.mark.parametrize(("after", "action"), [(0, ""), (5, ""), (0, "abort"), (0, "promote")])
+def test_a_worker_whose_shadowing_hangs_is_replaced(after: int, action: str, monkeypatch: pytest.MonkeyPatch):
+    world, done, shadowed = RolloutWorld("node-1", "node-2"), SimWorker._op_done, count()
+    monkeypatch.setattr(SimWorker, "_op_done", lambda *call: None if call[1].op == "shadow" and next(shadowed) == after else done(*call))
+    world.roll_out(load_timeout_s=25).wait(10.0)
+    end = (world.steer(action) if action else world).settled()
+    assert action == "abort" or "a shadowed request has not ended after 25 s" in end.line
+    world.until(lambda: world.rollout.answering == {1: 3})
+    assert world.roll_out(b"third", canary=0).settled().answering == {3: 3}
+
+
+def test_refused_requests_are_not_taken_for_a_hang(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("support.rollouts.REQUEST", replace(REQUEST, outputs=("unknown",)))
+    world = RolloutWorld("node-1").roll_out(load_timeout_s=10)
+    world.wait(45.0)
+    assert world.rollout.phase == "canary" and world.replies.keys() == {None}
+
+
+@pytest.mark.parametrize("lost", [True, False])
+def test_a_stuck_node_does_not_set_the_version_when_the_journal_is_lost_or_older(lost: bool, monkeypatch: pytest.MonkeyPatch):
+    poison(monkeypatch, ("node-1",))
+    world = RolloutWorld()
+    rows = {} if lost else copy.deepcopy(world.coordinator.rows)
+    world.strike("power_loss", "node-1", 40.0)
+    world.roll_out(canary=0).settled()
+    world.until(lambda: world.rollout.behind["node-1"])
+    world.wait(20.0)
+    world.coordinator.kill()
+    world.coordinator.rows = {**rows, "versions": world.coordinator.rows["versions"]}
+    world.coordinator.boot()
+    world.wait(40.0)
+    assert world.answering() == {**everywhere(2), "node-1": 1} and world.rollout.behind["node-1"]
+
+
+@pytest.mark.parametrize(("content", "phase", "version"), [(b"", "done", 2), (b"third", "done", 3), (b"standin:contrary", "rolled_back", 2)])
+def test_nodes_that_failed_to_go_back_are_named_and_take_part_in_the_next_rollout(content: bytes, phase: str, version: int):
+    world = RolloutWorld("node-1")
+    world.roll_out(canary=0).settled()
+    world.lose(b"first")
+    assert "rolled back to m:1, except on node-1, node-2" in world.steer("rollback").settled().line
+    world.do("rollout.start", job="s", model=world.add_model(content) if content else "m:2", policy={"min_requests": 20})
+    end = world.settled()
+    assert (end.phase, world.answering(), bool(end.behind), end.not_rolled_back) == (phase, everywhere(version), phase != "done", ())
+    assert None not in world.replies
+
+
+def test_an_older_journal_does_not_revive_a_job_beside_its_successor():
+    world = RolloutWorld()
+    older = copy.deepcopy(world.coordinator.rows["jobs"])
+    world.do("job.stop", job="s")
+    world.serve(world.add_model(b"second"), "t")
+    world.coordinator.kill()
+    world.coordinator.rows["jobs"] = older
+    world.coordinator.boot()
+    world.wait(30.0)
+    assert (world.answering("s"), world.answering("t")) == ({}, everywhere(2))
+    assert "finished: the later job t serves m" in world.log("s")
+
+
+def test_failed_rollouts_keep_the_way_back():
+    world = RolloutWorld()
+    world.roll_out(canary=0).settled()
+    for _ in range(2):
+        world.roll_out(b"standin:broken").settled()
+    assert "`fogctl rollout m:1 --canary 0%`" in world.refused("rollout.steer", job="s", action="rollback")
+    assert world.refused("model.rm", model="m:1")
+    world.do("rollout.start", job="s", model="m:1", policy={"canary": 0})
+    assert world.settled().answering == {1: 3}
+
+
+def test_the_way_back_cannot_be_asked_but_its_signature_is_known():
+    world = RolloutWorld()
+    world.roll_out(canary=0).settled()
+    assert world.coordinator.request("infer.open", model="m:1").error == "no job serves m:1, only m:2; `fogctl rollout m:1` changes the version"
+    assert len(world.do("infer.open", model="m")["signatures"]) == 2

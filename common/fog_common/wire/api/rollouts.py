@@ -66,3 +66,5 @@ class RolloutStatus(Struct, frozen=True, kw_only=True):
     """Version -> nodes that are online and answer with it."""
     behind: dict[str, str] = {}
     """Node that has yet to catch up -> why it cannot; '' if it has not tried yet."""
+    not_rolled_back: tuple[str, ...] = ()
+    """Nodes that have failed to go back, and stay with `new`."""

@@ -67,6 +67,7 @@ class EntryTask(Machine, kw_only=True):
             failed=failed,
             attempt=versions.attempt,
             shadow=self.shadowing.counts(),
+            comparing=self.shadow_at is None,
         )
 
     def counted(self) -> dict[str, float]:
