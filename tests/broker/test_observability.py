@@ -100,6 +100,7 @@ def watched(broker: Broker, tmp_path: Path) -> Iterator[Watched]:
         )
         scene.go()
         scene.until(lambda body: body["state"] == "running" and body["round"] >= 3, job="digits")
+        scene.until(lambda _: "fog_job_bytes_total{" in scene.page("/metrics")[1], job="digits")  # once the journal has them
         yield scene
     finally:
         scene.close()

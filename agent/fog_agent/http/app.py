@@ -23,6 +23,7 @@ from starlette.types import Receive, Scope, Send
 from fog_agent.http.access import bearer_token
 from fog_agent.http.body import FREE_BYTES, BodyBudget, RequestBody
 from fog_agent.http.config import HttpConfig
+from fog_agent.http.connection import ARRIVED
 from fog_agent.http.errors import HttpError
 from fog_agent.http.inference import Inference
 from fog_agent.http.request import JSON_LENGTH, parse_request
@@ -81,7 +82,7 @@ class InferenceApp:
             headers = dict(scope["headers"])
             self._admit(endpoint, scope["method"], headers)
             if endpoint == "infer":
-                response, task_s = await self._infer(names, headers, body, receive)
+                response, task_s = await self._infer(names, headers, body, receive, ARRIVED in scope.get("state", ()))
             else:
                 response = self._describe(endpoint, names)
         except Exception as error:
@@ -131,13 +132,13 @@ class InferenceApp:
         return Response(msgspec.json.encode(content), media_type=JSON)
 
     async def _infer(
-        self, names: Mapping[str, str], headers: Mapping[bytes, bytes], body: RequestBody, receive: Receive
+        self, names: Mapping[str, str], headers: Mapping[bytes, bytes], body: RequestBody, receive: Receive, arrived: bool
     ) -> tuple[Response, float | None]:
         """(the response, seconds of queue and compute; None if the task has refused the request, and counted it)."""
         _chosen(self._worker.offering, names)
         if headers.get(b"content-type", b"").partition(b";")[0].strip().lower() not in MEDIA_TYPES:
             raise HttpError("unsupported", "Content-Type: expected application/json or application/octet-stream; `fogctl infer` sends files")
-        content = await body.read(headers, receive)
+        content = await body.read(headers, receive, arrived)
         offering = self._worker.offering
         number, signature = _chosen(offering, names)
         posted = parse_request(content, headers.get(_JSON_LENGTH), offering.request_bytes)

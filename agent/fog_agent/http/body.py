@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import zlib
 from collections.abc import Mapping
 from typing import Final
@@ -37,8 +38,8 @@ class RequestBody:
         self._limit_bytes = budget.config.max_body_bytes
         self._held_bytes = 0
 
-    async def read(self, headers: Mapping[bytes, bytes], receive: Receive) -> bytes:
-        """The decompressed body. HttpError as soon as it is known to be too long, broken or late."""
+    async def read(self, headers: Mapping[bytes, bytes], receive: Receive, arrived: bool = False) -> bytes:
+        """The decompressed body. arrived: all of it, so that it needs no timer. HttpError as soon as it is known to be too long, broken or late."""
         encoding = headers.get(b"content-encoding", b"identity").lower()
         if encoding != b"identity" and encoding not in WINDOW_BITS:
             raise HttpError("unsupported", "Content-Encoding: expected gzip, deflate or none")
@@ -46,7 +47,7 @@ class RequestBody:
         inflater = zlib.decompressobj(WINDOW_BITS[encoding]) if encoding in WINDOW_BITS else None
         body, sent_bytes, more = bytearray(), 0, True
         try:
-            async with asyncio.timeout(self._config.client_timeout_s):
+            async with contextlib.nullcontext() if arrived else asyncio.timeout(self._config.client_timeout_s):
                 while more:
                     message = await receive()
                     if message["type"] != "http.request":

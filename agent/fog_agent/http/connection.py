@@ -19,6 +19,8 @@ READ_BYTES: Final = 65_536
 """Of one read. Each connection holds about two beside the budget of the bodies; asyncio's are four times as long."""
 PIPELINED: Final = 8
 """Requests that may wait behind the one that is being answered."""
+ARRIVED: Final = "arrived"
+"""Key in the `state` of a request's scope, once its whole body is here."""
 
 
 def closing_response(error: HttpError) -> bytes:
@@ -80,6 +82,10 @@ class HttpConnection(HttpToolsProtocol):
     def on_body(self, body: bytes) -> None:
         self._head_bytes = 0
         super().on_body(body)
+
+    def on_message_complete(self) -> None:
+        self.scope["state"][ARRIVED] = True
+        super().on_message_complete()
 
     def on_response_complete(self) -> None:
         self.since = time.monotonic()

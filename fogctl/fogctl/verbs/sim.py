@@ -184,7 +184,8 @@ def _result(setting: SimSetting, world: Any, status: JobStatus, real_s: float) -
     data = summary(status, "simulated", len(world.nodes) - 1)
     data |= {"broker_bytes": world.broker.bytes, "simulated": True, "events": events, "real_s": round(real_s, 3), "log_digest": digest}
     data |= {"links": setting.links, "level": setting.level.value, "seed": setting.seed, "job_seed": setting.spec["seed"]}
-    lines = [*summary_lines(status), *broker_lines(world.broker.bytes), f"{events} events in {real_s:.1f} s of real time; event log {digest}"]
+    shown = summary_lines(replace(status, version=""))  # the registry ends with the simulation
+    lines = [*shown, *broker_lines(world.broker.bytes), f"{events} events in {real_s:.1f} s of real time; event log {digest}"]
     cells = {
         "seed": str(setting.seed),
         "job seed": str(setting.spec["seed"]),

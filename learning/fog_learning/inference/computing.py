@@ -75,7 +75,7 @@ def _alone(session: ModelSession, feed: Feed, options: Terminable) -> InferTenso
 def _not_finite(signature: Signature, feed: Feed) -> str | None:
     """Name of an input with values that the signature forbids."""
     for name, array in feed.items():
-        if signature.finite and array.dtype.kind == "f" and not np.isfinite(array).all():
+        if signature.finite and array.dtype.kind == "f" and np.count_nonzero(np.isfinite(array)) < array.size:
             return name
     return None
 

@@ -84,7 +84,7 @@ class ModelSession:
                 if output.dtype != DTYPES[spec.datatype] or (output.shape != shape and not fits(output.shape, shape)):
                     raise BadOutput(f"output {spec.name!r} is {output.dtype} {list(output.shape)}, the signature says {spec.datatype} {list(shape)}")
                 size += output.nbytes
-            if self.signature.classes and np.isnan(outputs[0]).any():
+            if self.signature.classes and np.count_nonzero(np.isnan(outputs[0])):
                 raise BadOutput("its outputs hold NaN, so that they name no class")
             if size > MAX_TENSOR_BYTES:
                 raise BadOutput(f"the outputs have more than {MAX_TENSOR_BYTES >> 20} MB")

@@ -137,10 +137,12 @@ def test_one_node_does_not_lock_out_the_others(siege: Siege):
 def test_casts_of_a_stranger_reach_nobody(siege: Siege):
     """H8. They are not even received: what a worker counts of casts is what the server sent."""
     filler = siege.forged(MEMBER, bytes(500_000)).bytes()
-    before = siege.received(VICTIM)
+    begin, before = len(siege.watcher.heard), siege.received(VICTIM)
     with siege.attacker(STRANGER) as attacker:
         for scope in ("home", topics.ALL_SITES):
             topic = topics.CAST.at(fleet="main", scope=scope, group=topics.group(siege.job, "trainer"), sender=STRANGER, kind=siege.kind)
             attacker.say(topic, *[filler] * 10)
     assert siege.harm() == ""
-    assert siege.received(VICTIM) - before < len(filler)
+    received = siege.received(VICTIM) - before
+    casts = [heard for heard in siege.watcher.heard[begin:] if "/cast/" in heard.topic and heard.topic.endswith(f"/{siege.root}/{siege.kind}")]
+    assert received - sum(len(heard.payload) for heard in casts) < len(filler)

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_agent.policy import Policy
+from fog_agent.supervisor import STEADY_S
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.inputs import Scale
 from support.operated import spec
@@ -80,6 +81,18 @@ def test_a_worker_that_has_answered_is_started_again_however_often_it_is_killed(
         world.nodes["node-1"].kill_worker()
         world.until(world.answering)
         world.wait(2.0)
+
+
+@pytest.mark.parametrize("life_s", [2.0, 20.0])
+def test_only_a_worker_that_keeps_ending_soon_is_started_ever_later(life_s: float):
+    world, gaps = ServingWorld(1).serve(), []
+    for _ in range(5):
+        world.wait(life_s)
+        world.nodes["node-1"].kill_worker()
+        killed_at = world.kernel.now
+        world.until(world.answering)
+        gaps.append(world.kernel.now - killed_at)
+    assert (gaps[-1] > gaps[0] + 5.0) is (life_s < STEADY_S), gaps
 
 
 def test_a_drained_node_goes_and_comes_back():

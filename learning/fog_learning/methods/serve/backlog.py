@@ -19,9 +19,14 @@ class Caller(Struct, frozen=True, gc=False):
     digest: str
 
     @property
+    def user(self) -> str:
+        """The same in all sessions (USER~SESSION); '' for all clients of HTTP."""
+        return self.to.partition("~")[0] if isinstance(self.to, str) else ""
+
+    @property
     def key(self) -> str:
-        """Equal for repeats, in whichever session of a user (USER~SESSION) they come."""
-        return f"{self.digest}{self.to.partition('~')[0] if isinstance(self.to, str) else ''}~{self.id}"
+        """Equal for a user's repeats."""
+        return self.digest + self.id
 
 
 class Admitted(Struct, gc=False):

@@ -122,7 +122,7 @@ class EntryTask(Machine, kw_only=True):
         if (held := self.versions.loaded.get(request.version or self.versions.answering)) is None:
             return [self._refuse(caller, *self._absent(request.version))]
         release, runner = held
-        if caller.id and (kept := self.remembered.recall(caller.key, runner.signature, now)) is not None:
+        if caller.id and (kept := self.remembered.recall(caller, runner.signature, now)) is not None:
             return [self._repeat(caller, kept)]
         if problem := request_problem(request, release.export.signature):
             return [self._refuse(caller, "bad_input", problem)]
@@ -179,14 +179,16 @@ class EntryTask(Machine, kw_only=True):
                 commands.append(self._answer(admitted, result, now))
             if not isinstance(result, InferRefusal) or result.reason == "failed":
                 self.shadowing.offer(admitted)
-        return commands + self._waiting_repeats({each.caller.id for each in batch if each.caller.id}, now)
+        if self.queue.waiting and (ids := {each.caller.id for each in batch if each.caller.id}):
+            commands += self._waiting_repeats(ids, now)
+        return commands
 
     def _waiting_repeats(self, ids: set[str], now: float) -> list[Command]:
         """Answer the requests in the queue that repeat one of these, which were just computed."""
         kept = {
             index: answer
-            for index, each in enumerate(self.queue.waiting if ids else ())
-            if each.caller.id in ids and (answer := self.remembered.recall(each.caller.key, each.runner.signature, now))
+            for index, each in enumerate(self.queue.waiting)
+            if each.caller.id in ids and (answer := self.remembered.recall(each.caller, each.runner.signature, now))
         }
         return [self._repeat(each.caller, answer) for each, answer in zip(self.queue.take([*kept]), kept.values(), strict=True)]
 
@@ -200,9 +202,9 @@ class EntryTask(Machine, kw_only=True):
             outputs = tuple(by_name[name] for name in admitted.request.outputs)
         if caller.id:
             signature = admitted.runner.signature
-            if (kept := self.remembered.recall(caller.key, signature, now)) is not None:
+            if (kept := self.remembered.recall(caller, signature, now)) is not None:
                 return self._repeat(caller, kept)
-            self.remembered.keep(self.plan, caller.key, KeptAnswer(outputs, version, signature, now + self.plan.remember_s))
+            self.remembered.keep(self.plan, caller, KeptAnswer(outputs, version, signature, now + self.plan.remember_s))
         observe(self.counters, "queue", queue_s)
         observe(self.counters, "compute", compute_s)
         return self._reply(caller, InferAnswer(outputs, version, caller.id, caller.digest, queue_s, compute_s))

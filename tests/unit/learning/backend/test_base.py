@@ -11,6 +11,8 @@ from fog_learning.backend.base import BACKENDS, open_backend
 from fog_learning.job.sections import JobFile
 
 JOB = JobFile("j", {"name": "fedavg"}, {"name": "mlp"})
+TRAINING = [name for name in BACKENDS if name not in ("onnx", "standin_sessions", "exports")]
+"""The others take a model of the registry, and are tested with the methods that use them."""
 
 
 @pytest.mark.thorough
@@ -45,8 +47,8 @@ loaded("sympy", "torch._dynamo", "sklearn", "scipy", "pandas")
     assert done.stderr == ""
 
 
-@pytest.mark.parametrize("name", BACKENDS)
-def test_every_backend_goes_from_the_preflight_to_bytes_and_back(name: str):
+@pytest.mark.parametrize("name", TRAINING)
+def test_every_training_backend_goes_from_the_preflight_to_bytes_and_back(name: str):
     backend = open_backend(name, JOB, {"trainer-0": 0}, 2, paths={}, weights={}, allow_models=())
     assert backend.preflight() == []
     backend.assign({"trainer-0": 0, "trainer-1": 1}, 2)
@@ -59,7 +61,7 @@ def test_every_backend_goes_from_the_preflight_to_bytes_and_back(name: str):
     assert (backend.classes is None) is (name != "torch")
 
 
-@pytest.mark.parametrize("name", BACKENDS)
+@pytest.mark.parametrize("name", TRAINING)
 def test_only_a_backend_that_computes_has_a_speed(name: str):
     speed = open_backend(name, JOB, {}, 1).speed()
     assert (speed is None) is (name not in ("torch", "plain"))

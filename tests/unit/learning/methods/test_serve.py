@@ -16,6 +16,9 @@ from fog_common.runtime.machine import Delivered, Send
 from fog_common.wire.serving import Deployment, TensorSpec
 from fog_learning.backend.standin_sessions import standin_outputs
 from fog_learning.inference.messages import InferAnswer, InferRefusal, InferRequest, InferTensor
+from fog_learning.methods.serve.backlog import Caller
+from fog_learning.methods.serve.plan import Plan
+from fog_learning.methods.serve.remembered import KeptAnswer, Remembered
 from support.entry import SIGNATURE, HandWorker, desired, request
 
 
@@ -273,3 +276,12 @@ def test_the_repeat_of_a_request_that_is_being_computed_gets_its_answer():
     first, other, repeat = (worker.ask(each) for each in (request(id="same"), request([[4, 5, 6]], id="same"), request(id="same")))
     worker.run()
     assert worker.replies[first].outputs == worker.replies[repeat].outputs and other not in worker.replies
+
+
+@pytest.mark.parametrize(("plan", "size"), [(Plan(remember=4), 1), (Plan(remember_mb=1), 1 << 18)])
+def test_a_busy_user_does_not_push_out_the_answers_of_one_who_is_cut_off(plan: Plan, size: int):
+    remembered, answer = Remembered(), KeptAnswer((InferTensor("y", "UINT8", (size,), bytes(size)),), 1, b"", 300.0)
+    callers = [Caller("ada~1", "a", ""), *(Caller(ticket, str(ticket), "") for ticket in range(10))]
+    for caller in callers:
+        remembered.keep(plan, caller, answer)
+    assert [caller.id for caller in callers if remembered.recall(caller, b"", 0.0)] == ["a", "7", "8", "9"]

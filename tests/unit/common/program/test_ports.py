@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fogctl.fleet import ports
+from fog_common.program import ports
 
 
 def test_no_outgoing_connection_can_take_a_free_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
