@@ -192,7 +192,8 @@ def test_ready_means_that_the_broker_is_there(watched: Watched, broker: Broker):
         pass
     assert answer == (503, "not connected to the broker\n")
     assert watched.page("/healthz")[0] == 200
-    assert "fog_broker_up 0" in watched.page("/metrics")[1]
+    while "fog_broker_up 0" not in watched.page("/metrics")[1]:  # scrapes that follow closely share a page
+        assert time.monotonic() < end
 
 
 def test_a_port_that_is_taken_is_said_in_one_line(watched: Watched, tmp_path: Path):
