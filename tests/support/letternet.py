@@ -148,7 +148,7 @@ class Net:
             for output in outputs:
                 match output:
                     case PublishFrame():
-                        self._publish(site, output)
+                        self.publish(site, output)
                     case Arrived(letter):
                         self._arrived(site, letter)
                     case Acked(key, node):
@@ -182,7 +182,7 @@ class Net:
             case reason:
                 site.endpoint.refuse(letter, reason)
 
-    def _publish(self, sender: Site, frame: PublishFrame) -> None:
+    def publish(self, sender: Site, frame: PublishFrame) -> None:
         self.frames += 1
         self.payload_bytes[frame.plane] = self.payload_bytes.get(frame.plane, 0) + len(frame.payload)
         if not sender.online:

@@ -6,7 +6,7 @@ import math
 
 from fog_common.errors import WireError
 from fog_common.transfer import frames
-from fog_common.transfer.frames import Ack, LetterState
+from fog_common.transfer.frames import Ack, BlobState, LetterState
 from fog_common.transfer.letters import STALE_VIEW, Acked, LetterRefused
 from fog_common.transfer.outbox import Outbox
 from fog_common.transfer.outgoing import Flow, PeerLine, Sending
@@ -24,11 +24,13 @@ def apply(outbox: Outbox, now: float, line: PeerLine, ack: Ack) -> None:
     echoed = fresh and ack.echo == line.probe > 0
     edge = line.probe_serial if echoed else 0
     unknown: set[int] = set()
-    for flow, status, mask in masks:
-        if status == frames.UNKNOWN:
-            unknown.add(flow.parcel.number)
+    for flow, blob, mask in masks:
+        if blob.status == frames.UNKNOWN:
+            unknown.add(blob.number)
             continue
-        edge = max(edge, _blob(now, line, flow, mask, fresh, line.probe_marks.get(flow.parcel.number, 0) if echoed else 0))
+        newest = _blob(now, line, flow, mask, fresh, line.probe_marks.get(blob.number, 0) if echoed else 0)
+        if blob.status != frames.DONE or blob.count:  # otherwise its chunks, and all before them, may still be on the way
+            edge = max(edge, newest)
     for state in ack.letters:
         sending = line.letters.get((state.stream, state.seq))
         if sending is not None:
@@ -43,7 +45,7 @@ def apply(outbox: Outbox, now: float, line: PeerLine, ack: Ack) -> None:
         outbox.casting[name] = outbox.casts[name]
 
 
-def _masks(line: PeerLine, ack: Ack) -> list[tuple[Flow, int, int]]:
+def _masks(line: PeerLine, ack: Ack) -> list[tuple[Flow, BlobState, int]]:
     masks = []
     for state in ack.blobs:
         flow = line.numbers.get(state.number)
@@ -54,7 +56,7 @@ def _masks(line: PeerLine, ack: Ack) -> list[tuple[Flow, int, int]]:
             mask = full if state.status == frames.DONE else mask_of(state.count, state.beyond)
             if mask & ~full:
                 raise WireError(f"{line.to.node} has chunks behind the {flow.parcel.count} of blob {flow.parcel.digest[:12]}")
-            masks.append((flow, state.status, mask | flow.received if state.status == frames.CUT else mask))
+            masks.append((flow, state, mask | flow.received if state.status == frames.CUT else mask))
     return masks
 
 

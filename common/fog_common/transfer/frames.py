@@ -135,7 +135,10 @@ class LetterState(Struct, frozen=True, array_like=True):
 
 
 class BlobState(Struct, frozen=True, array_like=True):
-    """count: chunks received without a gap from the first; beyond: bitmap of later chunks, bit 0 = chunk `count`."""
+    """count: chunks received without a gap from the first; beyond: bitmap of later chunks, bit 0 = chunk `count`.
+
+    A blob that is DONE with count 0 has come another way, and shows nothing about this sender's frames.
+    """
 
     number: Small
     status: Small

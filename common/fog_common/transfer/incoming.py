@@ -133,7 +133,8 @@ class Source:
         self.streams: dict[str, Memory] = {}
         self.assemblies: dict[int, Assembly] = {}
         self.by_digest: dict[str, Assembly] = {}
-        self.finished: dict[int, None] = {}
+        self.finished: dict[int, int] = {}
+        """Number of a complete blob -> see `done`."""
         self.news: dict[tuple[str, int], None] = {}
         self.dirty: dict[int, None] = {}
         self.busy: dict[tuple[str, int], None] = {}
@@ -199,9 +200,10 @@ class Source:
         for assembly in [*self.assemblies.values(), *self.by_digest.values()]:
             self.finish(assembly)
 
-    def done(self, number: int) -> None:
+    def done(self, number: int, chunks: int = 0) -> None:
+        """A blob is complete. chunks: from which it was assembled; 0 if it has come another way."""
         self.finished.pop(number, None)
-        self.finished[number] = None
+        self.finished[number] = chunks
         self.dirty[number] = None
         if len(self.finished) > FINISHED:
             del self.finished[next(iter(self.finished))]
@@ -246,7 +248,7 @@ class Source:
         if assembly is not None:
             beyond, whole = beyond_bytes(assembly.prefix, assembly.beyond, room)
             return BlobState(number, KNOWN if whole else CUT, assembly.prefix, beyond)
-        return BlobState(number, DONE if number in self.finished else UNKNOWN)
+        return BlobState(number, DONE, self.finished[number]) if number in self.finished else BlobState(number, UNKNOWN)
 
     def states(self, longest: int) -> tuple[tuple[LetterState, ...], tuple[BlobState, ...]]:
         """States for an Ack: of changed letters, and of changed and all unfinished blobs, so that the sender learns of every lost chunk.

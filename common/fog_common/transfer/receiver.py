@@ -354,7 +354,7 @@ class Receiver:
 
     def _settle(self, source: Source, assembly: Assembly, content: memoryview) -> None:
         source.finish(assembly)
-        source.done(assembly.number)
+        source.done(assembly.number, assembly.count if assembly.complete else 0)
         size = assembly.size
         for stream, seq in assembly.letters:
             memory = source.streams[stream]

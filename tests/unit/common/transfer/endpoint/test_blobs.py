@@ -86,6 +86,38 @@ def test_a_blob_that_is_there_is_not_sent_again() -> None:
     assert net.payload_bytes["d2d"] - before < 2000
 
 
+@pytest.mark.parametrize("place", range(3))
+@pytest.mark.parametrize("brought", [False, True])
+def test_a_blob_that_came_another_way_makes_no_chunk_seem_lost(place: int, brought: bool) -> None:
+    """The receiver has the blob already, or a neighbour brings it, while earlier chunks of the other blobs are on their way."""
+    net = Net()
+    ada, bob = pair(net)
+    cleo, blobs = net.site("cleo"), [ada.add(noise(100_000, 1)), ada.add(noise(100_000, 2))]
+    blobs.insert(place, ada.add(noise(5000)))
+    ada.endpoint.send(0.0, bob.address, content("s", "t", b"", *blobs), "k")
+    offer, *chunks = ada.endpoint.take()
+    if not brought:
+        bob.add(noise(5000))
+    net.publish(ada, offer)
+    if brought:
+        cleo.endpoint.send(0.0, bob.address, content("c", "t", b"", cleo.add(noise(5000))), "k")
+    net.run(until=0.5)
+    for chunk in chunks:
+        net.publish(ada, chunk)
+    net.run(until=1.9)  # before any stall timer
+    assert ada.acked == [("k", "bob")] and ada.endpoint.counters == {}
+
+
+def test_a_complete_blob_shows_that_an_earlier_chunk_is_lost() -> None:
+    net = Net()
+    ada, bob = pair(net)
+    blobs, lost = [ada.add(noise(100_000, 1)), ada.add(noise(100_000, 2))], [0]
+    net.lose = lambda frame, receiver: chunk_of(frame) in lost and lost.pop() == 0
+    ada.endpoint.send(0.0, bob.address, content("s", "t", b"", *blobs), "k")
+    net.run(until=1.9)  # before any stall timer
+    assert ada.acked == [("k", "bob")] and ada.endpoint.counters == {"repaired_chunks": 1}
+
+
 def test_a_blob_that_was_dropped_there_is_sent_again() -> None:
     net = Net()
     ada, bob = pair(net)

@@ -120,7 +120,7 @@ def test_what_the_dead_instance_sends_is_dropped() -> None:
     late = next(frame for frame in ada.endpoint.take() if isinstance(frame, PublishFrame))
     reborn = net.restart("ada")
     reborn.endpoint.send(0.0, bob.address, content("s", "t", b"new"), "k")
-    net.at(2.0, lambda: net._publish(reborn, late))
+    net.at(2.0, lambda: net.publish(reborn, late))
     net.run()
     assert [(letter.incarnation, letter.content.body) for letter in bob.arrived] == [(2, b"new")]
     assert bob.endpoint.rejected == {"dead_incarnation": 1}
