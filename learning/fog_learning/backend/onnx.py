@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from typing import Any, Final
 
@@ -11,12 +12,15 @@ from numpy.typing import NDArray
 
 from fog_common.errors import OpError
 from fog_common.wire.serving import Export
+from fog_common.wire.text import printable
 from fog_learning.backend.sessions import SessionBackend, modelled_seconds
 from fog_learning.inference.checks import fits, has_free_axes
-from fog_learning.inference.session import BadOutput, Feed, Runnable, Terminable
+from fog_learning.inference.session import BadRun, Feed, Runnable, Terminable
 
 FATAL: Final = 4
 """Level of the runtime's own log, whose errors may quote inputs."""
+_OPERATOR: Final = re.compile(r"while running (\w+) node\. Name:'([^']*)'")
+"""Type and name of the operator in an error of the runtime."""
 
 
 def runtime_session(content: bytes, threads: int = 1, memory_bytes: int = 0) -> Any:
@@ -63,7 +67,10 @@ class _Graph:
             arrays: list[NDArray[Any]] = self._session.run(outputs, feed, options)
         except Exception as error:
             if "Available memory of" in str(error):
-                raise BadOutput("it needs more memory than method.run_mb allows; send smaller inputs") from None
+                raise BadRun("it needs more memory than method.run_mb allows; send smaller inputs") from None
+            if operator := _OPERATOR.search(str(error)):
+                where = f"{operator[1]} {printable(operator[2], 100)}".rstrip()
+                raise BadRun(f"its operator {where} cannot take these inputs; check their sizes and the range of indices") from error
             raise
         return arrays
 

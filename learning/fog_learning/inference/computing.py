@@ -17,7 +17,7 @@ from fog_learning.backend.sessions import SessionBackend
 from fog_learning.inference.checks import request_problem
 from fog_learning.inference.messages import InferRefusal, InferRequest, InferTensor, InferTensors
 from fog_learning.inference.ops import ShadowResult, ShadowTrial
-from fog_learning.inference.session import BadOutput, Feed, ModelSession, Terminable, feed_of
+from fog_learning.inference.session import BadRun, Feed, ModelSession, Terminable, feed_of
 from fog_learning.ops.row import Arguments
 
 TIMED_PAIRS: Final = 9
@@ -36,7 +36,8 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers:
         failure = "the self-test failed: "
         session = ModelSession(graph, release, int(numbers["max_batch"]))
     except Exception as error:
-        return {"result": failure + printable(" ".join(str(error).split()) or type(error).__name__, 400)}, {}
+        cause = (error.__cause__ or error) if isinstance(error, BadRun) else error  # the self-test's inputs may be quoted
+        return {"result": failure + printable(" ".join(str(cause).split()) or type(error).__name__, 400)}, {}
     return {"session": session, "result": ""}, {}
 
 
@@ -66,7 +67,7 @@ def _alone(session: ModelSession, feed: Feed, options: Terminable) -> InferTenso
     try:
         result: InferTensors | InferRefusal = _tensors(session.signature, session.run(feed, options))
     except Exception as error:
-        result = InferRefusal("failed", f"the model failed on this request: {error if isinstance(error, BadOutput) else type(error).__name__}")
+        result = InferRefusal("failed", f"the model failed on this request: {error if isinstance(error, BadRun) else type(error).__name__}")
     if (name := _not_finite(session.signature, feed)) is not None:
         return InferRefusal("bad_input", f"input {name!r} holds NaN or infinity, the model takes finite values only")
     return result

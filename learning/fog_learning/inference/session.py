@@ -35,8 +35,8 @@ class Runnable(Protocol):
         """CPU seconds of one run."""
 
 
-class BadOutput(OpError):
-    """An output contradicts the signature, or it or its run is too large. The text has no values."""
+class BadRun(OpError):
+    """An operator fails, an output contradicts the signature, or it or its run is too large. The text has no values; its cause may have some."""
 
 
 def feed_of(inputs: Sequence[InferTensor]) -> Feed:
@@ -75,19 +75,19 @@ class ModelSession:
             options.terminate = True
 
     def run(self, feed: Feed, options: Terminable | None = None) -> list[NDArray[Any]]:
-        """The signature's outputs. BadOutput, or an error of the runtime, whose text may quote an input."""
+        """The signature's outputs. BadRun, or an error of the runtime, whose text may quote an input."""
         parts, size = [], 0
         for piece in self._pieces(feed):
             parts.append(outputs := self._graph.run(self._names, piece | self._scale, options))
             for spec, output in zip(self.signature.outputs, outputs, strict=True):
                 shape = (_rows(piece), *spec.shape[1:]) if self.signature.batches else spec.shape
                 if output.dtype != DTYPES[spec.datatype] or (output.shape != shape and not fits(output.shape, shape)):
-                    raise BadOutput(f"output {spec.name!r} is {output.dtype} {list(output.shape)}, the signature says {spec.datatype} {list(shape)}")
+                    raise BadRun(f"output {spec.name!r} is {output.dtype} {list(output.shape)}, the signature says {spec.datatype} {list(shape)}")
                 size += output.nbytes
             if self.signature.classes and np.count_nonzero(np.isnan(outputs[0])):
-                raise BadOutput("its outputs hold NaN, so that they name no class")
+                raise BadRun("its outputs hold NaN, so that they name no class")
             if size > MAX_TENSOR_BYTES:
-                raise BadOutput(f"the outputs have more than {MAX_TENSOR_BYTES >> 20} MB")
+                raise BadRun(f"the outputs have more than {MAX_TENSOR_BYTES >> 20} MB")
         return parts[0] if len(parts) == 1 else [np.concatenate(pieces) for pieces in zip(*parts, strict=True)]
 
     def seconds(self, feed: Feed) -> float:

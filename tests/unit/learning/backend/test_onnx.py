@@ -67,8 +67,9 @@ def test_an_export_answers_with_the_nodes_own_scale_and_not_without():
         (model("y = Cast<to = 11>(x)", "(float[N,3] x) => (double[N,3] y)"), "output 'y' is float64"),
         (model("y = Concat<axis = 1>(x, x)", "(float[N,3] x) => (float[N,6] y)"), "output 'y' is float32 [2, 6]"),
         (model("n = Neg(x) y = Sqrt(n)"), "the self-test failed: its outputs hold NaN"),
+        (model("t = Constant<value = float[1] {5}>() i = Cast<to = 7>(x) y = Gather(t, i)"), "out of data bounds"),
     ],
-    ids=["truncated", "custom op", "input", "fixed batch", "datatype", "shape", "nan"],
+    ids=["truncated", "custom op", "input", "fixed batch", "datatype", "shape", "nan", "operator"],
 )
 def test_a_version_that_fails_replaces_nothing(content: bytes, text: str):
     worker = serving(times(2.0))
@@ -95,6 +96,7 @@ def test_a_request_on_which_the_graph_fails_costs_no_other_and_is_quoted_nowhere
     worker = serving(model("t = Constant<value = float[4] {5, 6, 7, 8}>() i = Cast<to = 7>(x) y = Gather(t, i)"))
     _, good, bad = worker.all([request(), request(), request([[1, 2, 4711]])])
     assert values(good) == [[6, 7, 8]] and bad.reason == "failed" and "4711" not in bad.why + "".join(capfd.readouterr())
+    assert "its operator Gather cannot take these inputs" in bad.why
 
 
 def test_requested_outputs_come_in_their_order():
