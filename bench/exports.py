@@ -2,7 +2,7 @@
 
     python -m bench.exports [NAME ...]
 
-Exit code 1: float32 differs from torch by more than 1e-4 on the test rows. `mnist-cnn` needs its data in FOGLEARN_DATA.
+Exit code 1: float32 differs from torch by more than 1e-4 on the test rows, or data is missing: `mnist-cnn` needs its own in FOGLEARN_DATA.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import numpy as np
 import torch
 
 import fog_learning
+from fog_common.errors import FogError
 from fog_common.files.store import load_file
 from fog_common.wire.api.verbs import ReadModel
 from fog_common.wire.serving import Precision
@@ -84,7 +85,10 @@ def main() -> int:
     examples = parser.parse_args().examples
     _row(*COLUMNS)
     _row(*["---"] * len(COLUMNS))
-    return 0 if min(map(measure, examples)) else 1
+    try:
+        return 0 if min(map(measure, examples)) else 1
+    except FogError as error:
+        raise SystemExit(f"bench: {error}") from None
 
 
 if __name__ == "__main__":

@@ -50,9 +50,9 @@ class Served:
     """A model of the zoo in a job on one node, and in a bare session here."""
 
     def __init__(self, fleet: LocalFleet, client: Client, zoo_name: str, node: str) -> None:
-        self.name, result = f"on-{node}", _result(zoo_name)
-        self.session = runtime_session(export_source(result).whole)
-        client.ask(PushModel(self.name, stored := upload(client, result)))
+        self.name, self.result = f"on-{node}", _result(zoo_name)
+        self.session = runtime_session(export_source(self.result).whole)
+        client.ask(PushModel(self.name, stored := upload(client, self.result)))
         poll(client, ReadPush(self.name, stored), lambda pushed: bool(pushed.model))
         job = client.ask(
             SubmitJob({"name": self.name, "method": {"name": "serve"}, "model": {"registry": self.name}, "nodes": {"select": {"names": [node]}}})
@@ -80,7 +80,7 @@ def measure() -> dict[str, dict[str, Any]]:
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
         LocalFleet(Path(folder), 3, broker="mosquitto", start_agents=False) as fleet,
         fleet.client(60.0) as client,
-        _echo() as echo,
+        _reference("echo") as echo,
     ):
         first, second, third = fleet.agents
         fleet.start_agent(first, http={"enabled": False})
@@ -95,7 +95,7 @@ def measure() -> dict[str, dict[str, Any]]:
             "serve_start_s": {"value": small.start_s, "without_http": plain.start_s, "leaf_cnn": heavy.start_s},
             "serve_latency": _latency(small, echo, binary=True),
             "serve_json": _latency(small, echo, binary=False),
-            "serve_rate": _rate(small, echo, 1),
+            "serve_rate": _rate(small, echo, 1) | _floor(small, Path(folder, "floor.safetensors")),
             "serve_rate_32": _rate(small, echo, 32),
             "serve_rate_heavy": _rate(heavy, echo, 1),
             "serve_rss_mb": {**plain.memory_mb(), "when_ready": ready_mb},
@@ -128,6 +128,14 @@ def _rate(served: Served, echo: str, rows: int) -> dict[str, float]:
     }
 
 
+def _floor(served: Served, file: Path) -> dict[str, float]:
+    """Images a second of bench.serving.floor with one image a request, and their share of the bare loop's."""
+    file.write_bytes(served.result)
+    with _reference("floor", str(file)) as url:
+        turns = [(http_loop(url, posted(served.name, IMAGES[:1]), IN_FLIGHT, TURN_S)[1], served.bare(1)[1]) for _ in range(TURNS)]
+    return {"floor": round(median(floor for floor, _ in turns)), "floor_ratio": median(floor / bare for floor, bare in turns)}
+
+
 def _result(zoo_name: str) -> bytes:
     card = ModelCard(job="bench", model={"name": zoo_name}, outputs=10, inputs=Inputs(SHAPE, (0.0,), (255.0,), classes=tuple("0123456789")))
     weights = first_weights(resolve_model(card.model, SHAPE, card.outputs), seed=0)
@@ -135,7 +143,9 @@ def _result(zoo_name: str) -> bytes:
 
 
 @contextmanager
-def _echo() -> Iterator[str]:
-    with subprocess.Popen([sys.executable, "-m", "bench.serving.echo"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+def _reference(name: str, *arguments: str) -> Iterator[str]:
+    """The URL of a server of this package, in a process of its own."""
+    command = [sys.executable, "-m", f"bench.serving.{name}", *arguments]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         yield process.stdout.readline().strip()

@@ -1,0 +1,85 @@
+"""`python -m bench.serving.floor FILE`: the least that a server of the protocol in Python does for a model, as a reference for `serve_rate`.
+
+It parses, checks, batches and encodes as a worker does, directly on httptools. It has no ASGI, machine, deadlines, bounds, errors or metrics.
+FILE is the result of a job. Prints its URL, and ends with its standard input.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from pathlib import Path
+from typing import Any
+
+import httptools
+import numpy as np
+
+from fog_agent.http.request import JSON_LENGTH, PostedRequest, parse_request
+from fog_agent.http.response import encode_answer
+from fog_agent.worker.heap import keep_freed_memory
+from fog_learning.backend.onnx import runtime_session
+from fog_learning.export.source import export_source
+from fog_learning.inference.checks import request_problem
+from fog_learning.inference.messages import InferAnswer, InferRequest, InferTensor
+
+
+class Batcher:
+    """Computes the requests of one turn of the event loop together."""
+
+    def __init__(self, result: bytes) -> None:
+        files = export_source(result)
+        self._session, self._signature = runtime_session(files.whole), files.export.signature
+        self._waiting: list[tuple[asyncio.Transport, PostedRequest]] = []
+
+    def add(self, client: asyncio.Transport, request: PostedRequest) -> None:
+        if problem := request_problem(InferRequest(request.inputs), self._signature):
+            raise ValueError(problem)
+        if not self._waiting:
+            asyncio.get_running_loop().call_soon(self._compute)
+        self._waiting.append((client, request))
+
+    def _compute(self) -> None:
+        batch, self._waiting, end = self._waiting, [], 0
+        rows = np.frombuffer(b"".join(request.inputs[0].data for _, request in batch), np.float32).reshape(self._signature.inputs[0].shape)
+        (scores,) = self._session.run(None, {"input": rows})
+        for client, request in batch:
+            own = scores[end : (end := end + request.inputs[0].shape[0])]
+            answer = InferAnswer((InferTensor("output", "FP32", own.shape, own.tobytes()),), 1)
+            text, parts = encode_answer("floor", self._signature, request, answer)
+            body = b"".join([text, *parts])
+            client.write(b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n%b" % (len(body), body))
+
+
+class Connection(asyncio.Protocol):
+    def __init__(self, batcher: Batcher) -> None:
+        self._batcher, self._parser, self._body = batcher, httptools.HttpRequestParser(self), b""
+        self._headers: dict[bytes, bytes] = {}
+
+    def connection_made(self, transport: Any) -> None:
+        self._client = transport
+
+    def data_received(self, data: bytes) -> None:
+        self._parser.feed_data(data)
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._headers[name] = value
+
+    def on_body(self, body: bytes) -> None:
+        self._body += body
+
+    def on_message_complete(self) -> None:
+        body, self._body = self._body, b""
+        self._batcher.add(self._client, parse_request(body, self._headers[JSON_LENGTH.encode()]))
+
+
+async def serve(result: bytes) -> None:
+    batcher = Batcher(result)
+    async with await asyncio.get_running_loop().create_server(lambda: Connection(batcher), "127.0.0.1", 0) as server:
+        sys.stdout.write(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}\n")
+        sys.stdout.flush()
+        await asyncio.to_thread(sys.stdin.read)
+
+
+if __name__ == "__main__":
+    keep_freed_memory()
+    asyncio.run(serve(Path(sys.argv[1]).read_bytes()))
