@@ -52,6 +52,8 @@ class SimNode:
         self.workers: dict[str, SimWorker] = {}
         self.alive = False
         self.frozen_until = 0.0
+        self._postponed: list[tuple[SimWorker | None, Callable[[], None]]] = []
+        """Actions that wait for the end of a freeze, oldest first."""
         self.slowness = 1.0
         self.op_joules = 0.0
         self.chunk_bytes = chunk_bytes
@@ -97,6 +99,7 @@ class SimNode:
             return
         self._boots += 1
         self.alive, self.released, self.frozen_until = True, False, 0.0
+        self._postponed.clear()
         for connection in self._vanished:
             self.world.broker.drop(connection, "its client is back", with_will=True)
         self._vanished.clear()
@@ -175,11 +178,15 @@ class SimNode:
         if self.world.kernel.now >= self.frozen_until:
             action(*arguments)
         else:
-            self.world.kernel.at(self.frozen_until, partial(self._thaw, self._boots, worker, partial(action, *arguments)))
+            self._postponed.append((worker, partial(action, *arguments)))
+            self.world.kernel.at(self.frozen_until, self._thaw)
 
-    def _thaw(self, boots: int, worker: SimWorker | None, action: Callable[[], None]) -> None:
-        if boots == self._boots:
-            self.when_awake(worker, action)
+    def _thaw(self) -> None:
+        """Perform the oldest postponed action, unless a further freeze has begun."""
+        if self.world.kernel.now < self.frozen_until:
+            self.world.kernel.at(self.frozen_until, self._thaw)
+        elif self._postponed:
+            self.when_awake(*self._postponed.pop(0))
 
     def later(self, seconds: float, worker: SimWorker, action: Callable[[], None]) -> None:
         kernel = self.world.kernel

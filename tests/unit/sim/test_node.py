@@ -30,6 +30,15 @@ def test_an_agent_that_ends_in_order_is_offline_at_once_and_comes_back_as_itself
     assert "another agent calls itself" not in log.getvalue()
 
 
+def test_a_node_that_is_frozen_twice_wakes_to_its_events_in_their_order():
+    """Otherwise it hears of the loss of its connection after the new one, and never speaks again."""
+    world = Simulation(2, chaos.SLOW, standin_backend, seed=1)
+    world.kernel.run(5.0)
+    world.inject(Schedule([Fault(0.0, "freeze", "node-1", 10.0), Fault(1.0, "reset", "node-1"), Fault(1.1, "freeze", "node-1", 15.0)]))
+    world.kernel.run(90.0)
+    assert world.coordinator.ask(ReadNode("node-1")).state == "online"
+
+
 def test_the_loss_of_a_link_hits_heartbeats():
     world = Simulation(2, replace(chaos.SLOW, link=replace(chaos.SLOW.link, loss=0.5)), standin_backend, seed=1)
     world.kernel.run(60.0)
