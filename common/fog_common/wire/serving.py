@@ -14,6 +14,7 @@ Precision = Literal["float32", "float16", "int8"]
 """Type of a file's weights. Inputs and outputs are the same for all."""
 Datatype = Literal["BOOL", "UINT8", "UINT16", "UINT32", "UINT64", "INT8", "INT16", "INT32", "INT64", "FP16", "FP32", "FP64"]
 """As the Open Inference Protocol names them."""
+Share = Annotated[float, Meta(ge=0, le=1)]
 
 
 class StoredFile(Struct, frozen=True):
@@ -74,6 +75,31 @@ class Signature(Struct, frozen=True):
     """A length at which the model runs, for all free axes of its inputs but the first."""
 
 
+class Border(Struct, frozen=True):
+    """The end of a block, where a model can be cut."""
+
+    tensor: TensorSpec
+    """The block's one output, and the one input of the next block. Only its first axis is free."""
+    flops: Amount = 0.0
+    """Of the block, for one row; 0: unknown."""
+
+
+class ExitHead(Struct, frozen=True):
+    """A side head behind a block. Its file takes the block's border, and gives one FP32 tensor of the shape of the model's output."""
+
+    file: StoredFile
+    flops: Amount = 0.0
+
+
+class EarlyExit(Struct, frozen=True):
+    """A row ends behind this block if the largest probability of the side head (its softmax) is at least `threshold`."""
+
+    block: Word
+    threshold: Share
+    share: Share = 0.0
+    """Of all held-out training rows, those that end here."""
+
+
 class Export(Struct, frozen=True):
     """A version of a model as ONNX files of one precision."""
 
@@ -90,6 +116,10 @@ class Export(Struct, frozen=True):
     """Metric -> by how much it is worse than in float32, on held-out rows; {}: not measured."""
     held_out_rows: Whole = 0
     """On which `lost` was measured."""
+    borders: Annotated[dict[Word, Border], Meta(max_length=FEW)] = {}
+    """Of each block, in order; {} unless the blocks are a plain chain from one input to one output, with independent rows."""
+    exits: Annotated[dict[Word, ExitHead], Meta(max_length=FEW)] = {}
+    """Block -> its side head; only with `borders`, and never of the last block."""
 
 
 class Release(Struct, frozen=True):
