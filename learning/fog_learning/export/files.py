@@ -16,6 +16,7 @@ from fog_common.files.folder import FileFolder
 from fog_common.files.store import lack_of_room, stored_file
 from fog_common.wire.serving import Export, Precision
 from fog_learning.export.blocks import block_models
+from fog_learning.export.borders import Chain
 from fog_learning.export.graph import BlockModel
 from fog_learning.export.screening import screen
 from fog_learning.export.trial import TrialSession, tried_signature
@@ -67,8 +68,11 @@ def model_files(model: BlockModel, precision: Precision = "float32") -> ExportFi
     """The files of a model and of its blocks. ConfigError as of `checked_file`."""
     whole = checked_file(model.proto.SerializeToString(deterministic=True))
     blocks, contents = {}, dict(whole.contents)
+    chain = Chain(whole.export.signature)
     for name, block in block_models(model):
         content = block.SerializeToString(deterministic=True) if len(model.borders) > 1 else whole.whole
         blocks[name] = stored_file(content)
         contents[blocks[name].digest] = content
-    return ExportFiles(replace(whole.export, precision=precision, flops=float(model.flops), blocks=blocks), contents)
+        chain.add(name, TrialSession(content))
+    borders = chain.borders(model.block_flops)
+    return ExportFiles(replace(whole.export, precision=precision, flops=float(model.flops), blocks=blocks, borders=borders), contents)

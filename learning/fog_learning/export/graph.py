@@ -26,6 +26,8 @@ class BlockModel(Struct, frozen=True):
     """Block -> its output, in order; the last one is the model's output."""
     flops: float = 0.0
     """Of one row; 0: unknown."""
+    block_flops: dict[str, float] = {}
+    """Of one row, by block and in order, also of blocks that have lost their border; {}: unknown."""
 
 
 class GraphWriter:
@@ -36,6 +38,7 @@ class GraphWriter:
         self.graph = self.proto.graph
         self.graph.name = "model"
         self.borders: dict[str, ValueInfoProto] = {}
+        self.block_flops: dict[str, float] = {}
 
     def constant(self, name: str, values: Any, dtype: Any = np.float32) -> str:
         """Add a tensor; its name."""

@@ -6,12 +6,14 @@ The module is exported once, with the inputs of its blocks as further outputs; t
 from __future__ import annotations
 
 from collections.abc import Collection
+from itertools import pairwise
 from typing import Any, Final
 
 import numpy as np
 import torch
 from onnx import ModelProto, compose
 from torch import Tensor, nn
+from torch.utils.flop_counter import FlopCounterMode
 
 from fog_common.errors import ConfigError
 from fog_common.wire.tensors import Buffer
@@ -73,7 +75,19 @@ def write_module(allow_models: Collection[str], writer: GraphWriter, value: str,
         shape = tuple(dim.dim_value for dim in tensor.shape.dim)
         if shape[:1] == (0,) and all(shape[1:]):  # rows along the first axis
             writer.borders[name] = rows_info(info.name, tensor.elem_type, shape[1:])
+    writer.block_flops = _block_flops(module, names, spec)
     return writer.border(names[-1], output.name, (spec.classes,)), imported.whole(module, spec.input_shape).flops
+
+
+def _block_flops(module: nn.Module, names: tuple[str, ...], spec: ModelSpec) -> dict[str, float]:
+    """FLOPs of one row from the start of each block to that of the next."""
+    counter, marks = FlopCounterMode(display=False), [0]
+    hooks = [module.get_submodule(name).register_forward_pre_hook(lambda *_: marks.append(counter.get_total_flops())) for name in names[1:]]
+    with torch.no_grad(), counter:
+        module(imported.trial_examples(module, spec.input_shape, 2))
+    for hook in hooks:
+        hook.remove()
+    return {name: (end - start) / 2 for name, (start, end) in zip(names, pairwise([*marks, counter.get_total_flops()]), strict=True)}
 
 
 def _exported(tapped: _Tapped, spec: ModelSpec) -> ModelProto:

@@ -61,7 +61,7 @@ def result_model(content: Buffer, card: ModelCard | None = None, write_module: M
     for key, names in (("classes", classes), ("features", features)):
         if names:
             writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(names).decode())
-    return BlockModel(writer.proto, writer.borders, flops)
+    return BlockModel(writer.proto, writer.borders, flops, writer.block_flops)
 
 
 def _scales(card: ModelCard, inputs: Inputs) -> list[Inputs]:

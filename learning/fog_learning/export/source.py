@@ -11,6 +11,7 @@ from fog_common.files.store import FileStore, load_file
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.serving import Export
 from fog_common.wire.tensors import Buffer
+from fog_learning.export.borders import Chain
 from fog_learning.export.files import ExportFiles, checked_file, model_files
 from fog_learning.export.graph import GraphWriter
 from fog_learning.export.limits import loss_refusal
@@ -40,29 +41,33 @@ def export_source(content: bytes, card: ModelCard | None = None) -> ExportFiles:
 
 
 def check_claimed(claimed: Export, store: FileStore, source: bytes, card: ModelCard | None = None) -> Export:
-    """An export that a node has made of a result, with the signature and the memory that a trial shows here.
+    """An export that a node has made of a result, with the signature, the borders and the memory that a trial shows here.
 
-    Its weights and `lost` remain the node's word. ConfigError: a file may not be served, or takes or gives other tensors than the result's
-    model; the blocks are not those of the whole; it loses too much. BadFile: the store lacks one.
+    Its weights, `lost` and the FLOPs of a user's own module remain the node's word.
+    ConfigError: a file may not be served, or takes or gives other tensors than the result's model;
+    the blocks are not those of the whole; it loses too much. BadFile: the store lacks one.
     """
     content = load_file(store, claimed.whole)
     tried = checked_file(content).export
-    made, expected = ModelProto.FromString(content), result_model(source, card, _ends_only).proto
+    model = result_model(source, card, _ends_only)
+    made, expected = ModelProto.FromString(content), model.proto
     if (made.graph.input, made.graph.output, made.metadata_props) != (expected.graph.input, expected.graph.output, expected.metadata_props):
         raise ConfigError("the exported file has other inputs, outputs or classes than the version's model")
     if why := loss_refusal(claimed.precision, claimed.lost, claimed.held_out_rows, "the node"):
         raise ConfigError(why)
-    if claimed.blocks and not _chain_holds(TrialSession(content), claimed, store):
+    chain = Chain(tried.signature)
+    if claimed.blocks and not _chain_holds(TrialSession(content), claimed, store, chain):
         raise ConfigError("the chain of the exported blocks does not give the answers of the whole model")
-    return replace(claimed, signature=tried.signature, memory_bytes=tried.memory_bytes)
+    borders = chain.borders(model.block_flops or {name: border.flops for name, border in claimed.borders.items()})
+    return replace(claimed, signature=tried.signature, memory_bytes=tried.memory_bytes, borders=borders)
 
 
-def _chain_holds(whole: TrialSession, claimed: Export, store: FileStore) -> bool:
+def _chain_holds(whole: TrialSession, claimed: Export, store: FileStore, chain: Chain) -> bool:
     """Whether all blocks lead to the output of the whole model. Rounding may differ, as the node has chosen the borders on another processor."""
     values, output = drawn_inputs(whole, ROWS, 0), whole.outputs[0].name
     expected = whole.run(values)[0]
     unread: set[str] = set()
-    for file in claimed.blocks.values():
+    for block_name, file in claimed.blocks.items():
         screen(content := load_file(store, file))
         block = TrialSession(content)
         if len(block.outputs) != 1 or (name := block.outputs[0].name) in values:
@@ -72,6 +77,7 @@ def _chain_holds(whole: TrialSession, claimed: Export, store: FileStore) -> bool
         except ConfigError:
             return False
         unread = unread.difference(block.dtypes) | {name}
+        chain.add(block_name, block)
     if unread != {output} or values[output].shape != expected.shape:
         return False
     return np.allclose(values[output], expected, rtol=1e-4, atol=1e-4, equal_nan=True)

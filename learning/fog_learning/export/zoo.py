@@ -18,6 +18,7 @@ from fog_learning.ops.arrays import Array
 def write_blocks(writer: GraphWriter, value: str, spec: ModelSpec, weights: Mapping[str, Array], prefix: str = "") -> str:
     """Add all blocks behind `value`, (B, *spec.input_shape); the name of their output. prefix: of the names of blocks and weights."""
     shape = spec.input_shape
+    writer.block_flops |= {prefix + facts.name: facts.flops for facts in spec.facts()}
     for block in spec.blocks:
         for layer in block.layers:
             value = _write_layer(writer, value, layer, shape, f"{prefix}{block.name}.{layer.name}", weights)
@@ -37,6 +38,7 @@ def write_joint(writer: GraphWriter, values: list[str], spec: JointSpec, weights
         weight = writer.constant("junction.weight", np.hstack([weights[f"junction.columns.{slot}"] for slot in range(len(features))]))
         value = writer.node("Gemm", [value, weight, writer.constant("junction.bias", weights["junction.bias"])], "junction.linear", transB=1)
         value = writer.reshape(value, shared.input_shape, "junction.rows")
+    writer.block_flops["junction"] = joint_flops(spec) - sum(part.flops for part in (*spec.branches, shared))
     return write_blocks(writer, writer.border("junction", value, shared.input_shape), shared, weights)
 
 

@@ -19,7 +19,19 @@ from fog_common.wire.api.models import Reference
 from fog_common.wire.modules import pinned_module
 from fog_learning.models.layers import Shape
 from fog_learning.models.spec import Block, BlockFacts, ModelSpec
-from fog_learning.models.zoo import CnnParameters, LeafParameters, MlpParameters, NoParameters, VggParameters, cnn, leaf_cnn, lenet5, mlp, vgg16
+from fog_learning.models.zoo import (
+    CnnParameters,
+    LeafParameters,
+    MlpParameters,
+    NoParameters,
+    VggParameters,
+    alexnet,
+    cnn,
+    leaf_cnn,
+    lenet5,
+    mlp,
+    vgg16,
+)
 
 __all__ = ["MODELS", "Block", "BlockFacts", "ModelEntry", "ModelSpec", "Shape", "check_model", "resolve_model"]
 
@@ -40,6 +52,7 @@ MODELS: dict[str, ModelEntry] = {
     "cnn": ModelEntry("two convolutions, images from 4x4", CnnParameters, cnn),
     "lenet5": ModelEntry("LeNet-5, images from 12x12", NoParameters, lenet5),
     "leaf_cnn": ModelEntry("CNN of the LEAF benchmark (C1 C2 F1 F2)", LeafParameters, leaf_cnn),
+    "alexnet": ModelEntry("narrow AlexNet, images from 32x32", NoParameters, alexnet, (3, 96, 96)),
     "vgg16": ModelEntry("VGG-16 with group normalisation, images from 32x32", VggParameters, vgg16, (3, 32, 32)),
 }
 

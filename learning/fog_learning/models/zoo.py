@@ -101,6 +101,28 @@ def leaf_cnn(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
     )
 
 
+def alexnet(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
+    """After AlexNet (Krizhevsky et al. 2012), narrower and for 96x96 images: five convolutions, three linear layers.
+
+    Blocks c1 .. c5 f1 f2 head. As in the original, the first borders are larger than the image and those from c5 on much smaller.
+    """
+    return ModelSpec(
+        "alexnet",
+        input_shape,
+        classes,
+        (
+            Block("c1", (Conv("conv", 64, 7, stride=2, padding=3, init="he"), Relu(), MaxPool("pool", 2))),
+            Block("c2", (Conv("conv", 96, 5, padding=2, init="he"), Relu(), MaxPool("pool", 2))),
+            Block("c3", (Conv("conv", 192, 3, padding=1, init="he"), Relu())),
+            Block("c4", (Conv("conv", 128, 3, padding=1, init="he"), Relu(), MaxPool("pool", 2))),
+            Block("c5", (Conv("conv", 128, 3, padding=1, init="he"), Relu(), MaxPool("pool", 2))),
+            Block("f1", (Flatten(), Linear("linear", 1024, init="he"), Relu())),
+            Block("f2", (Linear("linear", 512, init="he"), Relu())),
+            Block("head", (Linear("linear", classes),)),
+        ),
+    )
+
+
 class VggParameters(Struct, frozen=True, forbid_unknown_fields=True):
     norm: Literal["group", "none"] = "group"
     """GroupNorm with 32 groups behind each convolution, or none. BatchNorm is not offered: its statistics depend on the division of a

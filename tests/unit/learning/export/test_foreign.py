@@ -180,6 +180,8 @@ def test_claimed_blocks_and_losses_are_checked():
     other, wider = small_export(1), small_export(shape=(9,))
     store.contents.update(small_export().contents | other.contents | wider.contents)
     assert check_claimed(honest, store, small_result()) == honest
+    for borders in ({}, dict.fromkeys(honest.borders, replace(honest.borders["head"], flops=1e12))):
+        assert check_claimed(replace(honest, borders=borders), store, small_result()) == honest
     for blocks in (other.export.blocks, wider.export.blocks, honest.blocks | {"head": honest.whole}, {"head": honest.blocks["head"]}):
         with pytest.raises(ConfigError, match="chain of the exported blocks"):
             check_claimed(replace(honest, blocks=blocks), store, small_result())

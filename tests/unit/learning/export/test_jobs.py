@@ -220,6 +220,7 @@ def test_a_module_of_ones_own_is_exported_on_a_node_and_cut_where_that_is_exact(
     expected = fog_learning.load("m.safetensors", allow_models=["support.own_models"])(torch.from_numpy(rows)).detach().numpy()
     assert np.abs(answer(files, input=rows) - expected).max() <= 1e-4
     assert list(files.export.blocks)[-3:] == ["first", "outer", "head"] and b"own_models" not in files.whole
+    assert list(files.export.borders) == list(files.export.blocks) and sum(each.flops for each in files.export.borders.values()) == files.export.flops
     fleet.push(own_result("support.own_models:TwoFaced", (2,)))
     assert "differs from torch by 0.5" in fleet.type("model export m --precision float32", 1)
 

@@ -25,7 +25,7 @@ from fog_learning.export.result import result_model
 from fog_learning.export.scale import bake_scale
 from fog_learning.export.source import export_source
 from fog_learning.export.trial import TrialSession
-from fog_learning.models import MODELS
+from fog_learning.models import MODELS, resolve_model
 from fog_learning.models.card import read_card
 from fog_learning.ops.arrays import Arrays
 from support.exported import answer, small_export, small_result, with_card
@@ -49,6 +49,10 @@ def test_every_model_of_the_zoo_answers_as_torch_does(tmp_path: Path, name: str)
     assert np.abs(answer(files, input=rows) - expected).max() <= 1e-4 < np.ptp(expected, 0).max()
     assert list(files.export.blocks) == list(dict.fromkeys(key.split(".")[0] for key in weights))
     assert files.export.signature.inputs == (TensorSpec("input", "FP32", (-1, *shape)),) and files.export.signature.batches
+    facts = resolve_model(model, shape, 3).facts()
+    assert [(key, each.tensor.shape, each.flops) for key, each in files.export.borders.items()] == [
+        (each.name, (-1, *each.output_shape), each.flops) for each in facts
+    ]
 
 
 @pytest.mark.parametrize(("offset", "datatype"), [(0.0, "FP32"), (30.3, "FP32"), (1000.3, "FP64"), (48.137 / 0.004, "FP64"), (1.7e9, "FP64")])
@@ -67,6 +71,7 @@ def test_a_scale_per_node_is_fed_or_baked_and_in_no_shared_file(tmp_path: Path):
     content = small_result(shape=(2, 4, 4), inputs=Inputs((2, 4, 4)), scale="per_node", scales=scales)
     files, rows = export_source(content), np.random.default_rng(0).random((3, 2, 4, 4), "f4")
     assert files.export.signature.own_scale and np.float64(123.456).tobytes() not in files.whole
+    assert list(files.export.borders) == list(files.export.blocks)
     for node, scale in scales.items():
         fed = answer(files, input=rows, shift=scale.shift, divide=scale.divide)
         assert np.abs(fed - by_torch(tmp_path, content, rows, node)).max() <= 1e-4
@@ -85,6 +90,7 @@ def test_a_model_over_sources_has_one_input_for_each(tmp_path: Path, junction: b
     seen = {"front": rows[:, [2, 0]], "output": rows, "shift": rows[:, [1]]}
     expected = by_torch(tmp_path, content, rows)
     assert np.abs(answer(export_source(content), **seen) - expected).max() <= 1e-4
+    assert not export_source(content).export.borders
     assert np.allclose(answer(model_files(with_int8(result_model(content), [seen])), **seen), expected, atol=0.02 * np.abs(expected).max())
 
 
@@ -96,6 +102,7 @@ def test_smaller_weights_keep_signature_and_blocks():
         assert len(files.whole) < share * len(full.whole)
         assert (files.export.signature, list(files.export.blocks)) == (full.export.signature, list(full.export.blocks))
         assert 0 < np.abs(answer(files, input=rows) - TrialSession(full.whole).run({"input": rows})[0]).max() < error
+        assert [each.tensor.datatype for each in files.export.borders.values()] == ["UINT8" if share < 0.5 else "FP32"] * 3 + ["FP32"]
         proto = onnx.load_from_string(files.whole)
         assert (proto.ir_version, [each.version for each in proto.opset_import]) == (8, [18])
 
