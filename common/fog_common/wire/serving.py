@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
@@ -100,6 +100,32 @@ class EarlyExit(Struct, frozen=True):
     """Of all held-out training rows, those that end here."""
 
 
+MOST_EXITS: Final = 3
+"""Side heads of a model; a table has counts for each choice of them."""
+ByThreshold = Annotated[tuple[Whole, ...], Meta(max_length=64)]
+
+
+class ExitCounts(Struct, frozen=True):
+    """Held-out rows by threshold, if exactly these exits are open and all have that threshold."""
+
+    blocks: Annotated[tuple[Word, ...], Meta(max_length=MOST_EXITS)]
+    ended: Annotated[tuple[ByThreshold, ...], Meta(max_length=MOST_EXITS)]
+    """At each of the exits."""
+    spoiled: ByThreshold
+    """The whole model is right, and the side head at which they end is wrong."""
+    mended: ByThreshold
+    """The reverse."""
+
+
+class ExitTable(Struct, frozen=True):
+    """The side heads on training rows of one node that the job has held out; `fog_learning.exits.choice` reads it."""
+
+    rows: Whole
+    thresholds: Annotated[tuple[Share, ...], Meta(min_length=1, max_length=64)]
+    """Falling."""
+    counts: Annotated[tuple[ExitCounts, ...], Meta(max_length=2**MOST_EXITS - 1)]
+
+
 class Export(Struct, frozen=True):
     """A version of a model as ONNX files of one precision."""
 
@@ -120,6 +146,8 @@ class Export(Struct, frozen=True):
     """Of each block, in order; {} unless the blocks are a plain chain from one input to one output, with independent rows."""
     exits: Annotated[dict[Word, ExitHead], Meta(max_length=FEW)] = {}
     """Block -> its side head; only with `borders`, and never of the last block."""
+    exit_table: ExitTable | None = None
+    """None until a node has measured it."""
 
 
 class Release(Struct, frozen=True):

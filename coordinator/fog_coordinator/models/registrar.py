@@ -82,7 +82,7 @@ class Registrar:
             self._spared.clear()
 
     def _take_export(self, version: ModelVersion, export: Export, user: str) -> None:
-        if export.precision == "float32" and not needs_torch(version):
+        if export.precision == "float32" and not needs_torch(version) and export.exit_table is None:
             self._models.export(version, "float32")  # the coordinator can write this one, so it takes no node's word for it
         elif not self._operators.may_change(user, version.user):
             self._models.set_export(version, export.precision, f"operator {user!r} may export its own versions only")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelDetails, ModelRow, ModelVersion
 from fog_common.wire.serving import Export, TensorSpec
@@ -12,6 +13,8 @@ from fogctl.show.output import aligned, listing, moment, number, size
 
 COLUMNS: Final = ("model", "tags", "from", "result", "size", "exports", "used by", "created", "digest")
 NAMES_SHOWN: Final = 12
+SHOWN_LOSS: Final = 0.005
+"""Of accuracy, for the example of a model's exits."""
 
 
 def version_cells(row: ModelRow) -> tuple[str, ...]:
@@ -38,6 +41,7 @@ def version_lines(details: ModelDetails) -> Iterator[str]:
     if exports := [(name, size(each.whole.size_bytes), str(len(each.blocks) or "-"), _lost(each)) for name, each in version.exports.items()]:
         yield ""
         yield from listing(("export", "size", "blocks", "lost against float32"), exports, ("blocks",), "  ")
+    yield from (f"  {name}: {_exits(version.ref, each)}" for name, each in version.exports.items() if each.exits)
     yield from (f"  {precision}: the coordinator prepares it" for precision in details.pending)
     yield from (f"  {precision} failed: {why}" for precision, why in version.failed.items() if precision not in details.pending)
     yield from (f"  problem: file {digest[:12]} is missing or damaged at the coordinator; restore it from a backup" for digest in details.missing)
@@ -81,6 +85,20 @@ def _lost(export: Export) -> str:
     figures = (f"accuracy {100 * value:.2f} points" if name == "accuracy" else f"{name} {value:.3g}" for name, value in export.lost.items())
     rows = f" on {export.held_out_rows} rows" if export.held_out_rows else ""
     return ", ".join(figures) + rows or ("-" if export.precision == "float32" else "not measured")
+
+
+def _exits(ref: str, export: Export) -> str:
+    from fog_learning.exits.choice import chosen_exits
+
+    heads = f"side heads behind {', '.join(export.exits)}"
+    if export.exit_table is None:
+        return f"{heads}, without thresholds; `fogctl model export {ref} --precision {export.precision}` measures them"
+    try:
+        exits = chosen_exits(export, None, SHOWN_LOSS)
+    except ConfigError as error:
+        return f"{heads}; {error}"
+    shares = ", ".join(f"{100 * each.share:.1f} % behind {each.block}" for each in exits)
+    return f"at threshold {exits[0].threshold:g} (at most {100 * SHOWN_LOSS:g} points lost), {export.exit_table.rows} held-out rows end: {shares}"
 
 
 def _some(names: Sequence[str]) -> str:

@@ -42,7 +42,7 @@ def export(
     sets: SetOption = None,
     at_most: AtMost = None,
 ) -> None:
-    """Write a version as ONNX on a node with its data, and measure the accuracy that smaller weights lose."""
+    """Write a version as ONNX on a node with its data, and measure the accuracy that smaller weights and early exits lose."""
     from fog_common.config import suggest
     from fog_learning.models import is_own
     from fogctl.following import poll
@@ -54,9 +54,10 @@ def export(
         version = client.ask(ReadModel(model)).version
         if version.card is None:
             raise ConfigError(f"{version.ref} is not the result of a job, so it has no other precisions")
-        wanted = [each for each in PRECISIONS if (each in precision if precision else each not in version.exports)]
-        own = is_own(version.card.model)
-        specs = {each: _spec(client, version, each, on or (), sets or ()) for each in wanted if own or each != "float32"}
+        own, heads = is_own(version.card.model), bool(version.card.model.get("exits"))
+        complete = [name for name, each in version.exports.items() if each.exit_table is not None or not heads]
+        wanted = [each for each in PRECISIONS if (each in precision if precision else each not in complete)]
+        specs = {each: _spec(client, version, each, on or (), sets or ()) for each in wanted if own or heads or each != "float32"}
         if not own:  # the coordinator writes it, or says why no node can
             poll(client, ReadModel(version.ref, "float32"), lambda details: "float32" in details.version.exports)
         for each, spec in specs.items():
@@ -89,7 +90,7 @@ def _spec(client: Client, version: ModelVersion, precision: Precision, on: Seque
         file["method"]["views"] = file["data"].pop("views", {})
     elif version.data or any(text.startswith(("data.name=", "data=")) for text in sets):
         file["data"] = {"name": version.data, "label": card.label, "features": list(card.inputs.features if card.inputs else ())}
-    elif precision != "float32":
+    elif precision != "float32" or card.model.get("exits"):
         raise ConfigError(f"{version.ref} was pushed, so its data is unknown; name a data set of the nodes: --set data.name=NAME")
     if not on and (online := sorted({node.node for node in client.ask(ListNodes()).nodes if node.state == ONLINE}.intersection(nodes))):
         on = [f"node={online[0]}"]

@@ -47,6 +47,7 @@ def show(
     section = {"import": name, "arguments": _settings(set_ or [])} if own else {"name": name, **_settings(set_ or [])}
     spec = resolve_model(section, _shape(input_) if input_ is not None else MODELS[name].example if name in MODELS else (1, 28, 28), classes)
     blocks, impossible = _own_facts(spec) if own else (spec.facts(), {})
+    blocks += tuple(head.spec.facts()[0] for head in spec.exits)
     parameters, flops = sum(block.parameters for block in blocks), sum(block.flops for block in blocks)
     rows = [
         (

@@ -29,7 +29,7 @@ def pull(
     out: Annotated[Path, typer.Option(metavar="DIR", help="Folder for the files; made if it is missing.")] = Path("."),
     onnx: Annotated[bool, typer.Option("--onnx", help="As ONNX, which takes raw rows. The next three options imply it.")] = False,
     precision: Annotated[str, typer.Option(metavar="|".join(get_args(Precision)), help="Of the weights (default: float32).")] = "",
-    blocks: Annotated[bool, typer.Option("--blocks", help="One file for each block.")] = False,
+    blocks: Annotated[bool, typer.Option("--blocks", help="One file for each block and side head.")] = False,
     node: Annotated[
         str, typer.Option("--node", metavar="NODE", help="Whose scale goes into the file (data.scale: per_node).", autocompletion=node_names)
     ] = "",
@@ -97,6 +97,7 @@ def _pull_export(client: Client, export: Export, stem: Path, blocks: bool, scale
         files = {
             Path(f"{stem}.{at:02}-{re.sub(r'[^A-Za-z0-9_-]', '_', name)}.onnx"): file for at, (name, file) in enumerate(export.blocks.items(), 1)
         }
+        files |= {Path(f"{stem}.exit-{re.sub(r'[^A-Za-z0-9_-]', '_', name)}.onnx"): head.file for name, head in export.exits.items()}
     for path, file in files.items():
         download(client, file, path)
     if scale is not None:

@@ -15,13 +15,15 @@ from fog_common.telemetry.speed import Speed
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_learning.backend.base import OpResult
-from fog_learning.backend.outline import job_dataset
+from fog_learning.backend.outline import whole_dataset
 from fog_learning.data import Dataset, load_dataset
+from fog_learning.exits.holdout import is_held, training_part
 from fog_learning.export.plan import ExportPlan
 from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import JobFile
 from fog_learning.methods import plan_of
 from fog_learning.models import is_own, resolve_model
+from fog_learning.models.exits import exit_keys
 from fog_learning.ops.row import function_of
 
 
@@ -46,7 +48,17 @@ class ExportBackend:
     @cached_property
     def dataset(self) -> Dataset:
         """DataError if this node does not have it."""
-        return job_dataset(self.job, load_dataset, self._paths, os.environ, self.job.data)
+        return self._whole.limited(self.job.data.train_limit, self.job.data.test_limit, self.job.seed)
+
+    @cached_property
+    def held_out(self) -> Dataset | None:
+        """The set with those training rows that a job with the model's side heads has left out; None without any. DataError as of `dataset`."""
+        held = is_held(self._whole.train_x, exit_keys(self.card.model).exit_holdout)
+        return training_part(self._whole, held) if held.any() else None
+
+    @cached_property
+    def _whole(self) -> Dataset:
+        return whole_dataset(self.job, load_dataset, self._paths, os.environ, self.job.data)
 
     def preflight(self) -> list[str]:
         own = is_own(self.card.model)

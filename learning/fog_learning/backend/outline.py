@@ -8,10 +8,12 @@ from typing import Final
 from fog_common.wire.tensors import layout
 from fog_learning.data import Columns, Dataset
 from fog_learning.data.known import known_shape
+from fog_learning.exits.holdout import is_held, training_part
 from fog_learning.job.sections import Data, JobFile
 from fog_learning.methods import plan_of
 from fog_learning.methods.base import ModelFacts
 from fog_learning.models import ModelSpec, Shape, resolve_model
+from fog_learning.models.exits import exit_keys
 
 ReadDataset = Callable[[str, Mapping[str, str], Mapping[str, str], Columns], Dataset]
 """As fog_learning.data.load_dataset."""
@@ -19,9 +21,20 @@ SAY_SHAPE: Final = "or say model.input_shape and model.classes, which a node wit
 
 
 def job_dataset(job: JobFile, read: ReadDataset, paths: Mapping[str, str], env: Mapping[str, str], data: Data) -> Dataset:
-    """The data set that a `data` section names, as the job limits it. DataError if this node does not have it."""
+    """The data set that a `data` section names, as the job limits it, and without the rows that it holds out for side heads.
+
+    DataError if this node does not have it.
+    """
+    dataset, keys = whole_dataset(job, read, paths, env, data), exit_keys(job.model)
+    if keys.exits:
+        dataset = training_part(dataset, ~is_held(dataset.train_x, keys.exit_holdout))
+    return dataset.limited(data.train_limit, data.test_limit, job.seed)
+
+
+def whole_dataset(job: JobFile, read: ReadDataset, paths: Mapping[str, str], env: Mapping[str, str], data: Data) -> Dataset:
+    """As job_dataset, with all rows."""
     dataset = read(data.name, paths, env, Columns(data.label, tuple(data.features), tuple(data.ignore), job.regression, data.id))
-    return (dataset if data.local else dataset.numbered()).limited(data.train_limit, data.test_limit, job.seed)
+    return dataset if data.local else dataset.numbered()
 
 
 def model_spec(job: JobFile, shape: Callable[[int], tuple[Shape, int]], allow: Sequence[str] | None) -> ModelSpec:

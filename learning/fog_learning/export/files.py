@@ -14,10 +14,11 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
 from fog_common.files.store import lack_of_room, stored_file
-from fog_common.wire.serving import Export, Precision
+from fog_common.wire.serving import ExitHead, Export, Precision
 from fog_learning.export.blocks import block_models
 from fog_learning.export.borders import Chain
 from fog_learning.export.graph import BlockModel
+from fog_learning.export.heads import head_model
 from fog_learning.export.screening import screen
 from fog_learning.export.trial import TrialSession, tried_signature
 
@@ -33,7 +34,7 @@ class ExportFiles(Struct, frozen=True):
 
     export: Export
     contents: dict[str, bytes]
-    """Digest -> bytes of the whole model and of each block."""
+    """Digest -> bytes of the whole model, of each block and of each side head."""
 
     @property
     def whole(self) -> bytes:
@@ -65,7 +66,7 @@ def checked_file(content: bytes) -> ExportFiles:
 
 
 def model_files(model: BlockModel, precision: Precision = "float32") -> ExportFiles:
-    """The files of a model and of its blocks. ConfigError as of `checked_file`."""
+    """The files of a model, its blocks and its side heads. ConfigError as of `checked_file`."""
     whole = checked_file(model.proto.SerializeToString(deterministic=True))
     blocks, contents = {}, dict(whole.contents)
     chain = Chain(whole.export.signature)
@@ -75,4 +76,9 @@ def model_files(model: BlockModel, precision: Precision = "float32") -> ExportFi
         contents[blocks[name].digest] = content
         chain.add(name, TrialSession(content))
     borders = chain.borders(model.block_flops)
-    return ExportFiles(replace(whole.export, precision=precision, flops=float(model.flops), blocks=blocks, borders=borders), contents)
+    exits = {}
+    for name in (name for name in model.heads if name in borders):
+        content = head_model(model, name).SerializeToString(deterministic=True)
+        exits[name] = ExitHead(stored_file(content), float(model.heads[name].flops))
+        contents[exits[name].file.digest] = content
+    return ExportFiles(replace(whole.export, precision=precision, flops=float(model.flops), blocks=blocks, borders=borders, exits=exits), contents)

@@ -28,6 +28,8 @@ class BlockModel(Struct, frozen=True):
     """Of one row; 0: unknown."""
     block_flops: dict[str, float] = {}
     """Of one row, by block and in order, also of blocks that have lost their border; {}: unknown."""
+    heads: dict[str, BlockModel] = {}
+    """Block -> its side head, which takes the block's output in float32. `proto` does not hold them."""
 
 
 class GraphWriter:

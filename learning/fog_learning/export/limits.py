@@ -13,6 +13,8 @@ LEAST_HELD_OUT_ROWS: Final = 100
 """For int8. With fewer, a single row is more than a point."""
 LEAST_CALIBRATION_ROWS: Final = 100
 """The ranges in an int8 file would tell too much about each of fewer rows."""
+EXIT_ROWS: Final = "exit_rows"
+"""Among the numbers of a conversion: the rows of its table of side heads; 0: the model has such heads, and the node too few rows."""
 
 
 def judged_metric(lost: Mapping[str, float]) -> str:

@@ -7,20 +7,24 @@ from functools import partial
 from typing import Any
 
 import msgspec
+import numpy as np
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.files.store import load_file
+from fog_common.wire.serving import ExitTable
 from fog_learning.backend.base import OpResult
 from fog_learning.backend.exports import ExportBackend
+from fog_learning.exits.choice import LEAST_ROWS
+from fog_learning.exits.table import exit_table
 from fog_learning.export.blocks import exactly_cut
 from fog_learning.export.files import ExportFiles, model_files
 from fog_learning.export.graph import BlockModel
-from fog_learning.export.limits import LEAST_CALIBRATION_ROWS
+from fog_learning.export.limits import EXIT_ROWS, LEAST_CALIBRATION_ROWS
 from fog_learning.export.precision import with_float16, with_int8
-from fog_learning.export.rating import lost, metrics, outputs_of
+from fog_learning.export.rating import exit_scores, lost, metrics, outputs_of
 from fog_learning.export.result import result_model
-from fog_learning.export.rows import model_rows
+from fog_learning.export.rows import exit_rows, model_rows
 from fog_learning.export.trial import TrialSession, tried_signature
 from fog_learning.methods.base import EXPORTS
 from fog_learning.models import is_own
@@ -29,7 +33,10 @@ from fog_learning.rounds.rating import EXAMPLES
 
 
 def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
-    """The version in the job's precision. numbers: `node`. Gives `converted`, and the metrics lost on so many `examples`, if rows here can tell."""
+    """The version in the job's precision. numbers: `node`. Gives `converted`, and the metrics lost on so many `examples`, if rows here can tell.
+
+    With side heads it gives EXIT_ROWS, too.
+    """
     card, precision, job = backend.card, backend.precision, backend.job
     model = _float32(backend, load_file(inputs["files"], backend.source))
     session = held = None
@@ -42,18 +49,23 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
         raise ConfigError(f"int8 needs rows to calibrate and rate it, but {why}; use float16")
     elif precision == "float16":
         model = with_float16(model)
-    files = model_files(model if card.sources else exactly_cut(model), precision)
+    as_written = bool(card.sources) or (precision == "float32" and bool(model.heads))  # the coordinator compares the latter with its own files
+    files = model_files(model if as_written else exactly_cut(model), precision)
     figures = {}
     if session is not None and held is not None:
         figures = lost(metrics(session, held), metrics(TrialSession(files.whole), held)) | {EXAMPLES: float(len(backend.dataset.test_y))}
+    if files.export.exits:
+        table = _exit_table(backend, files, str(numbers["node"]))
+        files, figures[EXIT_ROWS] = replace(files, export=replace(files.export, exit_table=table)), float(table.rows if table else 0)
     return {"converted": msgspec.msgpack.encode(files)}, figures
 
 
 def hand_in_files(backend: ExportBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
     """The refs of the job's result. numbers: those of `convert_model`; they have passed the machine, so the node's policy has had its say."""
     files = msgspec.msgpack.decode(inputs["converted"], type=ExportFiles)
-    figures = {name: float(value) for name, value in numbers.items() if name != EXAMPLES}
-    export = replace(files.export, lost=figures, held_out_rows=int(numbers.get(EXAMPLES, 0)))
+    figures = {name: float(value) for name, value in numbers.items() if name not in (EXAMPLES, EXIT_ROWS)}
+    table = files.export.exit_table if numbers.get(EXIT_ROWS) else None
+    export = replace(files.export, lost=figures, held_out_rows=int(numbers.get(EXAMPLES, 0)), exit_table=table)
     return {EXPORTS: msgspec.json.encode([export]), **{f"file-{at}": content for at, content in enumerate(files.contents.values())}}, {}
 
 
@@ -63,6 +75,18 @@ def _float32(backend: ExportBackend, source: bytes) -> BlockModel:
     from fog_learning.export.module import write_module
 
     return result_model(source, backend.card, partial(write_module, backend.allow_models))
+
+
+def _exit_table(backend: ExportBackend, files: ExportFiles, node: str) -> ExitTable | None:
+    """None if it would tell too much of each of a few rows."""
+    held, data = backend.held_out, backend.job.data
+    if held is None or min(len(held.train_y), backend.plan.exit_rows) < max(LEAST_ROWS, data.min_rows if data.local else 0):
+        return None
+    rows = exit_rows(held, backend.job, backend.plan, backend.card, files.export.signature, node)
+    heads, whole = exit_scores(files, rows)
+    if not all(np.isfinite(scores).all() for scores in (*heads.values(), whole)):
+        raise ConfigError("the model's outputs are not finite on this node's held-out rows")
+    return exit_table(heads, whole, rows.labels)
 
 
 def _unrated(backend: ExportBackend) -> str:

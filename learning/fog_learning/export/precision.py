@@ -28,7 +28,12 @@ def with_float16(model: BlockModel) -> BlockModel:
             if np.abs(values).max(initial=0) <= np.finfo(np.float16).max:
                 tensor.CopyFrom(numpy_helper.from_array(values.astype(np.float16), f"{name}.half"))
                 proto.graph.node.insert(0, helper.make_node("Cast", [tensor.name], [name], to=TensorProto.FLOAT))
-    return replace(model, proto=proto)
+    return replace(model, proto=proto, heads=_smaller_heads(model))
+
+
+def _smaller_heads(model: BlockModel) -> dict[str, BlockModel]:
+    """In float16 also beside int8: their probabilities meet thresholds, and their files are small."""
+    return {name: with_float16(head) for name, head in model.heads.items()}
 
 
 def with_int8(model: BlockModel, batches: Iterable[Mapping[str, Array]]) -> BlockModel:
@@ -79,7 +84,7 @@ def with_int8(model: BlockModel, batches: Iterable[Mapping[str, Array]]) -> Bloc
     for border in borders.values():  # a cut before QuantizeLinear would keep the layer in front from computing with integers
         if border.name in quantised:
             border.name, border.type.tensor_type.elem_type = quantised[border.name], TensorProto.UINT8
-    return replace(model, proto=proto, borders=borders)
+    return replace(model, proto=proto, borders=borders, heads=_smaller_heads(model))
 
 
 def _outward(end: Array) -> Array:

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 import numpy as np
 from msgspec import Struct
 
 from fog_common.errors import ConfigError
 from fog_common.wire.inputs import Scale
-from fog_learning.export.files import BATCH_ROWS
+from fog_learning.export.files import BATCH_ROWS, ExportFiles
 from fog_learning.export.scale import SCALE_INPUTS
 from fog_learning.export.trial import TrialSession
 from fog_learning.ops.arrays import Array
 from fog_learning.rounds.rating import rated_numbers, regression_part
+
+_FAILS: Final = "the model fails on rows of this node; give the data with which it was trained"
 
 
 class RawRows(Struct, frozen=True):
@@ -38,7 +41,25 @@ def outputs_of(session: TrialSession, rows: RawRows) -> Array:
     try:
         return np.concatenate([session.run(batch)[0] for batch in rows.batches(session)])
     except ConfigError:
-        raise ConfigError("the model fails on rows of this node; give the data with which it was trained") from None
+        raise ConfigError(_FAILS) from None
+
+
+def exit_scores(files: ExportFiles, rows: RawRows) -> tuple[dict[str, Array], Array]:
+    """(block -> scores of its side head, scores of the whole model), each (rows, classes). ConfigError as of `outputs_of`."""
+    blocks = {name: TrialSession(files.contents[file.digest]) for name, file in files.export.blocks.items()}
+    heads = {name: TrialSession(files.contents[head.file.digest]) for name, head in files.export.exits.items()}
+    scores: dict[str, list[Array]] = {name: [] for name in heads}
+    whole = []
+    try:
+        for values in rows.batches(next(iter(blocks.values()))):
+            for name, block in blocks.items():
+                value = values[block.outputs[0].name] = block.run(values)[0]
+                if name in heads:
+                    scores[name].append(heads[name].run(values)[0])
+            whole.append(value)
+    except ConfigError:
+        raise ConfigError(_FAILS) from None
+    return {name: np.concatenate(parts) for name, parts in scores.items()}, np.concatenate(whole)
 
 
 def metrics(session: TrialSession, rows: RawRows) -> dict[str, float]:

@@ -15,6 +15,7 @@ from fog_common.wire.inputs import Inputs
 from fog_common.wire.tensors import Buffer
 from fog_common.wire.types import FEW, MANY
 from fog_learning.export.graph import INPUT, BlockModel, GraphWriter
+from fog_learning.export.heads import side_models
 from fog_learning.export.scale import write_input, write_output
 from fog_learning.export.zoo import joint_flops, write_blocks, write_joint
 from fog_learning.models import resolve_model
@@ -36,7 +37,7 @@ def result_model(content: Buffer, card: ModelCard | None = None, write_module: M
     card, inputs = read_card(SUBJECT, content, card)
     if len(card.sources) > FEW or not all(map(is_id, card.sources)):
         raise ConfigError(f"{SUBJECT} may have {FEW} sources, with names of small letters, digits and -")
-    writer, arrays = GraphWriter(), Arrays.decode(content)
+    writer, arrays, heads = GraphWriter(), Arrays.decode(content), {}
     if sources := source_inputs(SUBJECT, card, inputs, ""):
         joint = joint_spec(SUBJECT, card, sources, arrays)
         spec, flops, features = joint.whole, joint_flops(joint), next(iter(sources.values())).features
@@ -48,20 +49,24 @@ def result_model(content: Buffer, card: ModelCard | None = None, write_module: M
             raise ConfigError(f"{SUBJECT}: its model takes examples of shape {spec.input_shape}, its rows have {inputs.shape}")
         if not spec.factory:
             check_shapes(SUBJECT, spec, spec.parameter_shapes(), arrays)
-            value, flops = write_blocks(writer, value, spec, _float32(arrays)), spec.flops
+            weights = _float32(arrays)
+            value, flops = write_blocks(writer, value, spec, weights), sum(facts.flops for facts in spec.facts())
+            heads = side_models(spec, writer.borders, weights)
         elif write_module is None:
             raise Refused(f"model {spec.factory} is a module of your own, which only a node with torch can export")
         else:
             value, flops = write_module(writer, value, spec, content)
     if not 0 < spec.classes <= MANY or len(writer.borders) > FEW:
         raise ConfigError(f"{SUBJECT} has {spec.classes} outputs and {len(writer.borders)} blocks; allowed are 1 to {MANY} and {FEW}")
+    if heads and (card.loss != "cross_entropy" or inputs.target_shift):
+        raise ConfigError(f"{SUBJECT} has side heads, which only a classifier can have")
     write_output(writer, value, inputs, spec.classes)
     if classes := class_names(msgspec.structs.replace(card, outputs=spec.classes), inputs):
         classes += tuple(map(str, range(len(classes), spec.classes)))  # model.classes may exceed those of the data
     for key, names in (("classes", classes), ("features", features)):
         if names:
             writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(names).decode())
-    return BlockModel(writer.proto, writer.borders, flops, writer.block_flops)
+    return BlockModel(writer.proto, writer.borders, flops, writer.block_flops, heads)
 
 
 def _scales(card: ModelCard, inputs: Inputs) -> list[Inputs]:

@@ -39,6 +39,14 @@ def model_rows(dataset: Dataset, job: JobFile, plan: ExportPlan, card: ModelCard
     return rows(drawn.train_x, drawn.train_y, drawn.ids), rows(drawn.test_x, drawn.test_y, drawn.test_ids)
 
 
+def exit_rows(held_out: Dataset, job: JobFile, plan: ExportPlan, card: ModelCard, signature: Signature, node: str) -> RawRows:
+    """The rows for a table of side heads: each in one of the views, since a margin needs rows that are independent. ConfigError as of `model_rows`."""
+    rows = model_rows(held_out, job, replace(plan, calibration_rows=plan.exit_rows), card, signature, node)[0]
+    count = min(len(held_out.train_y), plan.exit_rows)
+    chosen = np.arange(count) + count * (np.arange(count) % (len(rows.labels) // count))
+    return replace(rows, inputs={name: each[chosen] for name, each in rows.inputs.items()}, labels=rows.labels[chosen])
+
+
 def _check_fit(dataset: Dataset, views: list[View], signature: Signature) -> None:
     def misfit(what: str, found: object, wanted: object) -> ConfigError:
         return ConfigError(

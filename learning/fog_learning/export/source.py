@@ -9,11 +9,13 @@ from onnx import ModelProto
 from fog_common.errors import ConfigError
 from fog_common.files.store import FileStore, load_file
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.serving import Export
+from fog_common.wire.api.models import files_of
+from fog_common.wire.serving import ExitHead, Export
 from fog_common.wire.tensors import Buffer
+from fog_learning.exits.choice import table_problem
 from fog_learning.export.borders import Chain
 from fog_learning.export.files import ExportFiles, checked_file, model_files
-from fog_learning.export.graph import GraphWriter
+from fog_learning.export.graph import BlockModel, GraphWriter
 from fog_learning.export.limits import loss_refusal
 from fog_learning.export.result import result_model
 from fog_learning.export.screening import screen
@@ -43,13 +45,16 @@ def export_source(content: bytes, card: ModelCard | None = None) -> ExportFiles:
 def check_claimed(claimed: Export, store: FileStore, source: bytes, card: ModelCard | None = None) -> Export:
     """An export that a node has made of a result, with the signature, the borders and the memory that a trial shows here.
 
-    Its weights, `lost` and the FLOPs of a user's own module remain the node's word.
+    Its weights, `lost`, the counts of its table and the FLOPs of a user's own module remain the node's word. A model with side heads is
+    written here in float32, and only the table is taken.
     ConfigError: a file may not be served, or takes or gives other tensors than the result's model;
     the blocks are not those of the whole; it loses too much. BadFile: the store lacks one.
     """
+    model = result_model(source, card, _ends_only)
+    if claimed.precision == "float32" and model.heads:
+        return _with_table(model_files(model).export, claimed)
     content = load_file(store, claimed.whole)
     tried = checked_file(content).export
-    model = result_model(source, card, _ends_only)
     made, expected = ModelProto.FromString(content), model.proto
     if (made.graph.input, made.graph.output, made.metadata_props) != (expected.graph.input, expected.graph.output, expected.metadata_props):
         raise ConfigError("the exported file has other inputs, outputs or classes than the version's model")
@@ -59,7 +64,36 @@ def check_claimed(claimed: Export, store: FileStore, source: bytes, card: ModelC
     if claimed.blocks and not _chain_holds(TrialSession(content), claimed, store, chain):
         raise ConfigError("the chain of the exported blocks does not give the answers of the whole model")
     borders = chain.borders(model.block_flops or {name: border.flops for name, border in claimed.borders.items()})
-    return replace(claimed, signature=tried.signature, memory_bytes=tried.memory_bytes, borders=borders)
+    checked = replace(claimed, signature=tried.signature, memory_bytes=tried.memory_bytes, borders=borders)
+    return _with_table(replace(checked, exits=_checked_heads(checked, model, store)), claimed)
+
+
+def _checked_heads(claimed: Export, model: BlockModel, store: FileStore) -> dict[str, ExitHead]:
+    """The side heads of an export whose borders are checked, in the order of its blocks."""
+    inner = [name for name in list(claimed.borders)[:-1] if name in model.heads and name in claimed.exits]
+    if len(inner) < len(claimed.exits):
+        raise ConfigError("the export has a side head where the version's model has none")
+    for name in inner:
+        head = checked_file(load_file(store, claimed.exits[name].file)).export.signature
+        gives = [(each.datatype, each.shape) for each in head.outputs]
+        if (
+            head.inputs != (claimed.borders[name].tensor,)
+            or head.own_scale
+            or not head.batches
+            or gives != [("FP32", claimed.signature.outputs[0].shape)]
+        ):
+            raise ConfigError(f"the side head behind {name} does not take that block's output, or does not give the model's scores")
+    return {name: ExitHead(claimed.exits[name].file, float(model.heads[name].flops)) for name in inner}
+
+
+def _with_table(export: Export, claimed: Export) -> Export:
+    """The export with the table that a node has measured on its files."""
+    if set(files_of(export)) != set(files_of(claimed)):
+        raise ConfigError("the node's float32 files are not those of the coordinator; give both the same version of foglearn")
+    export = replace(export, exit_table=claimed.exit_table)
+    if why := table_problem(export):
+        raise ConfigError(f"the table of the export's side heads is refused: {why}")
+    return export
 
 
 def _chain_holds(whole: TrialSession, claimed: Export, store: FileStore, chain: Chain) -> bool:

@@ -138,7 +138,7 @@ def _check_sources(job: JobFile, method: Method) -> None:
             raise ConfigError(f"{where}.data: all sources see {data.name} unless they name another data set; remove the key")
         if view.model and not method.branches:
             raise ConfigError(f"{where}.model: method {method.name} trains one model for all nodes; remove the key")
-        if given := next((key for key in ("weights", "import", "module", "classes") if key in view.model), ""):
+        if given := next((key for key in ("weights", "import", "module", "classes", "exits") if key in view.model), ""):
             raise ConfigError(
                 f"{where}.model.{given}: a source has the first blocks of one of our models, with weights drawn by the seed; remove the key"
             )

@@ -116,6 +116,7 @@ def resolve_method(job: JobFile) -> tuple[Method, Struct]:
     method, plan = plan_of(job)
     _check_model_source(job, method)
     _refuse_unread(job, method)
+    _check_exits(job, method, plan)
     method.check(job, plan)
     return method, plan
 
@@ -132,6 +133,17 @@ def _check_model_source(job: JobFile, method: Method) -> None:
     if "registry" in job.model:
         raise ConfigError(f"model.registry: method {method.name} trains a model of its own; say `model: {{name: …}}`, see `fogctl models`")
     raise ConfigError(f"model: method {method.name} takes a trained model; say `model: {{registry: NAME}}`, see `fogctl model list`")
+
+
+def _check_exits(job: JobFile, method: Method, plan: Struct) -> None:
+    if not job.model.get("exits"):
+        return
+    if not method.side_heads:
+        raise ConfigError(f"model.exits: method {method.name} trains no side heads; remove the key, or choose one that does not cut the model")
+    if method.shared(plan):
+        raise ConfigError("model.exits: each node keeps blocks of its own in this job, so no model could be served; share all, or remove the key")
+    if job.regression:
+        raise ConfigError("model.exits: a row leaves by the probability of its class, and `loss: mse` learns numbers; remove the key")
 
 
 def _refuse_unread(job: JobFile, method: Method) -> None:

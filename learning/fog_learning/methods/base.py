@@ -205,6 +205,8 @@ class Method(Struct, frozen=True):
     branches: bool = False
     """Each slot has blocks of its own: nodes may see examples of different shapes (`data.views`), no node joins with a further slot, and the
     result takes rows of each source."""
+    side_heads: bool = False
+    """Its ops train the whole model on one node by `Loss.of_batch`, so that side heads (`model.exits`) learn with it."""
     lockstep: bool = False
     """All tasks advance together: if one has lost steps, the root tells all to go back to a label that all have (the command Rewind). They keep
     their Saves since the one at which the root would begin again."""

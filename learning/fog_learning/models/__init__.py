@@ -17,6 +17,7 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.ids import is_id
 from fog_common.wire.api.models import Reference
 from fog_common.wire.modules import pinned_module
+from fog_learning.models.exits import EXIT_KEYS, exit_keys, with_exits
 from fog_learning.models.layers import Shape
 from fog_learning.models.spec import Block, BlockFacts, ModelSpec
 from fog_learning.models.zoo import (
@@ -80,7 +81,8 @@ def resolve_model(model: dict[str, Any], input_shape: Shape | None, classes: int
     """The spec of a job's `model:` section on data of this shape.
 
     model: {name: mlp, …parameters}, {import: "pkg.mod:Factory", arguments: {…}} or {module: …, arguments: {…}}; all may hold `classes` and
-        `input_shape`, which replace those of the data (and are needed without data), and `weights`.
+        `input_shape`, which replace those of the data (and are needed without data), and `weights`. A model of the zoo may have side heads
+        (`fog_learning.models.exits`).
     allow_models: "pkg.mod:Factory" or "pkg.mod" that this node may import; None: no check. Nothing is imported here.
     ConfigError: unknown name or parameter, a shape that does not fit or is unknown. Refused: import not on the list.
     """
@@ -104,7 +106,7 @@ def resolve_model(model: dict[str, Any], input_shape: Shape | None, classes: int
         return ModelSpec(factory, shape, outputs, factory=factory, arguments=dict(parameters))
     spec = entry.spec(parameters, shape, outputs)
     spec.check()
-    return spec
+    return with_exits(spec, keys) if (keys := exit_keys(model)).exits else spec
 
 
 def is_allowed(factory: str, allow_models: Collection[str]) -> bool:
@@ -140,6 +142,9 @@ def _parse(model: dict[str, Any]) -> tuple[ModelEntry | None, Any, Shape | None,
     if input_shape is not None and not _is_shape(input_shape):
         raise ConfigError(f"model.input_shape must be 1 to 3 whole numbers of at least 1, such as [1, 28, 28], got {input_shape!r}")
     shape = tuple(input_shape) if input_shape is not None else None
+    if exit_keys(model).exits and is_own(rest):
+        raise ConfigError("model.exits: only models of the zoo get side heads; remove the key, or choose one of `fogctl models`")
+    rest = {key: value for key, value in rest.items() if key not in EXIT_KEYS}
     if is_own(rest):
         kind = "import" if "import" in rest else "module"
         factory, arguments = rest.pop(kind), rest.pop("arguments", {})
@@ -157,7 +162,7 @@ def _parse(model: dict[str, Any]) -> tuple[ModelEntry | None, Any, Shape | None,
         raise ConfigError(f'model.name {name!r} is unknown; allowed: {", ".join(MODELS)} (or import: "package.module:Factory")')
     entry = MODELS[name]
     if unknown := [key for key in rest if key not in entry.parameters.__struct_fields__]:
-        allowed = ", ".join(("name", *entry.parameters.__struct_fields__, "classes", "input_shape", "weights"))
+        allowed = ", ".join(("name", *entry.parameters.__struct_fields__, "classes", "input_shape", "weights", *EXIT_KEYS))
         raise ConfigError(f"model.{unknown[0]} is unknown for model {name}; allowed: {allowed}")
     try:
         return entry, msgspec.convert(rest, entry.parameters), shape, classes

@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from fog_common.errors import ConfigError
+from fog_learning.models.branched import BranchedNetwork
 from fog_learning.models.drawn import first_weights
 from fog_learning.models.layers import Conv, Flatten, GroupNorm, Layer, Linear, MaxPool, Relu, Shape
 from fog_learning.models.own import complete
@@ -41,6 +42,8 @@ def build(spec: ModelSpec, first: int = 0, last: int | None = None, seed: int = 
                 shape = layer.output(shape)
             blocks[block.name] = nn.Sequential(layers)
     module = nn.Sequential(blocks)
+    if spec.exits and (first, last) == (0, None):
+        module = BranchedNetwork(spec, blocks | {head.spec.name: build(head.spec, dtype=dtype).get_submodule(head.spec.name) for head in spec.exits})
     weights = first_weights(spec, first, last, seed)
     with torch.no_grad():
         for name, parameter in module.named_parameters():

@@ -20,6 +20,8 @@ def first_weights(spec: ModelSpec, first: int = 0, last: int | None = None, seed
             weights[name] = values
         for layer in block.layers:
             shape = layer.output(shape)
+    for head in spec.exits if (first, last) == (0, None) else ():
+        weights |= first_weights(head.spec, seed=seed)
     return weights
 
 

@@ -24,6 +24,8 @@ def check_ours(spec: ModelSpec) -> None:
     """ConfigError for a module of the user's own."""
     if spec.factory:
         raise ConfigError(f"model {spec.factory} is a module of your own, which cannot be trained over several sources; choose one of ours")
+    if spec.exits:
+        raise ConfigError(f"model {spec.name} has side heads, which cannot be trained over several sources; remove model.exits")
 
 
 def seen_shape(job: JobFile, spec: ModelSpec, slot: int) -> Shape | None:

@@ -33,6 +33,17 @@ class BlockFacts(Struct, frozen=True):
     """Bytes of the output for one example, which cross the wire if the model is cut behind this block."""
 
 
+class SideHead(Struct, frozen=True):
+    """A classifier on the output of an inner block, trained with the model."""
+
+    after: str
+    """Name of that block."""
+    spec: ModelSpec
+    """It has one block, of its own name."""
+    weight: float
+    """Of its loss; that of the main head has 1."""
+
+
 class ModelSpec(Struct, frozen=True):
     """A classifier. factory: "pkg.mod:Factory" or "NAME:N" of a user's own module, whose `blocks` are empty, because only torch knows them."""
 
@@ -46,6 +57,8 @@ class ModelSpec(Struct, frozen=True):
     """Facts of the blocks of a user's own module, as measured by a worker."""
     shipped: ShippedModule | str | None = None
     """The module of the registry that `factory` names; only its name in a job that was not submitted."""
+    exits: tuple[SideHead, ...] = ()
+    """In the order of their blocks. They are not among `blocks` and `facts`, but count in the model's parameters and FLOPs."""
 
     @property
     def block_names(self) -> tuple[str, ...]:
@@ -83,23 +96,25 @@ class ModelSpec(Struct, frozen=True):
         return self.input_shape if first == 0 else self.facts()[first - 1].output_shape
 
     def parameter_shapes(self, first: int = 0, last: int | None = None) -> dict[str, Shape]:
-        """`{block}.{layer}.{parameter}` -> shape, in order, of a range of blocks."""
+        """`{block}.{layer}.{parameter}` -> shape, in order, of a range of blocks; of the whole model with its side heads."""
         shape, shapes = self.shape_before(first), {}
         for block in self.span(first, last):
             for layer in block.layers:
                 for name, size in layer.parameters(shape).items():
                     shapes[f"{block.name}.{layer.name}.{name}"] = size
                 shape = layer.output(shape)
+        for head in self.exits if (first, last) == (0, None) else ():
+            shapes |= head.spec.parameter_shapes()
         return shapes
 
     @property
     def parameters(self) -> int:
-        return sum(facts.parameters for facts in self.facts())
+        return sum(facts.parameters for facts in self.facts()) + sum(head.spec.parameters for head in self.exits)
 
     @property
     def flops(self) -> int:
         """FLOPs of the forward pass of one example."""
-        return sum(facts.flops for facts in self.facts())
+        return sum(facts.flops for facts in self.facts()) + sum(head.spec.flops for head in self.exits)
 
     def check(self) -> None:
         """ConfigError unless names are unique and the last block has one output per class."""

@@ -7,10 +7,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from torch import Tensor
+import torch
+from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from fog_common.runtime.machine import Numbers
+from fog_learning.models.branched import BranchedNetwork
 from fog_learning.rounds.rating import regression_part
 
 Measure = Callable[[Tensor, Tensor], Tensor]
@@ -27,6 +29,12 @@ class Loss:
     """Names of the metrics that `rounds.rating` derives from the scores."""
     score: Callable[[Tensor, Tensor], Numbers]
     """Means over the B > 0 rows, whose outputs and targets have their own unit: a part in the sense of `rounds.rating`."""
+
+    def of_batch(self, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
+        """The mean loss that a training step lowers; with side heads the weighted sum over all heads (BranchyNet, section III-B)."""
+        if not isinstance(module, BranchedNetwork):
+            return self.mean(module(x), y)
+        return torch.stack([weight * self.mean(scores, y) for weight, scores in module.weighted_outputs(x)]).sum()
 
 
 def hits(outputs: Tensor, targets: Tensor) -> Numbers:

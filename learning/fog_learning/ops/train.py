@@ -106,7 +106,7 @@ def descend(
         if dense is not None:
             loss, gradients = dense.gradients(x, y)
         else:
-            loss = backend.loss.mean(module(x), y)
+            loss = backend.loss.of_batch(module, x, y)
             gradients = list(torch.autograd.grad(loss, parameters, allow_unused=foreign))
         if prox_mu:
             with torch.no_grad():

@@ -51,7 +51,7 @@ def train_union(backend: TensorBackend, task: str, inputs: dict[str, Any], numbe
         batches = [backend.batches.at(slot, step, source) for slot in slots]
         y = torch.cat([y for _, y in batches])
         backend.models.seed_draws("union", step)
-        loss = backend.loss.mean(module(torch.cat([x for x, _ in batches])), y)
+        loss = backend.loss.of_batch(module, torch.cat([x for x, _ in batches]), y)
         gradients = torch.autograd.grad(loss, [parameter for _, parameter in named], allow_unused=bool(backend.models.spec.factory))
         opt[STEPS] += 1
         update(named, gradients, opt, train, train.lr, int(opt[STEPS]))

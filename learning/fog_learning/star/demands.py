@@ -20,7 +20,7 @@ WITHOUT_GRAPH: Final = 0.4
 
 def _block_overhead(job: JobFile, spec: ModelSpec) -> float:
     dense = all(isinstance(layer, Linear | Relu | Flatten) for block in spec.blocks for layer in block.layers)
-    return WITHOUT_GRAPH if dense and not spec.factory and job.loss == "cross_entropy" else 1.0
+    return WITHOUT_GRAPH if dense and not (spec.factory or spec.exits) and job.loss == "cross_entropy" else 1.0
 
 
 def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
@@ -28,7 +28,7 @@ def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_exampl
     assert isinstance(plan, StarSettings)
     steps, batch, parameters = plan.local_steps, job.train.batch_size, spec.parameters
     weights = float(parameters * value_bytes(job))
-    inner = steps * (len(spec.facts()) * _block_overhead(job, spec) + 1) / STANDARD_BLOCKS  # drawing a batch counts as a block
+    inner = steps * ((len(spec.facts()) + len(spec.exits)) * _block_overhead(job, spec) + 1) / STANDARD_BLOCKS  # drawing a batch counts as a block
     saves_first = job.stragglers.late == "accept" or bool(plan.layers) or job.data.shared is not None  # ADR 27
     work = (TRAIN * spec.flops * batch + UPDATE_FLOPS * parameters) * steps
     trainer = Phase("trainer", work, to="server", bytes=weights, steps=inner, saves=int(saves_first))

@@ -89,7 +89,7 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
 
 
 def files_of(export: Export) -> list[StoredFile]:
-    return [export.whole, *export.blocks.values()]
+    return [export.whole, *export.blocks.values(), *(head.file for head in export.exits.values())]
 
 
 class ModelUse(Struct, frozen=True, kw_only=True):

@@ -66,4 +66,5 @@ METHOD = Method(
     check=check,
     demands=demands,
     traffic=traffic,
+    side_heads=True,
 )

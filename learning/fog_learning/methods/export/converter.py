@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec import field
 
 from fog_common.runtime.machine import Command, Event, Failed, Finish, Machine, Numbers, Ran, Run, Started, Waiting
 from fog_common.wire.serving import Precision
-from fog_learning.export.limits import judged_metric, loss_refusal
+from fog_learning.exits.choice import LEAST_ROWS
+from fog_learning.export.limits import EXIT_ROWS, judged_metric, loss_refusal
 from fog_learning.rounds.rating import EXAMPLES
+
+_WITHHOLDS: Final = "withholds ratings (policy in its agent's configuration)"
 
 
 class Converter(Machine, kw_only=True):
     precision: Precision
     node: str
+    wants_table: bool = False
+    """The table of the model's side heads is the only purpose of the job."""
     lost: Numbers = field(default_factory=dict)
     """Metric -> by how much it is worse than in float32; {}: not measured, or withheld."""
     examples: float = 0.0
@@ -26,7 +33,7 @@ class Converter(Machine, kw_only=True):
             case Ran(tag=("convert",)):
                 self.lost = dict(event.numbers)
                 self.examples = self.lost.pop(EXAMPLES, 0.0)
-                why = self._refusal()
+                why = self._without_table(self.lost.pop(EXIT_ROWS, None)) or self._refusal()
                 return self._end(Finish(why=why)) if why else [Run("hand_in_files", event.refs, ("hand_in",), dict(event.numbers))]
             case Ran():
                 rows = {"held_out_rows": self.examples} if self.examples else {}
@@ -42,8 +49,18 @@ class Converter(Machine, kw_only=True):
         done, self.done = self.done, True
         return [] if done else [finish]
 
+    def _without_table(self, rows: float | None) -> str:
+        if rows or not self.wants_table:
+            return ""
+        if rows is None:
+            return f"thresholds need the accuracy of the side heads, but {self.node} {_WITHHOLDS}; choose another node"
+        return (
+            f"thresholds need {LEAST_ROWS} held-out training rows, and no fewer than data.min_rows, but {self.node} lacks them; "
+            "choose another node, or train with a larger model.exit_holdout"
+        )
+
     def _refusal(self) -> str:
         if not judged_metric(self.lost) and self.precision == "int8":
-            why = "has held-out targets that do not vary" if self.lost else "withholds ratings (policy in its agent's configuration)"
+            why = "has held-out targets that do not vary" if self.lost else _WITHHOLDS
             return f"int8 needs the accuracy that it loses, but {self.node} {why}; choose another node"
         return loss_refusal(self.precision, self.lost, int(self.examples), self.node)

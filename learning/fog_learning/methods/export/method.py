@@ -5,6 +5,7 @@
 | convert_model | the node's files  | node       | converted                            | metrics lost, `examples`    |
 | hand_in_files | converted         | the rating | `exports` (JSON), each file          |                             |
 
+With side heads `convert_model` also gives `exit_rows`; their table is handed in only if that number has passed the node's policy.
 The task saves nothing: after a crash it begins again, and writes the same bytes.
 """
 
@@ -26,7 +27,8 @@ from fog_learning.ops.row import Op
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     wanted = registered_model(job)
     assert wanted is not None
-    return Converter(precision=wanted.precision, node=peer.node)
+    has_heads = wanted.card is not None and bool(wanted.card.model.get("exits"))
+    return Converter(precision=wanted.precision, node=peer.node, wants_table=has_heads and wanted.precision == "float32")
 
 
 def check(job: JobFile, plan: Struct) -> None:

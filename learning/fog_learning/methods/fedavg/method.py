@@ -49,4 +49,5 @@ METHOD = Method(
     shared=star.shared,
     demands=demands,
     traffic=traffic,
+    side_heads=True,
 )

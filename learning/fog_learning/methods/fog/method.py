@@ -200,4 +200,5 @@ METHOD = Method(
     headline=(RATING, LOSS),
     check=check,
     preflight=preflight,
+    side_heads=True,
 )

@@ -92,4 +92,5 @@ METHOD = Method(
     sections=("data", "train", "aggregation", "evaluation"),
     headline=(RATING, LOSS),
     check=check,
+    side_heads=True,
 )

@@ -76,4 +76,5 @@ METHOD = Method(
     rows=("arrive",),
     headline=(RATING, LOSS, COST),
     check=check,
+    side_heads=True,
 )

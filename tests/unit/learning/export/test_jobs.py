@@ -14,14 +14,11 @@ from msgspec.structs import replace
 
 import fog_learning
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.api.verbs import ReadModel
 from fog_common.wire.inputs import Inputs, Scale
 from fog_coordinator.state.operators import Operators
 from fog_learning.backend.torch import TorchBackend
 from fog_learning.data import load_dataset
 from fog_learning.data.scaling import inputs_of, own_scale
-from fog_learning.export.files import ExportFiles
 from fog_learning.export.rating import RawRows, metrics
 from fog_learning.export.source import export_source
 from fog_learning.export.trial import TrialSession
@@ -29,40 +26,8 @@ from fog_learning.job.reading import job_from
 from fog_learning.models import resolve_model
 from fog_learning.models.build import build
 from fog_sim import worker
-from fog_sim.costs import torch_backend
-from fog_sim.links import PRESETS
-from fog_sim.world import Simulation
 from support.exported import answer, small_result, with_card
-from support.terminal import Terminal
-
-JOB = {"name": "m", "method": {"name": "fedavg", "local_steps": 30}, "model": {"name": "mlp"}, "train": {"rounds": 2}}
-
-
-class Fleet:
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.world = Simulation(2, PRESETS["lan"], partial(torch_backend, allow_models=("support.own_models",)), seed=1)
-        self.terminal = Terminal(monkeypatch, 200, self.world)
-        self.terminal.client.wait(3.0)
-        self.world.kernel.after(600.0, lambda: pytest.fail("a command waits without end"))
-
-    def type(self, command: str, code: int = 0) -> str:
-        self.terminal.type(command, pace_s=0.5, code=code)
-        return self.terminal.screens[-1][1]
-
-    def train(self, **sections: Any) -> None:
-        status = self.world.run(self.world.submit(JOB | sections), 600.0)
-        assert status["state"] == "finished", status["line"]
-
-    def push(self, content: bytes) -> None:
-        Path("m.safetensors").write_bytes(content)
-        self.type("model push m.safetensors")
-
-    @property
-    def version(self) -> ModelVersion:
-        return self.world.coordinator.ask(ReadModel("m")).version
-
-    def files(self, precision: Any) -> ExportFiles:
-        return ExportFiles(self.version.exports[precision], {name: bytes(each) for name, each in self.world.coordinator.files.contents.items()})
+from support.exporting import JOB, Fleet
 
 
 @pytest.fixture

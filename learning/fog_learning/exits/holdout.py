@@ -1,0 +1,31 @@
+"""The training rows that a job with side heads leaves out.
+
+A row's own values decide, so that every node, and an export long after the job, finds the same rows: whatever the seed, the limits and the order
+are, and also after the files have grown. Equal rows are on one side.
+"""
+
+from __future__ import annotations
+
+import zlib
+from dataclasses import replace
+from typing import Final
+
+import numpy as np
+
+from fog_learning.data import Dataset
+from fog_learning.ops.arrays import Array
+
+_MIXER: Final = 0x9E3779B1
+"""2^32 over the golden ratio; the product spreads checksums, which are linear in their input."""
+
+
+def is_held(rows: Array, fraction: float) -> Array:
+    """bool (rows,): true for about this fraction of different rows."""
+    sums = np.fromiter((zlib.crc32(np.ascontiguousarray(row, "<f8").data) for row in rows), np.uint64, len(rows))
+    return np.asarray(sums * _MIXER % 2**32 < fraction * 2**32)
+
+
+def training_part(dataset: Dataset, chosen: Array) -> Dataset:
+    """The set with these of its training rows. DataError if there is none."""
+    groups, ids = (None if each is None else each[chosen] for each in (dataset.train_groups, dataset.ids))
+    return replace(dataset, train_x=dataset.train_x[chosen], train_y=dataset.train_y[chosen], train_groups=groups, ids=ids)

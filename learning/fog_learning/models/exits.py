@@ -1,0 +1,60 @@
+"""The keys of a `model:` section that add side heads to a model of the zoo (docs/early-exit.md). Torch-free."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import ceil
+from typing import Annotated, Any, Final
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from fog_common import config
+from fog_common.errors import ConfigError
+from fog_common.wire.serving import MOST_EXITS
+from fog_learning.models.layers import Flatten, Layer, Linear, MaxPool
+from fog_learning.models.spec import Block, ModelSpec, SideHead
+
+GRID: Final = 7
+"""A side head pools images to at most so many pixels a side."""
+WEIGHT: Final = 1.0
+
+
+class ExitKeys(Struct, frozen=True):
+    exits: Annotated[tuple[str, ...], Meta(max_length=MOST_EXITS)] = ()
+    """Blocks behind which a side head stands."""
+    exit_weights: tuple[Annotated[float, Meta(gt=0, le=1000)], ...] = ()
+    """Of each side head's loss, in the order of `exits`; that of the main head has 1. (): WEIGHT for each."""
+    exit_holdout: Annotated[float, Meta(gt=0, le=0.5)] = 0.1
+    """Fraction of the training rows on which no node trains; thresholds are chosen on them."""
+
+
+EXIT_KEYS: Final = ExitKeys.__struct_fields__
+
+
+def exit_keys(model: Mapping[str, Any]) -> ExitKeys:
+    """Of a `model:` section. ConfigError names the key at fault."""
+    given = {key: model[key] for key in EXIT_KEYS if key in model}
+    keys = config.convert(given, ExitKeys, key="model") if given else ExitKeys()
+    if not keys.exits and (idle := given.keys() - {"exits"}):
+        raise ConfigError(f"model.{min(idle)}: the model has no side heads; say model.exits, or remove the key")
+    if len(set(keys.exits)) < len(keys.exits):
+        raise ConfigError("model.exits: a block is listed twice")
+    if len(keys.exit_weights) not in (0, len(keys.exits)):
+        raise ConfigError(f"model.exit_weights: expected one number for each of the {len(keys.exits)} exits, got {len(keys.exit_weights)}")
+    return keys
+
+
+def with_exits(spec: ModelSpec, keys: ExitKeys) -> ModelSpec:
+    """The model with its side heads, in the order of its blocks. ConfigError for a block that it lacks, or its last one."""
+    inner = spec.block_names[:-1]
+    if unknown := [name for name in keys.exits if name not in inner]:
+        raise ConfigError(f"model.exits: {unknown[0]!r} is not a block of model {spec.name} before its last; allowed: {', '.join(inner) or 'none'}")
+    weights, heads = dict(zip(keys.exits, keys.exit_weights or [WEIGHT] * len(keys.exits), strict=True)), []
+    for facts in (each for each in spec.facts() if each.name in weights):
+        sides = facts.output_shape[1:]
+        kernel = min(ceil(max(sides) / GRID), *sides) if sides else 1
+        layers: tuple[Layer, ...] = (*([MaxPool("pool", kernel)] if kernel > 1 else []), Flatten(), Linear("linear", spec.classes))
+        block = Block(f"exit_{facts.name}", layers)
+        heads.append(SideHead(facts.name, ModelSpec(block.name, facts.output_shape, spec.classes, (block,)), weights[facts.name]))
+    return replace(spec, exits=tuple(heads))

@@ -1,0 +1,46 @@
+"""A simulated fleet with real ops that trains and exports the model `m`."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from fog_common.wire.api.models import ModelVersion
+from fog_common.wire.api.verbs import ReadModel
+from fog_learning.export.files import ExportFiles
+from fog_sim.costs import torch_backend
+from fog_sim.links import PRESETS
+from fog_sim.world import Simulation
+from support.terminal import Terminal
+
+JOB = {"name": "m", "method": {"name": "fedavg", "local_steps": 30}, "model": {"name": "mlp"}, "train": {"rounds": 2}}
+
+
+class Fleet:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.world = Simulation(2, PRESETS["lan"], partial(torch_backend, allow_models=("support.own_models",)), seed=1)
+        self.terminal = Terminal(monkeypatch, 200, self.world)
+        self.terminal.client.wait(3.0)
+        self.world.kernel.after(600.0, lambda: pytest.fail("a command waits without end"))
+
+    def type(self, command: str, code: int = 0) -> str:
+        self.terminal.type(command, pace_s=0.5, code=code)
+        return self.terminal.screens[-1][1]
+
+    def train(self, **sections: Any) -> None:
+        status = self.world.run(self.world.submit(JOB | sections), 600.0)
+        assert status["state"] == "finished", status["line"]
+
+    def push(self, content: bytes) -> None:
+        Path("m.safetensors").write_bytes(content)
+        self.type("model push m.safetensors")
+
+    @property
+    def version(self) -> ModelVersion:
+        return self.world.coordinator.ask(ReadModel("m")).version
+
+    def files(self, precision: Any) -> ExportFiles:
+        return ExportFiles(self.version.exports[precision], {name: bytes(each) for name, each in self.world.coordinator.files.contents.items()})
