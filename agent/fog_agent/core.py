@@ -22,6 +22,7 @@ from fog_common.errors import WireError
 from fog_common.ids import COORDINATOR, is_id
 from fog_common.telemetry.speed import SPEED_GAUGES, speed_facts
 from fog_common.wire.contents import Contents
+from fog_common.wire.devices import DeviceTable
 from fog_common.wire.logs import LogPiece, LogQuery
 from fog_common.wire.messages import (
     Announce,
@@ -87,6 +88,7 @@ class AgentCore:
         self._open_store = files
         self._born = now
         self._desired = self._max_payload = 0
+        self._devices = DeviceTable()
         self._coordinator = ""
         self._superseded: tuple[str, ...] = ()
         self._asked_for: set[str] = set()
@@ -285,6 +287,12 @@ class AgentCore:
             except WireError as error:  # a Desired that is not confirmed comes again, with whole tables
                 self._effects.append(Say(f"a table is asked for again job={job.job} why={printable(str(error), 200)!r}", warning=True))
                 return
+        try:
+            self._devices = self._devices.updated(desired.devices)
+        except WireError as error:
+            self._effects.append(Say(f"a table is asked for again why={str(error)!r}", warning=True))
+            return
+        wanted = {name: job if job.deployment is None else replace(job, devices=self._devices) for name, job in wanted.items()}
         news = desired.number != self._desired
         self._desired = desired.number
         if self.draining and (desired.release or not wanted):
@@ -319,7 +327,9 @@ class AgentCore:
     def _announce(self, now: float) -> None:
         if self.draining:
             self._effects.append(Speak(Goodbye(self.node, self.nonce)))
-        tables = tuple(slot.desired for name, slot in self.slots.items() if name in self._asked_for and slot.desired is not None)
+        tables = tuple(
+            replace(slot.desired, devices=None) for name, slot in self.slots.items() if name in self._asked_for and slot.desired is not None
+        )
         self._asked_for = set()
         self._effects.append(Speak(Announce(self.node, self.nonce, replace(self.profile, rtt_s=self._probe.shortest_s), tables)))
         self._herald.show(now)

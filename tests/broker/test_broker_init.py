@@ -38,6 +38,7 @@ MEMBERS = [
     Member("pi-1", "agent", "edge", "home"),
     Member("pi-2", "agent", "edge", "home"),
     Member("cloud-1", "agent", "cloud", "cloud"),
+    Member("cam-1", "device", "thing", "home"),
 ]
 
 
@@ -181,6 +182,34 @@ def test_the_coordinator_hears_presence_and_operators_and_no_node_asks(lan: Path
         assert coordinator.heard_until(asked) == [asked]
 
 
+def test_a_device_asks_as_itself_and_hears_only_its_replies(lan: Path) -> None:
+    with Someone(lan, "device-cam-1.yaml") as device, Someone(lan, "agent-pi-1.yaml") as node, Someone(lan, "coordinator.yaml") as coordinator:
+        for someone in (device, node, coordinator):
+            assert isinstance(someone.connect("fog/v1/main/#"), Connected)
+        cast = topics.CAST.at(fleet="main", scope="all", group="digits~trainer", sender="pi-1", kind="bulk~digits")
+        asked, answered = "fog/v1/main/d2d/home/pi-1/cam-1/infer~m", "fog/v1/main/d2d/home/cam-1/pi-1/answer~m"
+        barred = [topics.to_coordinator("main", "cam-1"), topics.PRESENCE.at(fleet="main", node="cam-1"), cast.replace("pi-1", "cam-1")]
+        for topic in (*barred, asked.replace("cam-1", "cam-2"), asked):
+            device.publish(topic)
+        assert node.heard_until(asked) == [asked]
+        for topic in (cast, answered.replace("cam-1", "cam-2"), answered, beat := topics.to_coordinator("main", "pi-1")):
+            node.publish(topic)
+        assert device.heard_until(answered) == [answered]
+        assert coordinator.heard_until(beat) == [beat]
+
+
+def test_a_later_run_keeps_a_device_a_device(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    folder = _open_folder(tmp_path) / "lan"
+    init = ["broker", "init", "--listen", "127.0.0.1", "--out", str(folder)]
+    assert [fogctl.run([*init, *more]) for more in (["--node", "pi-1"], ["--device", "cam-1:hall"], ["--node", "pi-2"])] == [0, 0, 0]
+    assert "fogctl device add cam-1 --site hall" in capsys.readouterr().out.splitlines()
+    assert "user cam-1\ntopic deny" in (folder / "acl").read_text() and (folder / "acl").read_text().count("user cam-1") == 1
+    record = (coordinator_config(folder / "coordinator.yaml").nodes or {})["cam-1"]
+    assert (record.site, record.device, record.allowed) == ("hall", True, ("infer",))
+    assert [fogctl.run([*init, *more]) for more in (["--node", "cam-1"], ["--device", "pi-1"])] == [2, 2]
+    assert capsys.readouterr().err.count("is in use already") == 2
+
+
 def test_doctor_finds_the_access_list_in_order(lan: Path, capsys: pytest.CaptureFixture[str]) -> None:
     code = fogctl.run(["doctor", "--config", str(lan / "fogctl-operator.yaml"), "--timeout", "0.5", "--json"])
     error = json.loads(capsys.readouterr().out)["error"]
@@ -263,7 +292,7 @@ def test_a_folder_of_an_earlier_version_stays_as_open_as_it_was(tmp_path: Path, 
     assert file.read_text() == old
     told = capsys.readouterr().out
     missing = yaml.safe_load(told[told.index("\nnodes:") :])
-    assert sorted(missing["nodes"]) == ["cloud-1", "pi-1", "pi-2", "pi-3"] and missing["operators"] == {"operator": "admin"}
+    assert sorted(missing["nodes"]) == ["cam-1", "cloud-1", "pi-1", "pi-2", "pi-3"] and missing["operators"] == {"operator": "admin"}
     assert coordinator_config(file).nodes is None
 
 

@@ -276,8 +276,8 @@ class Bridged:
         bridge = (DEPLOY / "acl.bridge").read_text().replace("SITE", "hall")
         cloud = fleet.start("cloud.conf", users=("coordinator", "operator", "cloud-1", "auditor", "bridge-hall"), acl=bridge + AUDITOR)
         address = f"127.0.0.1:{cloud.port}"
-        site = fleet.start("site.conf", users=("pi-1", "pi-2", "auditor"), acl=AUDITOR, SITE="hall", CLOUD=address, SECRET=SECRET, **SOON)
-        self.cloud = cloud
+        site = fleet.start("site.conf", users=("pi-1", "pi-2", "cam-1", "auditor"), acl=AUDITOR, SITE="hall", CLOUD=address, SECRET=SECRET, **SOON)
+        self.cloud, self.site = cloud, site
         self.cloud_audit, self.above = fleet.connect(cloud, "auditor", "#")
         self.site_audit, self.below = fleet.connect(site, "auditor", "#")
         self.coordinator, _ = fleet.connect(cloud, "coordinator")
@@ -363,6 +363,15 @@ def test_a_site_cannot_speak_in_the_coordinators_name(bridged: Bridged) -> None:
     bridged.site_audit.publish("fog/v1/main/to/other-site/pi-9/coordinator/ctl", b"forged", 1)
     above, _ = bridged.settle()
     assert [topic for topic in above if "/coordinator/ctl" in topic] == []
+
+
+def test_a_device_asks_the_cloud_and_hears_no_cast(fleet: Fleet, bridged: Bridged) -> None:
+    device, inbox = fleet.connect(bridged.site, "cam-1", "fog/v1/main/+/hall/cam-1/+/answer~m", "fog/v1/main/cast/#")
+    device.publish("fog/v1/main/to/cloud/cloud-1/cam-1/infer~m", b"request")
+    assert bridged.cloud_1_inbox.until(b"request") == []
+    bridged.cloud_1.publish("fog/v1/main/cast/all/job~trainer/cloud-1/bulk~job", b"weights")
+    bridged.cloud_1.publish("fog/v1/main/to/hall/cam-1/cloud-1/answer~m", b"answer")
+    assert inbox.until(b"answer") == []
 
 
 def test_a_large_message_crosses(bridged: Bridged) -> None:

@@ -8,7 +8,7 @@ import numpy as np
 
 from fog_agent.worker import hosting
 from fog_agent.worker.core import WorkerCore
-from fog_agent.worker.effects import Trace
+from fog_agent.worker.effects import Note, PublishReply, Trace
 from fog_agent.worker.frames import State, WorkerSetup
 from fog_common.bus.base import BrokerConfig, Connected
 from fog_common.files.store import MemoryFiles
@@ -42,6 +42,8 @@ class HandWorker:
         self.now, self.files, self.tickets = 0.0, MemoryFiles(), 0
         self.ops: list[Compute] = []
         self.replies: dict[int, Any] = {}
+        self.published: list[PublishReply] = []
+        self.notes: list[str] = []
         self.errors: list[Exception] = []
         self.job = job_from(desired(None, **plan).spec)
         self.backend = open_backend(backend, self.job, {}, 1)
@@ -104,6 +106,10 @@ class HandWorker:
                 case Respond(ticket, message):
                     assert ticket not in self.replies
                     self.replies[ticket] = message
+                case PublishReply():
+                    self.published.append(effect)
+                case Note(text):
+                    self.notes.append(text)
                 case State(state):
                     self.report = state
                 case Trace(_, error):

@@ -8,14 +8,12 @@ from __future__ import annotations
 from typing import Any, Final
 
 import msgspec
-import numpy as np
 
 from fog_agent.http.errors import HttpError
 from fog_agent.http.request import PostedRequest
-from fog_agent.http.values import to_json
+from fog_agent.http.values import best_columns, to_json
 from fog_common.runtime.requests import Offering
 from fog_common.wire.serving import Signature
-from fog_learning.inference.checks import DTYPES
 from fog_learning.inference.messages import InferAnswer
 
 CLASS: Final = "class"
@@ -55,9 +53,7 @@ def encode_answer(model: str, signature: Signature, request: PostedRequest, answ
             output: dict[str, Any] = {"name": name, "datatype": tensor.datatype, "shape": tensor.shape}
             data = tensor.data if binary else to_json(tensor)
         else:
-            scores = tensors[signature.outputs[0].name]
-            best = np.frombuffer(scores.data, DTYPES[scores.datatype]).reshape(scores.shape).argmax(1)
-            names = [signature.classes[column] for column in best.tolist()]
+            names = [signature.classes[column] for column in best_columns(tensors[signature.outputs[0].name])]
             output = {"name": name, "datatype": "BYTES", "shape": [len(names)]}
             data = b"".join(len(text).to_bytes(4, "little") + text for text in map(str.encode, names)) if binary else names
         if binary:

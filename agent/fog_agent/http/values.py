@@ -67,6 +67,12 @@ def to_json(tensor: InferTensor) -> msgspec.Raw:
     return msgspec.Raw(b"[%b]" % b",".join(pieces))
 
 
+def best_columns(scores: InferTensor) -> list[int]:
+    """The first column with the largest value in each row of a matrix."""
+    code = "e" if scores.datatype == "FP16" else _FORMATS[scores.datatype][0]
+    return [row.index(max(row)) for row in struct.iter_unpack(f"<{scores.shape[1]}{code}", scores.data)]
+
+
 def _nested_as(structure: bytes, shape: Sequence[int]) -> bool:
     """structure: the brackets and commas of an array."""
     wanted = b""

@@ -18,7 +18,7 @@ Saves go to the disk one at a time (fog_agent.worker.saving). Reports go to the 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
@@ -43,6 +43,9 @@ from fog_common.wire.parts import smallest
 from fog_common.wire.planes import Planes
 from fog_learning.methods import method_of
 from fog_learning.ops import Op
+
+if TYPE_CHECKING:
+    from fog_agent.devices.door import DeviceDoor
 
 REPORT_S: Final = 2.0
 """Seconds between two reports to the agent without urgent changes."""
@@ -75,6 +78,7 @@ class WorkerCore:
         self._live = False
         """The coordinator knows this worker: some task of the table runs here."""
         self._prepared: Prepared | None = None
+        self._door: DeviceDoor | None = None
         self._refusals: tuple[str, ...] = ()
         self._unreached = ""
         """Reason for which the last attempt to reach the broker failed; '' while it is reached."""
@@ -150,21 +154,7 @@ class WorkerCore:
         assert self.desired is not None
         setup = self.setup
         try:
-            host = hosting.open_host(
-                self.desired,
-                prepared.job,
-                node=setup.node,
-                site=setup.site,
-                tier=setup.tier,
-                fleet=setup.fleet,
-                incarnation=setup.incarnation,
-                codec=prepared.backend,
-                disk=prepared.disk,
-                shelf=prepared.shelf,
-                chunk_bytes=setup.chunk_bytes,
-                memory_bytes=setup.memory_bytes,
-                rows=setup.rows,
-            )
+            host = hosting.host_of(setup, self.desired, prepared)
         except FogError as error:
             self.on_refused(now, (str(error),))
             return
@@ -180,6 +170,10 @@ class WorkerCore:
             self._effects.append(Respond(ticket, None))
         else:
             self.host.on_request(now, ticket, message)
+
+    def on_congested(self) -> None:
+        """The shell has dropped a PublishReply."""
+        self._figures.add("rejected_congested_total", 1)
 
     def on_refused(self, now: float, problems: tuple[str, ...]) -> None:
         """This node cannot run the job. problems: reasons, each as a sentence for a person."""
@@ -241,8 +235,8 @@ class WorkerCore:
 
     def on_bus(self, now: float, event: BusEvent) -> None:
         match event:
-            case Received(topic, payload):
-                self._receive(now, topic, payload)
+            case Received(topic, payload, retained):
+                self._receive(now, topic, payload, retained)
             case Connected(max_payload, refused):
                 self._denied, self._urgent = refused, self._urgent or bool(refused)
                 self._connected(now, max_payload)
@@ -263,7 +257,7 @@ class WorkerCore:
             self._effects.append(Note(f"ready job={self.setup.job}"))
         self._move("connected")
 
-    def _receive(self, now: float, topic: str, payload: bytes) -> None:
+    def _receive(self, now: float, topic: str, payload: bytes, retained: bool) -> None:
         try:
             route = topics.parse(topic)
         except WireError as error:
@@ -273,7 +267,10 @@ class WorkerCore:
         self.received[plane] += len(payload)
         self._figures.add(f"received_messages_{plane}", 1)
         try:
-            self._effects += hosting.blame(self._hosted, route.sender, self._hosted.on_frame(now, route, payload))
+            if self._door is not None and route.kind == self._door.kind:
+                self._door.on_request(now, route.sender, payload, retained)
+            else:
+                self._effects += hosting.blame(self._hosted, route.sender, self._hosted.on_frame(now, route, payload))
         except Exception as error:  # whatever a frame does, it does not end the worker
             self._fault(f"a frame of {route.sender}", error)
 
@@ -289,13 +286,21 @@ class WorkerCore:
 
     def _fit(self, host: Host) -> None:
         """Send frames no longer than all brokers on the way are known to take."""
-        limits = host.endpoint.limits
-        fitting = limits.within(smallest(self.setup.chunk_bytes, self._max_payload, self.desired.payload_bytes if self.desired else 0))
+        assert self.desired is not None
+        limits, longest = host.endpoint.limits, smallest(self._max_payload, self.desired.payload_bytes)
+        if self._door is not None:
+            self._door.follow(self.desired.devices, longest)
+        fitting = limits.within(smallest(self.setup.chunk_bytes, longest))
         if fitting != limits:
             host.endpoint.set_limits(fitting)
 
     def _place(self, now: float, host: Host) -> None:
         assert self.desired is not None
+        if self._door is None and self.desired.deployment is not None:
+            from fog_agent.devices.door import DeviceDoor
+
+            self._door = DeviceDoor(self.setup, self.desired.deployment.model, host, self._emit)
+            self._effects.append(Subscribe(self._door.filters))
         self._fit(host)
         self._effects.append(Reslot(self.desired))
         host.on_placement(now, self.desired)
@@ -316,17 +321,22 @@ class WorkerCore:
                     self._urgent |= urgent
                 case Persist():
                     self._saving.add(effect)
+                case Respond() if effect.ticket < 0 and self._door is not None:
+                    self._door.on_respond(effect)
                 case _:
-                    if isinstance(effect, PublishFrame):
-                        self.sent[effect.plane] += len(effect.payload)
-                        self._odometer.on_sent(len(effect.payload))
-                        self._figures.add(f"sent_messages_{effect.plane}", 1)
-                    elif isinstance(effect, Compute):
-                        self._figures.ops += 1
-                        self._odometer.on_op()
-                    self._effects.append(effect)
+                    self._emit(effect)
         if (persist := self._saving.following(self.host.needs)) is not None:
             self._effects.append(persist)
+
+    def _emit(self, effect: Effect) -> None:
+        if isinstance(effect, PublishFrame):
+            self.sent[effect.plane] += len(effect.payload)
+            self._odometer.on_sent(len(effect.payload))
+            self._figures.add(f"sent_messages_{effect.plane}", 1)
+        elif isinstance(effect, Compute):
+            self._figures.ops += 1
+            self._odometer.on_op()
+        self._effects.append(effect)
 
     def _fault(self, where: str, error: Exception) -> None:
         """An error of this program cost no more than `where`. The log has the 1st, 2nd, 4th, 8th …"""
@@ -356,7 +366,7 @@ class WorkerCore:
         backend = prepared.backend if prepared else None
         classes = backend.classes if backend else None
         classes = replace(classes, notes=()) if classes is not None and self._live else classes
-        counters, gauges = self._figures.report(host)
+        counters, gauges = self._figures.report(host, self._door.counters if self._door else {})
         waited_s, retry_s = self._saving.waits(now)
         state = WorkerState(
             job=self.setup.job,

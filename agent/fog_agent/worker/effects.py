@@ -37,6 +37,10 @@ class Reslot(Struct, frozen=True):
     desired: DesiredJob
 
 
+class PublishReply(PublishFrame, frozen=True):
+    """The reply to a device. No window bounds these, so a shell whose connection is congested drops them."""
+
+
 class Note(Struct, frozen=True):
     """One fact for the log."""
 

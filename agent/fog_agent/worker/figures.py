@@ -36,8 +36,8 @@ class WorkerFigures:
         if row is not None and (steps := row.steps(compute.numbers)) > 0:
             self._step_s = seconds / steps
 
-    def report(self, host: Host | None) -> tuple[dict[str, float], dict[str, float]]:
-        """(counters, gauges) of the worker, its host and its endpoint."""
+    def report(self, host: Host | None, added: Mapping[str, float]) -> tuple[dict[str, float], dict[str, float]]:
+        """(counters, gauges) of the worker, its host and its endpoint. added: counts that add to those of the host."""
         if host is None or not self._wanted:
             return _finite(self._counters), {}
         gauges = {**host.measured, "spool_bytes": float(host.kept_bytes), "ops_queued": float(max(0, self.ops - 1))}
@@ -52,6 +52,7 @@ class WorkerFigures:
             **{f"rejected_{reason}_total": float(n) for reason, n in host.endpoint.rejected.items()},
             **{name: float(n) for name, n in host.endpoint.counters.items()},
         }
+        counters |= {name: counters.get(name, 0.0) + count for name, count in added.items()}
         return _finite(counters), _finite(gauges)
 
 

@@ -95,6 +95,25 @@ def open_host(
     )
 
 
+def host_of(setup: WorkerSetup, desired: DesiredJob, prepared: Prepared) -> Host:
+    """As open_host, for a worker."""
+    return open_host(
+        desired,
+        prepared.job,
+        node=setup.node,
+        site=setup.site,
+        tier=setup.tier,
+        fleet=setup.fleet,
+        incarnation=setup.incarnation,
+        codec=prepared.backend,
+        disk=prepared.disk,
+        shelf=prepared.shelf,
+        chunk_bytes=setup.chunk_bytes,
+        memory_bytes=setup.memory_bytes,
+        rows=setup.rows,
+    )
+
+
 def inbox(host: Host, fleet: str) -> list[str]:
     """Filters of the host's inbox."""
     me = host.me
@@ -111,7 +130,7 @@ def plane_of(route: topics.Route, host: Host, tier: str) -> str:
     """The plane of a received frame; between sites it is `up` if the sender's tier is not above this node's."""
     if route.plane in {"d2d", "cast"}:
         return route.plane
-    sender = host.table.tier_of(route.sender)
+    sender = "thing" if route.kind.startswith(topics.infer_kind("")) else host.table.tier_of(route.sender)
     return "up" if TIERS.index(tier) >= TIERS.index(sender) else "down"
 
 

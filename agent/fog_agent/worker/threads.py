@@ -31,7 +31,7 @@ from fog_agent.worker.backends import first_backend
 from fog_agent.worker.core import WorkerCore
 from fog_agent.worker.diary import Diary
 from fog_agent.worker.disk import DiskThread, Saved, SaveRefused, SaveUnfit
-from fog_agent.worker.effects import Connect, Note, Prepare, Reslot, Subscribe, Trace, Unsubscribe
+from fog_agent.worker.effects import Connect, Note, Prepare, PublishReply, Reslot, Subscribe, Trace, Unsubscribe
 from fog_agent.worker.frames import Assign, State, Stop, WorkerSetup
 from fog_agent.worker.heap import keep_freed_memory, return_freed_memory
 from fog_agent.worker.hosting import Prepared
@@ -59,6 +59,8 @@ log = logging.getLogger(__name__)
 
 MEMORY_S: Final = 1.0
 """Seconds between two reads of the resident memory: reports of short rounds are frequent, and the read is their most expensive part."""
+CONGESTED_BYTES: Final = 4_000_000
+"""While so much waits for the broker, replies to devices are dropped."""
 
 
 class DaemonGone(Struct, frozen=True):
@@ -196,6 +198,8 @@ class Worker:
         while effects := self.core.take():
             for effect in effects:
                 match effect:
+                    case PublishReply() if self._connection.queued_bytes > CONGESTED_BYTES:
+                        self.core.on_congested()
                     case PublishFrame(topic, payload, _):
                         with contextlib.suppress(TooLarge):  # the broker takes less since it is back: its `Connected` follows
                             self._connection.queue(topic, payload)

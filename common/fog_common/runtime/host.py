@@ -111,9 +111,9 @@ class Host:
         hosted.change(urgent=True)
         self._pump(now)
 
-    def on_request(self, now: float, ticket: int, message: Any) -> None:
-        """A request of this node to its task that serves. ticket: new for each."""
-        self._reception.request(ticket, message)
+    def on_request(self, now: float, ticket: int, message: Any, user: str = "") -> None:
+        """A request of this node to its task that serves. ticket: new for each. user: as in Requested."""
+        self._reception.request(ticket, message, user)
         self._pump(now)
 
     def on_stop(self, now: float) -> None:

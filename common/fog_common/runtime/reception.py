@@ -44,12 +44,12 @@ class Reception:
         self._hosted.post(self._task.peer.task, Deployed(deployment))
         return True
 
-    def request(self, ticket: int, message: Any) -> None:
+    def request(self, ticket: int, message: Any, user: str = "") -> None:
         if self._task is None:
             self._hosted.emit(Respond(ticket, None))
         else:
             self._tickets.add(ticket)
-            self._hosted.post(self._task.peer.task, Requested(ticket, message))
+            self._hosted.post(self._task.peer.task, Requested(ticket, message, user))
 
     def dismiss(self, placement: Placement | None = None) -> bool:
         """Tell the task that it ends, unless this new table keeps it. Returns whether it is told."""

@@ -20,6 +20,8 @@ class Requested(Struct, frozen=True, tag="Requested", gc=False):
 
     ticket: int
     message: Any
+    user: str = ""
+    """The device that has sent it; '' for a client of HTTP."""
 
 
 class Dismissed(Struct, frozen=True, tag="Dismissed"):

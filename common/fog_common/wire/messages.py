@@ -19,6 +19,7 @@ from fog_common.runtime.faults import OpFault
 from fog_common.runtime.machine import Peer, RoundRecord, Waiting
 from fog_common.wire.consent import RowPolicies, RowTerms
 from fog_common.wire.contents import Contents
+from fog_common.wire.devices import DeviceTable
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_common.wire.logs import LogPiece, LogQuery
@@ -286,6 +287,8 @@ class DesiredJob(Struct, frozen=True):
     """Of a job that serves. The agent fetches its files while the worker runs."""
     memory_bytes: Whole = 0
     """Estimate for the node's worker; 0 = unknown."""
+    devices: DeviceTable | None = None
+    """Set by the agent for a job that serves."""
 
     @property
     def all_files(self) -> tuple[StoredFile, ...]:
@@ -309,6 +312,8 @@ class Desired(Struct, frozen=True, tag="Desired"):
     """Jobs whose Saves stay on the node's disk, however long they have no worker."""
     removed: Annotated[dict[Id, Amount], Meta(max_length=FEW)] = {}
     """Job -> its `submitted_at`: the node deletes its Saves and logs, but not those of a later job of this name."""
+    devices: DeviceTable | None = None
+    """For a node that serves; None: the node keeps the table that it has."""
 
 
 class Probe(Struct, frozen=True, tag="Probe"):

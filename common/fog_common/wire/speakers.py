@@ -55,7 +55,9 @@ RULES: Final = (
     ),
     Speech(Heartbeat, "node", "about itself", "coordinator", "state of its own tasks; of the job's history only if it runs the root"),
     Speech(Goodbye, "node", "about itself", "coordinator", "its tasks move away"),
-    Speech(Desired, "coordinator", "", "node", "jobs that run on the node; all others stop; the files of removed jobs are deleted"),
+    Speech(
+        Desired, "coordinator", "", "node", "jobs that run on the node; all others stop; the files of removed jobs are deleted; which devices may ask"
+    ),
     Speech(Identify, "coordinator", "", "node", "the node announces itself again"),
     Speech(Probe, "node", "to itself", "node", "its link is measured"),
     Speech(LogQuery, "coordinator", "", "node", "the node sends a piece of a worker's log, if its policy allows"),

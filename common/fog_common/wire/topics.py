@@ -2,7 +2,8 @@
 
 The last level of an inbox is its kind: `ctl` (control messages, daemon and coordinator), `bulk~{job}` (frames of
 fog_common.transfer for the job's worker on that node; for the coordinator, of any job), `reply~{session}` and
-`bulk~{session}` (fogctl), `files` and `files~{session}` (stored files, see fog_common.files).
+`bulk~{session}` (fogctl), `files` and `files~{session}` (stored files, see fog_common.files), `infer~{model}` and
+`answer~{model}` (plain requests of devices and their replies, see fog_agent.devices).
 {sender} is the connection's user: the broker's ACL enforces it.
 """
 
@@ -94,6 +95,19 @@ def from_coordinator(fleet: str, site: str, node: str, kind: str = CONTROL) -> s
 def files_kind(session: str = "") -> str:
     """The kind on which stored files travel between the coordinator and a session of fogctl, or an agent ('')."""
     return f"{FILES}~{session}" if session else FILES
+
+
+def infer_kind(model: str) -> str:
+    return f"infer~{model}"
+
+
+def answer_kind(model: str) -> str:
+    return f"answer~{model}"
+
+
+def answer_filter(fleet: str, site: str, user: str, model: str) -> str:
+    """The one subscription of a device: its inbox on both planes."""
+    return f"{PREFIX}/{fleet}/+/{site}/{user}/+/{answer_kind(model)}"
 
 
 def seat(fleet: str, user: str) -> str:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from fog_common.ids import CLOUD_SITE
 from fog_common.wire.api.states import ENDED, PLACED
+from fog_common.wire.devices import DeviceTable
 from fog_common.wire.messages import Desired, DesiredJob, Placement, WorkerState
 from fog_common.wire.parts import smallest
 from fog_common.wire.table_delta import header
@@ -39,6 +40,8 @@ class Desk:
         self._tables: dict[str, Excerpts] = {}  # by job
         self._indexed: set[str] = set()  # jobs whose tables may be out of date
         self._sent: dict[str, dict[str, Excerpt]] = {}  # node -> job -> table of the node's last Desired
+        self._devices = registry.records.devices  # the table for which nodes were last marked as stale
+        self._sent_devices: dict[str, DeviceTable] = {}  # node -> table of its last Desired, shared by all that have it
         self._files: dict[str, set[str]] = {}  # node -> digests that its last Desired names
         self._lengths: dict[str, int] = {}  # job -> longest message that passes all brokers on its way
         self._ahead: dict[str, set[str]] = {}  # job -> nodes whose last heartbeat showed more of it than is known here
@@ -169,6 +172,10 @@ class Desk:
 
     def due(self, now: float) -> list[Tell]:
         """Desired messages that changed since the last call."""
+        if self._registry.records.devices.digest != self._devices.digest:
+            self._devices = self._registry.records.devices
+            self._sent_devices = {name: sent for name, sent in self._sent_devices.items() if (node := self._registry.get(name)) and node.online}
+            self._stale |= self._sent_devices.keys()
         stale, self._stale = sorted(self._stale), set()
         tells = []
         for name in stale:
@@ -188,11 +195,16 @@ class Desk:
         release = node.leaving and not jobs and not untouched
         paused = tuple(sorted(name for name, nodes in self._paused.items() if node.node in nodes))
         excerpts = {job.id: self._excerpts(job).of(node.node) for job in jobs}
-        content = tuple((job.id, excerpts[job.id].placement.view, deployment_of(job, node.node)) for job in jobs), release, untouched, paused
+        devices = self._devices if untouched or any(job.serves for job in jobs) else None
+        views = tuple((job.id, excerpts[job.id].placement.view, deployment_of(job, node.node)) for job in jobs)
+        content = views, release, untouched, paused, devices.digest if devices else ""
         if content == node.told and node.node not in self._renew and (not self.lags(node) or now - node.told_at < self._rules.resend_s):
             return None
         sent = self._sent.pop(node.node, {})
         confirmed = sent if node.told is not None and node.desired_heard == node.number else {}
+        known = self._sent_devices.pop(node.node, None)
+        if devices is not None:
+            self._sent_devices[node.node], devices = devices, devices.since(known if confirmed else None)
         if excerpts:
             self._sent[node.node] = excerpts
         if content != node.told or node.node in self._renew:
@@ -204,7 +216,7 @@ class Desk:
         self._files.pop(node.node, None)
         if digests := {file.digest for table in tables for file in table.all_files}:
             self._files[node.node] = digests
-        return Tell(node.node, node.profile.site, Desired(node.number, self._nonce, tables, release, untouched, paused, node.removed))
+        return Tell(node.node, node.profile.site, Desired(node.number, self._nonce, tables, release, untouched, paused, node.removed, devices))
 
     def _job(self, now: float, job: Job, node: str, base: Excerpt | None) -> DesiredJob:
         """base: the table of the job that the node is known to have."""

@@ -16,9 +16,11 @@ from fog_common.wire.api.states import ENDED, FINISHED, OFFLINE
 from fog_common.wire.api.trust import RIGHTS, AuditLog, NodeRecord, NodeSet
 from fog_common.wire.api.verbs import (
     QUESTIONS,
+    AddDevices,
     CancelJob,
     DrainNode,
     FetchResult,
+    ListDevices,
     ListJobs,
     ListModels,
     ListNodes,
@@ -46,6 +48,7 @@ from fog_common.wire.api.verbs import (
     RemoveModel,
     RemoveNode,
     ResumeJob,
+    RevokeDevices,
     SetNode,
     StartRollout,
     SteerRollout,
@@ -58,7 +61,7 @@ from fog_common.wire.serving import StoredFile
 from fog_coordinator.core import Core
 from fog_coordinator.files.uploads import FilePeer
 from fog_coordinator.models.card import card
-from fog_coordinator.reading import changes, models, plans, status, topology
+from fog_coordinator.reading import changes, devices, models, plans, status, topology
 from fog_coordinator.reading.headline import best_round
 from fog_coordinator.reading.logs import job_log, worker_log
 from fog_coordinator.reading.nodes import node_details, node_summary, tasks_on
@@ -206,6 +209,12 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
             if not core.audit.is_done(user, id, question.verb):
                 _remove_node(core, now, question.node)
             body = NodeRemoved(node=question.node, admitted=not core.registry.records.lack(question.node))
+        case ListDevices():
+            body = devices.list_devices(core)
+        case AddDevices():
+            body = devices.add_devices(core, now, user, question)
+        case RevokeDevices():
+            body = devices.revoke_devices(core, now, question)
         case ReadAudit():
             if not 1 <= question.lines <= audit.LONGEST:
                 raise ConfigError(f"lines: expected 1 to {audit.LONGEST}, got {question.lines}")
@@ -313,7 +322,7 @@ def _set(core: Core, now: float, user: str, question: SetNode) -> NodeSet:
     if both := sorted({*question.rights} & {*question.without}):
         raise ConfigError(f"rights: {both[0]} is to be added and taken away; say one of them")
     tier, site = question.tier or (old.tier if old else ""), question.site or (old.site if old else "")
-    record = config.convert({"tier": tier, "site": site, "rights": old.rights if old else None}, NodeRecord)
+    record = config.convert({"tier": tier, "site": site, "rights": old.rights if old else None, "device": bool(old and old.device)}, NodeRecord)
     if question.rights or question.without:
         kept = {*record.allowed, *question.rights} - {*question.without}
         record = replace(record, rights=tuple(right for right in RIGHTS if right in kept))

@@ -311,14 +311,12 @@ class Registry:
     def _judge(self, node: Node, profile: Profile) -> None:
         """Take over a profile as far as it counts beside the node's record."""
         record = node.record = self.records.get(node.node)
-        site, node.shut = node.announced[1], ""
+        site, node.shut = node.announced[1], self.records.lack(node.node)
         if record is not None:
             profile = replace(profile, tier=record.tier, site=record.site)
-            if site not in ("", record.site):
+            if site not in ("", record.site) and not node.shut:
                 where = f"its agent is at site {site} and hears nothing at {record.site}, where its record has it"
                 node.shut = f"{where}: correct the wrong one (agent.yaml, `fogctl node set`)"
-        else:
-            node.shut = self.records.lack(node.node)
         node.profile = plausible(profile)
 
     def heartbeat(self, now: float, beat: Heartbeat) -> Node | None:

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 import msgspec
 
 from fog_common.wire.api.trust import NodeRecord
+from fog_common.wire.devices import DeviceTable
 from fog_coordinator.state.effects import Row
 
 _encoder = msgspec.msgpack.Encoder()
@@ -27,6 +28,7 @@ class Records:
         self.open = given is None
         self._given = set(given or ())
         self._records = {**(given or {}), **{name: decode_record(body) for name, body in rows.items()}}
+        self._devices: DeviceTable | None = None
 
     def __contains__(self, node: object) -> bool:
         return node in self._records
@@ -34,16 +36,30 @@ class Records:
     def get(self, node: str) -> NodeRecord | None:
         return self._records.get(node)
 
+    def askers(self) -> list[str]:
+        """Devices, and nodes with the right `infer`."""
+        return [name for name, record in self._records.items() if record.device or "infer" in record.allowed]
+
+    @property
+    def devices(self) -> DeviceTable:
+        """The same object until a record changes."""
+        if self._devices is None:
+            self._devices = DeviceTable.of({name: record.site for name, record in self._records.items() if "infer" in record.allowed})
+        return self._devices
+
     def lack(self, node: str) -> str:
-        """Why a node may run nothing, seen or not; '' if it has a record, or needs none."""
+        """Why a node may run nothing, seen or not; '' if it has the record of a node, or needs none."""
+        if node in self._records and self._records[node].device:
+            return "its record is that of a device, which runs no agent; give the node a name of its own"
         return "" if self.open or node in self._records else "no operator has admitted it (`fogctl node set`)"
 
     def put(self, node: str, record: NodeRecord) -> Row:
-        self._records[node] = record
+        self._records[node], self._devices = record, None
         return Row("records", (node,), _encoder.encode(record))
 
     def remove(self, node: str) -> list[Row]:
         """The record of a node in the configuration stays: without the journal's row, rights that were taken away would come back."""
         if node in self._given or self._records.pop(node, None) is None:
             return []
+        self._devices = None
         return [Row("records", (node,), None)]

@@ -8,9 +8,11 @@ import ipaddress
 import re
 import secrets
 import socket
+from collections.abc import Sequence
 from typing import Final
 
 from fog_common.errors import ConfigError
+from fog_common.ids import COORDINATOR
 from fog_common.wire import topics
 
 ITERATIONS: Final = 101
@@ -128,8 +130,11 @@ restart_timeout 1
 """
 
 
-def access_list(fleet: str, agents: list[str], operators: list[str]) -> str:
-    """The access list: a user writes only as itself ({sender} is the connection's user) and reads only its own inbox; agents read casts."""
+def access_list(fleet: str, agents: list[str], operators: list[str], devices: Sequence[str] = ()) -> str:
+    """The access list: a user writes only as itself ({sender} is the connection's user) and reads only its own inbox; agents read casts.
+
+    A device has no part in casts and presence, and does not reach the coordinator.
+    """
     sent = [topic.filter(fleet=fleet, sender="%u") for topic in (topics.D2D, topics.TO, topics.CAST)]
     inbox = [topic.filter(fleet=fleet, node="%u") for topic in (topics.D2D, topics.TO)]
     lines = [
@@ -152,4 +157,7 @@ def access_list(fleet: str, agents: list[str], operators: list[str]) -> str:
             f"user {operator}",
             f"topic write {topics.REQUEST.filter(fleet=fleet, sender=operator)}",
         ]
+    barred = [topics.CAST.filter(fleet=fleet), topics.PRESENCE.filter(fleet=fleet), topics.TO.filter(fleet=fleet, node=COORDINATOR)]
+    for device in devices:
+        lines += ["", f"user {device}", *(f"topic deny {topic}" for topic in barred)]
     return "\n".join(lines) + "\n"

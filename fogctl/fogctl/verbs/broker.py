@@ -11,6 +11,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from fogctl.session import Session, command
+from fogctl.verbs.devices import topic_lines
 
 app = typer.Typer(no_args_is_help=True, help="A broker for a local network.")
 
@@ -21,7 +22,7 @@ MAY: Final = {"read": "see everything", "submit": "submit jobs and end them", "a
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A user of the broker. kind: coordinator, operator, agent."""
+    """A user of the broker. kind: coordinator, operator, agent, device."""
 
     name: str
     kind: str
@@ -32,7 +33,7 @@ class Member:
 
     @property
     def file(self) -> str:
-        return {"coordinator": COORDINATOR_FILE, "operator": f"fogctl-{self.name}.yaml"}.get(self.kind, f"agent-{self.name}.yaml")
+        return {"coordinator": COORDINATOR_FILE, "operator": f"fogctl-{self.name}.yaml"}.get(self.kind, f"{self.kind}-{self.name}.yaml")
 
 
 @command(app, "init", connects=False)
@@ -45,12 +46,13 @@ def init(
         list[str] | None,
         typer.Option(metavar="NAME[:ROLE]", help="A person: read, submit (and end own jobs) or admin, the default; repeat it (default: operator)."),
     ] = None,
+    device: Annotated[list[str] | None, typer.Option(metavar="NAME[:SITE]", help="A device that may ask served models; repeat it.")] = None,
     fleet: Annotated[str, typer.Option(help="Name of the fleet on this broker.")] = "main",
 ) -> None:
     """Write mosquitto's configuration, password file and access list, and one configuration file for each machine.
 
-    Unless another cloud node is named, cloud-1 is added. Run the command again with more --node or --operator to add users; existing users keep
-    their passwords.
+    Unless another cloud node is named, cloud-1 is added. Run the command again with more --node, --device or --operator to add users; existing
+    users keep their passwords.
     """
     from fog_common.ids import checked_id
 
@@ -59,12 +61,12 @@ def init(
     if not any(agent.tier == "cloud" for agent in agents):
         agents += [member for member in earlier if member.tier == "cloud"] or [Member("cloud-1", "agent", "cloud", "cloud")]
     operators = operators or [member for member in earlier if member.kind == "operator"] or [_operator("operator")]
-    written = write(out, listen, fleet, [Member("coordinator", "coordinator"), *operators, *agents])
+    written = write(out, listen, fleet, [Member("coordinator", "coordinator"), *operators, *agents, *map(_device, device or [])])
     session.out.result(written, _instructions(written), wrap=False)
 
 
 def _earlier(folder: Path) -> list[Member]:
-    """Operators and nodes of earlier runs, by their files in the folder."""
+    """Operators, nodes and devices of earlier runs, by their files in the folder."""
     import yaml
 
     from fogctl.fleet import roster
@@ -77,6 +79,8 @@ def _earlier(folder: Path) -> list[Member]:
             found.append(Member(name, "operator", role=roles.get(name, "admin")))
         elif name := said.get("node"):
             found.append(Member(name, "agent", said.get("tier", "edge"), said.get("site", "home")))
+        elif name := said.get("device"):
+            found.append(Member(name, "device", "thing", said.get("site", "home")))
     return found
 
 
@@ -104,6 +108,13 @@ def _agent(text: str) -> Member:
     return Member(name, "agent", tier, checked_id(site, "site") if site else CLOUD_SITE if tier == "cloud" else "home")
 
 
+def _device(text: str) -> Member:
+    from fog_common.ids import checked_id
+
+    name, _, site = text.partition(":")
+    return Member(checked_id(name, "--device"), "device", "thing", checked_id(site or "home", "site"))
+
+
 def write(folder: Path, listen: str, fleet: str, members: list[Member]) -> dict[str, Any]:
     """Write all files; returns the data of --json. ConfigError, before any file is written, if two members share a name."""
     from fog_common.errors import ConfigError
@@ -112,8 +123,12 @@ def write(folder: Path, listen: str, fleet: str, members: list[Member]) -> dict[
     host, port = mosquitto.listen_address(listen)
     names = [member.name for member in members]
     if twice := sorted({name for name in names if names.count(name) > 1}):
-        raise ConfigError(f"{twice[0]!r} is named twice; operators, nodes and the coordinator each need a name of their own")
+        raise ConfigError(f"{twice[0]!r} is named twice; operators, nodes, devices and the coordinator each need a name of their own")
     folder = folder.expanduser().resolve()
+    for member in members:
+        for kind in ("agent", "operator") if member.kind == "device" else ("device",):
+            if (other := folder / Member(member.name, kind).file).exists():
+                raise ConfigError(f"{member.name!r} is in use already ({other}); a device needs a name of its own")
     folder.mkdir(parents=True, exist_ok=True)
     _enterable(folder)
     passwords, acl, conf = folder / "passwords", folder / "acl", folder / "mosquitto.conf"
@@ -126,9 +141,10 @@ def write(folder: Path, listen: str, fleet: str, members: list[Member]) -> dict[
         _private(folder / member.file, _configuration(member, fleet, address, port, secret))
     unrecorded = _record(folder, members)
     operators = sorted(user for user in users if (folder / Member(user, "operator").file).exists())
-    agents = sorted(user for user in users if user not in operators and user != "coordinator")
+    devices = sorted(user for user in users if (folder / Member(user, "device").file).exists())
+    agents = sorted(users.keys() - {*operators, *devices, "coordinator"})
     _private(passwords, mosquitto.password_file(users), for_broker=True)
-    _private(acl, mosquitto.access_list(fleet, agents, operators), for_broker=True)
+    _private(acl, mosquitto.access_list(fleet, agents, operators, devices), for_broker=True)
     _private(conf, mosquitto.configuration(host, port, str(passwords), str(acl)), for_broker=True)
     return {
         "folder": str(folder),
@@ -149,10 +165,10 @@ def _record(folder: Path, members: list[Member]) -> dict[str, dict[str, str]]:
 
     file, unrecorded = folder / COORDINATOR_FILE, {}
     before = text = file.read_text(encoding="utf-8")
-    for section, kind in (("nodes", "agent"), ("operators", "operator")):
-        text, left = roster.entered(text, section, {member.name: _entry(member) for member in members if member.kind == kind})
+    for section, kinds in (("nodes", ("agent", "device")), ("operators", ("operator",))):
+        text, left = roster.entered(text, section, {member.name: _entry(member) for member in members if member.kind in kinds})
         if left and not roster.recorded(text, section):  # with the section, who is not in it may do nothing any more
-            left = {member.name: _entry(member) for member in [*_earlier(folder), *members] if member.kind == kind}
+            left = {member.name: _entry(member) for member in [*_earlier(folder), *members] if member.kind in kinds}
         if left:
             unrecorded[section] = left
     if text != before:
@@ -163,7 +179,9 @@ def _record(folder: Path, members: list[Member]) -> dict[str, dict[str, str]]:
 def _entry(member: Member) -> str:
     from fogctl.fleet import roster
 
-    return f"{{tier: {member.tier}, site: {roster.word(member.site)}}}" if member.kind == "agent" else member.role or "admin"
+    if member.kind == "operator":
+        return member.role or "admin"
+    return f"{{tier: {member.tier}, site: {roster.word(member.site)}{', device: true' if member.kind == 'device' else ''}}}"
 
 
 def _configuration(member: Member, fleet: str, host: str, port: int, secret: str) -> str:
@@ -175,6 +193,8 @@ def _configuration(member: Member, fleet: str, host: str, port: int, secret: str
     match member.kind:
         case "agent":
             return f"node: {name}\ntier: {member.tier}\nsite: {roster.word(member.site)}\n{fleet}{broker}"
+        case "device":
+            return f"device: {name}\nsite: {roster.word(member.site)}\n{fleet}{broker}"
         case "operator":
             return f"user: {name}\n{fleet}{broker}"
         case _:
@@ -244,6 +264,10 @@ def _instructions(written: dict[str, Any]) -> list[str]:
             lines += ["", f"# node {member['name']} ({member['tier']}, site {member['site']}): its file goes there"]
             lines += [f"scp {files[member['name']]} {member['name']}:", f"# on {member['name']}: the agent"]
             lines += [f"fog-agent run --config ~/{Path(member['file']).name}"]
+    for member in written["members"]:
+        if member["kind"] == "device":
+            lines += ["", f"# device {member['name']} (site {member['site']}): its user and password are in {member['file']}"]
+            lines += [f"#{line}" for line in topic_lines(written["fleet"], member["name"], member["site"])]
     coordinator, *others = written["members"]
     newcomers = [member for member in others if member["new"]]
     if written["unrecorded"]:
@@ -252,9 +276,11 @@ def _instructions(written: dict[str, Any]) -> list[str]:
             lines += [f"{section}:", *(f"  {line}" for line in roster.listed(entries))]
     elif newcomers and not coordinator["new"]:
         people = any(member["kind"] == "operator" for member in newcomers)
-        lines += ["", f"# a coordinator that runs already: restart it{'' if people else ', or admit the new nodes at once'}"]
+        lines += ["", f"# a coordinator that runs already: restart it{'' if people else ', or admit the new ones at once'}"]
         if not people:
-            lines += [f"fogctl node set {member['name']} --tier {member['tier']} --site {member['site']}" for member in newcomers]
+            for member in newcomers:
+                verb = f"device add {member['name']}" if member["kind"] == "device" else f"node set {member['name']} --tier {member['tier']}"
+                lines.append(f"fogctl {verb} --site {member['site']}")
     if not any(member["kind"] == "agent" and member["tier"] != "cloud" for member in written["members"]):
         lines += ["", "# no node was named: run this again with --node NAME for each machine that trains"]
     return lines

@@ -107,6 +107,11 @@ def asking(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("short.json").write_text("[1, 2, 3]")
     terminal.type("infer m rows.csv --node node-2")
     terminal.type("infer m short.json", code=2)
+    terminal.type("device list", "device add cam-1 --site hall", "device add cam-2 cam-3")
+    terminal.type("device add node-1", code=2)
+    terminal.client.world.nodes["node-3"].power_loss(silent=False)
+    terminal.client.wait(1.0)
+    terminal.type("device revoke cam-2", "device list")
 
 
 def serving(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -167,7 +172,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fog_sim.costs.torch_backend", backend)
     monkeypatch.setattr("fogctl.verbs.broker._enterable", lambda folder: None)
     monkeypatch.setattr("fogctl.verbs.broker._program", lambda: "mosquitto")
-    terminal.type("sim fog.yaml --links sites", "broker init --listen 192.0.2.1 --out broker --node pi-1")
+    terminal.type("sim fog.yaml --links sites", "broker init --listen 192.0.2.1 --out broker --node pi-1 --device cam-1")
     advice = "fine for a test on one machine; for a network take the acl and the passwords of `fogctl broker init`"
     monkeypatch.setattr("fogctl.verbs.doctor.machine", lambda: [Check("python", "ok", "3.12.1, 64 bit")])
     monkeypatch.setattr("fogctl.verbs.doctor.fleet", lambda _: [Check("access list", "warning", "anybody may send in anybody's name", advice)])

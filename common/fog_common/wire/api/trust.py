@@ -15,9 +15,14 @@ Right = Literal[
     "head",  # head clusters in a job's tree
     "hold_copies",  # keep copies of the Saves of other nodes' tasks
     "see_samples",  # run tasks that get samples, activations or labels of other nodes, and keep copies of their Saves; get rows that move
+    "infer",  # ask served models by plain messages
 ]
 RIGHTS: Final[tuple[Right, ...]] = get_args(Right)
-BY_TIER: Final[Mapping[str, tuple[Right, ...]]] = {**dict.fromkeys(TIERS, RIGHTS), "thing": ("hold_copies",), "edge": ("head", "hold_copies")}
+BY_TIER: Final[Mapping[str, tuple[Right, ...]]] = {
+    **dict.fromkeys(TIERS, ("aggregate", "head", "hold_copies", "see_samples")),
+    "thing": ("hold_copies",),
+    "edge": ("head", "hold_copies"),
+}
 """Rights of a node whose record names none."""
 
 OperatorRole = Literal["read", "submit", "admin"]
@@ -31,11 +36,15 @@ class NodeRecord(Struct, frozen=True, forbid_unknown_fields=True):
     tier: Tier
     site: Id
     rights: tuple[Right, ...] | None = None
-    """None: those of its tier."""
+    """None: those of its tier; of a device, `infer`."""
+    device: bool = False
+    """The user runs no agent, and gets nothing to run whatever it announces."""
 
     @property
     def allowed(self) -> tuple[Right, ...]:
-        return BY_TIER[self.tier] if self.rights is None else self.rights
+        if self.rights is not None:
+            return self.rights
+        return ("infer",) if self.device else BY_TIER[self.tier]
 
 
 class NodeSet(Struct, frozen=True, kw_only=True):

@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Final, Generic, Literal, TypeVar
 from msgspec import Struct
 
 from fog_common.ids import Id
+from fog_common.wire.api.devices import DeviceList
 from fog_common.wire.api.files import UploadState
 from fog_common.wire.api.fleet import Drained, NodeDetails, NodeList, NodeRemoved, Pong, Top, TreeReply
 from fog_common.wire.api.inference import InferenceRoute
@@ -289,6 +290,23 @@ class RemoveNode(Question[NodeRemoved], frozen=True):
     node: str
 
 
+class ListDevices(Question[DeviceList], frozen=True):
+    verb, body = "device.list", DeviceList
+
+
+class AddDevices(Question[DeviceList], frozen=True):
+    """Records with the right `infer` alone, of users that run no agent."""
+
+    verb, body, needs = "device.add", DeviceList, "admin"
+    devices: tuple[Id, ...]
+    site: Id
+
+
+class RevokeDevices(Question[DeviceList], frozen=True):
+    verb, body, needs = "device.revoke", DeviceList, "admin"
+    devices: tuple[Id, ...]
+
+
 class ReadAudit(Question[AuditLog], frozen=True):
     """Requests that changed something or were refused."""
 
@@ -341,6 +359,9 @@ QUESTIONS: Final[dict[str, type[Question[Any]]]] = {
         DrainNode,
         SetNode,
         RemoveNode,
+        ListDevices,
+        AddDevices,
+        RevokeDevices,
         ReadAudit,
         ReadTree,
     )

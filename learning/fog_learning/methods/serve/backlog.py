@@ -17,11 +17,13 @@ class Caller(Struct, frozen=True, gc=False):
     """A local ticket, or an ingress peer."""
     id: str
     digest: str
+    device: str = ""
+    """As Requested.user."""
 
     @property
     def user(self) -> str:
         """The same in all sessions (USER~SESSION); '' for all clients of HTTP."""
-        return self.to.partition("~")[0] if isinstance(self.to, str) else ""
+        return self.to.partition("~")[0] if isinstance(self.to, str) else self.device
 
     @property
     def key(self) -> str:

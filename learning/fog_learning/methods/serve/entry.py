@@ -76,7 +76,7 @@ class EntryTask(Machine, kw_only=True):
     def _take(self, event: Event, now: float) -> list[Command]:
         match event:
             case Requested(ticket, request):
-                return self._admit(ticket, request, now)
+                return self._admit(ticket, request, now, event.user)
             case Ran() | Failed():
                 return self._ended(event, now)
             case Delivered(sender, InferRequest() as request):
@@ -114,9 +114,9 @@ class EntryTask(Machine, kw_only=True):
 
     # -- requests --------------------------------------------------------------------------
 
-    def _admit(self, to: int | str, request: InferRequest, now: float) -> list[Command]:
+    def _admit(self, to: int | str, request: InferRequest, now: float, device: str = "") -> list[Command]:
         plan, queue, size = self.plan, self.queue, tensor_bytes(request.inputs)
-        caller = Caller(to, request.id, request.digest() if request.id else "")
+        caller = Caller(to, request.id, request.digest() if request.id else "", device)
         if size > plan.request_bytes:
             return [self._refuse(caller, "too_large", f"the inputs have {size} bytes, at most {plan.request_bytes} are taken; send fewer rows")]
         if (held := self.versions.loaded.get(request.version or self.versions.answering)) is None:

@@ -9,17 +9,46 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from fog_agent.worker import pipe, threads
 from fog_agent.worker.frames import Assign, Stop, WorkerSetup
-from fog_common.bus.base import BrokerConfig
+from fog_common.bus.base import BrokerConfig, Received
 from fog_common.files.folder import FileFolder
+from fog_common.wire.devices import DeviceTable
 from fog_common.wire.serving import Deployment, Export, Release
 from fog_learning.backend.standin_sessions import StandinSessions
 from fog_learning.inference.session import ModelSession
-from support.entry import SIGNATURE, desired, request
+from support.entry import SIGNATURE, HandWorker, desired, request
 
 LIMIT_S = 60.0
+
+
+class QueueingBus:
+    """A connection that sends nothing."""
+
+    queued_bytes = 0
+
+    def queue(self, topic: str, payload: bytes) -> None:
+        self.queued_bytes += len(payload)
+
+    def subscribe(self, *filters: str) -> None: ...
+
+    flush = close = subscribe
+
+
+def test_replies_to_devices_do_not_pile_up_behind_a_slow_broker(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(threads, "CONGESTED_BYTES", 1000)
+    served, (daemon, own) = HandWorker(), socket.socketpair()
+    served.deploy(served.release(1))
+    served.core.on_assign(0.0, replace(served.core.desired, devices=DeviceTable.of({"cam-1": "home"})))
+    served.perform()
+    with daemon, own:
+        worker = threads.Worker(own, served.core.setup)
+        worker.core, worker._bus = served.core, QueueingBus()
+        for _ in range(100):
+            worker.handle(Received("fog/v1/main/d2d/home/pi-1/cam-1/infer~digits", b"?"))
+    assert 1000 < worker._bus.queued_bytes < 1300
 
 
 def test_a_load_that_hangs_stalls_no_answer_and_a_run_that_hangs_loses_no_request(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -28,6 +57,7 @@ def test_a_load_that_hangs_stalls_no_answer_and_a_run_that_hangs_loses_no_reques
     worker = threads.Worker(own, WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), str(tmp_path), "digits", 1))
     over, trimmed, thread = threading.Event(), threading.Event(), threading.Thread(target=worker.run, daemon=True)
     monkeypatch.setattr(worker, "_connect", lambda filters: None)
+    worker._bus = QueueingBus()
     monkeypatch.setattr(worker, "_read_pipe", lambda: None)  # it would end this process
     monkeypatch.setattr(threads, "first_backend", lambda setup, job, wanted: StandinSessions(job, {}, 1))
     monkeypatch.setattr(threads, "return_freed_memory", trimmed.set)

@@ -1,0 +1,67 @@
+"""`fogctl device`: say who may ask served models by plain MQTT messages."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated
+
+import typer
+
+from fog_common.ids import checked_id
+from fog_common.wire import topics
+from fog_common.wire.api.devices import DeviceList
+from fog_common.wire.api.verbs import AddDevices, ListDevices, RevokeDevices
+from fogctl.session import Session, command
+
+app = typer.Typer(no_args_is_help=True, help="Devices that ask served models by plain MQTT messages.")
+DeviceNames = Annotated[list[str], typer.Argument(metavar="NAME...", help="Users at the broker.")]
+
+
+@command(app, "add")
+def add(
+    session: Session,
+    names: DeviceNames,
+    site: Annotated[str, typer.Option("--site", metavar="SITE", help="Replies go to the inbox at this site.")] = "home",
+) -> None:
+    """Give devices the right infer. Each needs a user at the broker, too: `fogctl broker init --device NAME`."""
+    question = AddDevices(_checked(names), checked_id(site, "--site"))
+    with session.client() as client:
+        body, fleet = client.ask(question), client.settings.fleet
+    user = names[0] if len(body.devices) == 1 else "NAME"
+    session.out.result(body, [f"{_named(body)}: may ask, at site {site}", *topic_lines(fleet, user, site), *_unreached(body)], wrap=False)
+
+
+@command(app, "revoke")
+def revoke(session: Session, names: DeviceNames) -> None:
+    """Take the right infer away. The users at the broker stay."""
+    question = RevokeDevices(_checked(names))
+    with session.client() as client:
+        body = client.ask(question)
+    session.out.result(body, [f"{_named(body)}: revoked", *_unreached(body)])
+
+
+@command(app, "list")
+def list_(session: Session) -> None:
+    """All devices, and the nodes with the right infer."""
+    with session.client() as client:
+        body = client.ask(ListDevices())
+    rows = [(each.name, each.site, "node" if each.node else "device", "yes" if each.infer else "revoked") for each in body.devices]
+    session.out.table(body, ("name", "site", "kind", "may ask"), rows, "no devices yet: `fogctl device add NAME --site SITE`")
+
+
+def topic_lines(fleet: str, user: str, site: str) -> list[str]:
+    """The topics of a device, for a person."""
+    near, far = (topics.inbox(fleet, there, "NODE", user, site, topics.infer_kind("MODEL")) for there in (site, "SITE"))
+    return [f"  subscribe  {topics.answer_filter(fleet, site, user, 'MODEL')}", f"  publish    {near}", f"  other site {far}"]
+
+
+def _checked(names: Sequence[str]) -> tuple[str, ...]:
+    return tuple(checked_id(name, "device") for name in names)
+
+
+def _named(body: DeviceList) -> str:
+    return ", ".join(each.name for each in body.devices) if len(body.devices) <= 5 else f"{len(body.devices)} devices"
+
+
+def _unreached(body: DeviceList) -> list[str]:
+    return [f"not online, and told when they are back: {', '.join(body.unreached)}"] if body.unreached else []

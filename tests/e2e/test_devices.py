@@ -1,0 +1,67 @@
+"""A plain client of MQTT 3.1.1 asks a real worker, by the lines of docs/mqtt-requests.md."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import signal
+import struct
+import time
+from pathlib import Path
+
+import yaml
+from bench.attacks.fleet import MEMBER, GuardedFleet
+from bench.attacks.someone import PATIENCE_S, Someone
+
+from fogctl import app
+from fogctl.fleet.broker import find_mosquitto
+from support.broker import needs
+from support.exported import small_result
+from support.paths import ROOT
+from support.serving import serve_live
+
+PAGE = (ROOT / "docs/mqtt-requests.md").read_text(encoding="utf-8")
+
+
+def documented(start: str) -> list[str]:
+    (line,) = re.findall(rf"^{start} .*", PAGE, re.MULTILINE)
+    return shlex.split(line.replace("pi-1", MEMBER))
+
+
+def test_a_device_is_added_asks_and_is_revoked(tmp_path: Path):
+    needs("mosquitto", find_mosquitto())
+    subscribed, published = (words[words.index("-t") + 1] for words in map(documented, ("mosquitto_sub", "mosquitto_pub")))
+    seven = (ROOT / documented("mosquitto_pub")[-1]).read_bytes()
+    with GuardedFleet(tmp_path, start_agents=False, agent_options={"backend": "torch"}) as fleet, fleet.client(120.0) as client:
+        fleet.start_agent(MEMBER)
+        options = ["--config", str(fleet.lan / "fogctl-operator.yaml"), "--timeout", "120"]
+        here = {"10.0.0.5": f"127.0.0.1:{fleet.broker_config.port}", "~/fog-broker": str(fleet.lan)}
+        assert app.run([here.get(word, word) for word in documented("fogctl broker init")[1:]]) == 0
+        os.kill(fleet.broker.pid, signal.SIGHUP)
+        assert app.run([*documented("fogctl device add")[1:], *options]) == 0
+        (file := tmp_path / "digits.safetensors").write_bytes(small_result(shape=(1, 8, 8), classes=tuple("0123456789")))
+        fleet.wait_for_nodes(client, 1)
+        assert app.run(["model", "push", str(file), *options]) == 0
+        serve_live(client, "digits")
+        password = yaml.safe_load((fleet.lan / "device-cam-1.yaml").read_text())["broker"]["password"]
+        with Someone(fleet.broker_config, "cam-1", password, filters=[subscribed]) as device:
+
+            def ask(payload: bytes) -> bytes:
+                before = len(device.heard)
+                device.say(published, payload)
+                return device.first("a reply", lambda _: True, before).payload
+
+            scores = json.loads(ask(seven))["outputs"][0]["data"]
+            request = struct.pack("<BBHI", 1, 1, 0, 17) + bytes(json.loads(seven)["inputs"][0]["data"])
+            assert ask(request) == struct.pack("<BBHII10f", 1, 0, 200, 17, 1, *scores)
+            assert json.loads(ask(b'{"id": "x", "inputs": [7654321]}'))["reason"] == "bad_input"
+            assert len(device.heard) == 3
+            assert app.run([*documented("fogctl device revoke")[1:], *options]) == 0
+            until = time.monotonic() + PATIENCE_S
+            while "without the right infer are dropped last=cam-1" not in (log := fleet.worker_log(MEMBER, "s")):
+                assert time.monotonic() < until
+                device.say(published, request)
+                client.pump(time.monotonic() + 0.05)
+            assert "7654321" not in log + fleet.log(MEMBER)
