@@ -8,4 +8,4 @@ model:
   exit_weights: [1.0, 1.0]   # of the side heads' losses, beside 1 for the main head
   exit_holdout: 0.1          # no node trains on this fraction of its training rows
 data: {name: mnist}
-train: {rounds: 10, batch_size: 32, lr: 0.02, momentum: 0.9}
+train: {rounds: 15, batch_size: 32, lr: 0.02, momentum: 0.9}
