@@ -67,8 +67,8 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
         Experiment("hostile-nodes", "accuracy with 4 hostile nodes of 20, by aggregation rule", "Yin et al. 2018; Blanchard et al. 2017", "hostile"),
         Experiment(
             "early-exit",
-            "requests that end before the cloud: accuracy and bytes",
-            "BranchyNet, Teerapittayanon et al. 2016",
+            "accuracy and bytes if requests end early",
+            "BranchyNet",
             "early_exit",
             (("mnist",), ("emnist-byclass-subset",)),
         ),
