@@ -8,12 +8,12 @@ from statistics import fmean
 from typing import Final
 
 from fog_sim.experiments.base import ExperimentSettings, Outcome, ResultTable, TableRow, held, mean_std
-from fog_sim.experiments.early_exit_runs import PAYLOADS, PLACES, ExitFigures, ExitRun, ExitSetup, RequestForm
+from fog_sim.experiments.early_exit_runs import PAYLOADS, PLACES, Carried, ExitFigures, ExitRun, ExitSetup
 
 ENVELOPE_BYTES: Final = 400
 """Envelope, acknowledgements and answer of one request that leaves the device; modelled."""
 LEAST_SHARE: Final = 0.6
-JUDGED: Final[RequestForm] = "activations int8"
+JUDGED: Final[Carried] = "activations int8"
 COLUMNS: Final = (
     "exits",
     "a request carries",
@@ -79,7 +79,7 @@ def _rows(data: str, runs: Sequence[ExitRun], plain: Sequence[float]) -> list[Ta
     return rows
 
 
-def _cells(runs: Sequence[ExitRun], place: str, payload: RequestForm) -> list[str]:
+def _cells(runs: Sequence[ExitRun], place: str, payload: Carried) -> list[str]:
     """Means over the seeds, in the order of COLUMNS."""
     figures = [each.figures[place][payload] for each in runs]
     accuracy = fmean(each.accuracy for each in figures)

@@ -28,9 +28,9 @@ from fog_sim.world import Simulation
 
 NAME: Final = "early-exit"
 LIMIT_S: Final = 1e5
-RequestForm = Literal["picture float32", "picture uint8", "activations float32", "activations float16", "activations int8"]
+Carried = Literal["picture float32", "picture uint8", "activations float32", "activations float16", "activations int8"]
 """What a request carries from one tier to the next."""
-PAYLOADS: Final[dict[RequestForm, tuple[int, int]]] = {
+PAYLOADS: Final[dict[Carried, tuple[int, int]]] = {
     "picture float32": (4, 0),
     "picture uint8": (1, 0),
     "activations float32": (4, 0),
@@ -53,7 +53,7 @@ class ExitFigures(Struct, frozen=True):
 
 
 class ExitRun(Struct, frozen=True):
-    figures: dict[str, dict[RequestForm, ExitFigures]]
+    figures: dict[str, dict[Carried, ExitFigures]]
     """By the keys of PLACES."""
     exits: dict[str, tuple[EarlyExit, ...]]
     """By the same keys: as the held-out training rows have decided."""
@@ -105,7 +105,7 @@ class ExitSetup(Struct, frozen=True, kw_only=True):
         exits = {place: chosen_exits(files.export, [self.exits[tier] for tier in tiers], self.most_lost) for place, tiers in PLACES.items()}
         assert files.export.exit_table is not None
         dataset = load_dataset(self.data, {}, os.environ)
-        figures: dict[str, dict[RequestForm, ExitFigures]] = {place: {} for place in PLACES}
+        figures: dict[str, dict[Carried, ExitFigures]] = {place: {} for place in PLACES}
         borders = [prod(files.export.borders[name].tensor.shape[1:]) for name in self.exits]
         for payload, (value_bytes, row_bytes) in PAYLOADS.items():
             scores = _scores(files, self.exits, dataset.test_x, payload)
@@ -127,7 +127,7 @@ def served(scores: Sequence[Array], labels: Array, tiers: Sequence[int], thresho
     return ExitFigures(float((answers == labels).mean()), (device, edge), ((1 - device) * link_bytes[0], (1 - device - edge) * link_bytes[1]))
 
 
-def as_received(values: Array, payload: RequestForm) -> Array:
+def as_received(values: Array, payload: Carried) -> Array:
     """(rows, …) activations as the next tier computes with them; with a picture it has computed them itself."""
     if payload == "activations float16":
         return values.astype(np.float16).astype(np.float32)
@@ -139,7 +139,7 @@ def as_received(values: Array, payload: RequestForm) -> Array:
     return np.asarray(low + step * np.rint((rows - low) / step)).reshape(values.shape)
 
 
-def _scores(files: ExportFiles, cuts: Sequence[str], rows: Array, payload: RequestForm) -> list[Array]:
+def _scores(files: ExportFiles, cuts: Sequence[str], rows: Array, payload: Carried) -> list[Array]:
     """Of the side head before each cut, and of the whole model."""
     blocks = {name: TrialSession(files.contents[file.digest]) for name, file in files.export.blocks.items()}
     heads = {name: TrialSession(files.contents[files.export.exits[name].file.digest]) for name in cuts}
