@@ -292,7 +292,9 @@ class AgentCore:
         except WireError as error:
             self._effects.append(Say(f"a table is asked for again why={str(error)!r}", warning=True))
             return
-        wanted = {name: job if job.deployment is None else replace(job, devices=self._devices) for name, job in wanted.items()}
+        wanted = {
+            name: job if job.deployment is None or job.deployment.segment else replace(job, devices=self._devices) for name, job in wanted.items()
+        }
         news = desired.number != self._desired
         self._desired = desired.number
         if self.draining and (desired.release or not wanted):

@@ -192,8 +192,9 @@ class Daemon:
                         self._left = True
 
     def _http(self, job: str) -> HttpConfig | None:
-        """The `http:` section with the job's own port; None for a job that does not serve."""
-        wanted = [slot.job for slot in self._core.slots.values() if slot.desired is not None and slot.desired.deployment is not None]
+        """The `http:` section with the job's own port; None for a job that takes no requests here."""
+        told = {slot.job: slot.desired.deployment for slot in self._core.slots.values() if slot.desired is not None}
+        wanted = [name for name, deployment in told.items() if deployment is not None and not deployment.segment]
         http = self._config.http
         return replace(http, port=self._state.port(job, http.port, wanted)) if job in wanted else None
 

@@ -16,7 +16,7 @@ from fog_agent.effects import Effect, Say, SendFileFrame
 from fog_common.files.fetch import FileFetch
 from fog_common.files.store import FileStore, MemoryFiles, digest_in
 from fog_common.wire.messages import DesiredJob
-from fog_common.wire.serving import FileState, Release, StoredFile
+from fog_common.wire.serving import FileState, StoredFile
 
 KEEP_UNUSED: Final = 4
 """Files that stay although no job names them, the last used ones: a rollback fetches nothing. They go when the disk is full."""
@@ -73,8 +73,9 @@ class FileCache:
         """The job with `Release.present` as it is here."""
         if (deployment := job.deployment) is None:
             return job
-        standby = self._marked(deployment.standby) if deployment.standby is not None else None
-        return replace(job, deployment=replace(deployment, active=self._marked(deployment.active), standby=standby))
+        active, *others = (release.marked(self._has) for release in (deployment.active, *deployment.others))
+        standby = deployment.standby.marked(self._has) if deployment.standby is not None else None
+        return replace(job, deployment=replace(deployment, active=active, standby=standby, others=tuple(others)))
 
     def next_timer(self) -> float | None:
         times = (
@@ -139,9 +140,8 @@ class FileCache:
         self._delete_unused(KEEP_UNUSED)
         self.doubt(now, [file for file in self._wanted if file not in before])
 
-    def _marked(self, release: Release) -> Release:
-        wanted = self._wanted.get(release.export.whole)
-        return replace(release, present=wanted is not None and wanted.present)
+    def _has(self, file: StoredFile) -> bool:
+        return (wanted := self._wanted.get(file)) is not None and wanted.present
 
     def _give_way(self, now: float) -> None:
         wanted = self._fetching

@@ -6,6 +6,7 @@
       methods: [NAME, …]                     # of learning
       rows_to: {sites: [hall-2]}             # who may get rows of this node …
       rows_from: {nodes: [pi-1, pi-2]}       # … and whose rows may come here, for a job that shares them
+      activations_to: {nodes: [cloud-1]}     # who may get activations of its inference requests, if not those of rows_to
       datasets: {gait: {rows_to: {}}}        # the same for one data set
       withhold: [class_counts, rating]       # figures about its rows that do not leave the node
       day: {bytes: 2e9, hours: 8}
@@ -26,7 +27,7 @@ from msgspec import Meta, Struct
 from fog_agent.module_trust import ModuleTrust
 from fog_common.errors import ConfigError
 from fog_common.ids import Id
-from fog_common.wire.consent import RowPolicies, RowPolicy, RowTerms, Sharer, Statistic, row_refusal
+from fog_common.wire.consent import RowPolicies, RowPolicy, RowTerms, Sharer, Statistic, request_refusal, row_refusal
 from fog_common.wire.messages import DesiredJob
 from fog_common.wire.modules import pinned_module
 from fog_common.wire.text import printable
@@ -72,7 +73,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             return f"this node takes only jobs named {_list(self.jobs)} ({HEADS})"
         if self.methods is not None and method not in self.methods:
             return f"this node takes only jobs of the methods {_list(self.methods)} ({HEADS})"
-        if why := self._module_refusal(desired):
+        if why := self._module_refusal(desired) or self._chain_refusal(node, desired):
             return why
         return self._row_refusal(node, desired) if self.rows != RowPolicies() and _section(desired.spec, "privacy").get("share_samples") else ""
 
@@ -82,6 +83,19 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         except ConfigError as error:
             return str(error)
         return "" if module is None else self.modules.refusal(module, verify=False)
+
+    def _chain_refusal(self, node: str, desired: DesiredJob) -> str:
+        """Why requests may not take the way that the coordinator has chosen for them. It knows the policy, and chooses no such way."""
+        if desired.deployment is None or self.rows == RowPolicies():
+            return ""
+        own = self.with_right(True)
+        sharers = {peer.task: Sharer(peer.node, peer.site, own if peer.node == node else RowTerms()) for peer in desired.placement.tasks}
+        chains = [chain for release in desired.deployment.releases if release.split is not None for chain in release.split.chains]
+        for chain, hop in [(each, hop) for each in chains for hop in each.hops]:
+            entry, receiver = sharers.get(chain.entry, Sharer("", "")), sharers.get(hop.task, Sharer("", ""))
+            if why := request_refusal(entry, self.rows if entry.node == node else RowPolicies(), receiver, inputs=hop.first == 0):
+                return f"{'activations' if hop.first else 'inputs'} of {entry.node or chain.entry} may not go to {receiver.node or hop.task}: {why}"
+        return ""
 
     def _row_refusal(self, node: str, desired: DesiredJob) -> str:
         """Why rows may not move as the job needs it. Where they move by pairs of nodes, the job does without the pairs that are refused."""
@@ -105,7 +119,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     @property
     def rows(self) -> RowPolicies:
         """With whom the node shares rows."""
-        return RowPolicies(self.rows_to, self.rows_from, self.datasets)
+        return RowPolicies(self.rows_to, self.rows_from, self.datasets, self.activations_to)
 
     @property
     def text(self) -> str:
@@ -120,8 +134,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
 
 
 def _circles(policy: RowPolicy) -> list[str]:
-    both = (("rows_to", policy.rows_to), ("rows_from", policy.rows_from))
-    return [f"{name} {_list((*(f'site {site}' for site in circle.sites), *circle.nodes))}" for name, circle in both if circle is not None]
+    circles = (("rows_to", policy.rows_to), ("rows_from", policy.rows_from), ("activations_to", getattr(policy, "activations_to", None)))
+    return [f"{name} {_list((*(f'site {site}' for site in circle.sites), *circle.nodes))}" for name, circle in circles if circle is not None]
 
 
 def _gather(desired: DesiredJob) -> tuple[str, ...]:

@@ -102,7 +102,7 @@ def memory_need_mb(desired: DesiredJob | None, estimated: bool = False) -> int:
 def versions_of(desired: DesiredJob) -> set[int]:
     """The versions of a model that the job's worker is to load."""
     deployment = desired.deployment
-    return set() if deployment is None else {release.version for release in (deployment.active, deployment.standby) if release is not None}
+    return set() if deployment is None else {release.version for release in deployment.releases}
 
 
 def exit_reason(code: int, hint: str = "") -> str:

@@ -81,7 +81,8 @@ def until_answering(
         states, why = {server.state for server in status.serving.nodes}, "; ".join(server_notes(status.serving)[:3]) or status.line
         if "answering" in states:
             enough = min(enough, until, clock() + STRAGGLE_S)
-            if "starting" not in states or clock() >= enough:
+            cutting = any(server.cut is not None and not server.cut.settled for server in status.serving.nodes)
+            if not ("starting" in states or cutting) or clock() >= enough:
                 return status
         elif "starting" not in states and states & {"refused", "failed"}:
             raise Refused(f"no node answers: {why}; the job waits for one that can, `fogctl job stop {job}` ends it")

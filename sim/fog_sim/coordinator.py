@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -94,6 +95,13 @@ class SimCoordinator:
         version = self.core.registrar.add(self.world.kernel.now, ModelVersion(name=name, source=file, **fields))
         self._perform()
         return version
+
+    def add_export(self, name: str, export: Export, contents: Iterable[bytes], **fields: Any) -> ModelVersion:
+        """The same for an export with blocks. contents: of all its files, the whole model first."""
+        whole, *others = contents
+        for content in others:
+            self.files.put(content)
+        return self.add_model(name, whole, exports={"float32": export}, **fields)
 
     def _check(self, boots: int, check: CheckModel) -> None:
         if self.alive and self.core is not None and boots == self._boots:  # the child dies with its parent

@@ -54,6 +54,8 @@ class SimNode:
         self.frozen_until = 0.0
         self._postponed: list[tuple[SimWorker | None, Callable[[], None]]] = []
         """Actions that wait for the end of a freeze, oldest first."""
+        self.battery: float | None = None
+        """Charge that the agent reports, 0 to 1; nothing uses it up."""
         self.slowness = 1.0
         self.op_joules = 0.0
         self.chunk_bytes = chunk_bytes
@@ -211,7 +213,10 @@ class SimNode:
         now, (since, tail_j) = self.world.kernel.now, self._booted
         rest = Parts(idle=self.board.idle_w * (now - since) + self._own.work, tail=self.port.tail_j(now) - tail_j)
         used = sum(self._reported.values(), rest)
-        return Sample(counters={name: part for use, name in COUNTERS.items() if (part := getattr(used, use))}, energy_j={"modelled": used.total})
+        gauges = {} if self.battery is None else {"battery_ratio": self.battery}
+        return Sample(
+            gauges=gauges, counters={name: part for use, name in COUNTERS.items() if (part := getattr(used, use))}, energy_j={"modelled": used.total}
+        )
 
     def worker_state(self, worker: SimWorker, state: WorkerState, urgent: bool) -> None:
         if self.core is not None and self.alive:

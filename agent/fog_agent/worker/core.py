@@ -296,7 +296,7 @@ class WorkerCore:
 
     def _place(self, now: float, host: Host) -> None:
         assert self.desired is not None
-        if self._door is None and self.desired.deployment is not None:
+        if self._door is None and self.desired.deployment is not None and not self.desired.deployment.segment:
             from fog_agent.devices.door import DeviceDoor
 
             self._door = DeviceDoor(self.setup, self.desired.deployment.model, host, self._emit)

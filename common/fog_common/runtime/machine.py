@@ -196,6 +196,8 @@ class Send(Struct, frozen=True, tag="Send"):
     defer_s: Amount = 0.0
     """Seconds for which the refs' bytes stay here, because another task brings them. The message arrives as soon as the receiver has them, from
     wherever; their digests are in this message, so no other task can change them."""
+    newest: Whole = 0
+    """Not 0: of the unacknowledged messages of its type to that task only so many stay, so that a silent receiver costs bounded memory."""
 
 
 class Fading(Struct, frozen=True):

@@ -41,6 +41,7 @@ class Mail:
         self._sent: dict[Key, tuple[str, Send | Cast]] = {}  # -> (task, command)
         self._unacked: dict[Key, set[str]] = {}  # letter of a cast -> nodes that have not acknowledged it
         self._latest: dict[tuple[str, str, str], Key] = {}  # (task, kind of message, receiver or role) of commands with `latest`
+        self._newest: dict[tuple[str, str, str], list[Key]] = {}  # the same, of commands with `newest`
         self._refused: dict[Key, dict[str, None]] = {}  # letter -> nodes whose table lacked its sender or receiver
 
     # -- out -------------------------------------------------------------------------------
@@ -51,6 +52,8 @@ class Mail:
             self.outdate(task, send.message, {send.to})
         self.written.add(to.node)
         key = self._begin(task, send, send.latest, send.to)
+        if send.newest:
+            self._keep_newest(key, send)
         content = self._content(now, key, task, send.to, send.message, send.defer_s > 0.0)
         what = f"{type(send.message).__name__} to {send.to}"
         self._hand_over(key, task, what, partial(self._endpoint.send, now, to, content, defer_s=send.defer_s))
@@ -123,6 +126,13 @@ class Mail:
         kind = type(message).__name__
         for key in sorted(self._latest.pop(at) for target in targets if (at := (task, kind, target)) in self._latest):
             self.cancel(key)
+
+    def _keep_newest(self, key: Key, send: Send) -> None:
+        kind = key[0], type(send.message).__name__, send.to
+        keys = [*(older for older in self._newest.get(kind, ()) if older in self._sent), key]
+        self._newest[kind] = keys[-send.newest :]
+        for older in keys[: -send.newest]:
+            self.cancel(older)
 
     def cancel(self, key: Key) -> None:
         self._endpoint.cancel(key)

@@ -48,6 +48,8 @@ class RowPolicies(RowPolicy, frozen=True, forbid_unknown_fields=True):
 
     datasets: Annotated[dict[Id, RowPolicy], Meta(max_length=FEW)] = {}
     """Name of a data set -> what holds for it in place of the two keys above, as far as it is said."""
+    activations_to: Circle | None = None
+    """Nodes that may get the activations of this node's inference requests; None: those of `rows_to`, which holds for the inputs."""
 
     def of(self, dataset: str) -> RowPolicy:
         own = self.datasets.get(dataset, RowPolicy())
@@ -92,3 +94,14 @@ def _job_refusal(sharing: Sharing, sender: Sharer, receiver: Sharer) -> str:
             return "" if sender.site == receiver.site else "the job shares rows only within a site"
         case names:
             return "" if receiver.node in names else f"the job shares rows only with {', '.join(names)}"
+
+
+def request_refusal(entry: Sharer, policy: RowPolicies, receiver: Sharer, inputs: bool) -> str:
+    """Why a node may not compute on the requests of an entry, without their names; '' if it may.
+
+    policy: of the entry. inputs: the receiver gets them as they came, and not activations.
+    """
+    key, circle = ("rows_to", policy.rows_to) if inputs or policy.activations_to is None else ("activations_to", policy.activations_to)
+    if circle is not None and not circle.holds(receiver.node, receiver.site):
+        return f"the sender's agent does not allow it (policy.{key} in its configuration)"
+    return row_refusal(True, Sharer(entry.node, entry.site), receiver)

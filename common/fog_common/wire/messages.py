@@ -293,8 +293,8 @@ class DesiredJob(Struct, frozen=True):
     @property
     def all_files(self) -> tuple[StoredFile, ...]:
         """The files that the node needs, and may read, for this job; the most urgent first."""
-        releases = (self.deployment.active, self.deployment.standby) if self.deployment is not None else ()
-        return (*self.files, *(release.export.whole for release in releases if release is not None))
+        releases = self.deployment.releases if self.deployment is not None else ()
+        return (*self.files, *(file for release in releases for file in release.files))
 
 
 class Desired(Struct, frozen=True, tag="Desired"):

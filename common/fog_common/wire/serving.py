@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from fog_common.ids import Id
 from fog_common.wire.inputs import Scale
-from fog_common.wire.types import FEW, Amount, Finite, Hash, Label, Names, Text, Whole, Word
+from fog_common.wire.split import NodeSplit, SplitState
+from fog_common.wire.types import FEW, MANY, Amount, Finite, Hash, Label, Names, Ratio, Task, TaskOrNone, Text, Whole, Word
 
 Precision = Literal["float32", "float16", "int8"]
 """Type of a file's weights. Inputs and outputs are the same for all."""
 Datatype = Literal["BOOL", "UINT8", "UINT16", "UINT32", "UINT64", "INT8", "INT16", "INT32", "INT64", "FP16", "FP32", "FP64"]
 """As the Open Inference Protocol names them."""
-Share = Annotated[float, Meta(ge=0, le=1)]
 
 
 class StoredFile(Struct, frozen=True):
@@ -95,8 +97,8 @@ class EarlyExit(Struct, frozen=True):
     """A row ends behind this block if the largest probability of the side head (its softmax) is at least `threshold`."""
 
     block: Word
-    threshold: Share
-    share: Share = 0.0
+    threshold: Ratio
+    share: Ratio = 0.0
     """Of all held-out training rows, those that end here."""
 
 
@@ -121,7 +123,7 @@ class ExitTable(Struct, frozen=True):
     """The side heads on training rows of one node that the job has held out; `fog_learning.exits.choice` reads it."""
 
     rows: Whole
-    thresholds: Annotated[tuple[Share, ...], Meta(min_length=1, max_length=64)]
+    thresholds: Annotated[tuple[Ratio, ...], Meta(min_length=1, max_length=64)]
     """Falling."""
     counts: Annotated[tuple[ExitCounts, ...], Meta(max_length=2**MOST_EXITS - 1)]
 
@@ -159,6 +161,27 @@ class Release(Struct, frozen=True):
     """This node's numbers, for `Signature.own_scale`."""
     present: bool = False
     """Set by the agent: `export.whole` is in the node's store."""
+    split: NodeSplit | None = None
+    """Not None: the node runs blocks of the model, and needs no `export.whole`."""
+    exits: Annotated[tuple[EarlyExit, ...], Meta(max_length=FEW)] = ()
+    """Only with `split`."""
+
+    @property
+    def files(self) -> tuple[StoredFile, ...]:
+        """Those that the node needs."""
+        return (self.export.whole,) if self.split is None else self.files_of(self.split.blocks)
+
+    def files_of(self, blocks: Iterable[int]) -> tuple[StoredFile, ...]:
+        """Of these blocks, and of their side heads that are in use."""
+        export, names = self.export, list(self.export.blocks)
+        heads = {each.block: (export.exits[each.block].file,) for each in self.exits}
+        return tuple(file for index in blocks for file in (export.blocks[names[index]], *heads.get(names[index], ())))
+
+    def marked(self, has: Callable[[StoredFile], bool]) -> Release:
+        """With the agent's marks of the files in the node's store."""
+        if self.split is None:
+            return replace(self, present=has(self.export.whole))
+        return replace(self, split=replace(self.split, present=tuple(index for index in self.split.blocks if all(map(has, self.files_of([index]))))))
 
 
 class Deployment(Struct, frozen=True):
@@ -176,6 +199,18 @@ class Deployment(Struct, frozen=True):
     """Number of the rollout. With a new one, the counts of shadowing begin anew and failed versions are tried again."""
     stable: Release | None = None
     """The job's version, if this node has failed at it and keeps another. It is not loaded: a coordinator without its journal reads it."""
+    task: TaskOrNone = ""
+    """The node's own, among the rows of its table."""
+    segment: bool = False
+    """The node takes no requests: it computes blocks for other nodes, of `active` and of `others`."""
+    others: Annotated[tuple[Release, ...], Meta(max_length=FEW)] = ()
+    links: Annotated[tuple[Task, ...], Meta(max_length=MANY)] = ()
+    """Segments to which the node may have to send activations. It measures the way there."""
+
+    @property
+    def releases(self) -> tuple[Release, ...]:
+        """Those that the node loads, the most urgent first."""
+        return (self.active, *(() if self.standby is None else (self.standby,)), *self.others)
 
 
 class ShadowCounts(Struct, frozen=True):
@@ -212,3 +247,5 @@ class ServingState(Struct, frozen=True):
     """Version whose load has begun and not ended, even if it is no longer wanted; 0: none. It tells a load that hangs from a slow download."""
     comparing: bool = False
     """A shadowed request is being computed. It tells a computation that hangs from a lack of requests."""
+    split: SplitState | None = None
+    """Of a task that runs blocks."""

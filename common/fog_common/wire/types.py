@@ -29,6 +29,7 @@ AnyFloat = Annotated[float, Meta(description="a measurement, which may be NaN or
 """Only for what a model gives: its reader has to look. Everything else is Finite."""
 Amount = Annotated[float, Meta(ge=0, le=LARGEST)]
 """Seconds, bytes, joules, FLOP/s … of which none is negative."""
+Ratio = Annotated[float, Meta(ge=0, le=1)]
 
 Digest = Annotated[str, Meta(pattern=r"^([0-9a-f]{64}|~[!-.0-~]{0,127})\Z")]
 """A blob's name: BLAKE3 in 64 hex digits, or `~…` for bytes that are sent once. Without '/', as it becomes the name of a file."""

@@ -26,9 +26,9 @@ from fog_coordinator.lifecycle.alike import agree
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.placement.eligible import role_needs
 from fog_coordinator.placement.free import free_tasks
-from fog_coordinator.serving.adopted import adopted_serving
-from fog_coordinator.serving.members import add_seat
-from fog_coordinator.serving.versions import restore_scales
+from fog_coordinator.serving.adopted import adopt_cuts, adopted_serving
+from fog_coordinator.serving.members import add_seat, drop_seats
+from fog_coordinator.serving.versions import cutting_of, restore_scales
 from fog_coordinator.state.book import Entry
 from fog_coordinator.state.effects import Tell
 from fog_coordinator.state.jobs import Job
@@ -138,7 +138,7 @@ class Adoption:
         """A node has shown its part of a serving job."""
         docket, entry = self._docket, self._docket.book.get(table.job)
         news = entry is None or table.placement.view > entry.job.view or docket.desk.lacks_seat(entry.job, node.node)
-        if not news or [peer.node for peer in table.placement.tasks] != [node.node]:
+        if not news or [peer.node for peer in _own_rows(table)] != [node.node]:
             if entry is not None:
                 entry.doubted.add(node.node)
         elif entry is None or entry.job.state != RUNNING:
@@ -152,7 +152,7 @@ class Adoption:
         shown, entry.shown = entry.shown, {}
         if shown and entry.job.state == RUNNING:
             for table in sorted(shown.values(), key=lambda table: -table.placement.view):
-                _seat_row(now, entry.job, table, entry.method)
+                _seat_row(now, entry.job, table, entry.file, entry.method)
             restore_scales(entry.job.serving, self._docket.models)
             self._docket.log(now, entry.job, f"taken over from {listed(sorted(shown))}")
             self._docket.desk.forget_tables(entry.job)
@@ -263,8 +263,9 @@ def seat_tasks(now: float, job: Job, table: DesiredJob, file: JobFile, method: M
     job.adopted, job.files = True, table.files
     job.heed(file, method)
     if job.serves:
-        job.seats, job.roster, job.tops = [], [], {}  # the other nodes show their rows themselves
-        _seat_row(now, job, table, method)
+        drop_seats(job, [seat.node for seat in job.seats])  # the other nodes show their rows themselves
+        job.tops = {}
+        _seat_row(now, job, table, file, method)
         return
     job.seats = [_seat(now, peer, method, told.fetch, index) for peer in told.tasks]
     mark_heirs(job.seats, file, method)
@@ -275,18 +276,31 @@ def seat_tasks(now: float, job: Job, table: DesiredJob, file: JobFile, method: M
     job.note_workers()
 
 
-def _seat_row(now: float, job: Job, table: DesiredJob, method: Method) -> None:
-    """Give a serving job the one task of a node's table."""
+def _own_rows(table: DesiredJob) -> list[Peer]:
+    """Of a serving job: the row of the node that the table was made for."""
     assert table.deployment is not None
-    (peer,) = table.placement.tasks
-    job.serving = adopted_serving(now, job, peer.node, table.deployment, table.placement.view)
-    seat = _seat(now, peer, method, {}, {})
+    return [peer for peer in table.placement.tasks if peer.task == table.deployment.task]
+
+
+def _seat_row(now: float, job: Job, table: DesiredJob, file: JobFile, method: Method) -> None:
+    """Give a serving job the task of a node's table; with an entry also its helpers and its chains."""
+    assert table.deployment is not None
+    (peer,), shown = _own_rows(table), table.deployment
+    cutting = (job.serving.cutting if job.serving is not None else None) or cutting_of(file)
+    job.serving = adopted_serving(now, job, peer.node, shown, table.placement.view)
+    job.serving.cutting, seat = cutting, _seat(now, peer, method, {}, {})
     if (known := job.seat(peer.task)) is None:
+        if job.seating.on(peer.node):  # in another role, by an older table
+            drop_seats(job, [peer.node])
         add_seat(job, seat)
     else:
         known.incarnation, known.since, known.last = seat.incarnation, seat.since, seat.last
     job.adopted, job.view = True, max(job.view, table.placement.view)
     job.tops[peer.node] = max(job.tops.get(peer.node, 0), peer.incarnation)
+    if cutting is not None and cutting.plan.is_cut and not shown.segment:
+        for helper in (row for row in table.placement.tasks if row.task in shown.links and not job.seating.on(row.node)):
+            add_seat(job, _seat(now, helper, method, {}, {}))
+        adopt_cuts(now, job, cutting, shown)
 
 
 def _seat(now: float, peer: Peer, method: Method, fetch: Mapping[str, str], index: Mapping[str, int]) -> Seat:

@@ -10,6 +10,7 @@ from fog_coordinator.lifecycle import join
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.lifecycle.replan import relocate
 from fog_coordinator.placement.eligible import is_there, occupied, worker_of
+from fog_coordinator.serving.cutter import Cutter
 from fog_coordinator.serving.director import Director
 from fog_coordinator.serving.members import review
 from fog_coordinator.state.book import Entry
@@ -29,6 +30,7 @@ class Watchdog:
     def __init__(self, docket: Docket) -> None:
         self._docket = docket
         self.director = Director(docket)
+        self._cutter = Cutter(docket)
         self.connected = True
         self.sweep_at: float | None = None
         """Time of the next sweep; None before the first event."""
@@ -42,6 +44,7 @@ class Watchdog:
             for node in docket.registry.silent(now):
                 self.node_changed(now, node)
             self.director.sweep(now)
+            self._cutter.sweep(now)
         self._sweeps += 1
         every = max(1, len(docket.registry) // NODES_PER_SWEEP)
         if again := self._sweeps >= max(LOOK_AGAIN, every):
@@ -53,7 +56,7 @@ class Watchdog:
             spend(now, entry, docket)
             if job.state == RUNNING and job.cancel_by is not None and now >= job.cancel_by and not stopped(job, docket.registry):
                 docket.end(now, job, CANCELLED, f"{BY_USER}; {job.root} did not hand in its model within {rules.cancel_s:.0f} s, so none is kept")
-            if again and job.state == RUNNING:
+            if again and job.state == RUNNING and not job.serves:
                 self._relocate(now, entry)
             if again or join.free_slots(entry, docket.registry, rules, now):
                 self._join(now, entry, docket.registry.besides(job.roster))

@@ -120,7 +120,7 @@ class Registrar:
             yield from self._files.store.names()
         yield from (file.digest for version in self._models for file in version.files)
         for job in (entry.job for entry in self._docket.book.live):  # the version's export may have been replaced since
-            served = (held.export.whole for held in job.serving.held) if job.serving is not None else ()
+            served = (file for held in job.serving.held for file in files_of(held.export)) if job.serving is not None else ()
             yield from (file.digest for file in (*job.files, *served))
         for check in self._models.checks:
             yield from (file.digest for file in (check.source, *(files_of(check.claimed) if check.claimed else ())))

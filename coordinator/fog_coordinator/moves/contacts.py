@@ -8,12 +8,12 @@ Rows belong to named groups, and a node needs whole groups. It knows
 
 The whole table goes to the root's node, its buddy and a few witnesses, from which a coordinator without state takes the job over; to heads of
 heads, which check whose slots an aggregate names; to a node that looks for a Save; and to nodes that check the consent of others to move rows.
-A node of a serving job knows its own row only.
+A node of a serving job knows its own row only, and of a model that is cut those of its helpers or its entries.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from typing import Final, Literal
 
 from fog_common.runtime.machine import Peer
@@ -32,9 +32,9 @@ WHOLE: Final = frozenset({ALL})
 class Contacts:
     """The groups of one table, and those that each of its nodes needs. Time and memory are linear in the table."""
 
-    def __init__(self, table: Placement, file: JobFile, method: Method, witnesses: int) -> None:
-        """witnesses: nodes beside the root's that get the whole table without needing it."""
-        self._table = table
+    def __init__(self, table: Placement, file: JobFile, method: Method, witnesses: int, pairs: Mapping[str, Collection[str]] = {}) -> None:
+        """witnesses: nodes beside the root's that get the whole table without needing it. pairs: of a serving job, task -> its partners."""
+        self._table, self._pairs = table, pairs if method.serves else None
         self._shares = bool(file.privacy.share_samples)
         self._clustered = {role.name for role in method.roles if role.clustered and not role.casts_to}
         self._partners = {
@@ -64,6 +64,8 @@ class Contacts:
             yield PUBLIC
 
     def _needed_by(self, peer: Peer) -> set[TaskGroup]:
+        if self._pairs is not None:
+            return {PUBLIC, *(("task", task) for task in (peer.task, *self._pairs.get(peer.task, ())))}
         if self._gathers(peer) or peer.layer > 1 or peer.task in self._table.fetch:
             return {ALL}
         partners = self._partners[peer.role]

@@ -63,7 +63,7 @@ class Desk:
             if job.id not in jobs:
                 jobs.append(job.id)
             if job.serves and (node := self._registry.get(name)) is not None:
-                node.reserved[job.id] = job.serving_bytes()
+                node.reserved[job.id] = job.serving_bytes(name)
         self._stale |= nodes | self._paused.pop(job.id, set())
         if job.under_way and job.paused_at is not None:
             self._paused[job.id] = job.visited()
@@ -160,7 +160,9 @@ class Desk:
             common = (job.told_spec, job.submitted_at, job.inputs, job.user)
             if tables is None or not job.view or (tables.whole.view, tables.common) != (job.view, common):
                 entry, whole = self._book[job.id], self.placement(job)
-                tables = self._tables[job.id] = Excerpts(whole, Contacts(whole, entry.file, entry.method, self._rules.witnesses), common, tables)
+                cutting = job.serving.cutting if job.serving is not None else None
+                contacts = Contacts(whole, entry.file, entry.method, self._rules.witnesses, {} if cutting is None else cutting.index.partners)
+                tables = self._tables[job.id] = Excerpts(whole, contacts, common, tables)
         return tables
 
     def lags(self, node: Node) -> bool:
@@ -239,7 +241,7 @@ class Desk:
             deployment=deployment_of(job, node),
             memory_bytes=job.memory_on(node),
         )
-        if job.serves:  # one row, and a deployment that may change under one view
+        if job.serves:  # a deployment that may change under one view
             return replace(told, seal=self.seal.of(told))
         excerpt.seal = excerpt.seal or self.seal.of(told)
         if len(excerpt.placement.tasks) > self._rules.inline_rows:

@@ -40,6 +40,8 @@ def move(now: float, job: Job, registry: Registry, rules: Rules, busy: Mapping[s
                     done += _rehome(job, seat)
                     if node.held or seat.gone_since is not None:
                         seat.incarnation = 0  # an instance does not continue at another site
+        if job.serves:  # a segment does not move: its entries get other chains
+            continue
         if not seat.movable:
             if seat.heir:
                 done += _hand_over(now, job, seat, registry, rules)

@@ -117,7 +117,7 @@ def again(file: JobFile, method: Method, job: Job, known: Mapping[str, Node], op
     best = _best(file, method, job, known, open_to, keep=2)
     if best is None or (best.settings, best.places) == (standing.settings, standing.places):
         return standing, None
-    margin = (file.placement or Placing()).margin
+    margin, _ = (file.placement or Placing()).steadiness()
     return standing, best if best.value < standing.value * (1.0 - margin) else None
 
 
@@ -132,7 +132,8 @@ def elsewhere(now: float, file: JobFile, method: Method, job: Job, known: Mappin
         return {}
     moving = {task: node for task, node in best.places.items() if standing.places.get(task) != node}
     name = ", ".join(f"{task} on {node}" for task, node in sorted(best.places.items()))
-    ready = job.steady.ready(now, standing.value, best.value, name, margin=file.placement.margin, hold_s=file.placement.hold_s)
+    margin, hold_s = file.placement.steadiness()
+    ready = job.steady.ready(now, standing.value, best.value, name, margin=margin, hold_s=hold_s)
     return moving if ready else {}
 
 

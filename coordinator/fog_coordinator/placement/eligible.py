@@ -139,7 +139,7 @@ def unable(node: Node, role: str, job: Job) -> Refusal | None:
     """The node lacks a library, the data or its scale, and a task of this role needs it."""
     if job.serves and not node.profile.onnx:
         return Refusal("onnx", "has no onnxruntime; install foglearn with the extra `serve` there, and restart its agent")
-    if job.serving is not None and (unscaled := _unscaled(node, job.serving.active)) is not None:
+    if job.serving is not None and role not in job.insight and (unscaled := _unscaled(node, job.serving.active)) is not None:
         return unscaled
     if not node.profile.torch and role not in job.light:
         return Refusal("torch", f"has no torch, which {role} needs")
@@ -149,7 +149,8 @@ def unable(node: Node, role: str, job: Job) -> Refusal | None:
 def unfit_for(node: Node, served: ServedVersion, job: Job) -> Refusal | None:
     """A node of a serving job cannot load this version beside the one that answers."""
     need = served.export.memory_bytes - (job.serving.active.export.memory_bytes if job.serving is not None else 0)  # the rest is kept for it
-    return _unscaled(node, served) or (None if node.free_bytes is None else _too_little(need, node.free_bytes))
+    cut = job.serving is not None and job.serving.cutting is not None and job.serving.cutting.plan.is_cut  # the node gets what fits
+    return _unscaled(node, served) or (None if node.free_bytes is None or cut else _too_little(need, node.free_bytes))
 
 
 def _unscaled(node: Node, served: ServedVersion) -> Refusal | None:

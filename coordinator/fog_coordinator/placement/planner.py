@@ -99,7 +99,7 @@ def check(file: JobFile, method: Method) -> None:
         raise ConfigError(f"placement.roles.{unknown[0]}: {config.suggest(unknown[0], movable, 'role')}")
     if _cut_is_open(file):
         ways(file, 1)
-    elif file.placement is not None and file.placement.objective != DEFAULT_OBJECTIVE and method.demands is None:
+    elif file.placement is not None and file.placement.objective != DEFAULT_OBJECTIVE and method.demands is None and not method.serves:
         raise ConfigError(f"placement.objective: the costs of method {method.name} are not known; only tier, site, names and labels choose its nodes")
 
 

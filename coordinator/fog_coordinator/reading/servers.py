@@ -9,15 +9,17 @@ from typing import Final
 from msgspec.structs import replace
 
 from fog_common.telemetry.requests import ERRORS, REQUESTS
-from fog_common.wire.api.serving import ServerShown, ServerState, ServingShown
+from fog_common.wire.api.serving import CutShown, ServerShown, ServerState, ServingShown
 from fog_common.wire.api.states import ENDED, PAUSED, PLACED, WAITING
+from fog_common.wire.serving import ServingState
+from fog_common.wire.split import SegmentChain
 from fog_common.wire.text import printable
 from fog_common.wire.types import LARGEST
 from fog_coordinator.core import Core
 from fog_coordinator.placement.eligible import Refusal, absent, worker_of
 from fog_coordinator.serving.members import applicants
 from fog_coordinator.serving.reports import serving_state
-from fog_coordinator.serving.wording import rollout_line
+from fog_coordinator.serving.wording import chain_text, rollout_line
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.rules import READY, REFUSED
@@ -44,6 +46,7 @@ def serving_shown(core: Core, job: Job) -> ServingShown | None:
         requests=_count(sums, REQUESTS),
         errors=_count(sums, *ERRORS.values()),
         nodes=tuple(sorted(_servers(core, job), key=lambda server: server.node)) if job.state in PLACED else (),
+        exits=active.exits if active else (),
         signature=active.export.signature if active else None,
     )
 
@@ -77,7 +80,7 @@ def serving_line(job: Job, shown: ServingShown) -> str:
 
 def _servers(core: Core, job: Job) -> list[ServerShown]:
     entry = core.book[job.id]
-    servers = [_member(job, node) for node in map(core.registry.get, job.roster) if node is not None]
+    servers = [_member(job, node) for node in (core.registry.get(seat.node) for seat in job.seats) if node is not None]
     if entry.file.nodes.count is None or len(job.roster) < entry.file.nodes.count:
         others = applicants(job, entry.file, entry.method, core.registry, [other.job for other in core.book.placed])
         servers += [_left_out(node.node, reasons[0] if reasons else None) for node, reasons in others]
@@ -100,14 +103,51 @@ def _member(job: Job, node: Node) -> ServerShown:
     if worker is None:
         return ServerShown(node=node.node, state="starting", note="its worker is not started yet")
     failed = [f"version {version}: {why}" for version, why in report.failed.items()] if report is not None else []
-    notes = [*worker.problems, *failed, *(file.text for file in worker.fetching)]
+    trouble = [report.split.trouble] if report is not None and report.split is not None and report.split.trouble and not failed else []
+    notes = [*worker.problems, *failed, *(file.text for file in worker.fetching), *trouble]
+    if report is not None and not notes and not report.loading and job.seating.on(node.node)[0].slot < 0:
+        return ServerShown(node=node.node, state="helping")
     if report is not None and report.answering:
         url, note = report.url if _URL.fullmatch(report.url) else "", "; ".join(filter(None, [*notes, report.why_no_url]))
-        return ServerShown(node=node.node, state="answering", version=report.answering, url=url, note=printable(note, LONGEST))
+        return ServerShown(
+            node=node.node, state="answering", version=report.answering, url=url, note=printable(note, LONGEST), cut=_cut(job, node, report)
+        )
     refuses = worker.phase == REFUSED or (worker.phase == "queued" and worker.problems)
-    broken = failed or worker.phase == "exited" or any(file.failures >= 2 for file in worker.fetching)
+    stranded = report is not None and report.split is not None and _lacks_chain(job, node) and not worker.fetching and not report.loading
+    broken = failed or stranded or worker.phase == "exited" or any(file.failures >= 2 for file in worker.fetching)
     note = "; ".join(notes) or ("loads the model" if worker.phase == READY else "its worker starts")
     return ServerShown(node=node.node, state="refused" if refuses else "failed" if broken else "starting", note=printable(note, LONGEST))
+
+
+def _lacks_chain(job: Job, node: Node) -> bool:
+    """Whether the coordinator has found no way for an entry, and waits for no worker."""
+    if job.serving is None or job.serving.cutting is None:
+        return False
+    cutting, task, active = job.serving.cutting, job.seating.on(node.node)[0].task, job.serving.active
+    split, helpers = cutting.of_entry(task, active.version, active.export), cutting.entries[task].helpers if task in cutting.entries else ()
+    return bool(split.why) and not split.chains and all(seat is not None and seat.incarnation for seat in map(job.seat, helpers))
+
+
+def _cut(job: Job, node: Node, report: ServingState) -> CutShown | None:
+    serving, task, split = job.serving, job.seating.on(node.node)[0].task, report.split
+    served = next((each for each in serving.held if each.version == report.answering), None) if serving is not None else None
+    if serving is None or serving.cutting is None or served is None or split is None:
+        return None
+    cutting, export = serving.cutting, served.export
+    choice = cutting.entries[task].versions.get(served.version) if task in cutting.entries else None
+    chosen = choice.chain if choice is not None else None if cutting.plan.is_cut else SegmentChain(task, served.version)
+    taken = next((chain for chain in cutting.of_entry(task, served.version, export).chains if chain.key in split.taken), None)
+    row_s, row_j, row_bytes = choice.predicted if choice is not None and choice.predicted is not None else (None, None, None)
+    return CutShown(
+        taken="" if taken is None else chain_text(job, taken, export),
+        chosen="" if chosen is None else chain_text(job, chosen, export),
+        settled=chosen is not None and taken == chosen and (choice is None or choice.measured),
+        row_s=row_s,
+        row_j=row_j,
+        row_bytes=row_bytes,
+        rows=split.rows,
+        early_rows=min(split.rows, split.early_rows),
+    )
 
 
 def _count(sums: dict[str, float], *names: str) -> int:

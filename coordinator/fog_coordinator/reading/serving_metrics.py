@@ -19,7 +19,7 @@ def add_serving(samples: Samples, entry: Entry, registry: Registry, fresh: set[s
         samples.setdefault(metric, []).append(((job.id, *labels), float(value)))
 
     add_requests(samples, job.id, entry.kept.sums, entry.kept.requests)
-    states = {node: serving_state(job, registry.get(node)) for node in sorted(job.participants() & fresh)}
+    states = {node: serving_state(job, registry.get(node)) for node in sorted(fresh.intersection(job.roster))}
     answering = {node: state.answering for node, state in states.items() if state is not None and state.answering}
     add("fog_serving_answering_nodes", len(answering))
     for node, version in answering.items():

@@ -6,6 +6,7 @@ from typing import Final
 
 from fog_common.wire.api.rollouts import RolloutPhase, RolloutPolicy
 from fog_common.wire.serving import Deployment
+from fog_coordinator.serving.cuts import CutChoice, Cutting, EntryCuts
 from fog_coordinator.serving.rollout import NodeTrial, Rollout
 from fog_coordinator.serving.state import ServedVersion, Serving
 from fog_coordinator.state.jobs import Job
@@ -19,7 +20,7 @@ def adopted_serving(now: float, job: Job, node: str, shown: Deployment, view: in
     adopted_view = serving.active.adopted_view if serving is not None and _is_open(serving) else 0  # a later rollout stands
     if serving is None or view > (adopted_view or job.view):
         scales = dict(serving.active.scales) if serving is not None and serving.active.export == stable.export else {}
-        active = ServedVersion(stable.version, stable.export, scales, view)
+        active = ServedVersion(stable.version, stable.export, scales, view, stable.exits)
         if serving is not None and _is_open(serving) and serving.active.version == stable.version:
             serving.active = active
         else:
@@ -30,12 +31,22 @@ def adopted_serving(now: float, job: Job, node: str, shown: Deployment, view: in
         phase: RolloutPhase = "done" if kept == old else "rolled_back"
         serving.rollout = serving.rollout or Rollout(old, new, RolloutPolicy(), now, phase=phase, why=FORGOTTEN, adopted=True)
         serving.rollout.behind[node] = NodeTrial(kept, why=FORGOTTEN)
-        serving.others.setdefault(kept, ServedVersion(kept, shown.active.export))
+        serving.others.setdefault(kept, ServedVersion(kept, shown.active.export, exits=shown.active.exits))
     for release in (stable, shown.active):
         served = serving.others.get(release.version, serving.active)
         if release.scale is not None and served.export == release.export:
             served.scales[node] = release.scale
     return serving
+
+
+def adopt_cuts(now: float, job: Job, cutting: Cutting, shown: Deployment) -> None:
+    """An entry goes on with its helpers and its chain, so that no request notices."""
+    cuts = cutting.entries[shown.task] = EntryCuts([task for task in shown.links if job.seat(task) is not None])
+    chains = shown.active.split.chains if shown.active.split is not None else ()
+    if chains := tuple(chain for chain in chains if set(chain.tasks[1:]).issubset(cuts.helpers)):
+        alone = not chains[0].hops and bool(cutting.plan.cuts)  # it only stands in
+        cuts.versions[shown.active.version] = CutChoice(now, None if alone else chains[0], older=list(chains[1:]), measured=True)
+    cutting.changed()
 
 
 def _is_open(serving: Serving) -> bool:

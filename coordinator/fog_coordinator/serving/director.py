@@ -17,7 +17,7 @@ from fog_common.wire.api.states import RUNNING
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.placement.eligible import UNHEARD, absent, worker_of
 from fog_coordinator.serving.candidate import checked_candidate
-from fog_coordinator.serving.reports import serving_state
+from fog_coordinator.serving.reports import failed_versions, serving_state
 from fog_coordinator.serving.rollout import CRASHES, NodeReport, Rollout
 from fog_coordinator.serving.state import Serving
 from fog_coordinator.serving.wording import rollout_line
@@ -30,8 +30,6 @@ NODES_PER_S: Final = 1000
 """Nodes of a job whose reports are read in a second."""
 SILENT_S: Final = 30.0
 """Age from which a worker's last report says nothing of the present."""
-FETCHES: Final = 2
-"""Failed downloads after which a node cannot get a version."""
 
 
 class Director:
@@ -124,9 +122,7 @@ def node_report(job: Job, node: Node | None, requests_before: float | None = Non
         return NodeReport(there, crashing=crashing, lost_at=node.heard_at if lost else None, site=node.profile.site)
     if worker.age_s >= SILENT_S:
         return NodeReport(there, silent=True)
-    if lacking := {each.file: each.text for each in worker.fetching if each.why and each.failures >= FETCHES}:
-        failed = {served.version: lacking[served.export.whole] for served in job.serving.held if served.export.whole in lacking}
-        state = replace(state, failed=state.failed | failed)
+    state = replace(state, failed=failed_versions(job, node))
     requests = worker.counters.get(REQUESTS, 0.0)
     return NodeReport(there, state, 0.0 if requests_before is None else max(0.0, requests - requests_before), requests, crashing=crashing)
 

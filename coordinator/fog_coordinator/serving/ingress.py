@@ -77,7 +77,7 @@ class Ingress:
         for seat in job.seating.on(only) if only else job.seats:
             node = self._docket.registry.get(seat.node)
             state = serving_state(job, node)
-            if node is None or state is None or node.workers[job.id].view < job.ingress_view:
+            if seat.slot < 0 or node is None or state is None or node.workers[job.id].view < job.ingress_view:
                 continue
             if number in state.loaded if number else state.answering:
                 facts = node.profile

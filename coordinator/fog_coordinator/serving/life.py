@@ -18,7 +18,7 @@ from fog_coordinator.placement import simple
 from fog_coordinator.placement.eligible import is_there
 from fog_coordinator.serving.members import first_seats
 from fog_coordinator.serving.state import Serving
-from fog_coordinator.serving.versions import served_version
+from fog_coordinator.serving.versions import cutting_of, served_version
 from fog_coordinator.state.book import Book
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Registry
@@ -82,5 +82,6 @@ def begin_service(now: float, job: Job, docket: Docket) -> None:
 def _serving(file: JobFile, models: ModelRegistry, start: bool) -> Serving | None:
     wanted = registered_model(file)
     assert wanted is not None
-    served = served_version(models, models.resolve(wanted.registry), wanted.precision, start)
-    return None if served is None else Serving(wanted.name, served)
+    cutting = cutting_of(file)
+    served = served_version(models, models.resolve(wanted.registry), wanted.precision, cutting, start)
+    return None if served is None else Serving(wanted.name, served, cutting=cutting)

@@ -34,7 +34,7 @@ def applicants(job: Job, file: JobFile, method: Method, nodes: Iterable[Node], j
 
 def first_seats(job: Job, file: JobFile, method: Method, registry: Registry, jobs: Sequence[Job]) -> str:
     """Seat the nodes with which the job begins, or goes on after a pause; returns why there is none, or ''."""
-    job.seats, job.roster = [], []
+    drop_seats(job, [seat.node for seat in job.seats])
     nodes = applicants(job, file, method, registry, jobs)
     for node in [node for node, reasons in nodes if not reasons][: file.nodes.count]:
         add_seat(job, _new_seat(node, method))
@@ -59,7 +59,8 @@ def review(now: float, entry: Entry, nodes: Iterable[Node], docket: Docket) -> N
             gone.add(node.node)
     if not gone and not coming:
         return
-    _drop_seats(job, gone)
+    if gone:
+        drop_seats(job, gone)
     for node in coming:
         add_seat(job, _new_seat(node, entry.method))
     changes = (("joined", [node.node for node in coming]), ("left", sorted(gone)))
@@ -68,9 +69,10 @@ def review(now: float, entry: Entry, nodes: Iterable[Node], docket: Docket) -> N
 
 
 def add_seat(job: Job, seat: Seat) -> None:
-    """The seat gets the next slot. Slots only number the seats of a serving job, and change when one is dropped."""
-    seat.slot = len(job.roster)
-    job.roster.append(seat.node)
+    """The seat of an entry gets the next slot. Slots only number the entries of a serving job, and change when one is dropped."""
+    if seat.slot >= 0:
+        seat.slot = len(job.roster)
+        job.roster.append(seat.node)
     job.seating.append(seat)
 
 
@@ -78,14 +80,17 @@ def _new_seat(node: Node, method: Method) -> Seat:
     return Seat(f"{method.root}-{node.node}", method.root, 0, node.node, node.profile.site, node.profile.tier)
 
 
-def _drop_seats(job: Job, nodes: Collection[str]) -> None:
+def drop_seats(job: Job, nodes: Collection[str]) -> None:
     """The last seats fill the gaps, so that few rows change."""
-    seats = list(job.seats)
+    nodes = set(nodes)
+    if job.serving is not None and job.serving.cutting is not None:
+        job.serving.cutting.forget({seat.task for seat in job.seats if seat.node in nodes})
+    seats = sorted((seat for seat in job.seats if seat.slot >= 0), key=lambda seat: seat.slot)
     for slot in reversed([seat.slot for seat in seats if seat.node in nodes]):
         last = seats.pop()
         if slot < len(seats):
             seats[slot], last.slot = last, slot
-    job.seats, job.roster = seats, [seat.node for seat in seats]
+    job.seats, job.roster = [*seats, *(seat for seat in job.seating.free if seat.node not in nodes)], [seat.node for seat in seats]
 
 
 def _has_lapsed(now: float, job: Job, node: Node, docket: Docket) -> bool:

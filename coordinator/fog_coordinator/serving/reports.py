@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Final
+
+from fog_common.wire.api.models import files_of
 from fog_common.wire.serving import ServingState
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
+
+FETCHES: Final = 2
+"""Failed downloads after which a node cannot get a version."""
 
 
 def serving_state(job: Job, node: Node | None) -> ServingState | None:
@@ -13,3 +19,12 @@ def serving_state(job: Job, node: Node | None) -> ServingState | None:
         return None
     live = {(seat.task, seat.since) for seat in job.seating.on(node.node) if seat.incarnation and seat.incarnation == worker.incarnation}
     return next((state.serving for state in worker.tasks if (state.task, state.since) in live), None)
+
+
+def failed_versions(job: Job, node: Node) -> dict[int, str]:
+    """Version -> why the job's live task on the node cannot get or load it."""
+    if (state := serving_state(job, node)) is None or job.serving is None:
+        return {}
+    lacking = {each.file: each.text for each in node.workers[job.id].fetching if each.why and each.failures >= FETCHES}
+    held = job.serving.held if lacking else ()
+    return state.failed | {served.version: lacking[file] for served in held for file in files_of(served.export) if file in lacking}

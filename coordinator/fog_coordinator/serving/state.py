@@ -8,9 +8,12 @@ from msgspec import Meta, Struct
 
 from fog_common.ids import Id
 from fog_common.wire.inputs import Scale
-from fog_common.wire.serving import Export, Release
-from fog_common.wire.types import MANY, Whole
+from fog_common.wire.serving import EarlyExit, Export, Release
+from fog_common.wire.types import FEW, MANY, Whole
+from fog_coordinator.serving.cuts import Cutting
 from fog_coordinator.serving.rollout import Rollout
+from fog_coordinator.state.seats import Seat
+from fog_learning.inference.cutting import blocks_bytes
 
 
 class ServedVersion(Struct, frozen=True):
@@ -22,6 +25,7 @@ class ServedVersion(Struct, frozen=True):
     """Node -> its numbers, for `Signature.own_scale`."""
     adopted_view: Whole = 0
     """View of the node's table from which it was taken over; 0: it is of the registry."""
+    exits: Annotated[tuple[EarlyExit, ...], Meta(max_length=FEW)] = ()
 
     def fits(self, node: str) -> bool:
         """Whether the scale of the node's rows is known."""
@@ -29,7 +33,7 @@ class ServedVersion(Struct, frozen=True):
 
     def release(self, node: str) -> Release:
         """The version as one node is told it: with no numbers of another node."""
-        return Release(self.version, self.export, self.scales.get(node))
+        return Release(self.version, self.export, self.scales.get(node), exits=self.exits)
 
 
 class Serving(Struct):
@@ -39,11 +43,27 @@ class Serving(Struct):
     """The present or last one."""
     others: Annotated[dict[Whole, ServedVersion], Meta(max_length=MANY)] = {}
     """Its further versions, by number."""
+    cutting: Cutting | None = None
+    """None: each node runs the model's whole file."""
 
     @property
     def held(self) -> tuple[ServedVersion, ...]:
         """Versions that any node may have to load."""
         return (self.active, *self.others.values())
+
+    def session_bytes(self, seat: Seat | None) -> int:
+        """Memory of the largest version for a task; None: for one that is still to come."""
+        cutting = self.cutting
+        if cutting is None or not cutting.plan.is_cut:
+            return max(served.export.memory_bytes for served in self.held)
+        if seat is None:
+            return 0
+        split = cutting.of_entry if seat.slot >= 0 else cutting.of_segment
+        return max(blocks_bytes(served.export, split(seat.task, served.version, served.export).blocks) for served in self.held)
+
+    def versions_of(self, node: str) -> tuple[int, ...]:
+        """Those that the entry on a node is told to load."""
+        return (self.active.version,) if self.rollout is None else tuple(filter(None, self.rollout.assignment(node)[:2]))
 
     def release(self, version: int, node: str) -> Release:
         return self.others.get(version, self.active).release(node)

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from fog_common.errors import Refused
+from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.serving import Precision
+from fog_common.wire.serving import EarlyExit, Export, Precision
 from fog_coordinator.models.registry import ModelRegistry, NoExport
+from fog_coordinator.serving.cuts import Cutting
 from fog_coordinator.serving.state import ServedVersion, Serving
+from fog_learning.exits.choice import chosen_exits
+from fog_learning.inference.cutting import CutKeys
+from fog_learning.job.sections import JobFile
+from fog_learning.methods import plan_of
 
 
 def restore_scales(serving: Serving | None, models: ModelRegistry) -> None:
@@ -19,11 +24,30 @@ def restore_scales(serving: Serving | None, models: ModelRegistry) -> None:
             served.scales.update(version.card.scales)
 
 
-def served_version(models: ModelRegistry, version: ModelVersion, precision: Precision, start: bool = True) -> ServedVersion | None:
-    """None while its export is pending; Refused if none will come. start: see ModelRegistry.export."""
+def cutting_of(file: JobFile) -> Cutting | None:
+    """Of a new job."""
+    plan = plan_of(file)[1]
+    if not isinstance(plan, CutKeys) or not plan.by_blocks:
+        return None
+    return Cutting(CutKeys(**{key: getattr(plan, key) for key in CutKeys.__struct_fields__}))
+
+
+def served_version(
+    models: ModelRegistry, version: ModelVersion, precision: Precision, cutting: Cutting | None, start: bool = True
+) -> ServedVersion | None:
+    """None while its export is pending; Refused if none will come, or it has not the job's cut or exits. start: see ModelRegistry.export."""
     export = models.export(version, precision, start)
     if isinstance(export, NoExport):
         if export.pending:
             return None
         raise Refused(export.why)
-    return ServedVersion(version.number, export, version.card.scales if version.card is not None and export.signature.own_scale else {})
+    scales = version.card.scales if version.card is not None and export.signature.own_scale else {}
+    try:
+        return ServedVersion(version.number, export, scales, exits=() if cutting is None else _exits(export, cutting.plan))
+    except ConfigError as error:
+        raise Refused(f"{version.ref}: {str(error).replace('MODEL', version.ref)}") from None
+
+
+def _exits(export: Export, plan: CutKeys) -> tuple[EarlyExit, ...]:
+    plan.firsts(export)
+    return () if plan.exit_blocks == () else chosen_exits(export, plan.exit_blocks, plan.exit_loss / 100)

@@ -1,11 +1,14 @@
-"""A rollout in words: where it stands, and how a person goes on. Pure."""
+"""A rollout in words: where it stands, and how a person goes on; and a chain in words. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
+from fog_common.wire.serving import Export
+from fog_common.wire.split import SegmentChain
 from fog_coordinator.serving.gates import SECOND_LOOK, failed_gates
 from fog_coordinator.serving.rollout import Rollout
+from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.troubles import listed
 
 _OPTIONS = {"agreement": "--min-agreement", "p95": "--max-slowdown", "errors": "--max-more-errors"}
@@ -57,3 +60,13 @@ def _progress(rollout: Rollout) -> str:
     else:
         text = f"{'only ' * rollout.stalled}{counts.requests} of {needed} shadowed requests"
     return f"{text} ({counts.skipped} more were beyond method.shadow_budget)" if counts.skipped else text
+
+
+def chain_text(job: Job, chain: SegmentChain, export: Export) -> str:
+    """'c1 on pi-1, c2 to head on cloud-1'."""
+    names, parts = list(export.borders), []
+    for task in chain.tasks:
+        if (blocks := chain.blocks_of(task, len(names))) and (seat := job.seat(task)) is not None:
+            span = "all blocks" if len(blocks) == len(names) else " to ".join(dict.fromkeys((names[blocks[0]], names[blocks[-1]])))
+            parts.append(f"{span} on {seat.node}")
+    return ", ".join(parts)

@@ -237,17 +237,16 @@ class Job(Struct, dict=True):
         self.serves, self.root_role = method.serves, "" if method.serves else method.root
         self.pinned = (model.name, model.version) if (model := registered_model(file)) is not None else None
 
-    def serving_bytes(self) -> int:
-        """Memory of a worker that serves, with room for the second version of a rollout."""
+    def serving_bytes(self, node: str = "") -> int:
+        """Memory of a worker that serves, with room for the second version of a rollout. node: of a model that is cut, the blocks there count."""
         if (told := self.spec["resources"]["memory_mb"]) is not None:
             return int(told) * 1_000_000
-        sessions = [served.export.memory_bytes for served in self.serving.held] if self.serving is not None else [0]
-        return SERVING_BYTES + 2 * max(sessions)
+        return SERVING_BYTES + (0 if self.serving is None else 2 * self.serving.session_bytes(next(iter(self.seating.on(node)), None)))
 
     def memory_on(self, node: str) -> int:
         """Bytes that the job's worker on a node is expected to need; 0: unknown, or the node has no task."""
         seats = self.seating.on(node)
-        return min(LARGEST, self.serving_bytes() if self.serves and seats else worker_bytes(self.needs.get(seat.role, 0) for seat in seats))
+        return min(LARGEST, self.serving_bytes(node) if self.serves and seats else worker_bytes(self.needs.get(seat.role, 0) for seat in seats))
 
     @property
     def module(self) -> ShippedModule | None:

@@ -7,7 +7,6 @@ from typing import Final
 
 import msgspec
 from blake3 import blake3
-from msgspec.structs import replace
 
 from fog_common.wire.messages import DesiredJob
 from fog_common.wire.serving import Deployment
@@ -35,4 +34,6 @@ class Seal:
 
 def _as_told(deployment: Deployment | None) -> object:
     """What a coordinator takes over of a deployment, without the agent's own mark."""
-    return None if deployment is None else (deployment.model, replace(deployment.active, present=False), deployment.stable)
+    if deployment is None:
+        return None
+    return deployment.model, deployment.active.marked(lambda file: False), deployment.stable, deployment.task, deployment.segment, deployment.links

@@ -16,6 +16,7 @@ class Seating:
         self.by_task = {seat.task: seat for seat in seats}
         self.root = next((seat.task for seat in seats if seat.role == root_role), "")
         self.stateful = [seat for seat in seats if seat.stateful]
+        self.free = [seat for seat in seats if seat.slot < 0]
         self._positions = {seat.task: position for position, seat in enumerate(seats)}
         self._by_node: dict[str, dict[str, Seat]] = {}
         for seat in seats:
@@ -31,6 +32,8 @@ class Seating:
         self._seats.append(seat)
         if seat.stateful:
             self.stateful.append(seat)
+        if seat.slot < 0:
+            self.free.append(seat)
         self.note(seat)
 
     def note(self, seat: Seat) -> None:

@@ -27,7 +27,24 @@ def server_lines(serving: ServingShown, indent: str = "") -> list[str]:
     ]
     table = listing(("node", "state", "version", "URL", "requests", "errors"), rows, ("errors",), indent) if rows else []
     more = [f"and {serving.nodes_hidden} more nodes"] if serving.nodes_hidden else []
-    return [*table, *(indent + line for line in (*more, *server_notes(serving)))]
+    return [*table, *(indent + line for line in (*more, *cut_lines(serving), *server_notes(serving)))]
+
+
+def cut_lines(serving: ServingShown) -> list[str]:
+    """The exits of the job, and a line for each entry that runs blocks."""
+    lines = [
+        f"exit behind {each.block}: from a confidence of {each.threshold:.4g}, for {each.share:.0%} of the held-out rows" for each in serving.exits
+    ]
+    for node, cut in ((server.node, server.cut) for server in serving.nodes if server.cut is not None):
+        parts = [cut.taken or "no way"]
+        if cut.chosen not in ("", cut.taken):
+            parts.append(f"chosen: {cut.chosen}")
+        if cut.settled and cut.row_s is not None and cut.row_j is not None and cut.row_bytes is not None:
+            parts.append(f"a row is modelled at {1e3 * cut.row_s:.3g} ms, {1e3 * cut.row_j:.3g} mJ, {cut.row_bytes:.0f} B")
+        if serving.exits and cut.rows:
+            parts.append(f"{cut.early_rows / cut.rows:.0%} of {cut.rows} rows have ended early")
+        lines.append(f"{node}: {'; '.join(parts)}")
+    return lines
 
 
 def server_notes(serving: ServingShown) -> list[str]:

@@ -35,20 +35,41 @@ def serve(
         typer.Option("--on", metavar="KEY=VALUE", help="tier=edge, site=hall-2 or node=pi-1,pi-2; all must hold (default: tier=thing,edge)."),
     ] = None,
     precision: Annotated[str, typer.Option(help="float32, or float16 or int8 after `fogctl model export`.")] = "float32",
+    cut: Annotated[
+        str, typer.Option(metavar="auto|none|BLOCK[,BLOCK]", help="Blocks behind which another node goes on; `input`: it computes all.")
+    ] = "none",
+    via: Annotated[
+        list[str] | None, typer.Option("--via", metavar="KEY=VALUE", help="The nodes behind a cut, as for --on (default: those of higher tiers).")
+    ] = None,
+    objective: Annotated[str | None, typer.Option(metavar="latency|energy|bytes", help="What a cut is chosen for (default: latency).")] = None,
+    activations: Annotated[str, typer.Option(help="float32, float16 or int8: how activations travel.")] = "float32",
+    exits: Annotated[str, typer.Option(metavar="all|none|BLOCK[,BLOCK]", help="Side heads that may answer early.")] = "none",
+    exit_loss: Annotated[float, typer.Option(metavar="POINTS", help="Accuracy that the exits may cost.")] = 0.5,
     name: Annotated[str | None, typer.Option("--name", metavar="NAME", help=f"Name of the job (default: {VERB}-NAME).")] = None,
     sets: SetOption = None,
     at_most: AtMost = None,
 ) -> None:
     """Let nodes answer requests with a model, until `fogctl job stop`. Waits until they answer, and says how to ask."""
-    spec = serving_spec(model, on or (), precision, name, sets or ())
+    keys: dict[str, Any] = {"cut": cut, "activations": activations, "exits": exits, "exit_loss": exit_loss}
+    spec = serving_spec(model, on or (), precision, name, sets or (), via=via or (), objective=objective, **keys)
     with session.client() as client:
         client.ask(PlanJob(spec))  # refused if no node could take it now
         job = client.ask(SubmitJob(spec, secrets.token_hex(16))).job
         show_answering(session, client, job, at_most)
 
 
-def serving_spec(model: str, on: Sequence[str], precision: str, name: str | None, sets: Sequence[str]) -> dict[str, Any]:
-    """The job file that the options stand for. ConfigError names the option."""
+def serving_spec(
+    model: str,
+    on: Sequence[str],
+    precision: str,
+    name: str | None,
+    sets: Sequence[str],
+    *,
+    via: Sequence[str] = (),
+    objective: str | None = None,
+    **keys: Any,
+) -> dict[str, Any]:
+    """The job file that the options stand for. keys: of the method, named like their options. ConfigError names the option."""
     from fog_common import config
     from fog_common.wire.api.models import split_reference
     from fog_learning.job.sections import job_spec
@@ -56,19 +77,23 @@ def serving_spec(model: str, on: Sequence[str], precision: str, name: str | None
 
     document = config.Document({"name": f"{VERB}-{split_reference(model)[0]}"[:32], "method": {"name": VERB}, "model": {"registry": model}}, "")
     document = document.overridden("--precision", "model.precision", precision)
-    return job_spec(changed_job(with_selection(document, on), name=name, sets=sets))
+    for key, value in keys.items():
+        document = document.overridden(f"--{key.replace('_', '-')}", f"method.{key}", value)
+    if objective is not None:
+        document = document.overridden("--objective", "placement.objective", objective)
+    return job_spec(changed_job(with_selection(with_selection(document, on), via, "--via", "placement"), name=name, sets=sets))
 
 
-def with_selection(document: Document, on: Sequence[str]) -> Document:
-    """The job file with the nodes of the options --on. ConfigError for a wrong one."""
+def with_selection(document: Document, on: Sequence[str], option: str = "--on", section: str = "nodes.select") -> Document:
+    """The job file with the nodes of the options --on, or of another such option. ConfigError for a wrong one."""
     select: dict[str, list[str]] = {}
     for text in on:
         key, _, values = text.partition("=")
         if key not in SELECTORS or not values:
-            raise ConfigError(f"--on: expected tier=…, site=… or node=…, got {text!r}")
+            raise ConfigError(f"{option}: expected tier=…, site=… or node=…, got {text!r}")
         select.setdefault(SELECTORS[key], []).extend(values.split(","))
     if {"tier", "names"} <= select.keys():
-        raise ConfigError("--on: node= names the nodes, whatever their tier; leave tier= out")
+        raise ConfigError(f"{option}: node= names the nodes, whatever their tier; leave tier= out")
     for key, chosen in select.items():
-        document = document.overridden("--on", f"nodes.select.{key}", chosen)
+        document = document.overridden(option, f"{section}.{key}", chosen)
     return document

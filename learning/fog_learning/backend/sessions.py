@@ -5,12 +5,13 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from fog_common.errors import OpError, WireError
 from fog_common.telemetry.speed import Speed
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import ExampleSet, Inputs
-from fog_common.wire.serving import Export
+from fog_common.wire.serving import Export, Signature, StoredFile
 from fog_learning.backend.base import OpResult
 from fog_learning.inference.session import Runnable
 from fog_learning.job.sections import JobFile
@@ -32,6 +33,8 @@ class SessionBackend(ABC):
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int, simulated: bool = False, **options: Any) -> None:
         """simulated: times are modelled, so that a run can be repeated."""
         self._threads, self._simulated = job.resources.threads, simulated
+        self.graphs: WeakValueDictionary[tuple[StoredFile, Signature], Runnable] = WeakValueDictionary()
+        """Of the blocks that a session holds."""
         self._functions = {row.name: function_of(row.function) for row in method_of(job).ops if row.engine == "onnx"}
 
     @abstractmethod

@@ -36,9 +36,14 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers:
         failure = "the self-test failed: "
         session = ModelSession(graph, release, int(numbers["max_batch"]))
     except Exception as error:
-        cause = (error.__cause__ or error) if isinstance(error, BadRun) else error  # the self-test's inputs may be quoted
-        return {"result": failure + printable(" ".join(str(cause).split()) or type(error).__name__, 400)}, {}
+        return {"result": failure + load_failure(error)}, {}
     return {"session": session, "result": ""}, {}
+
+
+def load_failure(error: Exception) -> str:
+    """For a person; the self-test's inputs may be quoted."""
+    cause = (error.__cause__ or error) if isinstance(error, BadRun) else error
+    return printable(" ".join(str(cause).split()) or type(error).__name__, 400)
 
 
 def infer(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:

@@ -1,10 +1,13 @@
 """The ops of serving. Each takes an `argument` and gives a `result` (the command RunOn). Pure.
 
-| op     | refs            | argument              | outputs | result                               |
-|--------|-----------------|-----------------------|---------|--------------------------------------|
-| load   |                 | Release               | session | why it cannot run, or ''             |
-| infer  | session         | inputs of each request|         | outputs or InferRefusal, for each    |
-| shadow | active, standby | ShadowTrial           |         | ShadowResult                         |
+| op          | refs            | argument               | outputs | result                            |
+|-------------|-----------------|------------------------|---------|-----------------------------------|
+| load        |                 | Release                | session | why it cannot run, or ''          |
+| infer       | session         | inputs of each request |         | outputs or InferRefusal, for each |
+| shadow      | active, standby | ShadowTrial            |         | ShadowResult                      |
+| load_blocks |                 | Release                | session | why they cannot run, or ''        |
+| advance     | session         | lists of PackedRows    |         | an Advance for each list          |
+| time_blocks | session         | number of runs         |         |                                   |
 
 `interrupt` takes a session and the number of a batch, and ends that batch before its next operator.
 A model's errors are results, and never raised: the worker logs what is raised, and a runtime's message may quote an input.
@@ -17,6 +20,7 @@ from typing import Final, Literal
 from msgspec import Struct
 
 from fog_learning.inference.messages import InferTensors
+from fog_learning.inference.passing import PackedRows, RowEnds
 from fog_learning.ops.row import Arguments, Op, Work
 
 AgreeBy = Literal["auto", "class", "value"]
@@ -41,14 +45,27 @@ class ShadowResult(Struct, frozen=True):
     """CPU seconds; None: the version has failed."""
 
 
+class Advance(Struct, frozen=True, gc=False):
+    """Rows behind the blocks of one node."""
+
+    ended: RowEnds
+    open: PackedRows
+    byte_inputs: bool | None = None
+    """As in SplitState; None: they were not looked at."""
+
+
 def _flops(work: Work, numbers: Arguments) -> float:
     return float(numbers["flops"])
 
 
 _MODULE: Final = "fog_learning.inference.computing"
+_BLOCKS: Final = "fog_learning.inference.advancing"
 INFERENCE_OPS: Final = (
     Op(name="load", function=f"{_MODULE}:load", family="load", engine="onnx", flops=_flops, files=True),
     Op(name="infer", function=f"{_MODULE}:infer", family="infer", engine="onnx", flops=_flops),
     Op(name="interrupt", function=f"{_MODULE}:interrupt", family="infer", engine="onnx", flops=_flops),
     Op(name="shadow", function=f"{_MODULE}:shadow", family="shadow", engine="onnx", flops=_flops),
+    Op(name="load_blocks", function=f"{_BLOCKS}:load_blocks", family="load", engine="onnx", flops=_flops, files=True),
+    Op(name="advance", function=f"{_BLOCKS}:advance", family="infer", engine="onnx", flops=_flops),
+    Op(name="time_blocks", function=f"{_BLOCKS}:time_blocks", family="load", engine="onnx", flops=_flops),
 )

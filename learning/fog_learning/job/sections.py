@@ -219,14 +219,19 @@ class Placing(Where, frozen=True, forbid_unknown_fields=True):
     objective: str = DEFAULT_OBJECTIVE
     """A row of `OBJECTIVES` in `fog_learning.costs.objectives`."""
     weights: Prices = Prices()
-    margin: Annotated[float, Meta(ge=0, le=10)] = 0.2
-    """A running task moves only to a place that is better by this fraction of its present cost, for hold_s."""
-    hold_s: NotNegative = 60.0
-    """Seconds for which a better place must stay better before a task moves there."""
+    margin: Annotated[float, Meta(ge=0, le=10)] | None = None
+    """A running task moves only to a place that is better by this fraction of its present cost, for hold_s. None: 0.2; in serving 0.15."""
+    hold_s: NotNegative | None = None
+    """Seconds for which a better place must stay better before a task moves there. None: 60; in serving 30."""
 
     def __post_init__(self) -> None:
         if self.objective not in OBJECTIVES:
             raise ValueError(f"objective: expected one of {', '.join(OBJECTIVES)}, got {self.objective!r}")
+
+    def steadiness(self, serves: bool = False) -> tuple[float, float]:
+        """(margin, hold_s). A cut of serving moves without a state, and so sooner."""
+        margin, hold_s = (0.15, 30.0) if serves else (0.2, 60.0)
+        return margin if self.margin is None else self.margin, hold_s if self.hold_s is None else self.hold_s
 
     def of(self, role: str, rates: bool = False) -> Where:
         """Conditions for the tasks of a role. rates: it rates on a node with data, so the conditions for all do not hold."""

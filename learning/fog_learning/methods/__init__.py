@@ -25,7 +25,7 @@ from fog_learning.methods.base import Method, Section
 GROUP: Final = "foglearn.methods"
 OF_JOBS: Final = {"", *(metric.name for metric in METRICS if metric.labels == ("job",))}
 """Metrics that a headline number may have; '' = `fog_job_headline` alone."""
-OF_TRAINING: Final = ("loss", "privacy", "placement", "seed")
+OF_TRAINING: Final = ("loss", "privacy", "seed")
 """Keys of the job file that hold for all methods but those that serve."""
 
 

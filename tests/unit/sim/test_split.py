@@ -1,117 +1,214 @@
-"""fcddt through the simulator, with real tensors: the real hosts, transfer, agents and coordinator are between the cut parts."""
+"""A model that is split over simulated nodes, with real sessions: docs/split-inference.md."""
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from fog_learning.backend.torch import TorchBackend
-from fog_learning.job.sections import JobFile, job_spec
-from fog_sim.costs import Costs, model_costs
-from fog_sim.faults import Fault, Schedule
-from fog_sim.links import PRESETS
-from fog_sim.world import Simulation
-from support import uncut
-from support.uncut import BOUNDS, STEPS, backend_of, job_for, whole, worst
+from fog_common.wire.consent import Circle, RowPolicies
+from fog_learning.inference.messages import InferRefusal
+from fog_sim.shape import NodePlace
+from support.split import FAST, PLACES, SLOW, SplitWorld, cnn, is_right, picture
 
-pytestmark = pytest.mark.thorough
-
-NODES = 3
+pytest.importorskip("onnxruntime")
+CLOUD = {"tier": ["cloud"]}
+FOUR = (*PLACES, NodePlace("fog-1", "fog", "home"))
+ALONE = "all blocks on pi-1"
 
 
-@pytest.fixture(scope="module")
-def toy(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return uncut.toy(tmp_path_factory.mktemp("toy"))
+def answers(world: SplitWorld, node: str = "pi-1") -> bool:
+    return is_right(request := picture(7, 2), world.infer(node, request))
 
 
-def world_of(toy: Path, nodes: int) -> Simulation:
-    def backend(job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Any, Costs]:
-        tools = TorchBackend(job, slots, roster_size, {"toy": str(toy)}, threads=1, env={}, evaluates=False)
-        return tools, model_costs(job, tools.models.spec, 0, roster_size)
-
-    return Simulation(nodes, PRESETS["lan"], backend, seed=1)
-
-
-def simulated(job: JobFile, toy: Path, nodes: int, fault: Fault | None = None, from_round: int = 0) -> tuple[list[float], dict[str, Any]]:
-    """(the losses of all rounds, STATUS). fault: in round from_round."""
-    world = world_of(toy, nodes)
-    name = world.submit(job_spec(job))
-    if fault is not None:
-        while world.status(name)["round"] < from_round:
-            world.kernel.run(world.kernel.now + 0.01)
-        world.inject(Schedule([fault]))
-    status = world.run(name, 600.0)
-    assert status["state"] == "finished", status["line"]
-    return [record["loss"] for record in status["history"]], status
-
-
-CASES = [
-    ("mlp", 2, False, "momentum", 3, "float32"),
-    ("mlp", 1, True, "adam", 2, "float64"),
-    ("cnn", 1, True, "momentum", 4, "float32"),
-    ("cnn", 3, False, "adam", 3, "float64"),
-    ("lenet5", 3, True, "adam", 2, "float32"),
-    ("lenet5", 2, False, "sgd", 2, "float64"),
-]
+@pytest.mark.parametrize(
+    ("cut", "way"),
+    [
+        ("input", "all blocks on cloud-1"),
+        ("c2", "c1 to c2 on pi-1, f1 to head on cloud-1"),
+        ("c1,c2,f1", "c1 on pi-1, c2 on edge-1, f1 on fog-1, head on cloud-1"),
+        ("input,c1,f1", "c1 on edge-1, c2 to f1 on fog-1, head on cloud-1"),
+    ],
+)
+def test_a_named_cut_answers_like_the_whole_model(cut: str, way: str) -> None:
+    world = SplitWorld(FOUR).split(cut, None if "," in cut else CLOUD, fallback=False)
+    assert world.cut().taken == way
+    world.load(clients=8, pause_s=0.02)
+    world.wait(0.5)
+    assert world.wrong() == []
+    assert world.servers()["cloud-1"].state == "helping" and world.infer("cloud-1").reason == "not_ready"  # type: ignore[union-attr]
+    first = cnn().export.blocks["c1"].digest
+    assert (first in world.nodes["pi-1"].disk.files.contents) == (not cut.startswith("input"))
+    assert cnn().export.blocks["head"].digest not in world.nodes["pi-1"].disk.files.contents
 
 
-@pytest.mark.parametrize(("model", "cut", "shaped", "optimizer", "nodes", "dtype"), CASES)
-def test_simulated_losses_are_those_of_the_uncut_model(toy: Path, model: str, cut: int, shaped: bool, optimizer: str, nodes: int, dtype: str) -> None:
-    job = job_for(model, optimizer, nodes, dtype, round_steps=1, cut=cut, u_shaped=shaped)
-    losses, _ = simulated(job, toy, nodes)
-    assert len(losses) == STEPS[dtype]
-    assert worst(losses, whole(job, backend_of(job, toy, nodes), STEPS[dtype], nodes)) < BOUNDS[dtype]
+def test_the_cut_follows_the_link_after_the_hold_time_and_no_request_notices() -> None:
+    world = SplitWorld().split("auto")
+    assert world.cut().taken == "all blocks on cloud-1"
+    world.load()
+    for link, way in ((SLOW, ALONE), (FAST, "all blocks on cloud-1")):
+        world.nodes["pi-1"].port.link, began = link, world.kernel.now
+        world.until(lambda way=way: world.cut().chosen == way and world.cut().settled)  # type: ignore[misc]
+        assert 30.0 < world.kernel.now - began < 60.0
+    assert world.wrong() == []
 
 
-def test_a_worker_without_saves_makes_progress_too(toy: Path) -> None:
-    world = world_of(toy, NODES)
-    name = world.submit(job_spec(job_for("mlp", "sgd", NODES, steps=60, round_steps=2, cut=1)))
-    seen: dict[str, bool] = {}
-
-    def look() -> None:
-        for node in world.nodes.values():
-            if node.core is not None and (slot := node.core.slots.get(name)) is not None and slot.state is not None:
-                seen[node.name] = seen.get(node.name, False) or slot.state.advanced
-
-    while world.status(name)["state"] != "finished":
-        world.kernel.run(world.kernel.now + 0.01)
-        look()
-    assert len(seen) == NODES + 1 and all(seen.values()), seen
-
-
-def test_a_drained_trunk_leaves_every_loss_as_it_was(toy: Path) -> None:
-    job = job_for("cnn", "adam", NODES, steps=60, round_steps=2, cut=1, u_shaped=True)
-    undisturbed, _ = simulated(job, toy, NODES)
-    losses, status = simulated(job, toy, NODES, Fault(0.003, "drain", "cloud-1", 600.0), from_round=4)
-    assert [task["node"] for task in status["tasks"] if task["role"] == "trunk"] != ["cloud-1"], "it did move"
-    assert losses == undisturbed
+def test_a_short_change_or_a_small_gain_moves_nothing() -> None:
+    world = SplitWorld().split("auto")
+    world.load()
+    lines = world.log("s")
+    world.nodes["pi-1"].port.link = SLOW
+    world.wait(15.0)
+    world.nodes["pi-1"].port.link = FAST
+    world.wait(45.0)
+    world.nodes["pi-1"].port.link = replace(FAST, latency_s=0.022)  # the device alone is now a little better
+    world.wait(70.0)
+    assert world.log("s") == lines and world.cut().row_s > 0.044  # type: ignore[operator]
+    world.nodes["pi-1"].port.link = replace(FAST, latency_s=0.03)
+    world.until(lambda: world.cut().taken == ALONE)
 
 
-@pytest.mark.parametrize("kind", ["kill_worker", "power_loss"])
-def test_a_front_killed_in_a_step_that_is_back_soon_gives_its_rows_again(toy: Path, kind: Any) -> None:
-    job = job_for("cnn", "momentum", NODES, "float64", steps=60, round_steps=2, cut=1)
-    undisturbed, _ = simulated(job, toy, NODES)
-    losses, status = simulated(job, toy, NODES, Fault(0.003, kind, "node-2", 0.5), from_round=4)
-    assert {record["updates"] for record in status["history"]} == {NODES}
-    assert losses == undisturbed
+def test_the_cut_follows_a_node_that_becomes_slow() -> None:
+    world = SplitWorld().split("auto")
+    world.load()
+    world.nodes["cloud-1"].slowness = 1000.0
+    world.until(lambda: world.cut().taken == "all blocks on edge-1")
+    assert world.wrong() == []
 
 
-def test_a_front_that_stays_away_costs_its_rows_and_not_the_job(toy: Path) -> None:
-    job = job_for("cnn", "momentum", NODES, "float64", steps=100, round_steps=2, cut=1)
-    undisturbed, _ = simulated(job, toy, NODES)
-    losses, status = simulated(job, toy, NODES, Fault(0.003, "power_loss", "node-2", 600.0), from_round=10)
-    assert [record["round"] for record in status["history"]] == list(range(1, 51))
-    assert {record["updates"] for record in status["history"]} == {NODES - 1, NODES}, "with it, then without"
-    assert losses[:9] == undisturbed[:9]
-    assert losses != undisturbed
-    assert sum(losses[-10:]) < 0.9 * sum(losses[:10])
+def test_a_low_battery_moves_the_work_away() -> None:
+    world = SplitWorld()
+    world.nodes["pi-1"].port.link = SLOW
+    world.split("auto")
+    assert world.cut().taken == ALONE
+    world.nodes["pi-1"].battery = 0.1
+    world.until(lambda: "pi-1" not in world.cut().taken)
+    assert answers(world)
 
 
-@pytest.mark.parametrize("kind", ["kill_worker", "power_loss"])
-def test_a_trunk_killed_in_a_step_goes_on_from_its_save_with_the_same_losses(toy: Path, kind: Any) -> None:
-    job = job_for("cnn", "adam", NODES, steps=60, round_steps=2, cut=2)
-    undisturbed, _ = simulated(job, toy, NODES)
-    losses, _ = simulated(job, toy, NODES, Fault(0.003, kind, "cloud-1", 0.5), from_round=4)
-    assert losses == undisturbed
+@pytest.mark.parametrize("fallback", [True, False])
+@pytest.mark.parametrize(("fault", "node"), [("kill_worker", "edge-1"), ("kill_worker", "cloud-1"), ("kill_coordinator", ""), ("restart_broker", "")])
+def test_no_request_is_lost_when_a_segment_dies(fault: Any, node: str, fallback: bool) -> None:
+    world = SplitWorld().split("c1,f1", fallback=fallback, deadline_s=20)
+    world.load(clients=4, pause_s=0.0)
+    world.wait(0.5)
+    world.strike(fault, node, 1.0)
+    world.wait(8.0)
+    world.settle()
+    assert world.wrong() == []
+
+
+def test_a_node_that_drains_hands_its_segment_over_first() -> None:
+    world = SplitWorld().split("c1", fallback=False, deadline_s=1)
+    assert world.cut().taken.endswith("cloud-1")
+    world.load(clients=4, pause_s=0.0)
+    world.do("node.drain", node="cloud-1")
+    world.until(lambda: "cloud-1" not in world.servers())
+    world.wait(3.0)
+    assert world.cut().taken.endswith("edge-1") and not world.nodes["cloud-1"].workers and world.wrong() == []
+
+
+def test_an_entry_that_is_cut_off_answers_alone_and_returns_to_its_chain() -> None:
+    world = SplitWorld().split("c1", CLOUD)
+    world.load()
+    world.strike("cut", "pi-1", 40.0)
+    world.wait(30.0)
+    assert len(world.replies) > 100 and world.wrong() == []
+    world.wait(30.0)
+    assert world.settle().cut().taken.endswith("cloud-1") and world.wrong() == []
+
+
+def test_without_a_way_requests_end_with_the_reason() -> None:
+    world = SplitWorld().split("c1", CLOUD, fallback=False)
+    world.strike("power_loss", "cloud-1", 100.0)
+    late = world.infer("pi-1", picture())
+    assert isinstance(late, InferRefusal) and late.reason == "deadline"
+    world.wait(40.0)
+    refused = world.infer("pi-1", picture())
+    assert isinstance(refused, InferRefusal) and refused.reason == "not_ready" and "segment-cloud-1 does not run" in refused.why
+    world.wait(50.0)
+    assert answers(world.settle())
+
+
+@pytest.mark.parametrize(
+    ("policy", "way"),
+    [
+        (RowPolicies(rows_to=Circle(sites=("home",))), "all blocks on edge-1"),
+        (RowPolicies(rows_to=Circle(), activations_to=Circle(nodes=("cloud-1",))), "c1 on pi-1, c2 to head on cloud-1"),
+        (RowPolicies(rows_to=Circle()), ALONE),
+    ],
+)
+def test_the_agents_policy_says_where_inputs_and_activations_go(policy: RowPolicies, way: str) -> None:
+    world = SplitWorld()
+    world.nodes["pi-1"].profile = replace(world.nodes["pi-1"].profile, rows=policy)
+    assert world.split("auto").cut().taken == way and answers(world)
+
+
+def test_a_node_that_loses_its_right_gets_no_further_rows() -> None:
+    world = SplitWorld().split("c1")
+    world.do("node.set", node="cloud-1", tier="cloud", site="cloud", without=["see_samples"])
+    world.wait(4.0)
+    assert world.cut().taken.endswith("edge-1")
+
+
+def test_a_cut_without_nodes_is_told_and_the_entry_answers_alone() -> None:
+    world = SplitWorld()
+    world.add_export(cnn())
+    world.submit(world.job("c1", {"tier": ["fog"]}))
+    world.until(lambda: "needs 1 node behind the entry: no node is known that is of tier fog" in getattr(world.servers().get("pi-1"), "note", ""))
+    assert answers(world) and world.cut().taken == ALONE and not world.cut().settled
+
+
+@pytest.mark.parametrize(
+    ("keys", "text"),
+    [
+        ({"cut": "head"}, "expected auto, none or some of input, c1, c2, f1, got 'head'"),
+        ({"cut": "c2,c1"}, "in the model's order"),
+        ({"cut": "none", "exits": "all"}, "has no side heads"),
+    ],
+)
+def test_a_cut_that_the_model_has_not_is_refused(keys: dict[str, Any], text: str) -> None:
+    world = SplitWorld()
+    world.add_export(cnn())
+    assert text in world.refused("job.submit", spec=world.job(**keys))
+
+
+@pytest.mark.parametrize("fallback", [True, False])
+def test_a_rollout_of_a_split_model_loses_no_request(fallback: bool) -> None:
+    world = SplitWorld().split("c1", CLOUD, fallback=fallback)
+    world.load(clients=4, pause_s=0.1)
+    new, policy = world.add_export(cnn(1)), {"min_requests": 10, "min_agreement": 0.0}
+    if not fallback:
+        assert "say --canary 0%" in world.refused("rollout.start", job="s", model=new)
+    world.do("rollout.start", job="s", model=new, policy=policy if fallback else {"canary": 0.0})
+    world.until(lambda: world.do("rollout.status", job="s")["phase"] == "done")
+    world.wait(10.0)
+    assert world.settle().servers()["pi-1"].version == 2 and world.wrong() == []
+    segment = world.nodes["cloud-1"].core.slots["s"].state.tasks[0].serving  # type: ignore[union-attr]
+    assert segment is not None and segment.loaded == (2,)
+
+
+def test_a_coordinator_without_its_journal_takes_the_chains_over() -> None:
+    world = SplitWorld().split("c1,f1", fallback=False)
+    world.load()
+    workers = {name: dict(node.disk.incarnations) for name, node in world.nodes.items()}
+    world.coordinator.kill()
+    world.coordinator.rows.clear()
+    world.coordinator.boot()
+    world.wait(90.0)
+    assert world.cut().settled and world.wrong() == []
+    assert workers == {name: node.disk.incarnations for name, node in world.nodes.items()}
+
+
+def test_an_entry_knows_its_helpers_only() -> None:
+    sites = ("a", "b", "c")
+    places = [NodePlace(f"{tier}-{site}{n}", tier, site) for site in sites for tier, n in (("thing", 1), ("thing", 2), ("edge", 1))]
+    world = SplitWorld(tuple(places)).split("auto")
+
+    def known(node: str) -> set[str]:
+        return {peer.node for peer in world.nodes[node].core.slots["s"].desired.placement.tasks}  # type: ignore[union-attr]
+
+    assert known("thing-a1") == {"thing-a1", "edge-a1", "cloud-1"}
+    assert known("edge-b1") == {"thing-b1", "thing-b2", "edge-b1", "cloud-1"}
+    assert all(answers(world, place.name) for place in places if place.tier == "thing")

@@ -7,23 +7,23 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from fog_common.wire.serving import ShadowCounts
+from fog_common.wire.types import Ratio
 
 RolloutPhase = Literal["exporting", "canary", "loading", "switching", "done", "rolling_back", "rolled_back"]
 SETTLED: Final = ("done", "rolled_back")
 """Phases of a rollout that has ended."""
-_Ratio = Annotated[float, Meta(ge=0, le=1)]
 
 
 class RolloutPolicy(Struct, frozen=True, forbid_unknown_fields=True):
     """How a new version is tried, and the gates that it must pass."""
 
-    canary: _Ratio = 0.1
+    canary: Ratio = 0.1
     """Part of the nodes that shadow requests, rounded up; 0: no canary and no gates."""
     min_requests: Annotated[int, Meta(ge=1, le=10**9)] = 200
-    min_agreement: _Ratio = 0.98
+    min_agreement: Ratio = 0.98
     max_slowdown: Annotated[float, Meta(gt=0, le=1e6)] = 1.2
     """The new version's p95 over the old one's."""
-    max_more_errors: _Ratio = 0.001
+    max_more_errors: Ratio = 0.001
     """The new version's error rate minus the old one's."""
     load_timeout_s: Annotated[float, Meta(ge=1, le=1e6)] = 120.0
     """Time for a node that is online to fetch, load and test a version."""

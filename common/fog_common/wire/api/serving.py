@@ -6,10 +6,28 @@ from typing import Literal
 
 from msgspec import Struct
 
-from fog_common.wire.serving import Signature
+from fog_common.wire.serving import EarlyExit, Signature
 
-ServerState = Literal["answering", "starting", "refused", "failed", "draining", "offline"]
-"""refused: by the coordinator or by the node; failed: it cannot get or load the model, or its worker has ended."""
+ServerState = Literal["answering", "helping", "starting", "refused", "failed", "draining", "offline"]
+"""helping: it computes segments for other nodes, or is ready to; refused: by the coordinator or by the node; failed: it cannot get or load the model, or its worker has ended."""
+
+
+class CutShown(Struct, frozen=True, kw_only=True):
+    """How an entry runs the blocks of the version that answers."""
+
+    taken: str = ""
+    """The way of its requests: 'c1 on pi-1, c2 to head on cloud-1'; '': it has none."""
+    chosen: str = ""
+    """The way that the coordinator wants; '': none is possible, or none is chosen yet."""
+    settled: bool = False
+    """The two are the same, and the choice has had its measurements."""
+    row_s: float | None = None
+    row_j: float | None = None
+    row_bytes: float | None = None
+    """Modelled costs of a row on the chosen way, from measured block times and links."""
+    rows: int = 0
+    early_rows: int = 0
+    """Since its worker began."""
 
 
 class ServerShown(Struct, frozen=True, kw_only=True):
@@ -26,6 +44,8 @@ class ServerShown(Struct, frozen=True, kw_only=True):
     errors: int = 0
     note: str = ""
     """Why it does not answer, or has no URL."""
+    cut: CutShown | None = None
+    """Of an entry of a model that is run by blocks."""
 
 
 class ServingShown(Struct, frozen=True, kw_only=True):
@@ -37,5 +57,6 @@ class ServingShown(Struct, frozen=True, kw_only=True):
     nodes: tuple[ServerShown, ...] = ()
     """By name; in a list of jobs only the first ones. () unless the job is preparing or running."""
     nodes_hidden: int = 0
+    exits: tuple[EarlyExit, ...] = ()
     signature: Signature | None = None
     """Null in a list of jobs, and before the export."""

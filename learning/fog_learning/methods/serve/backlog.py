@@ -60,6 +60,12 @@ class RequestQueue(Struct):
         self.waiting.append(admitted)
         self.size_bytes += admitted.size_bytes
 
+    def put_back(self, requests: list[Admitted]) -> None:
+        """Requests that were taken wait again, at their old places."""
+        if requests:
+            self.waiting = sorted([*requests, *self.waiting], key=lambda each: each.came)
+            self.size_bytes += sum(each.size_bytes for each in requests)
+
     def remove(self, condition: Callable[[Admitted], bool]) -> list[Admitted]:
         return self.take([index for index, each in enumerate(self.waiting) if condition(each)])
 
@@ -69,13 +75,13 @@ class RequestQueue(Struct):
         self.size_bytes -= sum(each.size_bytes for each in taken)
         return taken
 
-    def next_batch(self, max_batch: int) -> tuple[list[int], bool]:
-        """Indices of the oldest request and of those that can join it, and whether a wait could not make the batch fuller."""
-        first = self.waiting[0]
-        indices, rows = [0], first.rows
+    def next_batch(self, max_batch: int, start: int = 0) -> tuple[list[int], bool]:
+        """Indices of the request at `start` and of later ones that can join it, and whether a wait could not make the batch fuller."""
+        first = self.waiting[start]
+        indices, rows = [start], first.rows
         if not first.runner.batches:
             return indices, True
-        for index in range(1, len(self.waiting)):
+        for index in range(start + 1, len(self.waiting)):
             other = self.waiting[index]
             if rows + other.rows > max_batch:
                 return indices, True

@@ -5,9 +5,11 @@ One batch is computed at a time; requests that come meanwhile make the next one.
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+
 from msgspec import field
 
-from fog_common.runtime.machine import Command, Delivered, Event, Failed, Machine, Ran, RunOn, Send, WakeAt, Woke
+from fog_common.runtime.machine import Command, Delivered, Event, Failed, Machine, Ran, Ref, RunOn, Send, WakeAt, Woke
 from fog_common.runtime.requests import Deployed, Dismissed, Offering, Requested, Respond
 from fog_common.telemetry.requests import count_request, observe
 from fog_common.wire.serving import ServingState
@@ -28,6 +30,8 @@ class EntryTask(Machine, kw_only=True):
     queue: RequestQueue = field(default_factory=RequestQueue)
     batch: list[Admitted] = field(default_factory=list)
     """The requests that are being computed."""
+    session: Ref | None = None
+    """That computes them."""
     batches: int = 0
     interrupted: int = 0
     """Numbers of the newest batch, and of the newest that was interrupted."""
@@ -53,8 +57,7 @@ class EntryTask(Machine, kw_only=True):
             else:
                 commands += self._wake(self.shadow_at)
         if self.retiring and not self._holds_dropped():
-            self.retiring = False
-            commands.append(self._offering())
+            commands += self._versions_changed(now)
         return commands
 
     def serving(self) -> ServingState:
@@ -86,10 +89,11 @@ class EntryTask(Machine, kw_only=True):
                 return [*self._expire(now), *self._interrupt()]
             case Deployed(deployment):
                 self.versions.deploy(deployment)
-                return self._versions_changed()
+                return self._versions_changed(now)
             case Dismissed():
-                unanswered = [each for each in (*self.batch, *self.queue.remove(lambda each: True)) if not each.refused]
-                return [self._give_up(each, "not_ready", "the node stops serving; ask another one") for each in unanswered]
+                commands = [self._give_up(each, "not_ready", "the node stops serving; ask another one") for each in list(self._open())]
+                self.queue.remove(lambda each: True)
+                return commands
         return []
 
     def _ended(self, event: Ran | Failed, now: float) -> list[Command]:
@@ -110,7 +114,7 @@ class EntryTask(Machine, kw_only=True):
                 if event.tag == ("shadow", self.shadowing.attempt):
                     self.shadowing.count(result)
                 return []
-        return self._versions_changed()
+        return self._versions_changed(now)
 
     # -- requests --------------------------------------------------------------------------
 
@@ -145,41 +149,53 @@ class EntryTask(Machine, kw_only=True):
         return "not_found", f"this node has no version {version}, only {', '.join(map(str, sorted({*wanted, *self.versions.loaded})))}"
 
     def _begin_batch(self, now: float, at_once: bool) -> list[Command]:
-        indices, full = self.queue.next_batch(self.plan.max_batch)
+        if (first := self._first(now)) is None:
+            return []
+        indices, full = self.queue.next_batch(self.plan.max_batch, first)
         if self.plan.batch_wait_s and not (at_once or full):
             until = min(each.came + min(self.plan.batch_wait_s, (each.due - each.came) / 2) for each in self.queue.waiting)
             if now < until:
                 return self._wake(until)
         self.batch, self.began = self.queue.take(indices), now
-        runner, inputs = self.batch[0].runner, [each.request.inputs for each in self.batch]
         self.batches += 1
+        return self._run(now)
+
+    def _first(self, now: float) -> int | None:
+        """Index of the oldest request in the queue that can be computed now."""
+        return 0
+
+    def _run(self, now: float) -> list[Command]:
+        runner, inputs = self.batch[0].runner, [each.request.inputs for each in self.batch]
+        assert runner.session is not None
+        self.session = runner.session
         flops = runner.flops * sum(each.rows for each in self.batch)
         return [RunOn("infer", {"session": runner.session}, ("infer",), {"flops": flops, "batch": self.batches}, argument=inputs)]
 
     def _interrupt(self) -> list[Command]:
         """End a batch for which no request waits any more."""
-        if not self.batch or self.interrupted == self.batches or not all(each.refused for each in self.batch):
+        if self.session is None or self.interrupted == self.batches or not all(each.refused for each in self.batch):
             return []
         self.interrupted = self.batches
-        return [
-            RunOn(
-                "interrupt", {"session": self.batch[0].runner.session}, ("interrupt", self.batches), {"flops": 0}, argument=self.batches, aside=True
-            )
-        ]
+        return [RunOn("interrupt", {"session": self.session}, ("interrupt", self.batches), {"flops": 0}, argument=self.batches, aside=True)]
 
     def _end_batch(self, results: list[InferTensors | InferRefusal], now: float) -> list[Command]:
-        commands = self._expire(now) if self.alarm is not None and now >= self.alarm else []
-        batch, self.batch = self.batch, []
-        for admitted, result in zip(batch, results, strict=True):
+        commands = self._expire_if_due(now)
+        batch, self.batch, self.session = self.batch, [], None
+        return commands + self._finish(list(zip(batch, results, strict=True)), self.began, now)
+
+    def _finish(self, results: Sequence[tuple[Admitted, InferTensors | InferRefusal]], began: float, now: float) -> list[Command]:
+        """Reply to requests that were computed. began: time at which their batch began."""
+        commands = []
+        for admitted, result in results:
             if admitted.refused:
                 continue
             if isinstance(result, InferRefusal):
                 commands.append(self._refuse(admitted.caller, result.reason, result.why))
             else:
-                commands.append(self._answer(admitted, result, now))
+                commands.append(self._answer(admitted, result, began, now))
             if not isinstance(result, InferRefusal) or result.reason == "failed":
                 self.shadowing.offer(admitted)
-        if self.queue.waiting and (ids := {each.caller.id for each in batch if each.caller.id}):
+        if self.queue.waiting and (ids := {each.caller.id for each, _ in results if each.caller.id}):
             commands += self._waiting_repeats(ids, now)
         return commands
 
@@ -195,8 +211,8 @@ class EntryTask(Machine, kw_only=True):
     def _repeat(self, caller: Caller, kept: KeptAnswer) -> Command:
         return self._reply(caller, InferAnswer(kept.outputs, kept.version, caller.id, caller.digest))
 
-    def _answer(self, admitted: Admitted, outputs: InferTensors, now: float) -> Command:
-        caller, version, queue_s, compute_s = admitted.caller, admitted.runner.version, self.began - admitted.came, now - self.began
+    def _answer(self, admitted: Admitted, outputs: InferTensors, began: float, now: float) -> Command:
+        caller, version, queue_s, compute_s = admitted.caller, admitted.runner.version, began - admitted.came, now - began
         if admitted.request.outputs:
             by_name = {tensor.name: tensor for tensor in outputs}
             outputs = tuple(by_name[name] for name in admitted.request.outputs)
@@ -209,10 +225,18 @@ class EntryTask(Machine, kw_only=True):
         observe(self.counters, "compute", compute_s)
         return self._reply(caller, InferAnswer(outputs, version, caller.id, caller.digest, queue_s, compute_s))
 
+    def _open(self) -> Iterator[Admitted]:
+        """The requests that have had no reply yet."""
+        return (each for each in (*self.batch, *self.queue.waiting) if not each.refused)
+
+    def _expire_if_due(self, now: float) -> list[Command]:
+        return self._expire(now) if self.alarm is not None and now >= self.alarm else []
+
     def _expire(self, now: float) -> list[Command]:
-        late = [each for each in self.batch if each.due <= now and not each.refused] + self.queue.remove(lambda each: each.due <= now)
+        late = [each for each in self._open() if each.due <= now]
         commands = [self._give_up(each, "deadline", f"no answer within the deadline of {each.due - each.came:.3g} s") for each in late]
-        dues = [each.due for each in (*self.batch, *self.queue.waiting) if not each.refused]
+        self.queue.remove(lambda each: each.refused)
+        dues = [each.due for each in self._open()]
         return commands + (self._wake(min(dues)) if dues else [])
 
     def _wake(self, at: float) -> list[Command]:
@@ -235,7 +259,7 @@ class EntryTask(Machine, kw_only=True):
 
     # -- versions --------------------------------------------------------------------------
 
-    def _versions_changed(self) -> list[Command]:
+    def _versions_changed(self, now: float) -> list[Command]:
         if self.shadowing.attempt != self.versions.attempt:
             self.shadowing = Shadowing(self.versions.attempt)
         self.shadowing.compare(self.versions.compared)
@@ -257,7 +281,7 @@ class EntryTask(Machine, kw_only=True):
 
     def _holds_dropped(self) -> bool:
         runners = [runner for _, runner in self.versions.loaded.values()]
-        return self.shadow_at is None or any(each.runner not in runners for each in (*self.batch, *self.queue.waiting))
+        return self.shadow_at is None or any(each.runner not in runners for each in (*self.batch, *self._open()))
 
     def _offering(self) -> Offering:
         versions = self.versions

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
+from fog_learning.inference.cutting import CutKeys
 from fog_learning.inference.messages import MAX_TENSOR_BYTES
 from fog_learning.inference.ops import AgreeBy
 
 
-class Plan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):
     max_batch: Annotated[int, Meta(ge=1, le=65_536)] = 32
     """Most rows that are computed at once."""
     batch_wait_s: Annotated[float, Meta(ge=0, le=10)] = 0.0

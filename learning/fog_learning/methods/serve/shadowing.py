@@ -54,6 +54,7 @@ class Shadowing(Struct):
         """The op for the oldest copy."""
         assert self.pair is not None
         (active, standby), (copy,) = self.pair, self.copies.take([0])
+        assert active.session is not None and standby.session is not None
         return RunOn(
             "shadow",
             {"active": active.session, "standby": standby.session},

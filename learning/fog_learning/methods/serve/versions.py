@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import msgspec
 from blake3 import blake3
 from msgspec import Struct
@@ -15,7 +17,8 @@ class RunningVersion(Struct, frozen=True, gc=False):
     """A version that has passed its self-test. A request holds the one that admitted it, so that a switch does not concern it."""
 
     version: int
-    session: Ref
+    session: Ref | None
+    """None: the node has only some of its blocks."""
     batches: bool
     flops: float
     """Of one row; 0: unknown."""
@@ -51,6 +54,7 @@ class NodeVersions(Struct):
     def compared(self) -> tuple[RunningVersion, RunningVersion] | None:
         """(active, standby) while requests are to be shadowed."""
         runners = [self.loaded[release.version][1] for release in self.wanted if release.version in self.loaded]
+        runners = [runner for runner in runners if runner.session is not None]
         return (runners[0], runners[1]) if self.deployment and self.deployment.shadow and len(runners) == 2 else None
 
     def deploy(self, deployment: Deployment) -> None:
@@ -75,18 +79,23 @@ class NodeVersions(Struct):
         if not self._is_wanted(release):
             return
         if session is not None:
-            signature = release.export.signature
-            digest = blake3(msgspec.msgpack.encode(signature)).digest(16)
-            self.loaded[release.version] = release, RunningVersion(release.version, session, signature.batches, _row_flops(release.export), digest)
+            self.loaded[release.version] = release, _running(release, session)
         elif attempt == self.attempt:
             self.failed[release.version] = release, why
         self._choose()
 
+    def take_blocks(self, releases: Mapping[int, Release], sessions: Mapping[int, Ref | None], failed: Mapping[int, str]) -> None:
+        """In place of loads, for a model that is run by blocks. sessions: of the versions that can answer, as in RunningVersion."""
+        self.loaded = {version: (releases[version], _running(releases[version], session)) for version, session in sessions.items()}
+        self.failed = {version: (releases[version], why) for version, why in failed.items()}
+        self.answering = self.answering if self.answering in self.loaded else 0
+        self._choose()
+
     def _is_wanted(self, release: Release) -> bool:
-        return any(each.present and _same(each, release) for each in self.wanted)
+        return any(each.present and same_session(each, release) for each in self.wanted)
 
     def _tried(self, release: Release) -> bool:
-        return release.version in self.failed or (release.version in self.loaded and _same(self.loaded[release.version][0], release))
+        return release.version in self.failed or (release.version in self.loaded and same_session(self.loaded[release.version][0], release))
 
     def _choose(self) -> None:
         assert self.deployment is not None
@@ -99,6 +108,12 @@ class NodeVersions(Struct):
         self.loaded = {version: held for version, held in self.loaded.items() if version in kept}
 
 
+def _running(release: Release, session: Ref | None) -> RunningVersion:
+    signature = release.export.signature
+    digest = blake3(msgspec.msgpack.encode(signature)).digest(16)
+    return RunningVersion(release.version, session, signature.batches, _row_flops(release.export), digest)
+
+
 def _row_flops(export: Export) -> float:
     """Of a foreign file two for each weight, as a guess; 0 if the work depends on more than the number of rows."""
     if has_free_axes(export.signature):
@@ -106,11 +121,7 @@ def _row_flops(export: Export) -> float:
     return export.flops or export.whole.size_bytes / 2
 
 
-def _same(one: Release, other: Release) -> bool:
-    """Whether both make the same session."""
-    return (one.version, one.export.whole, one.export.signature, one.scale) == (
-        other.version,
-        other.export.whole,
-        other.export.signature,
-        other.scale,
-    )
+def same_session(one: Release, other: Release) -> bool:
+    """Whether both make the same sessions."""
+    first, second = ((each.version, each.export.whole, each.export.signature, each.scale, each.exits) for each in (one, other))
+    return first == second

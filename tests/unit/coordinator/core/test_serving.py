@@ -58,7 +58,7 @@ def report(world: World, node: str, **fields: Any) -> None:
         ({"method": {"name": "fedavg"}}, "trains a model of its own"),
         ({"train": {"rounds": 3}}, "train: method serve does not read"),
         ({"data": {"name": "mnist"}}, "data: method serve does not read"),
-        ({"placement": {}}, "placement: method serve does not read"),
+        ({"placement": {}}, "placement: it chooses the nodes behind a cut"),
         ({"privacy": {"share_samples": True}}, "privacy: method serve does not read"),
         ({"nodes": {"device": "cuda"}}, "nodes.device"),
     ],

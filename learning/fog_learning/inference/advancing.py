@@ -1,0 +1,82 @@
+"""The functions of the ops on blocks (fog_learning.inference.ops), for any runtime."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, cast
+
+import numpy as np
+
+from fog_common.files.store import load_file
+from fog_common.wire.serving import Export, Release
+from fog_learning.backend.base import OpResult
+from fog_learning.backend.sessions import SessionBackend
+from fog_learning.inference.computing import load_failure
+from fog_learning.inference.cutting import Activations
+from fog_learning.inference.ops import Advance
+from fog_learning.inference.passing import FAILED, NOT_FINITE, OPEN, RowEnds
+from fog_learning.inference.segments import Advanced, BlockGraphs, Rows, SegmentSession, as_bytes, joined, packed, unpacked
+from fog_learning.inference.session import Runnable, Terminable
+from fog_learning.ops.row import Arguments
+
+
+def load_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
+    """As `load`, for the blocks from `first` to before `end`. Sessions share the graphs of the blocks that they have in common."""
+    release: Release = inputs["argument"]
+    blocks, failure = range(int(numbers["first"]), int(numbers["end"])), ""
+
+    def opened(export: Export) -> Runnable:
+        nonlocal failure
+        failure = ""
+        content = load_file(inputs["files"], export.whole)
+        failure = "a block does not load: "
+        graph = backend.graphs.get((export.whole, export.signature))
+        return graph or backend.graphs.setdefault((export.whole, export.signature), backend.open(content, export, 0))
+
+    try:
+        graphs = BlockGraphs(release, blocks, opened)
+        failure = "the self-test failed: "
+        session = SegmentSession(graphs, release, blocks, int(numbers["max_batch"]))
+    except Exception as error:
+        return {"result": failure + load_failure(error)}, {}
+    return {"session": session, "result": ""}, {}
+
+
+def time_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
+    """Compute one row so many times. The task reads the op's duration, which is slowed or simulated as that of any op."""
+    session: SegmentSession = inputs["session"]
+    row = session.example(1)
+    for _ in range(inputs["argument"]):
+        session.advance(row)
+    return {"result": None}, {}
+
+
+def advance(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
+    """Compute all rows as one batch; if that fails, each request or flight alone. numbers: batch, its number; activations; look, 1 or 0."""
+    session: SegmentSession = inputs["session"]
+    groups = [[unpacked(rows, session.takes) for rows in group] for group in inputs["argument"]]
+    parts = [rows for group in groups for rows in group]
+    advanced = _together(session, parts, session.begin(int(numbers["batch"])))
+    activations = cast(Activations, numbers["activations"]) if session.blocks.stop else None
+    byte_inputs = as_bytes(parts[0]) is not None if numbers.get("look") else None
+    results, row, ended = [], 0, 0
+    for group in groups:
+        ends = advanced.ends[row : row + sum(map(len, group))].tobytes()
+        still, first_open = ends.count(OPEN), row - ended
+        scores = advanced.scores[ended : (ended := ended + len(ends) - still)]
+        results.append(Advance(RowEnds(ends, scores.tobytes()), packed(advanced.open[first_open : first_open + still], activations), byte_inputs))
+        row += len(ends)
+    return {"result": results}, {}
+
+
+def _together(session: SegmentSession, parts: Sequence[Rows], options: Terminable) -> Advanced:
+    rows, end = parts[0] if len(parts) == 1 else np.concatenate(parts), FAILED
+    if session.blocks.start == 0 and session.signature.finite and np.count_nonzero(np.isfinite(rows)) < rows.size:
+        end = NOT_FINITE
+    else:
+        with suppress(Exception):  # a runtime's message may quote an input
+            return session.advance(rows, options)
+    if len(parts) > 1:
+        return joined([_together(session, [part], options) for part in parts])
+    return Advanced(np.full(len(rows), end, np.uint8), session.graphs.no_scores(len(rows)), session.graphs.no_rows())

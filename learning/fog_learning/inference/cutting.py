@@ -1,0 +1,132 @@
+"""The keys of a serving job that split its model, and the sizes of the parts. Pure; for coordinator and nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from math import prod
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+from fog_common.errors import ConfigError
+from fog_common.wire.serving import Export, TensorSpec
+from fog_common.wire.split import MOST_HOPS
+from fog_common.wire.types import Ratio, Word, Words
+from fog_learning.inference.checks import ITEM_BYTES, has_free_axes
+
+NONE: Final = "none"
+AUTO: Final = "auto"
+ALL: Final = "all"
+INPUT: Final = "input"
+"""The cut before the first block."""
+SESSION_COPIES: Final = 4
+"""Memory of a session while it opens, in sizes of its file."""
+
+Activations = Literal["float32", "float16", "int8"]
+Coding = Literal["plain", "float16", "int8", "bytes"]
+"""How rows travel. plain: in their own type. int8: for each row its lowest value and a step as float32, then a byte a value.
+bytes: whole numbers from 0 to 255, without loss."""
+
+
+class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The keys of the `method` section that the coordinator reads, too."""
+
+    cut: Word | Words = NONE
+    """none; auto; or up to three blocks behind which the next node goes on. `input` is the cut before the first block."""
+    activations: Activations = "float32"
+    """Type in which activations travel. Inputs always travel without loss."""
+    helpers: Annotated[int, Meta(ge=1, le=8)] = 3
+    """Nodes that are kept ready to compute segments for one entry."""
+    fallback: bool = True
+    """An entry with room for all blocks keeps them loaded, and answers alone while its segments do not."""
+    probe_s: Annotated[float, Meta(ge=1, le=86_400)] = 5.0
+    """cut: auto: seconds between two measurements of a link, while requests come."""
+    low_battery: Ratio = 0.2
+    """Charge below which the joules of a node count before the objective."""
+    exits: Word | Words = NONE
+    """none; all; or the blocks whose side heads may answer."""
+    exit_loss: Annotated[float, Meta(ge=0, le=100)] = 0.5
+    """Points of accuracy that the exits may cost."""
+
+    @property
+    def cuts(self) -> tuple[str, ...]:
+        """() for none and auto."""
+        return _names(self.cut, AUTO)
+
+    @property
+    def exit_blocks(self) -> tuple[str, ...] | None:
+        """None: all."""
+        return None if self.exits == ALL else _names(self.exits, ALL)
+
+    @property
+    def is_cut(self) -> bool:
+        return self.cut == AUTO or bool(self.cuts)
+
+    @property
+    def by_blocks(self) -> bool:
+        """Whether nodes run the model's blocks in place of its whole file."""
+        return self.is_cut or self.exit_blocks != ()
+
+    def check(self) -> None:
+        """ConfigError for keys that fit no model."""
+        if len(self.cuts) > MOST_HOPS:
+            raise ConfigError(f"method.cut: at most {MOST_HOPS} cuts, got {len(self.cuts)}")
+        if len(self.cuts) > self.helpers:
+            raise ConfigError(f"method.helpers: {len(self.cuts)} cuts need as many nodes behind the entry, got {self.helpers}")
+        if self.activations != "float32" and not self.is_cut:
+            raise ConfigError("method.activations: without a cut none travel; say `cut: auto` or remove the key")
+
+    def firsts(self, export: Export) -> tuple[int, ...]:
+        """The first block of each segment behind the entry, for a cut that is named. ConfigError if the model cannot be run so."""
+        if not export.borders or has_free_axes(export.signature):
+            raise ConfigError(
+                "method.cut, method.exits: only a chain of blocks with one input can be split, as of a result of training on one source; "
+                "a pushed ONNX file is served whole"
+            )
+        places = [INPUT, *export.borders][:-1]
+        for name in self.cuts:
+            if name not in places:
+                raise ConfigError(f"method.cut: expected auto, none or some of {', '.join(places)}, got {name[:80]!r}")
+        firsts = tuple(map(places.index, self.cuts))
+        if list(firsts) != sorted(set(firsts)):
+            raise ConfigError(f"method.cut: name each cut once, in the model's order: {', '.join(places)}")
+        if 0 in firsts and export.signature.own_scale:
+            raise ConfigError("method.cut: the model scales its inputs by each node's own numbers, so its first block stays on the entry")
+        return firsts
+
+
+def _names(value: str | tuple[str, ...], word: str) -> tuple[str, ...]:
+    if value in (NONE, word):
+        return ()
+    return tuple(name.strip() for name in value.split(",")) if isinstance(value, str) else value
+
+
+def tensor_before(export: Export, block: int) -> TensorSpec:
+    """The input of a block; of the one behind the last, the model's output."""
+    return list(export.borders.values())[block - 1].tensor if block else export.signature.inputs[0]
+
+
+def coding_before(export: Export, block: int, activations: Activations, byte_inputs: bool) -> Coding:
+    """How the input of a block usually travels."""
+    if tensor_before(export, block).datatype != "FP32":
+        return "plain"
+    if block == 0:
+        return "bytes" if byte_inputs else "plain"
+    return "plain" if activations == "float32" else activations
+
+
+def row_bytes(tensor: TensorSpec, coding: Coding = "plain") -> int:
+    values = prod(tensor.shape[1:])
+    return values * ITEM_BYTES[tensor.datatype] if coding == "plain" else 2 * values if coding == "float16" else values + 8 * (coding == "int8")
+
+
+def block_flops(export: Export) -> list[float]:
+    """Of one row in each block; where they are unknown, two for each weight as a guess."""
+    return [border.flops or export.blocks[name].size_bytes / 2 for name, border in export.borders.items()]
+
+
+def blocks_bytes(export: Export, blocks: Iterable[int]) -> int:
+    """Estimate of the memory of these blocks in a worker."""
+    files = list(export.blocks.values())
+    sizes = [files[index].size_bytes for index in blocks]
+    return SESSION_COPIES * sum(sizes) + max(0, export.memory_bytes - SESSION_COPIES * export.whole.size_bytes) if sizes else 0

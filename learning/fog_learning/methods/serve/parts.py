@@ -1,0 +1,178 @@
+"""The blocks of one node: which to load or to time next, and which to drop. One op at a time, aside."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final
+
+from msgspec import Struct
+
+from fog_common.runtime.machine import Failed, OpNumbers, Ran, Ref, RunOn
+from fog_common.wire.serving import Release
+from fog_common.wire.split import SegmentChain
+from fog_learning.inference.cutting import block_flops
+from fog_learning.methods.serve.plan import Plan
+from fog_learning.methods.serve.versions import same_session
+from fog_learning.ops.row import TOUCH_FLOPS
+
+SAMPLES: Final = 3
+"""Ops of which the shortest gives a block's time."""
+TIMED_FLOPS: Final = 4e6
+MOST_RUNS: Final = 32
+"""A small block runs several times in one op, so that the op's own cost does not count."""
+TAG: Final = "parts"
+
+
+class BlockSpan(Struct, frozen=True, array_like=True, gc=False):
+    """The blocks from `first` to before `end` of a version: one session."""
+
+    version: int
+    first: int
+    end: int
+
+    @classmethod
+    def of(cls, chain: SegmentChain, task: str, release: Release) -> BlockSpan:
+        blocks = chain.blocks_of(task, len(release.export.borders))
+        return cls(chain.version, blocks.start, blocks.stop)
+
+
+class LoadedPart(Struct, frozen=True, gc=False):
+    session: Ref
+    flops: float
+    """Of one row."""
+
+
+class BlockTimes(Struct):
+    """Of one version. Each block is timed once; later only one of them, by which all are scaled."""
+
+    seconds: dict[int, float] = {}
+    paces: list[float] = []
+    """The last two times of that block over its first one."""
+    stale: bool = False
+
+    @property
+    def pace(self) -> float:
+        return min(self.paces, default=1.0)
+
+
+class NodeParts(Struct):
+    releases: dict[int, Release] = {}
+    wanted: list[BlockSpan] = []
+    """The most urgent first."""
+    loaded: dict[BlockSpan, LoadedPart] = {}
+    failed: dict[BlockSpan, str] = {}
+    times: dict[int, BlockTimes] = {}
+    samples: list[float] = []
+    """Of the block that is being timed."""
+    timed: BlockSpan | None = None
+    timed_at: float = 0.0
+    busy: BlockSpan | None = None
+    outdated: bool = False
+    """The op under way began for a release that has been replaced."""
+    attempt: int = 0
+
+    def want(self, releases: Mapping[int, Release], wanted: Iterable[BlockSpan], attempt: int) -> None:
+        """A part that has failed gets another try with a new attempt, or when its files are fetched anew."""
+        same = {version for version, release in releases.items() if version in self.releases and same_session(release, self.releases[version])}
+        self.releases, self.wanted = dict(releases), list(dict.fromkeys(wanted))
+        self.times = {version: self.times[version] if version in same else BlockTimes() for version in releases}
+        self.failed = {part: why for part, why in self.failed.items() if part.version in same and attempt == self.attempt and self._has_files(part)}
+        self.outdated |= self.busy is not None and self.busy.version not in same
+        self.attempt = attempt
+        self._drop(same)
+
+    def time_again(self, plan: Plan, every_s: float, now: float) -> list[RunOn]:
+        """Time a block of each version again, unless that was done within `every_s`; 0: never."""
+        if not 0 < every_s <= now - self.timed_at:
+            return []
+        self.timed_at = now
+        for times in self.times.values():
+            times.stale = True
+        return self.begin(plan)
+
+    def begin(self, plan: Plan) -> list[RunOn]:
+        """The next op, if one is due."""
+        if self.busy is not None:
+            return []
+        parts = (part for part in self.wanted if part not in self.loaded and part not in self.failed and self._has_files(part))
+        if (part := next(parts, None) or next(self._untimed(), None)) is None:
+            return []
+        self.busy, release = part, self.releases[part.version]
+        if (loaded := self.loaded.get(part)) is not None:
+            runs = self._runs(part)
+            return [RunOn("time_blocks", {"session": loaded.session}, (TAG, "time"), {"flops": runs * loaded.flops}, argument=runs, aside=True)]
+        flops = TOUCH_FLOPS * sum(file.size_bytes for file in release.files_of(range(part.first, part.end)))
+        numbers: OpNumbers = {"first": part.first, "end": part.end, "max_batch": plan.max_batch, "flops": flops}
+        return [RunOn("load_blocks", {}, (TAG, "load"), numbers, argument=release, aside=True)]
+
+    def end(self, event: Ran | Failed) -> bool:
+        """Take the end of the op; returns whether the coordinator should hear of it at once."""
+        assert self.busy is not None
+        part, outdated, self.busy, self.outdated = self.busy, self.outdated, None, False
+        if outdated:
+            return True
+        if isinstance(event, Failed):
+            self.failed[part] = event.why
+        elif event.tag == (TAG, "time"):
+            return self._sample(part, event.seconds / self._runs(part))
+        elif (session := event.refs.get("session")) is None:
+            self.failed[part] = event.result
+        else:
+            self.loaded[part] = LoadedPart(session, sum(block_flops(self.releases[part.version].export)[part.first : part.end]))
+            self._drop(self.releases)
+        return part in self.wanted or part in self.failed
+
+    @property
+    def settled(self) -> bool:
+        return all(part in self.loaded or part in self.failed for part in self.wanted)
+
+    @property
+    def loading(self) -> int:
+        """As in ServingState."""
+        return self.busy.version if self.busy is not None and self.busy not in self.loaded else 0
+
+    def failures(self) -> dict[int, str]:
+        return {part.version: why for part, why in self.failed.items()}
+
+    def block_s(self) -> dict[int, dict[int, float]]:
+        """As in SplitState."""
+        return {version: {block: each * times.pace for block, each in times.seconds.items()} for version, times in self.times.items()}
+
+    def _present(self, version: int) -> tuple[int, ...]:
+        split = self.releases[version].split
+        return () if split is None else split.present
+
+    def _has_files(self, part: BlockSpan) -> bool:
+        return set(range(part.first, part.end)).issubset(self._present(part.version))
+
+    def _runs(self, part: BlockSpan) -> int:
+        return max(1, min(MOST_RUNS, int(TIMED_FLOPS / max(1.0, block_flops(self.releases[part.version].export)[part.first]))))
+
+    def _untimed(self) -> Iterator[BlockSpan]:
+        for version, times in self.times.items():
+            parts = [BlockSpan(version, block, block + 1) for block in self._present(version) if block not in times.seconds]
+            parts += self._reference(version) if times.stale else []
+            yield from (part for part in parts if part not in self.failed)
+
+    def _reference(self, version: int) -> list[BlockSpan]:
+        """The block that is timed again: the one that computes longest for its memory. [] if none has a time."""
+        seconds, files = self.times[version].seconds, list(self.releases[version].export.blocks.values())
+        blocks = sorted((block for block in self._present(version) if block in seconds), key=lambda at: -seconds[at] / (1 + files[at].size_bytes))
+        return [BlockSpan(version, block, block + 1) for block in blocks[:1]]
+
+    def _sample(self, part: BlockSpan, seconds: float) -> bool:
+        self.samples, self.timed = [*(self.samples if part == self.timed else ()), max(seconds, 1e-9)], part
+        if len(self.samples) < SAMPLES:
+            return False
+        times, shortest, self.timed = self.times[part.version], min(self.samples), None
+        if again := part.first in times.seconds:
+            times.paces, times.stale = [*times.paces[-1:], shortest / times.seconds[part.first]], False
+        else:
+            times.seconds[part.first] = shortest / times.pace
+        self._drop(self.releases)
+        return not again and next(self._untimed(), None) is None
+
+    def _drop(self, versions: Iterable[int]) -> None:
+        versions = set(versions)
+        kept = {*self.wanted, next(self._untimed(), None), *(part for version in self.times for part in self._reference(version))}
+        self.loaded = {part: loaded for part, loaded in self.loaded.items() if part in kept and part.version in versions}

@@ -1,0 +1,141 @@
+"""Measurement of the ways from one task to segments, one at a time: an empty LinkPing, and right behind it a long one.
+
+The first LinkPong gives the round trip, the second the rate towards the segment. The best of the last SAMPLES counts, because waiting for a
+processor only makes a way seem worse. A sample that differs much from that is followed by further ones at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from msgspec import Struct
+
+from fog_common.runtime.machine import Send
+from fog_common.wire.split import LinkFigures
+from fog_learning.inference.passing import LONGEST_PING, LinkPing
+
+SAMPLES: Final = 3
+SURPRISE: Final = 1.5
+FIRST_PING: Final = 16 << 10
+SHORTEST_PING: Final = 2 << 10
+PING_S: Final = 0.01
+"""The long LinkPing takes this time on the link, or half a round trip if that is more."""
+FINEST_S: Final = 0.0001
+PATIENCE_S: Final = 5.0
+IDLE_S: Final = 60.0
+"""After this time a single use is reason enough for a measurement."""
+PINGS: Final = 4
+"""Most Pings, and Pongs, that wait for one silent task."""
+
+
+class PingTimes(Struct, frozen=True, array_like=True, gc=False):
+    trip_s: float
+    size_bytes: int
+    long_s: float
+
+
+class Gauge(Struct):
+    samples: list[PingTimes] = []
+    owed: int = SAMPLES
+    """Samples that are due at once."""
+    at: float = 0.0
+    uses: int = 0
+    """Time of the last sample, and the task's uses then."""
+    told: LinkFigures | None = None
+    """The figures when the last series of samples ended."""
+
+    def add(self, sample: PingTimes) -> bool:
+        """Returns whether a series ends with it, and has found the way much changed."""
+        if self.owed:
+            self.owed -= 1
+        elif _differ(figures_of([sample]), figures_of(self.samples)):
+            self.owed = SAMPLES - 1
+        self.samples = [*self.samples, sample][-SAMPLES:]
+        if self.owed:
+            return False
+        before, self.told = self.told, figures_of(self.samples)
+        return before is None or _differ(before, self.told)
+
+
+def figures_of(samples: Sequence[PingTimes]) -> LinkFigures:
+    rtt_s = min(sample.trip_s for sample in samples)
+    return LinkFigures(rtt_s, max(1.0, *(sample.size_bytes / max(sample.long_s - rtt_s, FINEST_S) for sample in samples)))
+
+
+def _differ(one: LinkFigures, other: LinkFigures) -> bool:
+    ratios = (one.rtt_s + FINEST_S) / (other.rtt_s + FINEST_S), one.bytes_per_s / other.bytes_per_s
+    return any(not 1 / SURPRISE < ratio < SURPRISE for ratio in ratios)
+
+
+class OpenProbe(Struct):
+    task: str
+    at: float
+    size_bytes: int
+    trip_s: float | None = None
+
+
+class Prober(Struct):
+    every_s: float = 0.0
+    """Least time between two measurements of a way; 0: each is measured once."""
+    least_uses: int = 1
+    """Uses of the task since the last measurement, without which there is no further one."""
+    uses: int = 0
+    gauges: dict[str, Gauge] = {}
+    number: int = 0
+    """Of the last long LinkPing; that of the empty one is 1 less."""
+    open: OpenProbe | None = None
+
+    def watch(self, tasks: Iterable[str]) -> None:
+        self.gauges = {task: self.gauges.get(task) or Gauge() for task in tasks}
+        if self.open is not None and self.open.task not in self.gauges:
+            self.open = None
+
+    def due(self, now: float) -> str:
+        """The task whose way is to be measured now, or ''."""
+        if self.open is not None:
+            if now < self.open.at + PATIENCE_S:
+                return ""
+            self._end(now)
+        for task, gauge in self.gauges.items():
+            waited_s = now - gauge.at
+            if gauge.owed or (0 < self.every_s <= waited_s and self.uses - gauge.uses >= (1 if waited_s >= IDLE_S else self.least_uses)):
+                return task
+        return ""
+
+    def begin(self, task: str, now: float) -> list[Send]:
+        size = FIRST_PING
+        if samples := self.gauges[task].samples:
+            slowest = min((figures_of(samples), figures_of(samples[-1:])), key=lambda each: each.bytes_per_s)
+            size = int(min(LONGEST_PING, max(SHORTEST_PING, slowest.bytes_per_s * max(PING_S, slowest.rtt_s / 2))))
+        self.number += 2
+        self.open = OpenProbe(task, now, size)
+        self.gauges[task] = self.gauges.pop(task)  # the others come first next time
+        return [Send(task, ping, newest=PINGS) for ping in (LinkPing(self.number - 1), LinkPing(self.number, bytes(size)))]
+
+    def take(self, sender: str, number: int, now: float) -> bool:
+        """A LinkPong has come; returns whether the coordinator should hear of its way at once."""
+        if (probe := self.open) is None or probe.task != sender:
+            return False
+        if number == self.number - 1:
+            probe.trip_s = now - probe.at
+        elif number == self.number:
+            return self._end(now)
+        return False
+
+    @property
+    def overdue_at(self) -> float | None:
+        return None if self.open is None else self.open.at + PATIENCE_S
+
+    def figures(self) -> dict[str, LinkFigures]:
+        return {task: gauge.told for task, gauge in self.gauges.items() if gauge.told is not None}
+
+    def _end(self, now: float) -> bool:
+        """A LinkPong that has not come counts as if it came now."""
+        assert self.open is not None
+        probe, self.open = self.open, None
+        gauge, took_s = self.gauges[probe.task], now - probe.at
+        gauge.at, gauge.uses = now, self.uses
+        if probe.trip_s is None:
+            return gauge.add(PingTimes(took_s, probe.size_bytes, 2 * took_s))
+        return gauge.add(PingTimes(probe.trip_s, probe.size_bytes, took_s))
