@@ -335,6 +335,13 @@ def serving() -> Json:
             series("Errors by reason", "reqps", (f"{rate('fog_serving_errors_total', 'job, reason', J)} > 0", "{{job}} {{reason}}"), stack=True),
             series("Latency by stage, median", "s", (f"histogram_quantile(0.5, {buckets})", "{{job}} {{stage}}"), about=stages),
             series("Latency by stage, 95 %", "s", (f"histogram_quantile(0.95, {buckets})", "{{job}} {{stage}}"), about=stages),
+            series(
+                "Rows of a split model",
+                "short",
+                (rate("fog_serving_rows_total", "job, end", J), "{{job}} {{end}}"),
+                about="Rows a second that end at a side head (exit), at the last block (last), or on an entry that stands in for its chain (fallback).",
+                stack=True,
+            ),
             series("Version by node", "short", (f"fog_serving_version{J}", "{{node}} {{model}}")),
             series("Agreement on the canaries", "percentunit", (f"fog_rollout_agreement_ratio{J}", "{{job}}"), top=1, bottom=None),
             series(

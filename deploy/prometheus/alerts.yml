@@ -101,6 +101,15 @@ groups:
           summary: 'Over 1 % of the requests to {{ $labels.job }} end with {{ $labels.reason }}.'
           description: 'For queue_full and deadline, add nodes or send less. Otherwise see `fogctl job status {{ $labels.job }}`; `fogctl rollout MODEL --rollback` undoes a rollout.'
 
+      - alert: FogServingAlone
+        expr: |
+          sum by (job) (rate(fog_serving_rows_total{end="fallback"}[5m])) > 0.1 * sum by (job) (rate(fog_serving_rows_total{end!="exit"}[5m]))
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Entries of {{ $labels.job }} compute the whole model, because their segments do not answer.'
+          description: 'The answers are right, but slower or dearer. `fogctl job status {{ $labels.job }}` names the nodes and the reason.'
+
       - alert: FogRolloutWaiting
         expr: fog_rollout_state{state!~"done|rolled_back"} == 1 and on (job) fog_job_state{state="running"} == 1
         for: 1h

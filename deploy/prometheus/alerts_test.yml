@@ -165,6 +165,11 @@ tests:
       - {series: 'fog_serving_errors_total{job="digits",reason="queue_full"}', values: '0x10 20+20x20'}
       - {series: 'fog_serving_errors_total{job="well",reason="deadline"}', values: '0+5x120'}
       - {series: 'fog_serving_errors_total{job="well",reason="bad_input"}', values: '0+500x120'}
+      - {series: 'fog_serving_rows_total{job="digits",end="fallback"}', values: '0x10 200+200x30'}
+      - {series: 'fog_serving_rows_total{job="digits",end="exit"}', values: '0+9000x40'}
+      - {series: 'fog_serving_rows_total{job="digits",end="last"}', values: '0+800x40'}
+      - {series: 'fog_serving_rows_total{job="well",end="fallback"}', values: '0+10x40'}
+      - {series: 'fog_serving_rows_total{job="well",end="last"}', values: '0+990x40'}
       - {series: 'fog_rollout_state{job="digits",version="4",state="canary"}', values: '1x70 stale'}
       - {series: 'fog_rollout_state{job="digits",version="4",state="rolled_back"}', values: '_x71 1x50'}
       - {series: 'fog_rollout_state{job="well",version="2",state="done"}', values: '1x120'}
@@ -187,6 +192,14 @@ tests:
             exp_annotations:
               summary: Over 1 % of the requests to digits end with queue_full.
               description: 'For queue_full and deadline, add nodes or send less. Otherwise see `fogctl job status digits`; `fogctl rollout MODEL --rollback` undoes a rollout.'
+      - {eval_time: 15m, alertname: FogServingAlone, exp_alerts: []}
+      - eval_time: 30m
+        alertname: FogServingAlone
+        exp_alerts:
+          - exp_labels: {severity: warning, job: digits}
+            exp_annotations:
+              summary: Entries of digits compute the whole model, because their segments do not answer.
+              description: The answers are right, but slower or dearer. `fogctl job status digits` names the nodes and the reason.
       - {eval_time: 55m, alertname: FogRolloutWaiting, exp_alerts: []}
       - eval_time: 65m
         alertname: FogRolloutWaiting

@@ -7,7 +7,7 @@ from typing import Any
 
 from fog_common.files.store import stored_file
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.api.serving import ServerShown
+from fog_common.wire.api.serving import ServerShown, ServingShown
 from fog_common.wire.api.verbs import ReadJob, SubmitJob
 from fog_common.wire.serving import Export, Signature, TensorSpec
 from fog_learning.inference.messages import InferAnswer, InferReply, InferRequest, InferTensor
@@ -44,10 +44,13 @@ class ServingWorld(Operated):
         self.until(lambda: (servers := self.servers(job).values()) and all(server.state != "starting" for server in servers))
         return self
 
-    def servers(self, job: str = "s") -> dict[str, ServerShown]:
+    def shown(self, job: str = "s") -> ServingShown:
         serving = self.coordinator.ask(ReadJob(job)).serving
         assert serving is not None
-        return {server.node: server for server in serving.nodes}
+        return serving
+
+    def servers(self, job: str = "s") -> dict[str, ServerShown]:
+        return {server.node: server for server in self.shown(job).nodes}
 
     def infer(self, node: str, request: InferRequest = REQUEST, job: str = "s") -> InferReply | None:
         """As over HTTP on the node; None: no connection."""

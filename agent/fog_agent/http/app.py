@@ -33,7 +33,8 @@ from fog_common.program.version import version
 from fog_common.runtime.requests import Offering
 from fog_common.telemetry.requests import count_request, observe
 from fog_common.wire.serving import Signature
-from fog_learning.inference.messages import InferRefusal, InferReply, InferRequest
+from fog_learning.inference.messages import InferRefusal, InferReply, InferRequest, InferTensor
+from fog_learning.inference.session import feed_of
 
 log = logging.getLogger(__name__)
 
@@ -147,7 +148,7 @@ class InferenceApp:
         if isinstance(reply, InferRefusal):
             return _refusal(HttpError(reply.reason, reply.why)), None
         signature = offering.signatures.get(reply.version) or self._worker.offering.signatures.get(reply.version, signature)
-        text, parts = encode_answer(offering.model, signature, posted, reply)
+        text, parts = encode_answer(offering.model, signature, posted, reply, _best_columns)
         if parts:
             response = Response(b"".join([text, *parts]), headers={JSON_LENGTH: str(len(text))}, media_type="application/octet-stream")
         else:
@@ -211,3 +212,8 @@ def _chosen(offering: Offering, names: Mapping[str, str]) -> tuple[int, Signatur
 
 def _refusal(error: HttpError) -> Response:
     return Response(error.body, error.status, error.headers, JSON)
+
+
+def _best_columns(scores: InferTensor) -> list[int]:
+    columns: list[int] = feed_of([scores])[scores.name].argmax(1).tolist()
+    return columns

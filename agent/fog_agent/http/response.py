@@ -5,6 +5,7 @@ The name of each row's class is a further output, which every client can read: t
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
@@ -14,7 +15,7 @@ from fog_agent.http.request import PostedRequest
 from fog_agent.http.values import best_columns, to_json
 from fog_common.runtime.requests import Offering
 from fog_common.wire.serving import Signature
-from fog_learning.inference.messages import InferAnswer
+from fog_learning.inference.messages import InferAnswer, InferTensor
 
 CLASS: Final = "class"
 
@@ -42,8 +43,10 @@ def needed_outputs(request: PostedRequest, signature: Signature) -> tuple[str, .
     return tuple(request.outputs)
 
 
-def encode_answer(model: str, signature: Signature, request: PostedRequest, answer: InferAnswer) -> tuple[bytes, list[bytes]]:
-    """(the JSON, the binary data that follows it). signature: of the version that has answered."""
+def encode_answer(
+    model: str, signature: Signature, request: PostedRequest, answer: InferAnswer, best: Callable[[InferTensor], list[int]] = best_columns
+) -> tuple[bytes, list[bytes]]:
+    """(the JSON, the binary data that follows it). signature: of the version that has answered. best: as best_columns; a shell has a faster one."""
     tensors = {tensor.name: tensor for tensor in answer.outputs}
     wanted = request.outputs or dict.fromkeys([*tensors, CLASS] if _names_classes(signature) else tensors, request.binary)
     outputs, parts = [], []
@@ -53,7 +56,7 @@ def encode_answer(model: str, signature: Signature, request: PostedRequest, answ
             output: dict[str, Any] = {"name": name, "datatype": tensor.datatype, "shape": tensor.shape}
             data = tensor.data if binary else to_json(tensor)
         else:
-            names = [signature.classes[column] for column in best_columns(tensors[signature.outputs[0].name])]
+            names = [signature.classes[column] for column in best(tensors[signature.outputs[0].name])]
             output = {"name": name, "datatype": "BYTES", "shape": [len(names)]}
             data = b"".join(len(text).to_bytes(4, "little") + text for text in map(str.encode, names)) if binary else names
         if binary:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -22,13 +22,21 @@ from fog_coordinator.placement.planner import Plan
 from fog_coordinator.placement.tree import heads_with_data
 from fog_coordinator.reading.rows import row_places
 from fog_coordinator.reading.usage import RoundSums, energy
+from fog_coordinator.serving.helpers import HelperPool
 from fog_coordinator.serving.life import check_service
+from fog_coordinator.serving.versions import cutting_of
 from fog_coordinator.state.history import History
 from fog_coordinator.state.jobs import Job
+from fog_coordinator.state.nodes import Registry
+from fog_coordinator.state.troubles import merged
 from fog_learning.data.known import known_value_bytes
 from fog_learning.job.sections import JobFile, Placing
 from fog_learning.methods import resolve_method
+from fog_learning.methods.base import Method
 from fog_learning.models import is_own
+
+MOST_TRIED: Final = 100
+"""Entries of a serving job whose helpers a dry run chooses."""
 
 
 def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
@@ -41,6 +49,7 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
     if job.why:
         raise Refused(f"nobody could run it now: {job.why}")
     faster = _with_placement(core, job) if job.plan is not None and file.placement is None else None
+    helped = _with_helpers(job, file, method, core.registry)
     busy = {} if job.serves else occupied(core.book.jobs, core.rules)
     return DryRun(
         now=now,
@@ -55,10 +64,28 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
         with_placement=None if faster is None else plan_body(faster, job.rounds),
         waits_for=tuple(sorted({busy[seat.node] for seat in job.seats if seat.node in busy})),
         unknown=tuple(sorted({seat.node for seat in job.seats if core.registry.get(seat.node) is None})),
-        note=_note(job),
+        note=helped or _note(job),
         heads_with_data=heads_with_data(job),
         rows_stay=rows_stay(job, core.registry),
         rows=row_places(job, file, core.registry) if file.data.arrive is not None else (),
+    )
+
+
+def _with_helpers(job: Job, file: JobFile, method: Method, registry: Registry) -> str:
+    """Seat the helpers of a serving job with a cut; returns its note, or '' for any other job."""
+    if (cutting := cutting_of(file)) is None or not cutting.plan.is_cut:
+        return ""
+    pool, lacks = HelperPool(job, file, method, registry), []
+    for entry in filter(None, map(registry.get, job.roster[:MOST_TRIED])):
+        helpers = pool.shortlist(entry, (), cutting.plan.helpers)
+        pool.users.update(map(pool.task_on, helpers))
+        for node in (node for node in helpers if not job.seating.on(node.node)):
+            job.seating.append(pool.new_seat(node))
+        if len(helpers) < max(1, len(cutting.plan.cuts)):
+            lacks.append((entry.node, pool.why_few(entry)))
+    few = f"; too few nodes behind {'; '.join(merged(lacks)[:3])}" if lacks else ""
+    return (
+        f"serves {job.spec['model']['registry']} until it is stopped; each entry's way is chosen once the nodes have measured blocks and links{few}"
     )
 
 

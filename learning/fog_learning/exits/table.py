@@ -9,14 +9,10 @@ import numpy as np
 
 from fog_common.wire.serving import ExitCounts, ExitTable
 from fog_learning.exits.choice import exit_sets
+from fog_learning.exits.confidence import confidence
 from fog_learning.ops.arrays import Array
 
 THRESHOLDS: Final = (0.9999, 0.9995, 0.999, 0.998, 0.995, 0.99, *(percent / 100 for percent in range(98, 28, -2)))
-
-
-def confidence(scores: Array) -> Array:
-    """(rows,): the largest value of the softmax of (rows, classes) scores."""
-    return np.asarray(1 / np.exp(scores.astype(np.float64) - scores.max(1, keepdims=True)).sum(1))
 
 
 def endings(confidences: Sequence[Array], threshold: float) -> Array:

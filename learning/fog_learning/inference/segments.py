@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from fog_common.errors import OpError
 from fog_common.wire.serving import Export, Release, Signature, StoredFile, TensorSpec
+from fog_learning.exits.confidence import confidence
 from fog_learning.inference.checks import DTYPES
 from fog_learning.inference.cutting import Activations, tensor_before
 from fog_learning.inference.passing import EARLY, FAILED, OPEN, WHOLE, PackedRows
@@ -136,13 +137,6 @@ class SegmentSession(ModelSession):
 
 def joined(parts: Sequence[Advanced]) -> Advanced:
     return parts[0] if len(parts) == 1 else Advanced(*(np.concatenate(arrays) for arrays in zip(*parts, strict=True)))
-
-
-def confidence(scores: Rows) -> Rows:
-    """The largest probability of each row; NaN for scores that are not finite."""
-    with np.errstate(invalid="ignore"):
-        largest: Rows = 1.0 / np.exp(scores - scores.max(axis=1, keepdims=True)).sum(axis=1)
-    return largest
 
 
 def _checked(array: Rows, spec: TensorSpec, count: int) -> Rows:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from math import prod
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, cast
 
 import numpy as np
 from msgspec import Struct, field
@@ -14,12 +13,15 @@ from fog_common.errors import JobFailed
 from fog_common.files.store import load_file
 from fog_common.wire.api.models import files_of
 from fog_common.wire.api.verbs import ReadModel
-from fog_common.wire.serving import EarlyExit
+from fog_common.wire.serving import EarlyExit, TensorSpec
 from fog_learning.data import load_dataset
 from fog_learning.exits.choice import chosen_exits
-from fog_learning.exits.table import confidence, endings
+from fog_learning.exits.confidence import confidence
+from fog_learning.exits.table import endings
 from fog_learning.export.files import BATCH_ROWS, ExportFiles
 from fog_learning.export.trial import TrialSession
+from fog_learning.inference.cutting import Activations, Coding, row_bytes
+from fog_learning.inference.segments import packed, unpacked
 from fog_learning.ops.arrays import Array
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
@@ -30,14 +32,13 @@ NAME: Final = "early-exit"
 LIMIT_S: Final = 1e5
 Carried = Literal["picture float32", "picture uint8", "activations float32", "activations float16", "activations int8"]
 """What a request carries from one tier to the next."""
-PAYLOADS: Final[dict[Carried, tuple[int, int]]] = {
-    "picture float32": (4, 0),
-    "picture uint8": (1, 0),
-    "activations float32": (4, 0),
-    "activations float16": (2, 0),
-    "activations int8": (1, 8),
+PAYLOADS: Final[dict[Carried, Coding]] = {
+    "picture float32": "plain",
+    "picture uint8": "bytes",
+    "activations float32": "plain",
+    "activations float16": "float16",
+    "activations int8": "int8",
 }
-"""(bytes of a value, further bytes of a row)."""
 PLACES: Final = {"none": (), "device": (0,), "edge": (1,), "both": (0, 1)}
 """Where exits are open -> their tiers. The device has the model's first block, the edge the second, and the cloud all others."""
 
@@ -106,13 +107,13 @@ class ExitSetup(Struct, frozen=True, kw_only=True):
         assert files.export.exit_table is not None
         dataset = load_dataset(self.data, {}, os.environ)
         figures: dict[str, dict[Carried, ExitFigures]] = {place: {} for place in PLACES}
-        borders = [prod(files.export.borders[name].tensor.shape[1:]) for name in self.exits]
-        for payload, (value_bytes, row_bytes) in PAYLOADS.items():
+        borders = [files.export.borders[name].tensor for name in self.exits]
+        for payload, coding in PAYLOADS.items():
             scores = _scores(files, self.exits, dataset.test_x, payload)
-            values = [prod(dataset.input_shape)] * 2 if payload.startswith("picture") else borders
+            tensors = [files.export.signature.inputs[0]] * 2 if payload.startswith("picture") else borders
             for place, tiers in PLACES.items():
                 threshold = exits[place][0].threshold if tiers else 1.0
-                figures[place][payload] = served(scores, dataset.test_y, tiers, threshold, [value_bytes * each + row_bytes for each in values])
+                figures[place][payload] = served(scores, dataset.test_y, tiers, threshold, [row_bytes(each, coding) for each in tensors])
         return ExitRun(figures, exits, files.export.exit_table.rows, len(dataset.test_y))
 
     def _world(self, seed: int) -> Simulation:
@@ -129,14 +130,8 @@ def served(scores: Sequence[Array], labels: Array, tiers: Sequence[int], thresho
 
 def as_received(values: Array, payload: Carried) -> Array:
     """(rows, …) activations as the next tier computes with them; with a picture it has computed them itself."""
-    if payload == "activations float16":
-        return values.astype(np.float16).astype(np.float32)
-    if payload != "activations int8":
-        return values
-    rows = values.reshape(len(values), -1)
-    low = rows.min(1, keepdims=True)
-    step = np.maximum((rows.max(1, keepdims=True) - low) / 255, np.finfo(np.float32).tiny)
-    return np.asarray(low + step * np.rint((rows - low) / step)).reshape(values.shape)
+    activations = cast(Activations, payload.removeprefix("activations ") if payload.startswith("activations") else "float32")
+    return unpacked(packed(values, activations), TensorSpec("border", "FP32", values.shape))
 
 
 def _scores(files: ExportFiles, cuts: Sequence[str], rows: Array, payload: Carried) -> list[Array]:

@@ -19,8 +19,9 @@ from fog_common.wire.serving import ExitHead
 from fog_learning.backend.torch import TorchBackend
 from fog_learning.data import load_dataset
 from fog_learning.exits.choice import chosen_exits
+from fog_learning.exits.confidence import confidence
 from fog_learning.exits.holdout import is_held
-from fog_learning.exits.table import confidence, exit_table
+from fog_learning.exits.table import exit_table
 from fog_learning.export.files import model_files
 from fog_learning.export.precision import with_float16, with_int8
 from fog_learning.export.rating import RawRows, exit_scores

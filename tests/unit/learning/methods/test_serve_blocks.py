@@ -1,0 +1,123 @@
+"""Blocks of real models through the ops of serving: any chain gives the whole model's answer, with or without exits."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import combinations, pairwise
+from typing import Any
+
+import numpy as np
+import pytest
+
+from fog_common.files.store import MemoryFiles
+from fog_common.wire.serving import EarlyExit, Release
+from fog_common.wire.split import MOST_HOPS
+from fog_learning.backend.base import open_backend
+from fog_learning.exits.confidence import confidence
+from fog_learning.export.files import ExportFiles, model_files
+from fog_learning.export.precision import with_float16, with_int8
+from fog_learning.export.result import result_model
+from fog_learning.export.trial import TrialSession
+from fog_learning.inference.ops import Advance
+from fog_learning.inference.passing import EARLY, WHOLE, PackedRows, RowEnds
+from fog_learning.job.reading import job_from
+from fog_learning.models import MODELS
+from support.exported import small_export, small_result
+from support.serving import serving_job
+
+SHAPES = {"mlp": (12,), "vgg16": (3, 32, 32), "alexnet": (3, 96, 96)}
+
+
+class Chains:
+    """One export, run by the ops as the tasks of a chain run it."""
+
+    def __init__(self, files: ExportFiles, exits: Sequence[EarlyExit] = (), activations: str = "float32") -> None:
+        self.blocks, self._activations = len(files.export.borders), activations
+        self._release, self._files = Release(1, files.export, exits=tuple(exits)), MemoryFiles()
+        for content in files.contents.values():
+            self._files.put(content)
+        self._backend = open_backend("onnx", job_from(serving_job()), {}, 1)
+        self._whole = self._session(0, self.blocks)  # it keeps the graphs open
+        self._known: dict[tuple[int, int, PackedRows], Advance] = {}
+        self.sent_bytes = 0
+
+    def cuts(self) -> list[tuple[int, ...]]:
+        return [cut for hops in range(MOST_HOPS + 1) for cut in combinations(range(self.blocks), hops)]
+
+    def answer(self, rows: Any, cut: tuple[int, ...]) -> tuple[bytes, Any]:
+        """(the end of each row, their scores)"""
+        packed, ended, self.sent_bytes = PackedRows(len(rows), "plain", rows.tobytes()), RowEnds(), 0
+        for first, end in pairwise((0, *cut, self.blocks)):
+            if packed.count:
+                advance = self._advance(first, end, packed)
+                packed, ended = advance.open, ended.then(advance.ended, 4 * 3)
+                self.sent_bytes += len(packed.data)
+        return ended.ends, np.frombuffer(ended.scores, np.float32).reshape(len(rows), -1)
+
+    def _advance(self, first: int, end: int, rows: PackedRows) -> Advance:
+        if (first, end, rows) not in self._known:
+            inputs, numbers = {"session": self._session(first, end), "argument": [[rows]]}, {"batch": 1, "activations": self._activations}
+            (self._known[first, end, rows],) = self._backend.run("advance", "t", inputs, numbers)[0]["result"]
+        return self._known[first, end, rows]
+
+    def _session(self, first: int, end: int) -> Any:
+        numbers = {"first": first, "end": end, "max_batch": 8}
+        outputs, _ = self._backend.run("load_blocks", "t", {"argument": self._release, "files": self._files}, numbers)
+        assert not outputs["result"]
+        return outputs["session"]
+
+
+def drawn(shape: tuple[int, ...], rows: int = 2) -> Any:
+    return np.random.default_rng(0).normal(size=(rows, *shape)).astype(np.float32)
+
+
+def assert_equal_at_every_cut(files: ExportFiles, rows: Any) -> None:
+    chains, whole = Chains(files), TrialSession(files.whole).run({"input": rows})[0]
+    assert np.ptp(whole) > 1e-3
+    for cut in chains.cuts():
+        assert np.abs(chains.answer(rows, cut)[1] - whole).max() <= 1e-6, cut
+
+
+@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.thorough] * (name == "vgg16")) for name in MODELS])
+def test_every_cut_into_up_to_four_segments_equals_the_whole_model(name: str):
+    shape = SHAPES.get(name, (1, 28, 28))
+    assert_equal_at_every_cut(small_export(shape=shape, model={"name": name}), drawn(shape))
+
+
+@pytest.mark.parametrize("precision", ["float16", "int8"])
+def test_so_it_does_with_smaller_weights(precision: Any):
+    model, rows = result_model(small_result(shape=(1, 12, 12), model={"name": "cnn"})), drawn((1, 12, 12), 20)
+    assert_equal_at_every_cut(model_files(with_int8(model, [{"input": rows}]) if precision == "int8" else with_float16(model), precision), rows)
+
+
+@pytest.mark.parametrize(("activations", "value_bytes", "error"), [("float32", 4, 0.0), ("float16", 2, 1e-4), ("int8", 1, 1e-3)])
+def test_smaller_activations_save_their_bytes_and_pictures_travel_as_bytes_without_loss(activations: str, value_bytes: int, error: float):
+    files = small_export(shape=(1, 12, 12), model={"name": "cnn"})
+    chains, rows = Chains(files, activations=activations), drawn((1, 12, 12), 3)
+    whole = chains.answer(rows, ())[1]
+    assert error / 100 <= np.abs(chains.answer(rows, (1,))[1] - whole).max() <= error
+    assert chains.sent_bytes == 3 * (16 * 6 * 6 * value_bytes + 8 * (activations == "int8"))
+    for inputs, size in ((rows, 4), (np.rint(np.abs(rows) * 50), 1)):
+        whole = chains.answer(inputs, ())[1]
+        assert np.array_equal(chains.answer(inputs, (0,))[1], whole) and chains.sent_bytes == 3 * 144 * size
+
+
+def test_a_row_ends_at_its_first_sure_side_head_wherever_the_model_is_cut():
+    files = small_export(shape=(1, 12, 12), model={"name": "cnn", "exits": ["c1", "c2"]})
+    export, rows = files.export, 20 * drawn((1, 12, 12), 40)
+    value, heads = rows, {}
+    for name, file in export.blocks.items():
+        block = TrialSession(files.contents[file.digest])
+        value = block.run({block.inputs[0].name: value})[0]
+        if name in export.exits:
+            heads[name] = TrialSession(files.contents[export.exits[name].file.digest]).run({block.outputs[0].name: value})[0]
+    exits = [EarlyExit(name, float(np.quantile(confidence(scores), 0.6))) for name, scores in heads.items()]
+    first, second = (confidence(heads[each.block]) >= each.threshold for each in exits)
+    assert first.any() and (second & ~first).any() and not (first | second).all()
+    expected = np.where(first[:, None], heads["c1"], np.where(second[:, None], heads["c2"], value))
+    chains = Chains(files, exits)
+    for cut in chains.cuts():
+        ends, scores = chains.answer(rows, cut)
+        assert list(ends) == np.where(first | second, EARLY, WHOLE).tolist() and np.abs(scores - expected).max() <= 1e-6, cut
+    chains.answer(rows, (1,))
+    assert chains.sent_bytes == (~first).sum() * 16 * 6 * 6 * 4
