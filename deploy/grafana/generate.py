@@ -336,7 +336,7 @@ def serving() -> Json:
             series("Latency by stage, median", "s", (f"histogram_quantile(0.5, {buckets})", "{{job}} {{stage}}"), about=stages),
             series("Latency by stage, 95 %", "s", (f"histogram_quantile(0.95, {buckets})", "{{job}} {{stage}}"), about=stages),
             series(
-                "Rows of a split model",
+                "Rows by their end",
                 "short",
                 (rate("fog_serving_rows_total", "job, end", J), "{{job}} {{end}}"),
                 about="Rows a second that end at a side head (exit), at the last block (last), or on an entry that stands in for its chain (fallback).",

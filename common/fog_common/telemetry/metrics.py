@@ -37,7 +37,7 @@ SERVING: Final = (
     Metric("fog_serving_requests_total", "counter", "Inference requests that have ended, with an answer or an error.", _WORKER),
     Metric("fog_serving_errors_total", "counter", "Requests that ended with an error.", ("job", "reason")),
     Metric("fog_serving_latency_seconds", "histogram", "Time of a request on its node by stage: queue, compute, network.", ("job", "stage")),
-    Metric("fog_serving_rows_total", "counter", "Rows of a model that is run by blocks, by their end: exit, last, fallback.", ("job", "end")),
+    Metric("fog_serving_rows_total", "counter", "Rows that were computed for an answer, by their end: exit, last, fallback.", ("job", "end")),
     Metric("fog_serving_version", "gauge", "Version of the model that answers on the node.", (*_WORKER, "model")),
     Metric("fog_serving_answering_nodes", "gauge", "Nodes that report, and on which a version answers.", ("job",)),
     Metric(

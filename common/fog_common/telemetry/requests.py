@@ -18,7 +18,7 @@ REQUEST_LE: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025,
 REQUESTS: Final = "requests"
 ERRORS: Final = {reason: f"errors/{reason}" for reason in (*ERROR_REASONS, "other")}
 ROWS: Final = {end: f"rows/{end}" for end in ("exit", "last", "fallback")}
-"""Rows of a model that is run by blocks: those that have ended at a side head, at the last block, and there on an entry whose chain has failed."""
+"""Rows that were computed: those that have ended at a side head, at the last block, and there on an entry whose chain has failed."""
 BUCKETS: Final = {stage: tuple(f"{stage}_le_{bound:g}" for bound in (*REQUEST_LE, math.inf)) for stage in STAGES}
 """Each counter holds its own bucket only."""
 SECONDS: Final = {stage: f"request_{stage}_seconds" for stage in STAGES}
@@ -43,6 +43,7 @@ def add_requests(samples: Samples, job: str, sums: Mapping[str, float], by_node:
     """Samples of a job's requests. sums: the counters of its workers; by_node: their REQUESTS. Series begin at 0, so that a rate sees the first error."""
     samples.setdefault("fog_serving_requests_total", []).extend(((job, node), count) for node, count in by_node.items())
     samples.setdefault("fog_serving_errors_total", []).extend(((job, reason), sums.get(name, 0.0)) for reason, name in ERRORS.items())
+    samples.setdefault("fog_serving_rows_total", []).extend(((job, end), sums.get(name, 0.0)) for end, name in ROWS.items())
     for stage in STAGES:
         counts = [sums.get(name, 0.0) for name in BUCKETS[stage]]
         add_histogram(samples, "fog_serving_latency_seconds", REQUEST_LE, counts, sums.get(SECONDS[stage], 0.0), (job, stage))

@@ -124,8 +124,8 @@ def _lacks_chain(job: Job, node: Node) -> bool:
     if job.serving is None or job.serving.cutting is None:
         return False
     cutting, task, active = job.serving.cutting, job.seating.on(node.node)[0].task, job.serving.active
-    split, helpers = cutting.of_entry(task, active.version, active.export), cutting.entries[task].helpers if task in cutting.entries else ()
-    return bool(split.why) and not split.chains and all(seat is not None and seat.incarnation for seat in map(job.seat, helpers))
+    choice = cutting.entries[task].versions.get(active.version) if task in cutting.entries else None
+    return choice is not None and bool(choice.why) and not choice.waits and not cutting.of_entry(task, active.version, active.export).chains
 
 
 def _cut(job: Job, node: Node, report: ServingState) -> CutShown | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fog_common.telemetry.metrics import PREPARE, TRAINING, Samples
-from fog_common.telemetry.requests import ROWS, add_requests
+from fog_common.telemetry.requests import add_requests
 from fog_coordinator.serving.reports import serving_state
 from fog_coordinator.state.book import Entry
 from fog_coordinator.state.nodes import Registry
@@ -19,8 +19,6 @@ def add_serving(samples: Samples, entry: Entry, registry: Registry, fresh: set[s
         samples.setdefault(metric, []).append(((job.id, *labels), float(value)))
 
     add_requests(samples, job.id, entry.kept.sums, entry.kept.requests)
-    for end, name in ROWS.items() if serving.cutting is not None else ():
-        add("fog_serving_rows_total", entry.kept.sums.get(name, 0.0), end)
     states = {node: serving_state(job, registry.get(node)) for node in sorted(fresh.intersection(job.roster))}
     answering = {node: state.answering for node, state in states.items() if state is not None and state.answering}
     add("fog_serving_answering_nodes", len(answering))

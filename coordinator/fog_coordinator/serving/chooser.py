@@ -31,6 +31,7 @@ from fog_learning.job.sections import Placing
 
 MEASURE_S: Final = 60.0
 """Longest wait of a first chain for measurements."""
+STARTING: Final = "its worker does not run yet"
 UNREPORTED: Final = SplitState()
 
 
@@ -106,6 +107,7 @@ class CutChooser:
                 return
             self._change(choice, served, best, broken)
             choice.why = "" if best is not None else printable(self._why_none(tasks, troubles), 1000)
+            choice.waits = STARTING in troubles.values()
             choice.since = self._now if best is None else choice.since
         elif best is not None and measured:
             margin, hold_s = self._rules.steadiness(serves=True) if choice.measured else (0.0, 0.0)
@@ -168,7 +170,8 @@ class CutChooser:
         node, seat = self._node_of(task), self._job.seat(task)
         if why := self._pool.refusal(self._node, node) or failed_versions(self._job, node).get(served.version, ""):
             return why
-        return "" if seat is not None and seat.incarnation else "its worker does not run yet"
+        ended = (worker := node.workers.get(self._job.id)) is not None and worker.phase == "exited"
+        return "" if seat is not None and seat.incarnation else "its worker has ended" if ended else STARTING
 
     def _may_return(self, chain: SegmentChain, served: ServedVersion) -> bool:
         """Whether a broken chain is only waiting for a node or a worker."""

@@ -25,6 +25,8 @@ class CutChoice(Struct):
     chain: SegmentChain | None = None
     why: Text = ""
     """Why there is none."""
+    waits: bool = False
+    """That may change by itself: the worker of a helper starts."""
     older: Annotated[list[SegmentChain], Meta(max_length=FEW)] = []
     """Earlier choices, which stay until the entry has no request on them."""
     measured: bool = False

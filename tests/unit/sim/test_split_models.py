@@ -51,13 +51,13 @@ def test_rows_end_early_on_the_device_or_at_the_edge(cut: str):
     world.until(lambda: world.cut().rows)
     lines = "\n".join(server_lines(world.shown()))
     assert "exit behind c1: from a confidence of" in lines and "50% of 40 rows have ended early" in lines
-    world.wait(3.0)
     assert rows_counted(world) == {"exit": 20, "last": 20, "fallback": 0}
 
 
 def rows_counted(world: SplitWorld) -> dict[str, float]:
     samples: Any = {}
     assert world.coordinator.core is not None
+    world.coordinator.core.keep()
     add_serving(samples, world.coordinator.core.book["s"], world.coordinator.core.registry, set())
     return {labels[1]: value for labels, value in samples["fog_serving_rows_total"]}
 
@@ -71,7 +71,7 @@ def test_an_exit_without_thresholds_names_the_command_that_measures_them():
 def test_rows_for_which_the_entry_stands_in_are_counted():
     world = SplitWorld().split("c1", CLOUD)
     world.strike("power_loss", "cloud-1", 100.0)
-    assert is_right(request := picture(1, 3), world.infer("pi-1", request))
+    assert is_right(picture(1, 3), world.infer("pi-1", picture(1, 3)))
     world.wait(10.0)
     assert rows_counted(world) == {"exit": 0, "last": 0, "fallback": 3}
 
@@ -82,7 +82,7 @@ def test_a_node_too_small_for_the_model_gets_the_blocks_that_fit():
     world.nodes["pi-1"].profile = replace(world.nodes["pi-1"].profile, memory_bytes=memory, memory_free_bytes=memory)
     world.nodes["pi-1"].port.link = SLOW  # with room it would compute all
     world.split("auto")
-    assert "cloud-1" in world.cut().taken and is_right(request := picture(), world.infer("pi-1", request))
+    assert "cloud-1" in world.cut().taken and is_right(picture(), world.infer("pi-1", picture()))
     assert export.blocks["f1"].digest not in world.nodes["pi-1"].disk.files.contents
 
 
@@ -99,6 +99,7 @@ def test_the_scale_of_a_node_stays_on_it():
     card: Any = {"scale": "per_node", "scales": {"pi-1": Scale((100.0,), (50.0,))}}
     files, world = small_export(shape=SHAPE, model={"name": "cnn"}, **card), SplitWorld()
     world.coordinator.add_export("m", files.export, files.contents.values(), card=ModelCard(job="a", model={}, **card))
+    world.wait(3.0)
     assert "its first block stays on the entry" in world.refused("job.submit", spec=world.job("input"))
     world.submit(world.job("auto"))
     assert world.settle().cut().taken == "c1 on pi-1, c2 to head on cloud-1"

@@ -11,7 +11,7 @@ from msgspec import field
 
 from fog_common.runtime.machine import Command, Delivered, Event, Failed, Machine, Ran, Ref, RunOn, Send, WakeAt, Woke
 from fog_common.runtime.requests import Deployed, Dismissed, Offering, Requested, Respond
-from fog_common.telemetry.requests import count_request, observe
+from fog_common.telemetry.requests import ROWS, count_request, observe
 from fog_common.wire.serving import ServingState
 from fog_learning.inference.checks import request_problem
 from fog_learning.inference.messages import InferAnswer, InferRefusal, InferReply, InferRequest, InferTensors, RefusalReason, tensor_bytes
@@ -181,7 +181,12 @@ class EntryTask(Machine, kw_only=True):
     def _end_batch(self, results: list[InferTensors | InferRefusal], now: float) -> list[Command]:
         commands = self._expire_if_due(now)
         batch, self.batch, self.session = self.batch, [], None
-        return commands + self._finish(list(zip(batch, results, strict=True)), self.began, now)
+        pairs = list(zip(batch, results, strict=True))
+        self._count_rows("last", sum(each.rows for each, result in pairs if not (each.refused or isinstance(result, InferRefusal))))
+        return commands + self._finish(pairs, self.began, now)
+
+    def _count_rows(self, end: str, count: int) -> None:
+        self.counters[ROWS[end]] = self.counters.get(ROWS[end], 0.0) + count
 
     def _finish(self, results: Sequence[tuple[Admitted, InferTensors | InferRefusal]], began: float, now: float) -> list[Command]:
         """Reply to requests that were computed. began: time at which their batch began."""

@@ -182,8 +182,8 @@ class SplitEntry(EntryTask, kw_only=True):
             return InferRefusal("failed", "the model failed on this request: a block cannot take its values, or its outputs hold NaN")
         release, early = self.parts.releases[admitted.runner.version], ended.ends.count(EARLY)
         stands_in = not way.chain.hops and release.split is not None and (bool(release.split.why) or way.chain not in release.split.chains[:1])
-        for name, count in ((ROWS["exit"], early), (ROWS["fallback" if stands_in else "last"], admitted.rows - early)):
-            self.counters[name] = self.counters.get(name, 0.0) + count
+        self._count_rows("exit", early)
+        self._count_rows("fallback" if stands_in else "last", admitted.rows - early)
         spec = release.export.signature.outputs[0]
         return (InferTensor(spec.name, spec.datatype, (admitted.rows, *spec.shape[1:]), ended.scores),)
 

@@ -36,6 +36,7 @@ LABELS = {
     "op",
     "use",
     "budget",
+    "end",
     "reason",
     "version",
     "name",
