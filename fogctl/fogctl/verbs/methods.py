@@ -47,7 +47,7 @@ def show(session: Session, name: Annotated[str, typer.Argument(metavar="NAME", h
         "  " + line
         for line in aligned(
             [
-                (role.name, "on every chosen node" if method.serves else _PLACES[role.bound] + ", the root" * (role.name == method.root))
+                (role.name, _SERVING[role.bound] if method.serves else _PLACES[role.bound] + ", the root" * (role.name == method.root))
                 for role in method.roles
             ]
         )
@@ -62,6 +62,7 @@ def show(session: Session, name: Annotated[str, typer.Argument(metavar="NAME", h
 
 
 _PLACES = {"slot": "on every node with data", "free": "where placement puts it", "tree": "on the inner nodes of the job's tree"}
+_SERVING = {"slot": "on every chosen node", "free": "with a cut: on the nodes that help them"}
 
 
 def _keys(plan: Any) -> list[dict[str, str]]:
@@ -70,7 +71,7 @@ def _keys(plan: Any) -> list[dict[str, str]]:
 
     from fog_common.config import describe
 
-    about = _docstrings(plan)
+    about = {name: text for kind in reversed(plan.__mro__) for name, text in _docstrings(kind).items()}
     return [
         {
             "key": field.name,

@@ -36,15 +36,19 @@ def serve(
     ] = None,
     precision: Annotated[str, typer.Option(help="float32, or float16 or int8 after `fogctl model export`.")] = "float32",
     cut: Annotated[
-        str, typer.Option(metavar="auto|none|BLOCK[,BLOCK]", help="Blocks behind which another node goes on; `input`: it computes all.")
-    ] = "none",
+        str | None,
+        typer.Option(
+            metavar="BLOCKS",
+            help="auto, none (default), or up to three blocks, as c1,f1, behind which another node goes on; `input`: before the first.",
+        ),
+    ] = None,
     via: Annotated[
         list[str] | None, typer.Option("--via", metavar="KEY=VALUE", help="The nodes behind a cut, as for --on (default: those of higher tiers).")
     ] = None,
-    objective: Annotated[str | None, typer.Option(metavar="latency|energy|bytes", help="What a cut is chosen for (default: latency).")] = None,
-    activations: Annotated[str, typer.Option(help="float32, float16 or int8: how activations travel.")] = "float32",
-    exits: Annotated[str, typer.Option(metavar="all|none|BLOCK[,BLOCK]", help="Side heads that may answer early.")] = "none",
-    exit_loss: Annotated[float, typer.Option(metavar="POINTS", help="Accuracy that the exits may cost.")] = 0.5,
+    objective: Annotated[str | None, typer.Option(help="What a cut is chosen for: latency (default), energy or bytes.")] = None,
+    activations: Annotated[str | None, typer.Option(help="How they travel: float32 (default), float16 or int8.")] = None,
+    exits: Annotated[str | None, typer.Option(metavar="BLOCKS", help="all, none (default), or the blocks whose side heads may answer early.")] = None,
+    exit_loss: Annotated[float | None, typer.Option(metavar="POINTS", help="Accuracy that the exits may cost (default: 0.5).")] = None,
     name: Annotated[str | None, typer.Option("--name", metavar="NAME", help=f"Name of the job (default: {VERB}-NAME).")] = None,
     sets: SetOption = None,
     at_most: AtMost = None,
@@ -78,7 +82,8 @@ def serving_spec(
     document = config.Document({"name": f"{VERB}-{split_reference(model)[0]}"[:32], "method": {"name": VERB}, "model": {"registry": model}}, "")
     document = document.overridden("--precision", "model.precision", precision)
     for key, value in keys.items():
-        document = document.overridden(f"--{key.replace('_', '-')}", f"method.{key}", value)
+        if value is not None:
+            document = document.overridden(f"--{key.replace('_', '-')}", f"method.{key}", value)
     if objective is not None:
         document = document.overridden("--objective", "placement.objective", objective)
     return job_spec(changed_job(with_selection(with_selection(document, on), via, "--via", "placement"), name=name, sets=sets))

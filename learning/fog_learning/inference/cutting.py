@@ -75,6 +75,8 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
             raise ConfigError(f"method.helpers: {len(self.cuts)} cuts need as many nodes behind the entry, got {self.helpers}")
         if self.activations != "float32" and not self.is_cut:
             raise ConfigError("method.activations: without a cut none travel; say `cut: auto` or remove the key")
+        if self.exit_loss != CutKeys().exit_loss and self.exit_blocks == ():
+            raise ConfigError("method.exit_loss: no exit is open; say `exits: all` or remove the key")
 
     def firsts(self, export: Export) -> tuple[int, ...]:
         """The first block of each segment behind the entry, for a cut that is named. ConfigError if the model cannot be run so."""

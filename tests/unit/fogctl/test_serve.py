@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 from math import prod
+from typing import Any
 
 import pytest
 
@@ -21,6 +22,25 @@ from support.serving import ServingWorld, serving_job
 
 def test_the_example_is_what_the_command_submits():
     assert serving_spec("digits", ["tier=edge"], "float32", "serve", []) == read_spec(ROOT / "examples" / "serve.yaml")
+    split = serving_spec("digits", ["tier=edge"], "float32", "serve-split", [], objective="latency", cut="auto", activations="float16", exits=None)
+    assert split == read_spec(ROOT / "examples" / "serve-split.yaml")
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        ({"cut": "a,b,c,d"}, "at most 3 cuts"),
+        ({"activations": "int8"}, "without a cut none travel"),
+        ({"cut": "auto", "activations": "int4"}, "method.activations"),
+        ({"cut": "auto", "objective": "speed"}, "latency, energy, bytes"),
+        ({"via": ["tier=cloud"]}, "the job has none"),
+        ({"cut": "c1", "via": ["cloud"]}, "--via"),
+        ({"exits": "all", "exit_loss": -1.0}, "method.exit_loss"),
+    ],
+)
+def test_a_wrong_option_of_a_cut_is_named(options: dict[str, Any], said: str):
+    with pytest.raises(ConfigError, match=said):
+        serving_spec("digits", [], "float32", None, [], **options)
 
 
 @pytest.mark.parametrize("on", [["edge"], ["tier="], ["tier=egde"], ["colour=red"], ["node=../a"], ["node=a", "tier=edge"]])
