@@ -91,8 +91,9 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         own = self.with_right(True)
         sharers = {peer.task: Sharer(peer.node, peer.site, own if peer.node == node else RowTerms()) for peer in desired.placement.tasks}
         chains = [chain for release in desired.deployment.releases if release.split is not None for chain in release.split.chains]
-        for chain, hop in [(each, hop) for each in chains for hop in each.hops]:
-            entry, receiver = sharers.get(chain.entry, Sharer("", "")), sharers.get(hop.task, Sharer("", ""))
+        own_entry = next((peer.task for peer in desired.placement.tasks if peer.node == node and peer.role != "segment"), "")
+        for chain, hop in [(each, hop) for each in chains for hop in each.hops]:  # an entry takes any chain that it is told, whatever its name
+            entry, receiver = sharers.get(own_entry or chain.entry, Sharer("", "")), sharers.get(hop.task, Sharer("", ""))
             if why := request_refusal(entry, self.rows if entry.node == node else RowPolicies(), receiver, inputs=hop.first == 0):
                 return f"{'activations' if hop.first else 'inputs'} of {entry.node or chain.entry} may not go to {receiver.node or hop.task}: {why}"
         return ""

@@ -43,10 +43,10 @@ class Prepared(Struct, frozen=True):
 
 
 @lru_cache(maxsize=16)
-def _program(roles: tuple[Role, ...], messages: tuple[type[Struct], ...], lockstep: bool) -> Program:
+def _program(roles: tuple[Role, ...], messages: tuple[type[Struct], ...], lockstep: bool, serves: bool) -> Program:
     """One for all hosts of a simulated fleet."""
     machines = {role.name: role.machine for role in roles}
-    return Program(machines, messages, {role.name: role.talks_to for role in roles}, {role.name: role.casts_to for role in roles}, lockstep)
+    return Program(machines, messages, {role.name: role.talks_to for role in roles}, {role.name: role.casts_to for role in roles}, lockstep, serves)
 
 
 def open_host(
@@ -67,7 +67,7 @@ def open_host(
 ) -> Host:
     """A host for the job on this node; one peer may fill half of its memory (0 = unknown) with letters. rows: the node's own policies. ConfigError if the method does not take the job, or cannot go on from a Save on the disk."""
     method, plan = resolve_method(job)
-    program = _program(method.roles, method.messages, method.lockstep)
+    program = _program(method.roles, method.messages, method.lockstep, method.serves)
     codebook = Codebook(program)
     for task in (*shelf.own(), *(task for task, _ in shelf.replicas())):
         if (record := shelf.newest(task)) is not None:

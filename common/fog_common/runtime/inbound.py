@@ -3,10 +3,10 @@
 Nothing of a letter but its view counts before the table says that its sender (the node that the broker has authenticated) may say it:
 
 - a letter that needs a newer table here waits for it, within the room of its node (fog_common.runtime.parked), and is then looked at anew;
-- refused are letters of a dead incarnation (`dead_incarnation`), of an older view than its node is told (`stale_view`), from a task that the table
-  does not have there (`not_placed`), from a role that does not speak to the receiver's (`wrong_role`), from a node whose messages raised
-  errors here again and again (`faulty`), to no task of this node (`no_such_task`), letters that cannot be read or name bytes that did not come
-  with them (`malformed`), and rows of a node that may not move here (`no_consent`);
+- refused are letters of a dead incarnation (`dead_incarnation`), of an older view than its node is told (`stale_view`; in a job that serves: than
+  its task began in), from a task that the table does not have there (`not_placed`), from a role that does not speak to the receiver's
+  (`wrong_role`), from a node whose messages raised errors here again and again (`faulty`), to no task of this node (`no_such_task`), letters that
+  cannot be read or name bytes that did not come with them (`malformed`), and rows of a node that may not move here (`no_consent`);
 - what a letter says of the root's Saves counts from the root's node, and from those of the tasks above this node's (`Table.above`).
 
 Letters between hosts carry Saves. A copy comes from the node of the task, if this node keeps its copies; a Fetch from the node that has the
@@ -66,10 +66,10 @@ class Inbound:
         if content.to == HOST:
             self._host_letter(now, letter)
             return
-        if stale:
+        sender = table.peers.get(content.sender)
+        if stale and not (hosted.program.serves and sender is not None and letter.view >= sender.since):
             hosted.refuse(letter, "stale_view")
             return
-        sender = table.peers.get(content.sender)
         if sender is None or sender.node != letter.node or sender.incarnation != letter.incarnation:
             hosted.refuse(letter, "not_placed")
             return

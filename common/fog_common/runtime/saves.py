@@ -29,6 +29,8 @@ class Program(Struct, frozen=True):
     """The same for casts."""
     lockstep: bool = False
     """See Method."""
+    serves: bool = False
+    """Its tasks have no rounds and no Saves, so that a letter of an older view still counts."""
 
     def may_send(self, sender: str, role: str) -> bool:
         return self.talks_to is None or role in self.talks_to.get(sender, ())

@@ -27,6 +27,7 @@ from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.placement.eligible import role_needs
 from fog_coordinator.placement.free import free_tasks
 from fog_coordinator.serving.adopted import adopt_cuts, adopted_serving
+from fog_coordinator.serving.helpers import restore_rooms
 from fog_coordinator.serving.members import add_seat, drop_seats
 from fog_coordinator.serving.versions import cutting_of, restore_scales
 from fog_coordinator.state.book import Entry
@@ -154,6 +155,7 @@ class Adoption:
             for table in sorted(shown.values(), key=lambda table: -table.placement.view):
                 _seat_row(now, entry.job, table, entry.file, entry.method)
             restore_scales(entry.job.serving, self._docket.models)
+            restore_rooms(entry.job, self._docket.registry)
             self._docket.log(now, entry.job, f"taken over from {listed(sorted(shown))}")
             self._docket.desk.forget_tables(entry.job)
             self._docket.index(entry.job)
@@ -192,6 +194,7 @@ class Adoption:
         asked = job.stop  # by a person or a budget, while the newer table was not here yet
         seat_tasks(now, job, table, file, method)
         restore_scales(job.serving, docket.models)
+        restore_rooms(job, docket.registry)
         job.tops[node.node] = max(job.tops.get(node.node, 0), table.floor)
         entry.index()
         for other in docket.registry:

@@ -41,6 +41,8 @@ def still_live(now: float, job: Job, seat: Seat, node: Node | None, rules: Rules
     Such a task may have an update that no other task has. A new instance counts at once; a node that leaves in order keeps its task
     until the round is finished.
     """
+    if node is None and job.serves and seat.slot < 0:  # a helper that is not heard yet after a lost journal; its seat goes if it stays so
+        return seat.incarnation
     incarnation = _live_incarnation(job, seat, node)
     if node is not None and incarnation != seat.incarnation and node.is_restless(now):
         incarnation = 0

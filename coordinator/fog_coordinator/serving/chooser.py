@@ -2,6 +2,7 @@
 
 - The first chain is a guess, or the entry alone. Once its nodes have measured blocks and links, the best one replaces it at once.
 - A chain that is broken (a node leaves, fails or may not see the rows any more) is replaced at once.
+- A helper that has failed at a version is not tried again for RETRY_S.
 - Any other change must be better by the job's margin, for its hold time.
 - A chain that is replaced stays with its segments until the entry says that no request is on it.
 """
@@ -16,7 +17,7 @@ from fog_common.wire.split import SegmentChain, SplitState
 from fog_common.wire.text import printable
 from fog_common.wire.types import LARGEST
 from fog_coordinator.placement.inference import ChainPrices, Seated
-from fog_coordinator.serving.cuts import CutChoice, EntryCuts
+from fog_coordinator.serving.cuts import MOST_OLDER, CutChoice, EntryCuts, HelperFailure
 from fog_coordinator.serving.helpers import HelperPool, room_on
 from fog_coordinator.serving.reports import failed_versions, serving_state
 from fog_coordinator.serving.state import ServedVersion
@@ -31,6 +32,7 @@ from fog_learning.job.sections import Placing
 
 MEASURE_S: Final = 60.0
 """Longest wait of a first chain for measurements."""
+RETRY_S: Final = 30.0
 STARTING: Final = "its worker does not run yet"
 UNREPORTED: Final = SplitState()
 
@@ -74,6 +76,7 @@ class CutChooser:
             report = self._report(self._task)
             used = {*report.taken, *report.draining} if version in held else set()
             choice.older = [chain for chain in choice.older if chain.key in used and chain != choice.chain and not self._forbids(chain)]
+            del choice.older[:-MOST_OLDER]
             if version not in told and not choice.older:
                 del cuts.versions[version]
         in_use = {hop.task for choice in cuts.versions.values() for chain in choice.chains for hop in chain.hops}
@@ -83,7 +86,7 @@ class CutChooser:
         return before != self._told()
 
     def _told(self) -> object:
-        versions = {version: (list(choice.chains), choice.why, choice.measured) for version, choice in self._cuts.versions.items()}
+        versions = {version: (list(choice.chains), choice.why, choice.measured, choice.failed_in) for version, choice in self._cuts.versions.items()}
         return len(self._cutting.rooms), list(self._cuts.helpers), versions
 
     def _shortlist(self) -> list[str]:
@@ -108,6 +111,8 @@ class CutChooser:
             self._change(choice, served, best, broken)
             choice.why = "" if best is not None else printable(self._why_none(tasks, troubles), 1000)
             choice.waits = STARTING in troubles.values()
+            failed = best is None and not choice.waits and any(self._failure(task, served.version) for task in troubles)
+            choice.failed_in = self._serving.attempt if failed else None
             choice.since = self._now if best is None else choice.since
         elif best is not None and measured:
             margin, hold_s = self._rules.steadiness(serves=True) if choice.measured else (0.0, 0.0)
@@ -168,15 +173,25 @@ class CutChooser:
     def _trouble(self, task: str, served: ServedVersion) -> str:
         """Why a segment cannot be used for the version now."""
         node, seat = self._node_of(task), self._job.seat(task)
-        if why := self._pool.refusal(self._node, node) or failed_versions(self._job, node).get(served.version, ""):
+        if why := self._pool.refusal(self._node, node) or self._failure(task, served.version):
             return why
         ended = (worker := node.workers.get(self._job.id)) is not None and worker.phase == "exited"
         return "" if seat is not None and seat.incarnation else "its worker has ended" if ended else STARTING
 
+    def _failure(self, task: str, version: int) -> str:
+        """Why a segment cannot get or load the version, by its report or by a recent one; '' if it can."""
+        node, seat, failures = self._node_of(task), self._job.seat(task), self._cutting.failures
+        state, trial = serving_state(self._job, node), (self._serving.attempt, 0 if seat is None else seat.incarnation)
+        if state is not None and state.attempt == trial[0] and (why := failed_versions(self._job, node).get(version)) is not None:
+            failures[task, version] = HelperFailure(why or "no reason given", self._now + RETRY_S, trial)
+        failure = failures.get((task, version))
+        return failure.why if failure is not None and failure.trial == trial and self._now < failure.until else ""
+
     def _may_return(self, chain: SegmentChain, served: ServedVersion) -> bool:
         """Whether a broken chain is only waiting for a node or a worker."""
-        nodes = [self._node_of(hop.task) for hop in chain.hops]
-        return not self._forbids(chain) and not any(node.leaving or served.version in failed_versions(self._job, node) for node in nodes)
+        nodes = {task: self._node_of(task) for task in chain.tasks[1:]}
+        going = any(node.leaving or self._pool.misplaced(self._node, node) for node in nodes.values())
+        return not (going or self._forbids(chain) or any(self._failure(task, served.version) for task in nodes))
 
     def _forbids(self, chain: SegmentChain) -> str:
         return self._named(chain, {hop.task: self._pool.forbids(self._node, self._node_of(hop.task), hop.first == 0) for hop in chain.hops})

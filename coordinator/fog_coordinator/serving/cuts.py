@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import cached_property
 from itertools import combinations
-from typing import Annotated
+from typing import Annotated, Final
 
 from msgspec import Meta, Struct, field
 
@@ -15,6 +15,9 @@ from fog_common.wire.types import FEW, MANY, Amount, Finite, Task, Text, Whole
 from fog_coordinator.placement.inference import has_room
 from fog_coordinator.placement.steady import Steady
 from fog_learning.inference.cutting import AUTO, CutKeys
+
+MOST_OLDER: Final = 4
+"""Replaced chains of one version that stay, whatever the entry says."""
 
 
 class CutChoice(Struct):
@@ -27,6 +30,8 @@ class CutChoice(Struct):
     """Why there is none."""
     waits: bool = False
     """That may change by itself: the worker of a helper starts."""
+    failed_in: Whole | None = None
+    """Attempt of the rollout in which there is none because helpers cannot get or load the version."""
     older: Annotated[list[SegmentChain], Meta(max_length=FEW)] = []
     """Earlier choices, which stay until the entry has no request on them."""
     measured: bool = False
@@ -38,6 +43,15 @@ class CutChoice(Struct):
     @property
     def chains(self) -> list[SegmentChain]:
         return self.older if self.chain is None else [self.chain, *self.older]
+
+
+class HelperFailure(Struct, frozen=True):
+    """A segment cannot get or load a version. It forgets that as soon as no chain needs the blocks there."""
+
+    why: str
+    until: float
+    trial: tuple[int, int]
+    """(attempt of the rollout, incarnation of the worker); with another, it tries again at once."""
 
 
 class EntryCuts(Struct):
@@ -79,6 +93,11 @@ class Cutting(Struct, dict=True):
     @cached_property
     def index(self) -> HelperIndex:
         return HelperIndex(self.entries)
+
+    @cached_property
+    def failures(self) -> dict[tuple[str, int], HelperFailure]:
+        """By (segment, version); not in the journal."""
+        return {}
 
     def changed(self) -> None:
         vars(self).pop("index", None)

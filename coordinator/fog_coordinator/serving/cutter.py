@@ -84,6 +84,8 @@ class Cutter:
         job, docket = entry.job, self._docket
         gone = self._let_go(now, job, cutting, memory)
         self._note_news(job, cutting, memory)
+        for key in [key for key, failure in cutting.failures.items() if failure.until <= now]:
+            del cutting.failures[key]
         lines: list[str] = []
         segments, changed, regrouped = set(memory.fit), False, False
         for task in dict.fromkeys([*islice(memory.urgent, URGENT), *islice(memory.turn, IN_TURN)]):
@@ -124,7 +126,9 @@ class Cutter:
             node, used = self._docket.registry.get(seat.node), seat.task in cutting.index.partners
             used_at = memory.used_at[seat.task] = now if used else memory.used_at.get(seat.task, now)
             drained = node is not None and node.leaving and (not used or now >= node.leaving_since + rules.finish_s)
-            if node is None or node.shut or drained or now - used_at >= rules.orphan_after_s:
+            unneeded = not used and (now - used_at >= rules.orphan_after_s or seat.node in memory.pool.entries)
+            unheard = job.adopted and now < self._docket.registry.listening_since + rules.silent_s  # its record was lost with the journal
+            if (not unheard if node is None else node.shut) or drained or unneeded:
                 memory.urgent |= dict.fromkeys(sorted(task for task in cutting.index.partners.get(seat.task, ()) if task in cutting.entries))
                 gone.append(seat.node)
                 del memory.used_at[seat.task]

@@ -45,5 +45,5 @@ def _of_segment(serving: Serving, cutting: Cutting, task: str) -> Deployment:
         return replace(served.release(""), split=cutting.of_segment(task, served.version, served.export))
 
     others = tuple(split(served) for version, served in serving.others.items() if version in cutting.index.chains.get(task, ()))
-    attempt, links = 0 if serving.rollout is None else serving.rollout.attempt, tuple(sorted(cutting.index.later.get(task, ())))
+    attempt, links = serving.attempt, tuple(sorted(cutting.index.later.get(task, ())))
     return Deployment(serving.model, split(serving.active), attempt=attempt, task=task, segment=True, others=others, links=links)

@@ -17,7 +17,7 @@ from fog_common.wire.api.states import RUNNING
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.placement.eligible import UNHEARD, absent, worker_of
 from fog_coordinator.serving.candidate import checked_candidate
-from fog_coordinator.serving.reports import failed_versions, serving_state
+from fog_coordinator.serving.reports import failed_behind, failed_versions, serving_state
 from fog_coordinator.serving.rollout import CRASHES, NodeReport, Rollout
 from fog_coordinator.serving.state import Serving
 from fog_coordinator.serving.wording import rollout_line
@@ -122,7 +122,7 @@ def node_report(job: Job, node: Node | None, requests_before: float | None = Non
         return NodeReport(there, crashing=crashing, lost_at=node.heard_at if lost else None, site=node.profile.site)
     if worker.age_s >= SILENT_S:
         return NodeReport(there, silent=True)
-    state = replace(state, failed=failed_versions(job, node))
+    state = replace(state, failed=failed_behind(job, node, state) | failed_versions(job, node))
     requests = worker.counters.get(REQUESTS, 0.0)
     return NodeReport(there, state, 0.0 if requests_before is None else max(0.0, requests - requests_before), requests, crashing=crashing)
 

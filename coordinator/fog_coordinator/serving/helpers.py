@@ -43,6 +43,15 @@ def room_on(job: Job, node: Node) -> int:
     return LARGEST if node.free_bytes is None else max(0, min(LARGEST, node.free_bytes + node.reserved.get(job.id, 0) - SERVING_BYTES))
 
 
+def restore_rooms(job: Job, registry: Registry) -> None:
+    """Of the tasks that were taken over from nodes: without a room, an entry would be told to drop its fallback."""
+    if job.serving is not None and (cutting := job.serving.cutting) is not None and cutting.plan.is_cut:
+        for seat in job.seats:
+            if seat.task not in cutting.rooms and (node := registry.get(seat.node)) is not None:
+                cutting.rooms[seat.task] = room_on(job, node)
+        cutting.changed()
+
+
 class HelperPool:
     """The nodes that could help, as of the time when it was made."""
 
@@ -50,11 +59,12 @@ class HelperPool:
         self._job, self._role, self._registry = job, segment_role(method), registry
         self._where = where = where_of(file, self._role) or Where()
         self._named = bool(where.tier or where.site or where.names or where.labels)
-        entries = {node.node for node in simple.matching(file.nodes, registry)}.union(job.roster)
+        self.entries = {node.node for node in simple.matching(file.nodes, registry)}.union(job.roster)
+        """Nodes that the job selects."""
         self._nodes: dict[tuple[str, str], list[Node]] = {}
         """By (tier, site); the site is '' for nodes that help any."""
         for node in registry:
-            if node.node not in entries and admits(where, node):
+            if node.node not in self.entries and admits(where, node):
                 tier = node.profile.tier
                 self._nodes.setdefault((tier, "" if self._named or tier in FOR_ALL_SITES else node.profile.site), []).append(node)
         cutting = job.serving.cutting if job.serving is not None else None
@@ -82,10 +92,21 @@ class HelperPool:
         seats = self._job.seating.on(node.node)
         if self._registry.get(node.node) is not node or any(seat.slot >= 0 for seat in seats):  # since the pool was made
             return "has left the fleet, or is an entry"
+        if why := self.misplaced(entry, node):
+            return why
         need = 0 if seats else SERVING_BYTES
         if reasons := refusals(node, TaskNeeds(self._role, "free", need, self._where), self._job, {}):
             return reasons[0].text
         return self.forbids(entry, node, inputs=True) and self.forbids(entry, node, inputs=False)
+
+    def misplaced(self, entry: Node, node: Node) -> str:
+        """Why a helper is not one for this entry any more, after `node set` on one of the two; '' if it is."""
+        if node.node in self.entries:
+            return "is selected as an entry"
+        tier, near = node.profile.tier, node.profile.site == entry.profile.site
+        if self._named or (TIERS.index(tier) > TIERS.index(entry.profile.tier) and (near or tier in FOR_ALL_SITES)):
+            return ""
+        return "is not of a higher tier than the entry, or is in another site"
 
     def forbids(self, entry: Node, node: Node, inputs: bool) -> str:
         """Why the node may not see the entry's inputs, or its activations, whether or not it is there; '' if it may."""

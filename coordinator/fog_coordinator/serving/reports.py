@@ -28,3 +28,12 @@ def failed_versions(job: Job, node: Node) -> dict[int, str]:
     lacking = {each.file: each.text for each in node.workers[job.id].fetching if each.why and each.failures >= FETCHES}
     held = job.serving.held if lacking else ()
     return state.failed | {served.version: lacking[file] for served in held for file in files_of(served.export) if file in lacking}
+
+
+def failed_behind(job: Job, node: Node, state: ServingState) -> dict[int, str]:
+    """Version -> why it does not answer on an entry whose helpers have failed at it. state: of that entry."""
+    if (serving := job.serving) is None or serving.cutting is None:
+        return {}
+    cuts = serving.cutting.entries.get(job.seating.on(node.node)[0].task)
+    choices = {} if cuts is None else cuts.versions
+    return {version: each.why for version, each in choices.items() if each.failed_in == serving.attempt and version not in state.loaded}

@@ -51,6 +51,10 @@ class Serving(Struct):
         """Versions that any node may have to load."""
         return (self.active, *self.others.values())
 
+    @property
+    def attempt(self) -> int:
+        return 0 if self.rollout is None else self.rollout.attempt
+
     def session_bytes(self, seat: Seat | None) -> int:
         """Memory of the largest version for a task; None: for one that is still to come."""
         cutting = self.cutting

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from fog_common.wire.api.states import ENDED, PLACED, RUNNING
+from fog_coordinator.serving.cuts import MOST_OLDER, Cutting, HelperIndex
 from fog_coordinator.state.book import Book, Entry
+from fog_coordinator.state.jobs import Job
 
 
 def violations(book: Book) -> Iterator[str]:
@@ -36,6 +38,8 @@ def _of_entry(entry: Entry) -> Iterator[str]:
         yield "the job has ended without an end"
     if history.newest != max(history.rounds, default=0) or history.seen > history.newest:
         yield f"history: newest {history.newest}, seen {history.seen}, of rounds {sorted(history.rounds)[-3:]}"
+    if job.serving is not None and job.serving.cutting is not None:
+        yield from _of_cuts(job, job.serving.cutting)
     watched = {seat.task for seat in entry.watched}
     for seat in job.seats:
         if not all(seat in job.seating.naming(node) for node in seat.nodes):
@@ -50,3 +54,28 @@ def _of_entry(entry: Entry) -> Iterator[str]:
             yield f"{seat.task} has slot {seat.slot} of {len(job.roster)}"
         elif seat.slot >= 0 and job.roster[seat.slot] != seat.node:
             yield f"{seat.task} sits on {seat.node}, slot {seat.slot} belongs to {job.roster[seat.slot]}"
+
+
+def _of_cuts(job: Job, cutting: Cutting) -> Iterator[str]:
+    entries, segments = {seat.task for seat in job.seats if seat.slot >= 0}, {seat.task for seat in job.seating.free}
+    if len({seat.node for seat in job.seats}) != len(job.seats):
+        yield "a node has two tasks"
+    if strays := (cutting.entries.keys() - entries) | (cutting.rooms.keys() - entries - segments):
+        yield f"the cuts name {sorted(strays)}, which have no such seat"
+    fresh = HelperIndex(cutting.entries)
+    if (cutting.index.partners, cutting.index.chains) != (fresh.partners, fresh.chains):
+        yield "the index of the cuts is out of date"
+    for entry, cuts in cutting.entries.items():
+        if not segments.issuperset(cuts.helpers):
+            yield f"{entry} has helpers without a seat: {cuts.helpers}"
+        for version, choice in cuts.versions.items():
+            if len(choice.older) > MOST_OLDER or len(set(choice.chains)) != len(choice.chains):
+                yield f"{entry} has too many chains of version {version}, or one twice"
+            for chain in choice.chains:
+                firsts, tasks = [hop.first for hop in chain.hops], set(chain.tasks[1:])
+                if (
+                    (chain.entry, chain.version) != (entry, version)
+                    or firsts != sorted(set(firsts))
+                    or len(tasks.intersection(cuts.helpers)) != len(firsts)
+                ):
+                    yield f"{entry} has a chain of version {version} that is not its own, is out of order, or passes a task that is not its helper"

@@ -15,7 +15,8 @@ Ops are exact numbers (fog_sim.campaign.books), so that what is counted can be c
 
 Scenarios take turns: a star that drops late updates, one with a quorum that takes them and with a second cloud node, trees over sites with
 brokers of their own, once averaged upwards and once from neighbour to neighbour; peers on a ring without a server; sources of one model; rows that move; rows that are shared;
-a star and a tree that sample their clients. A job that serves gets as many schedules as each of these, on top (fog_sim.campaign.serving).
+a star and a tree that sample their clients. A job that serves gets as many schedules as each of these, on top (fog_sim.campaign.serving),
+and so does one whose model is split (fog_sim.campaign.split).
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from fog_coordinator.state.rules import Rules
 from fog_learning.backend.base import Backend
 from fog_learning.job.reading import job_from
 from fog_learning.job.sections import JobFile
-from fog_sim.campaign import serving
+from fog_sim.campaign import serving, split
 from fog_sim.campaign.books import JointBook, RingBook, StarBook, TreeBook, Verdict
 from fog_sim.campaign.inspector import Inspector, Played
 from fog_sim.campaign.rows import RowBook
@@ -143,6 +144,11 @@ TWO_A_ROUND: Final = {"participation": {"count": 2}, "train": {"rounds": 32}}
 SAMPLED = Scenario("sampled", {**JOB, **TWO_A_ROUND}, (*uniform(4), CLOUD_2), LONG, StarBook)
 SAMPLED_TREE = replace(SIDEWAYS, name="sampled-tree", job={**SIDEWAYS.job, **TWO_A_ROUND})
 SCENARIOS: Final = (STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE)
+SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[[int, Schedule], serving.ServingRun]]]] = {
+    serving.NAME: (serving.serving_schedule, serving.ServingRun),
+    split.NAME: (split.split_schedule, split.SplitRun),
+}
+"""Name -> (the schedule of a seed, its run), of the jobs that serve."""
 
 
 def play(seed: int, schedule: Schedule, scenario: Scenario = STAR, reference: bytes | None = None) -> tuple[Played, bytes]:
@@ -228,15 +234,15 @@ def campaign(first: int, count: int, *, kinds: tuple[Kind, ...] = (), scenarios:
     return outcomes
 
 
-def serving_campaign(first: int, count: int) -> list[Played]:
+def serving_campaign(first: int, count: int, name: str = serving.NAME) -> list[Played]:
     """`count` seeded schedules against a job that serves."""
-    outcomes = []
+    outcomes, (schedule_of, run) = [], SERVICES[name]
     for seed in range(first, first + count):
-        schedule = serving.serving_schedule(seed)
+        schedule = schedule_of(seed)
         try:
-            outcomes.append(serving.ServingRun(seed, schedule).play())
+            outcomes.append(run(seed, schedule).play())
         except Exception as error:
-            outcomes.append(_crashed(seed, serving.NAME, schedule, error))
+            outcomes.append(_crashed(seed, name, schedule, error))
     return outcomes
 
 
@@ -252,12 +258,16 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="fog_sim.campaign.chaos", description=str(__doc__).splitlines()[0])
     parser.add_argument("--schedules", type=int, default=5000)
     parser.add_argument("--first", type=int, default=0, help="seed of the first schedule")
-    parser.add_argument("--only", choices=[*(scenario.name for scenario in SCENARIOS), serving.NAME], help="one kind of job")
+    parser.add_argument("--only", choices=[*(scenario.name for scenario in SCENARIOS), *SERVICES], help="one kind of job")
     options = parser.parse_args(arguments)
     began = time.perf_counter()
     played = tuple(scenario for scenario in SCENARIOS if options.only in (None, scenario.name))
-    served = serving_campaign(options.first, {None: options.schedules // len(SCENARIOS), serving.NAME: options.schedules}.get(options.only, 0))
-    outcomes = [*(campaign(options.first, options.schedules, scenarios=played) if played else ()), *served]
+    count = options.schedules if options.only else options.schedules // len(SCENARIOS)
+    services = {name: serving_campaign(options.first, count, name) for name in SERVICES if count and options.only in (None, name)}
+    outcomes = [
+        *(campaign(options.first, options.schedules, scenarios=played) if played else ()),
+        *(each for served in services.values() for each in served),
+    ]
     bad = [outcome for outcome in outcomes if outcome.violations]
     for outcome in bad:
         faults = [f"{fault.at:g} {fault.kind} {fault.node} {fault.seconds:g}" for fault in outcome.faults]
@@ -272,9 +282,9 @@ def main(arguments: list[str] | None = None) -> int:
             f"{sum(bool(outcome.violations) for outcome in some)} with violations, {sum(outcome.whole for outcome in some)} with every update in every "
             f"round; job time median {walls[len(walls) // 2]:.1f} s, worst {walls[-1]:.1f} s (simulated)"
         )
-    if served:
+    for name, served in services.items():
         print(  # noqa: T201
-            f"{serving.NAME}: {len(served)} schedules, {sum(len(outcome.faults) for outcome in served)} faults, "
+            f"{name}: {len(served)} schedules, {sum(len(outcome.faults) for outcome in served)} faults, "
             f"{sum(bool(outcome.violations) for outcome in served)} with violations; {sum(outcome.requests[0] for outcome in served)} requests, "
             f"{sum(outcome.requests[1] for outcome in served)} answered"
         )

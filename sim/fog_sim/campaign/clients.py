@@ -11,7 +11,7 @@ from typing import Final
 
 from fog_common.wire.serving import Signature, TensorSpec
 from fog_learning.backend.standin_sessions import standin_outputs
-from fog_learning.inference.messages import InferAnswer, InferReply, InferRequest, InferTensor
+from fog_learning.inference.messages import InferAnswer, InferReply, InferRequest, InferTensor, InferTensors
 from fog_sim.faults import Fault
 from fog_sim.world import Simulation
 
@@ -27,6 +27,8 @@ STOPPING: Final = ("kill_worker", "kill_agent", "power_loss", "stop", "freeze", 
 class ClientBook:
     """Clients ask at whole seconds, so that requests share batches. They draw from few ids, and repeat some requests."""
 
+    clients, deadline_s = CLIENTS, DEADLINE_S
+
     def __init__(self, world: Simulation, job: str, nodes: Sequence[str], sound: Mapping[int, bytes], faults: Sequence[Fault]) -> None:
         """sound: version -> its file, of those that may answer. faults: counted from now."""
         self._world, self._job, self._nodes, self._sound, self._faults = world, job, nodes, sound, faults
@@ -38,7 +40,7 @@ class ClientBook:
         self.violations: dict[str, str] = {}
         """Kind -> the first of it."""
         self._open: dict[int, tuple[str, float]] = {}
-        for _ in range(CLIENTS):
+        for _ in range(self.clients):
             self._ask_anew()
 
     def close(self) -> None:
@@ -47,10 +49,17 @@ class ClientBook:
                 self._note("no end", node, f"asked at {asked_at:.1f} s")
 
     def _ask_anew(self) -> None:
-        rows = self._random.randint(1, 3)
+        node, tensor, name = self._draw(self._random.randint(1, 3))
+        self._ask(node, InferRequest((tensor,), name, deadline_s=self.deadline_s), None)
+
+    def _draw(self, rows: int) -> tuple[str, InferTensor, str]:
+        """(node, input, id) of a new request."""
         data = struct.pack(f"<{2 * rows}f", *(self._random.random() for _ in range(2 * rows)))
-        request = InferRequest((InferTensor("input", "FP32", (rows, 2), data),), self._random.choice(("", "a", "b")), deadline_s=DEADLINE_S)
-        self._ask(self._random.choice(self._nodes), request, None)
+        name = self._random.choice(("", "a", "b"))
+        return self._random.choice(self._nodes), InferTensor("input", "FP32", (rows, 2), data), name
+
+    def _right(self, version: int, request: InferRequest) -> InferTensors:
+        return standin_outputs(self._sound[version], SIGNATURE, request.inputs)
 
     def _ask(self, node: str, request: InferRequest, earlier: tuple[int, int] | None) -> None:
         """earlier: of a repeat, (the worker's incarnation, the version) of the first answer."""
@@ -86,14 +95,14 @@ class ClientBook:
             self._note("the answer to another request", node, str(answer))
         if answer.version not in self._sound:
             self._note("an answer of a bad version", node, f"version {answer.version}")
-        elif answer.outputs != standin_outputs(self._sound[answer.version], SIGNATURE, request.inputs):
+        elif answer.outputs != self._right(answer.version, request):
             self._note("a wrong answer", node, f"version {answer.version}")
 
     def _is_late(self, node: str, asked_at: float) -> bool:
         """A frozen process cannot keep a deadline: its time counts from the thaw."""
         freezes = [(self._began + fault.at, fault.seconds) for fault in self._faults if (fault.kind, fault.node) == ("freeze", node)]
         now = self._world.kernel.now
-        return now > max([asked_at, *(at + seconds for at, seconds in freezes if at <= now)]) + DEADLINE_S + 1e-6
+        return now > max([asked_at, *(at + seconds for at, seconds in freezes if at <= now)]) + self.deadline_s + 1e-6
 
     def _is_excused(self, node: str) -> bool:
         age_s = self._world.kernel.now - self._began

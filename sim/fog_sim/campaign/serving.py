@@ -10,7 +10,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -56,18 +56,22 @@ def serving_schedule(seed: int) -> Schedule:
 class ServingRun:
     """One schedule. The seed also decides the versions, what the operator does, and whether files rot on a node."""
 
-    def __init__(self, seed: int, schedule: Schedule) -> None:
-        self._random, self._faults = random.Random(f"serving-{seed}"), schedule.faults
-        world = self.world = Simulation(NODES, FLEET, standin_backend, seed=seed)
+    name = NAME
+    flaws: tuple[str, ...] = FLAWS
+
+    def __init__(self, seed: int, schedule: Schedule, job: dict[str, Any] = JOB, policy: Mapping[str, float] = POLICY) -> None:
+        """policy: of the rollouts."""
+        self._random, self._faults, self._policy = random.Random(f"serving-{seed}"), schedule.faults, policy
+        world = self.world = self._new_world(seed)
         world.kernel.run(START_S)
-        later = ["", self._random.choice(FLAWS), self._random.choice(("", "", *FLAWS))]
+        later = ["", self._random.choice(self.flaws), self._random.choice(("", "", *self.flaws))]
         self._flaws = dict(enumerate(["", *self._random.sample(later, len(later))], 1))
         contents = {version: self._add_version(flaw) for version, flaw in self._flaws.items()}
-        self._job = world.submit(JOB, after_s=0.0)
+        self._job = world.submit(job, after_s=0.0)
         self._began = world.kernel.now
         world.inject(schedule)
         sound = {version: content for version, content in contents.items() if not self._flaws[version]}
-        self.clients = ClientBook(world, self._job, [place.name for place in NODES], sound, self._faults)
+        self.clients = self._new_clients(sound)
         self.violations: list[str] = []
         self._offsets: dict[tuple[str, str], tuple[int, int]] = {}
         """(node, digest) -> (ticket, offset) of the last query."""
@@ -94,7 +98,13 @@ class ServingRun:
         violations = (*self.violations, *self.clients.violations.values(), *look.too_much.values(), *look.unsound.values())
         status, story = world.status(self._job), look.story() if violations else ()
         requests = self.clients.asked, self.clients.answered
-        return Played(world.seed, NAME, tuple(self._faults), status["state"], status["line"], self._age_s, False, violations, story, requests)
+        return Played(world.seed, self.name, tuple(self._faults), status["state"], status["line"], self._age_s, False, violations, story, requests)
+
+    def _new_world(self, seed: int) -> Simulation:
+        return Simulation(NODES, FLEET, standin_backend, seed=seed)
+
+    def _new_clients(self, sound: Mapping[int, bytes]) -> ClientBook:
+        return ClientBook(self.world, self._job, [place.name for place in NODES], sound, self._faults)
 
     # -- the operator: each yield waits a second, and says for what ---------------------------
 
@@ -106,12 +116,15 @@ class ServingRun:
         while any(self._age_s <= fault.at + fault.seconds for fault in self._faults):
             yield "a fault lasts"
         while astray := self._astray():
-            if self._may_fail and any(self._rollout().behind.values()):
-                yield from self._do("rollout.start", model=f"m:{self._stable()}")  # as the status advises
+            yield from self._mend()
             yield astray
 
+    def _mend(self) -> Iterator[str]:
+        if self._may_fail and any(self._rollout().behind.values()):
+            yield from self._do("rollout.start", model=f"m:{self._stable()}")  # as the status advises
+
     def _roll_out(self, version: int) -> Iterator[str]:
-        yield from self._do("rollout.start", model=f"m:{version}", policy=POLICY)
+        yield from self._do("rollout.start", model=f"m:{version}", policy=self._policy)
         action = self._random.choice(("", "", "abort", "rollback"))
         if action == "abort":
             for _ in range(self._random.randrange(15)):
@@ -119,20 +132,23 @@ class ServingRun:
             self.world.coordinator.request("rollout.steer", job=self._job, action="abort")
         yield from self._settle()
         rollout, flaw = self._rollout(), self._flaws[version]
-        struck = sum(bool(fault.node) and fault.node in rollout.line for fault in self._faults)
-        excused = self._may_fail or (struck > 1 and "went offline" in rollout.line)  # faults took a canary and its replacement
-        if rollout.phase == "done" if flaw else rollout.phase != "done" and action != "abort" and not excused:
+        if rollout.phase == "done" if flaw else rollout.phase != "done" and action != "abort" and not self._excuses(rollout):
             self.violations.append(f"version {version} ({flaw or 'good'}) is {rollout.phase}: {rollout.line}")
         if action == "rollback" and rollout.phase == "done":
             yield from self._do("rollout.steer", action="rollback")
             yield from self._settle()
+
+    def _excuses(self, rollout: RolloutStatus) -> bool:
+        """Whether faults may have taken a good version back."""
+        struck = sum(bool(fault.node) and fault.node in rollout.line for fault in self._faults)
+        return self._may_fail or (struck > 1 and "went offline" in rollout.line)  # faults took a canary and its replacement
 
     def _do(self, verb: str, **arguments: Any) -> Iterator[str]:
         while (reply := self.world.coordinator.request(verb, job=self._job, **arguments)).exit_code:
             yield f"{verb} is refused: {reply.error}"
 
     def _settle(self) -> Iterator[str]:
-        while (rollout := self._rollout()).phase not in SETTLED:
+        while (rollout := self._rollout()).phase not in (None, *SETTLED):
             yield f"the rollout is {rollout.phase}: {rollout.line}"
 
     def _rollout(self) -> RolloutStatus:
@@ -170,9 +186,12 @@ class ServingRun:
             coordinator.files.contents[file.digest] = b"?" + content[1:]
         return content
 
+    def _rotting(self) -> list[str]:
+        return [place.name for place in NODES]
+
     def _rot(self) -> None:
         """A byte changes in each file of one node."""
-        name = self._random.choice(NODES).name
+        name = self._random.choice(self._rotting())
         contents = self.world.nodes[name].disk.files.contents
         for file, content in contents.items():
             contents[file] = b"?" + content[1:]

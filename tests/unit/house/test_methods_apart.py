@@ -32,6 +32,7 @@ TIERS: Final[dict[str, int]] = {
     "coordinator/fog_coordinator/placement/tree.py": 1,
     "sim/fog_sim/links.py": 3,
     "sim/fog_sim/shape.py": 2,
+    "sim/fog_sim/campaign/split.py": 1,
     "fogctl/fogctl/show/draw.py": 1,
 }
 """`fog` as the name of a tier (thing, edge, fog, cloud) or as the first level of a topic, which equals a method's name by chance: file -> how often."""

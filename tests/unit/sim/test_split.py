@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from fog_common.wire.api.verbs import OpenInference
 from fog_common.wire.consent import Circle, RowPolicies
 from fog_learning.inference.messages import InferRefusal
 from fog_sim.shape import NodePlace
@@ -212,3 +213,14 @@ def test_an_entry_knows_its_helpers_only() -> None:
     assert known("thing-a1") == {"thing-a1", "edge-a1", "cloud-1"}
     assert known("edge-b1") == {"thing-b1", "thing-b2", "edge-b1", "cloud-1"}
     assert all(answers(world, place.name) for place in places if place.tier == "thing")
+
+
+def test_new_views_hold_up_no_request() -> None:
+    world = SplitWorld().split("c1,f1", fallback=False, deadline_s=2.5)
+    world.nodes["pi-1"].port.link = world.nodes["edge-1"].port.link = replace(FAST, latency_s=0.4)
+    world.load()
+    for user in range(20):
+        assert world.coordinator.core is not None
+        world.coordinator.core.ingress.open(world.kernel.now, f"user-{user}", OpenInference("m"))
+        world.wait(0.5)
+    assert world.wrong() == []

@@ -151,7 +151,7 @@ class EntryTask(Machine, kw_only=True):
     def _begin_batch(self, now: float, at_once: bool) -> list[Command]:
         if (first := self._first(now)) is None:
             return []
-        indices, full = self.queue.next_batch(self.plan.max_batch, first)
+        indices, full = self.queue.next_batch(self._most_rows(first), first)
         if self.plan.batch_wait_s and not (at_once or full):
             until = min(each.came + min(self.plan.batch_wait_s, (each.due - each.came) / 2) for each in self.queue.waiting)
             if now < until:
@@ -163,6 +163,10 @@ class EntryTask(Machine, kw_only=True):
     def _first(self, now: float) -> int | None:
         """Index of the oldest request in the queue that can be computed now."""
         return 0
+
+    def _most_rows(self, first: int) -> int:
+        """Of a batch that begins with the request at this index."""
+        return self.plan.max_batch
 
     def _run(self, now: float) -> list[Command]:
         runner, inputs = self.batch[0].runner, [each.request.inputs for each in self.batch]

@@ -108,7 +108,8 @@ class HelperTask(Machine, kw_only=True):
             return [_decline(leg.entry, onward, "has not loaded its blocks")]
         export, rows, ended = self.parts.releases[leg.part.version].export, onward.rows, onward.ended
         score_bytes = row_bytes(export.signature.outputs[0])
-        if not (rows.fits(tensor_before(export, leg.part.first)) and ended.fits(score_bytes) and ended.open == rows.count * bool(ended.ends)):
+        counted = not ended.ends if sender == leg.entry else ended.open == rows.count
+        if not (counted and rows.fits(tensor_before(export, leg.part.first)) and ended.fits(score_bytes)):
             return [_decline(leg.entry, onward, f"has got rows from {sender} that do not fit")]
         if max(rows.count * row_bytes(tensor_before(export, leg.part.end)), max(rows.count, len(ended.ends)) * score_bytes) > MAX_TENSOR_BYTES:
             return [_decline(leg.entry, onward, "cannot send the outputs of so many rows")]

@@ -16,7 +16,7 @@ from fog_common.telemetry.requests import ROWS
 from fog_common.wire.serving import ServingState
 from fog_common.wire.split import SplitState
 from fog_common.wire.text import printable
-from fog_learning.inference.messages import MAX_TENSOR_BYTES, InferRefusal, InferTensor, InferTensors, RefusalReason
+from fog_learning.inference.messages import MAX_TENSOR_BYTES, InferRefusal, InferRequest, InferTensor, InferTensors, RefusalReason
 from fog_learning.inference.ops import Advance
 from fog_learning.inference.passing import EARLY, FAILED, FLIGHTS, NOT_FINITE, Declined, LinkPing, LinkPong, Onward, PackedRows, RowEnds, Scores
 from fog_learning.methods.serve.backlog import Admitted
@@ -29,6 +29,8 @@ AGAIN_S: Final = 2.0
 """Time between two questions to a segment that is not ready."""
 QUIET_S: Final = 1.0
 """Longest wait of a measurement for a moment without flights; then new batches wait for it."""
+MOST_VERSIONS: Final = 8
+"""That a report may name."""
 LOOK_EVERY: Final = 64
 """Batches of which one is looked at for SplitState.byte_inputs."""
 
@@ -76,7 +78,8 @@ class SplitEntry(EntryTask, kw_only=True):
         split = SplitState(
             self.parts.block_s(), self.prober.figures(), taken, draining, self.byte_inputs, sum(rows.values()), rows["exit"], self._trouble(version)
         )
-        return replace(super().serving(), loading=self.parts.loading, split=split)
+        loaded = {*self.versions.loaded, *(each.runner.version for each in self._open())}  # a rollout ends only after their requests
+        return replace(super().serving(), loaded=tuple(sorted(loaded))[-MOST_VERSIONS:], loading=self.parts.loading, split=split)
 
     def _take(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -89,6 +92,8 @@ class SplitEntry(EntryTask, kw_only=True):
             case Delivered(sender, LinkPong() as pong):
                 measured, changed = self.prober.take(sender, pong.number, now), self.ways.hear(sender, pong)
                 return self._versions_changed(now) if measured or changed else []
+            case Delivered(sender, InferRequest()) if sender in self.ways.live:  # a segment has no right to ask
+                return []
             case Failed(("advance",), why):
                 self.way = None
                 return self._end_batch([InferRefusal("failed", why)] * len(self.batch), now)
@@ -120,15 +125,23 @@ class SplitEntry(EntryTask, kw_only=True):
         versions = {version for version, way in self.ways.best.items() if not (full and way.chain.hops)}
         return next((index for index, each in enumerate(self.queue.waiting) if each.runner.version in versions), None) if versions else None
 
+    def _most_rows(self, first: int) -> int:
+        return min(self.plan.max_batch, self.ways.best[self.queue.waiting[first].runner.version].most_rows)
+
+    def _begin_batch(self, now: float, at_once: bool) -> list[Command]:
+        """A batch that is refused at once is followed by the next."""
+        commands, batches = [], -1
+        while self.queue.waiting and not self.batch and self.batches != batches:
+            batches = self.batches
+            commands += super()._begin_batch(now, at_once)
+        return commands
+
     def _run(self, now: float) -> list[Command]:
         version, rows = self.batch[0].runner.version, sum(each.rows for each in self.batch)
         way = self.ways.best[version]
-        if way.chain.hops and rows * way.border_bytes > MAX_TENSOR_BYTES:
-            if version not in self.ways.alone:
-                why = f"the activations of {rows} rows have more than {MAX_TENSOR_BYTES >> 20} MB; send fewer rows, or lower method.max_batch"
-                refusals = self._end_batch([InferRefusal("too_large", why)] * len(self.batch), now)
-                return refusals + (self._begin_batch(now, at_once=True) if self.queue.waiting else [])
-            way = self.ways.alone[version]
+        if rows > way.most_rows and rows > (way := self.ways.alone.get(version, way)).most_rows:
+            why = f"the activations and outputs of {rows} rows have more than {MAX_TENSOR_BYTES >> 20} MB; send at most {way.most_rows}"
+            return self._end_batch([InferRefusal("too_large", why)] * len(self.batch), now)
         self.way, self.session = way, way.session
         self.prober.uses += len(self.batch)
         inputs = [PackedRows(each.rows, "plain", each.request.inputs[0].data) for each in self.batch]
@@ -151,8 +164,9 @@ class SplitEntry(EntryTask, kw_only=True):
             self.queue.put_back([each for each, _ in pairs if not each.refused])
         elif not all(each.refused for each, _ in pairs):
             self.flight += 1
-            silent_at = now + self.ways.patience_s(way.chain)
             requests, own = [each for each, _ in pairs], [ends for _, ends in pairs]
+            left_s = min(each.due for each in requests if not each.refused) - now
+            silent_at = now + self.ways.patience_s(way.chain, left_s, advance.open.count, self.parts)
             self.flights[self.flight] = Flight(way, requests, own, len(advance.open.data), self.began, now, silent_at)
             commands.append(Send(way.chain.hops[0].task, Onward(way.chain.key, self.flight, advance.open), newest=2 * FLIGHTS))
             commands += self._wake(silent_at)

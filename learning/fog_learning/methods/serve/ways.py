@@ -12,6 +12,7 @@ from msgspec import Struct
 from fog_common.runtime.machine import Ref
 from fog_common.wire.split import SegmentChain
 from fog_learning.inference.cutting import row_bytes, tensor_before
+from fog_learning.inference.messages import MAX_TENSOR_BYTES
 from fog_learning.inference.passing import LinkPong
 from fog_learning.methods.serve.parts import BlockSpan, NodeParts
 
@@ -19,6 +20,11 @@ LEAST_PATIENCE_S: Final = 1.0
 FIRST_FLIGHT_S: Final = 0.5
 PATIENCE: Final = 4
 """A chain is silent after so many times the usual time of its flights."""
+HURRIED: Final = 1.5
+HURRIED_S: Final = 0.1
+"""The least patience of a request whose deadline is near: as a multiple of the usual time, and in seconds."""
+ROW_EXTRA_BYTES: Final = 9
+"""Beside its values a row may travel with its end, and with the range of int8."""
 FIRST_REST_S: Final = 0.25
 LONGEST_REST_S: Final = 30.0
 
@@ -29,9 +35,10 @@ class EntryWay(Struct, frozen=True, gc=False):
     chain: SegmentChain
     session: Ref
     flops: float
-    border_bytes: int
     score_bytes: int
-    """All three of one row; the bytes are those of the largest border that is sent, and of the output."""
+    """Both of one row."""
+    most_rows: int
+    """That each message on the way holds, the reply included."""
 
 
 class ChainRecord(Struct):
@@ -74,8 +81,13 @@ class Ways(Struct):
     def is_ready(self, chain: SegmentChain) -> bool:
         return not self._unready(chain)
 
-    def patience_s(self, chain: SegmentChain) -> float:
-        return max(LEAST_PATIENCE_S, PATIENCE * self.records.get(chain.key, ChainRecord()).usual_s)
+    def patience_s(self, chain: SegmentChain, left_s: float, rows: int, parts: NodeParts) -> float:
+        """left_s: until the flight's first deadline. Half of that is kept for the entry alone, if it could compute the rows in it."""
+        usual_s = record.usual_s if (record := self.records.get(chain.key)) is not None else FIRST_FLIGHT_S
+        patience_s = max(LEAST_PATIENCE_S, PATIENCE * usual_s)
+        if patience_s <= left_s / 2 or chain.version not in self.alone or rows * sum(parts.block_s()[chain.version].values()) > left_s / 2:
+            return patience_s
+        return max(left_s / 2, HURRIED * usual_s, HURRIED_S)
 
     def landed(self, chain: SegmentChain, took_s: float) -> None:
         if (record := self.records.get(chain.key)) is not None:
@@ -98,8 +110,9 @@ class Ways(Struct):
                 if (loaded := parts.loaded.get(part)) is None:
                     why = parts.failed.get(part, "its own blocks are not loaded yet")
                 else:
-                    borders = [row_bytes(tensor_before(release.export, hop.first)) for hop in chain.hops]
-                    way = EntryWay(chain, loaded.session, loaded.flops, max(borders, default=0), row_bytes(release.export.signature.outputs[0]))
+                    score_bytes = row_bytes(release.export.signature.outputs[0])
+                    sent = max((row_bytes(tensor_before(release.export, hop.first)) + ROW_EXTRA_BYTES for hop in chain.hops), default=0)
+                    way = EntryWay(chain, loaded.session, loaded.flops, score_bytes, MAX_TENSOR_BYTES // max(1, sent + score_bytes))
                     if not chain.hops:
                         self.alone[version] = way
                     if not (why := record.why if now < record.rests_until else self._unready(chain)):

@@ -1,0 +1,132 @@
+"""The machines of a chain, driven by plain calls: ops run at once, and each message waits until the test hands it on."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from typing import Any, Final
+
+import numpy as np
+
+from fog_common.files.store import MemoryFiles
+from fog_common.runtime.machine import Delivered, Event, Handle, Machine, Peer, Ran, RunOn, Send, Started, WakeAt, Woke
+from fog_common.runtime.requests import Deployed, Requested, Respond
+from fog_common.wire.serving import Deployment, Export, Release
+from fog_common.wire.split import Hop, NodeSplit, SegmentChain
+from fog_learning.backend.base import open_backend
+from fog_learning.inference.messages import InferAnswer, InferRequest, InferTensor
+from fog_learning.job.reading import job_from
+from fog_learning.methods import resolve_method
+from fog_sim.campaign.blocks import INPUT, StandinBlocks
+from support.serving import serving_job
+
+BLOCKS: Final = StandinBlocks(random.Random(0))
+ENTRY, FIRST, LAST, SPARE = "entry-pi", "segment-edge", "segment-cloud", "segment-spare"
+CHAIN: Final = SegmentChain(ENTRY, 1, (Hop(FIRST, 1), Hop(LAST, 3)))
+
+
+def rows_request(seed: int = 0, rows: int = 1, first: float | None = None, **fields: Any) -> InferRequest:
+    """first: its first value."""
+    values = np.random.default_rng(seed).random((rows, *INPUT.shape[1:]), np.float32)
+    values[0, 0] = values[0, 0] if first is None else first
+    return InferRequest((InferTensor(INPUT.name, "FP32", values.shape, values.tobytes()),), **fields)
+
+
+def answers(request: InferRequest, reply: object) -> bool:
+    data, size = request.inputs[0].data, 4 * INPUT.shape[1]
+    scores = b"".join(BLOCKS.trace(data[at : at + size], ())[-1] for at in range(0, len(data), size))
+    return isinstance(reply, InferAnswer) and reply.outputs[0].data == scores
+
+
+def peer_of(task: str, incarnation: int = 1) -> Peer:
+    role, _, node = task.partition("-")
+    return Peer(task, role, 0 if role == "entry" else -1, node, "home", "edge", incarnation, since=incarnation)
+
+
+class HandChain:
+    """ENTRY, FIRST and LAST are ready for CHAIN; SPARE is a helper without a part in it."""
+
+    def __init__(self, export: Export = BLOCKS.export, **plan: Any) -> None:
+        self._job = job_from(serving_job(method={"name": "serve", "cut": "b1,b3", **plan}))
+        self._export, self._fallback = export, plan.get("fallback", True)
+        self._backend, self._files = open_backend("standin_sessions", self._job, {}, 1), MemoryFiles()
+        for content in BLOCKS.contents:
+            self._files.put(content)
+        self._sessions: dict[Any, Any] = {}
+        self._alarms: dict[str, float] = {}
+        self._tickets, self.now = 0, 0.0
+        self.machines: dict[str, Machine] = {}
+        self.letters: list[tuple[str, Send]] = []
+        self.replies: dict[int, Any] = {}
+        self.sent: list[Send] = []
+        """All letters so far."""
+        for task in (ENTRY, FIRST, LAST, SPARE):
+            self.start(task)
+        self.flow()
+
+    def start(self, task: str, incarnation: int = 1) -> None:
+        method, plan = resolve_method(self._job)
+        self.machines[task] = method.build(self._job, plan, peer_of(task, incarnation))
+        chains = (CHAIN,) * (task != SPARE) + (SegmentChain(ENTRY, 1),) * (task == ENTRY and self._fallback)
+        blocks = tuple(sorted({block for chain in chains for block in chain.blocks_of(task, len(self._export.borders))}))
+        release = Release(1, self._export, split=NodeSplit(chains, blocks, blocks))
+        self.step(task, Started(tuple(map(peer_of, (ENTRY, FIRST, LAST, SPARE)))))
+        self.step(task, Deployed(Deployment("m", release, task=task, segment=task != ENTRY)))
+
+    def step(self, task: str, *events: Event) -> list[Any]:
+        """The ops of these events end after the last of them. Returns the messages that the task sends."""
+        waiting, before = list(events), len(self.letters)
+        while waiting:
+            for command in self.machines[task].step(waiting.pop(0), self.now):
+                match command:
+                    case RunOn():
+                        waiting.append(self._run(task, command))
+                    case Send():
+                        self.letters.append((task, command))
+                        self.sent.append(command)
+                    case Respond(ticket, reply):
+                        assert ticket not in self.replies
+                        self.replies[ticket] = reply
+                    case WakeAt(at):
+                        self._alarms[task] = at
+        return [send.message for _, send in self.letters[before:]]
+
+    def ask(self, *requests: InferRequest) -> list[int]:
+        """Returns the keys of their replies. All but the first share a batch."""
+        tickets = list(range(self._tickets, self._tickets + len(requests)))
+        self._tickets += len(requests)
+        self.step(ENTRY, *map(Requested, tickets, requests))
+        return tickets
+
+    def flow(self, lost: type | tuple[type, ...] = ()) -> list[Any]:
+        """Hand on letters until none is left; returns the messages of the types that are lost."""
+        taken = []
+        while self.letters:
+            sender, send = self.letters.pop(0)
+            if isinstance(send.message, lost):
+                taken.append(send.message)
+            elif send.to in self.machines:
+                self.step(send.to, Delivered(sender, send.message))
+        return taken
+
+    def all(self, requests: Sequence[InferRequest]) -> list[Any]:
+        tickets = self.ask(*requests)
+        self.flow()
+        return [self.replies[ticket] for ticket in tickets]
+
+    def wait(self, seconds: float, lost: type | tuple[type, ...] = ()) -> None:
+        end = self.now + seconds
+        self.flow(lost)
+        while due := sorted((at, task) for task, at in self._alarms.items() if at <= end):
+            self.now = max(self.now, self._alarms.pop(due[0][1]))
+            self.step(due[0][1], Woke())
+            self.flow(lost)
+        self.now = end
+
+    def _run(self, task: str, run: RunOn) -> Ran:
+        inputs = {"argument": run.argument, "files": self._files} | {name: self._sessions[ref] for name, ref in run.refs.items()}
+        outputs, refs = self._backend.run(run.op, task, inputs, run.numbers)[0], {}
+        if "session" in outputs:
+            refs["session"] = Handle(f"h{len(self._sessions)}")
+            self._sessions[refs["session"]] = outputs["session"]
+        return Ran(run.tag, dict(refs), seconds=0.001, result=outputs.get("result"))

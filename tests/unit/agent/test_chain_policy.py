@@ -1,0 +1,50 @@
+"""An agent checks the chains that it is told against its own policy, whatever the coordinator has chosen."""
+
+from __future__ import annotations
+
+import pytest
+
+from fog_agent.policy import Policy
+from fog_common.runtime.machine import Peer
+from fog_common.wire.consent import Circle
+from fog_common.wire.serving import Deployment, Release
+from fog_common.wire.split import Hop, NodeSplit, SegmentChain
+from support.chain import BLOCKS
+from support.entry import desired
+
+TASKS = (
+    Peer("entry-pi", "entry", 0, "pi", "home", "thing"),
+    Peer("entry-other", "entry", 1, "other", "far", "thing"),
+    Peer("segment-edge", "segment", -1, "edge", "home", "edge"),
+    Peer("segment-cloud", "segment", -1, "cloud", "cloud", "cloud"),
+)
+HOME, NOBODY = Circle(sites=("home",)), Circle()
+EDGE_CLOUD = (Hop("segment-edge", 0), Hop("segment-cloud", 2))
+
+
+def refusal(node: str, policy: Policy, hops: tuple[Hop, ...], entry: str = "entry-pi", where: str = "standby") -> str:
+    release = Release(2, BLOCKS.export, split=NodeSplit((SegmentChain(entry, 2), SegmentChain(entry, 2, hops))))
+    further = {"standby": release} if where == "standby" else {"others": (release,)}
+    return policy.refusal(node, desired(Deployment("m", Release(1, BLOCKS.export, split=NodeSplit()), **further), tasks=TASKS))
+
+
+@pytest.mark.parametrize(
+    ("policy", "hops", "words"),
+    [
+        (Policy(rows_to=HOME), EDGE_CLOUD[:1], ""),
+        (Policy(rows_to=HOME), EDGE_CLOUD, "activations of pi may not go to cloud"),
+        (Policy(rows_to=HOME, activations_to=Circle(nodes=("cloud",))), EDGE_CLOUD, ""),
+        (Policy(rows_to=NOBODY, activations_to=HOME), EDGE_CLOUD[:1], "inputs of pi may not go to edge"),
+        (Policy(activations_to=NOBODY), EDGE_CLOUD, "policy.activations_to"),
+        (Policy(rows_to=HOME), (Hop("segment-unknown", 1),), "may not go to segment-unknown"),
+    ],
+)
+@pytest.mark.parametrize("entry", ["entry-pi", "entry-other", "segment-cloud", "entry-unknown"])
+def test_an_entry_refuses_a_chain_against_its_policy_under_any_name(policy: Policy, hops: tuple[Hop, ...], words: str, entry: str) -> None:
+    why = refusal("pi", policy, hops, entry)
+    assert words in why and bool(why) == bool(words)
+
+
+@pytest.mark.parametrize(("entry", "refused"), [("entry-pi", False), ("entry-other", True), ("entry-unknown", True)])
+def test_a_segment_takes_rows_only_of_entries_that_its_policy_has(entry: str, refused: bool) -> None:
+    assert ("policy.rows_from" in refusal("edge", Policy(rows_from=HOME, rows_to=NOBODY), EDGE_CLOUD, entry, "others")) == refused

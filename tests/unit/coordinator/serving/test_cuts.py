@@ -1,0 +1,156 @@
+"""The cuts of a serving job in the coordinator's core, between agents without processes: what nodes may claim, a lost journal, and growth."""
+
+from __future__ import annotations
+
+import cProfile
+import random
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from fog_common.wire.api.verbs import ReadJob
+from fog_common.wire.messages import Desired, WorkerState, encode
+from fog_common.wire.serving import ServingState
+from fog_common.wire.split import LinkFigures, SegmentChain, SplitState
+from fog_common.wire.types import LARGEST
+from fog_coordinator.reading.exporter import Exporter
+from fog_coordinator.serving.chooser import RETRY_S
+from fog_coordinator.serving.cuts import MOST_OLDER
+from fog_coordinator.state.effects import Tell
+from fog_coordinator.state.jobs import decode_job
+from fogctl.show.servers import server_lines
+from support.chain import BLOCKS
+from support.serving import serving_job, standin_version
+from support.stand_ins import StandIn, World
+
+
+@dataclass
+class Claimant(StandIn):
+    """Its task says `state`."""
+
+    state: ServingState | None = None
+
+    def _worker(self, name: str, incarnation: int) -> WorkerState:
+        worker = super()._worker(name, incarnation)
+        return replace(worker, tasks=tuple(replace(task, serving=self.state) for task in worker.tasks))
+
+
+def split(entries: int = 1, placement: dict[str, Any] | None = None, **keys: Any) -> World:
+    """Each site has ten entries and an edge node."""
+    things = [Claimant(f"pi-{number}", "thing", f"site-{number // 10}") for number in range(entries)]
+    edges = [Claimant(f"edge-{number}", "edge", f"site-{number}") for number in range(-(-entries // 10))]
+    world = World(*things, *edges, Claimant("cloud-1", "cloud", "cloud"))
+    world.run(1.0)
+    world.core.models.add(replace(standin_version(BLOCKS.whole), exports={"float32": BLOCKS.export}))
+    sections = {"method": {"name": "serve", "cut": "b2", **keys}, "nodes": {"select": {"tier": ["thing"]}}}
+    world.body("job.submit", spec=serving_job(**sections, **({} if placement is None else {"placement": placement})))
+    world.run(4.0 + entries / 20)
+    assert all(chains(world, node.name) for node in things)
+    return world
+
+
+def chains(world: World, node: str = "pi-0") -> tuple[SegmentChain, ...]:
+    return world.nodes[node].jobs["s"].deployment.active.split.chains
+
+
+def helper(world: World) -> str:
+    """The node of the chain that pi-0 is to take; '' if it has none."""
+    return "".join(hop.task.removeprefix("segment-") for chain in chains(world)[:1] for hop in chain.hops)
+
+
+def test_a_helper_that_forgets_its_failure_is_not_tried_again_at_once():
+    world, tried = split(), []
+    for _ in range(int(RETRY_S) + 10):
+        for name in ("edge-0", "cloud-1"):
+            world.nodes[name].state = ServingState(failed={1: "it is not a model"} if chains(world, name) else {})
+        tried += [helper(world)] if [helper(world)] != tried[-1:] else []
+        world.run(1.0, 0.25)
+    assert tried[:4] == ["cloud-1", "edge-0", "", "cloud-1"] and len(tried) <= 6
+
+
+def test_an_entry_keeps_few_chains_whatever_it_says():
+    world, draw, seen = split(cut="auto", placement={"hold_s": 0}), random.Random(0), set()
+    links = dict.fromkeys(("segment-edge-0", "segment-cloud-1"), LinkFigures(0.0, 1e12))
+    for _ in range(25):
+        seen |= {chain.key for chain in chains(world)}
+        for node in world.nodes.values():
+            node.state = ServingState(split=SplitState({1: {block: draw.random() ** 8 for block in range(4)}}, links, draining=tuple(seen)))
+        world.run(1.0, 0.25)
+        assert world.core.validate_state() == []
+    assert len(seen) > 2 * MOST_OLDER
+
+
+@pytest.mark.parametrize("objective", ["latency", "energy"])
+def test_absurd_figures_raise_nowhere(objective: str):
+    world, draw = split(cut="auto", placement={"hold_s": 0, "objective": objective}), random.Random(0)
+    amounts, counts = (0.0, 5e-324, 1.0, float(LARGEST)), (0, 1, LARGEST)
+    for _ in range(25):
+        for node in world.nodes.values():
+            block_s = {version: {block: draw.choice(amounts) for block in (0, 1, 2, 3, 1000) if draw.random() < 0.9} for version in (1, LARGEST)}
+            links = {
+                task: LinkFigures(draw.choice(amounts), draw.choice((1.0, 1e12))) for task in ("segment-edge-0", "segment-cloud-1", "entry-pi-0", "x")
+            }
+            keys = (*(chain.key for chain in chains(world)), LARGEST)
+            said = SplitState(
+                block_s, links, keys[:: draw.choice((1, -1))], keys, draw.random() < 0.5, draw.choice(counts), draw.choice(counts), "\x1b[2J" * 999
+            )
+            node.state = msgspec.convert(msgspec.to_builtins(ServingState(draw.choice((1, 1, LARGEST)), (1,), split=said)), ServingState)
+        world.run(1.0, 0.25)
+        shown = world.look(ReadJob("s")).serving
+        assert "\x1b" not in "".join(server_lines(shown)) and world.core.validate_state() == []
+        assert decode_job(world.rows["jobs"]["s",]).serving.cutting.entries and Exporter(world.core).collect(world.now, connected=True, rejected={})
+
+
+def test_a_helper_that_is_selected_becomes_an_entry():
+    world = split(cut="b1,b2")
+    world.body("node.set", node="edge-0", tier="thing", site="site-0")
+    world.run(20.0, 0.25)
+    assert world.live("s")["entry-edge-0"] == "edge-0" and world.core.validate_state() == []
+
+
+def test_a_helper_of_another_site_is_left():
+    world = split()
+    world.body("node.drain", node="cloud-1")
+    world.run(3.0, 0.25)
+    assert helper(world) == "edge-0"
+    world.body("node.set", node="edge-0", tier="edge", site="elsewhere")
+    world.run(5.0, 0.25)
+    assert helper(world) == ""
+
+
+@pytest.mark.parametrize("late_s", [0.0, 4.0])
+def test_a_lost_journal_takes_neither_chain_nor_fallback_from_an_entry(late_s: float):
+    world = split()
+    before, world.rows, world.effects = chains(world), {}, []
+    cloud = world.nodes.pop("cloud-1")
+    world.flying.clear()
+    world.start_core()
+    world.run(late_s)
+    world.nodes["cloud-1"] = cloud
+    world.run(30.0, 0.25)
+    told = [each.message for each in world.effects if isinstance(each, Tell) and each.node == "pi-0" and isinstance(each.message, Desired)]
+    assert len(before) == 2 and {job.deployment.active.split.chains for each in told for job in each.jobs} == {before}
+
+
+def costs(entries: int) -> tuple[float, float, float]:
+    """For each entry: (calls until it has a chain, also after a lost journal; bytes told meanwhile; calls of five seconds at rest)."""
+    with cProfile.Profile() as start:
+        world = split(entries)
+        world.rows = {}
+        world.start_core()
+        world.run(4.0)
+    assert len(world.live("s")) == len(world.nodes) and world.core.validate_state() == []
+    with cProfile.Profile() as rest:
+        world.run(5.0)
+    told = sum(len(encode(effect.message)) for effect in world.effects if isinstance(effect, Tell))
+    return sum(each.callcount for each in start.getstats()) / entries, told / entries, sum(each.callcount for each in rest.getstats()) / entries
+
+
+@pytest.mark.parametrize("many", [pytest.param(100, marks=pytest.mark.thorough), pytest.param(1000, marks=pytest.mark.slow)])
+def test_work_and_tables_are_linear_in_the_entries(many: int):
+    split()  # imports
+    few_costs, many_costs = costs(20), costs(many)
+    assert all(each < 1.3 * few for few, each in zip(few_costs, many_costs, strict=True))

@@ -1,0 +1,59 @@
+"""Properties of rows as they travel: their ends, and their values in each coding."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from hypothesis.extra.numpy import arrays
+
+from fog_common.wire.serving import TensorSpec
+from fog_learning.inference.passing import NOT_FINITE, OPEN, RowEnds
+from fog_learning.inference.segments import packed, unpacked
+
+Row = tuple[int, bytes]
+ROW = st.just((OPEN, b"")) | st.tuples(st.integers(OPEN + 1, NOT_FINITE), st.binary(min_size=2, max_size=2))
+VALUES = st.floats(width=32) | st.integers(-1, 256).map(float) | st.floats(-8, 8, width=32) | st.floats(2.0**127, width=32, allow_infinity=False)
+TABLES = arrays(np.float32, st.tuples(st.integers(1, 3), st.integers(1, 4)), elements=VALUES)
+
+
+def ends_of(rows: list[Row]) -> RowEnds:
+    return RowEnds(bytes(end for end, _ in rows), b"".join(scores for _, scores in rows))
+
+
+def travelled(rows: Any, activations: Any) -> Any:
+    tensor, sent = TensorSpec("x", "FP32", (-1, rows.shape[1])), packed(rows, activations)
+    assert sent.fits(tensor)
+    return unpacked(sent, tensor)
+
+
+@given(st.lists(st.tuples(ROW, ROW), max_size=8))
+def test_each_row_keeps_its_first_end(pairs: list[tuple[Row, Row]]) -> None:
+    first, later = ends_of([one for one, _ in pairs]), ends_of([other for one, other in pairs if one[0] == OPEN])
+    joined = first.then(later, 2)
+    assert joined == ends_of([other if one[0] == OPEN else one for one, other in pairs]) and joined.fits(2)
+
+
+@given(st.lists(st.lists(ROW, max_size=3), max_size=5))
+def test_each_request_gets_its_own_rows(requests: list[list[Row]]) -> None:
+    assert ends_of([row for rows in requests for row in rows]).divided(map(len, requests), 2) == list(map(ends_of, requests))
+
+
+@settings(deadline=None)
+@given(TABLES, st.sampled_from([None, "float32"]))
+def test_inputs_and_float32_lose_nothing(rows: Any, activations: Any) -> None:
+    assert np.array_equal(travelled(rows, activations), rows, equal_nan=True)
+
+
+@settings(deadline=None)
+@given(TABLES, st.sampled_from(["float16", "int8"]))
+def test_activations_are_rounded_by_half_a_step_and_finite_ones_stay_so(rows: Any, activations: str) -> None:
+    exact, came = rows.astype(np.float64), travelled(rows, activations)
+    if not np.isfinite(rows).all():
+        assert np.array_equal(came, rows, equal_nan=True)
+    elif activations == "float16":
+        assert np.allclose(came, exact, 2**-11, 2**-25)
+    else:
+        assert (abs(came - exact) <= np.ptp(exact, axis=1, keepdims=True) / 509 + 1e-6 * abs(exact).max(axis=1, keepdims=True) + 1e-37).all()
