@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -404,3 +405,33 @@ def certificate(folder: Path) -> tuple[Path, Path]:
 
 def broker_signal(broker: Broker, number: signal.Signals) -> None:
     subprocess.run(["kill", f"-{number.value}", str(broker.pid)], check=True)
+
+
+# -- work on other threads than usual --------------------------------------------------------
+
+
+def test_messages_that_callers_write_themselves_arrive_whole_and_in_order(broker: Broker, connect: Any) -> None:
+    bus, inbox = connect(broker, "ada", "x")
+    inbox.next(Connected)
+    for burst in range(20):
+        payloads = [bytes([burst, number]) * (len(CHUNK) // 2 if number % 3 == 0 else 1) for number in range(16)]
+        for payload in (*payloads, b"end"):
+            bus.queue("x", payload)
+            bus.flush(here=True)
+        assert inbox.until(b"end") == payloads
+
+
+def test_a_call_after_a_read_runs_on_the_thread_of_the_bus_and_may_publish(broker: Broker, connect: Any) -> None:
+    watcher, inbox = connect(broker, "watcher", "out")
+    inbox.next(Connected)
+
+    def on_event(event: object) -> None:
+        if isinstance(event, Connected):
+            watcher.publish("in", b"")
+        elif isinstance(event, Received):
+            bus.line.after_read(lambda: bus.publish("out", threading.current_thread().name.encode()))
+
+    with closing(bus := MqttBus(BrokerConfig(port=broker.port), "ada", on_event)):
+        bus.subscribe("in")
+        bus.start()
+        assert inbox.next(Received).payload == b"mqtt ada"

@@ -35,12 +35,12 @@ from fog_agent.worker.effects import Connect, Note, Prepare, PublishReply, Reslo
 from fog_agent.worker.frames import Assign, State, Stop, WorkerSetup
 from fog_agent.worker.heap import keep_freed_memory, return_freed_memory
 from fog_agent.worker.hosting import Prepared
-from fog_agent.worker.lanes import OpLanes, Soon
+from fog_agent.worker.lanes import BUS_SHORT_S, Lender, OpLanes, Soon
 from fog_agent.worker.opqueue import OpDone, OpFailed
 from fog_agent.worker.speed import measured_speed
 from fog_agent.worker.store import JobStore
 from fog_agent.worker.tickets import NO_TASK, Tickets
-from fog_common.bus.base import Connected, Denied, Disconnected, Received
+from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, OpError, TooLarge
@@ -128,11 +128,16 @@ class Worker:
         except queue.Empty:
             return None
 
-    def handle(self, item: Any, soon: Soon | None = None) -> None:
+    def handle(self, item: Any, lender: Lender | None = None) -> None:
         """Pass an item (None: only time has passed) to the core, then perform its effects. For any thread; an error ends the worker."""
         with self._turn:
             if not self._ended.is_set():
-                self._guarded(item, soon)
+                self._guarded(item, lender)
+
+    def _on_bus(self, event: BusEvent) -> None:
+        """In a job that serves, the bus's thread computes one short op after a read; with further ones it might never read again."""
+        serves = isinstance(event, Received) and self.offering.model
+        self.handle(event, Lender(self._connection.line.after_read, BUS_SHORT_S, again=False) if serves else None)
 
     def ask(self, request: InferRequest, on_reply: Callable[[InferReply], None], soon: Soon | None = None) -> None:
         """See fog_agent.http.inference."""
@@ -140,21 +145,21 @@ class Worker:
             if self._ended.is_set():
                 on_reply(NO_TASK)
             else:
-                self._guarded(Requested(self._tickets.issue(on_reply), request), soon)
+                self._guarded(Requested(self._tickets.issue(on_reply), request), None if soon is None else Lender(soon))
 
     @property
     def offering(self) -> Offering:
         return Offering() if self.core.host is None else self.core.host.offering
 
-    def _guarded(self, item: Any, soon: Soon | None) -> None:
+    def _guarded(self, item: Any, lender: Lender | None) -> None:
         try:
-            self._step(item, soon)
+            self._step(item, lender)
         except Exception as error:
             self._ended.set()
             self._inbox.put(error)
             self._tickets.refuse_all()
 
-    def _step(self, item: Any, soon: Soon | None) -> None:
+    def _step(self, item: Any, lender: Lender | None) -> None:
         now, core = time.monotonic(), self.core
         match item:
             case Requested(ticket, message):
@@ -173,7 +178,7 @@ class Worker:
                 core.on_save_refused(now, why)
             case SaveUnfit(persist, why):
                 core.on_save_unfit(now, persist, why)
-        self._perform(soon)
+        self._perform(lender)
         if (due := core.next_timer()) <= (now := time.monotonic()):
             core.on_timer(now)
             self._perform()
@@ -193,7 +198,7 @@ class Worker:
 
     # -- effects ---------------------------------------------------------------------------
 
-    def _perform(self, soon: Soon | None = None) -> None:
+    def _perform(self, lender: Lender | None = None) -> None:
         published = False
         while effects := self.core.take():
             for effect in effects:
@@ -205,7 +210,7 @@ class Worker:
                             self._connection.queue(topic, payload)
                         published = True
                     case Compute():
-                        self._ops.put(effect, soon)
+                        self._ops.put(effect, lender)
                     case Respond():
                         self._tickets.redeem(effect)
                     case Withdraw(serial):
@@ -234,7 +239,7 @@ class Worker:
                     case Connect(filters):
                         self._connect(filters)
         if published:
-            self._connection.flush()
+            self._connection.flush(here=bool(self.offering.model))
 
     @property
     def _connection(self) -> MqttBus:
@@ -279,7 +284,7 @@ class Worker:
             self._http.open()
         self._disk = DiskThread(self._store, host.refs.blobs.get, self.handle)
         self._disk.start()
-        self._bus = MqttBus(setup.broker, f"{setup.node}-{setup.job}-{setup.incarnation}", self.handle)
+        self._bus = MqttBus(setup.broker, f"{setup.node}-{setup.job}-{setup.incarnation}", self._on_bus)
         self._bus.subscribe(*filters)
         self._bus.start()
 

@@ -95,7 +95,7 @@ class Leave:
 
 
 class MqttConnection:
-    """One connection, from the attempt to its end. Runs on the bus's thread only."""
+    """One connection, from the attempt to its end. Runs on the bus's thread only, except for `send_here`."""
 
     def __init__(self, options: ConnectionOptions, line: BusLine, leave: Leave, version: MQTTProtocolVersion) -> None:
         self._options, self._line, self._leave, self.version = options, line, leave, version
@@ -109,6 +109,21 @@ class MqttConnection:
         self._close_by = 0.0
         self._where = f"{options.config.host}:{options.config.port}"
         self._client = self._make()
+        self._turn = threading.Lock()
+        """The bus's thread holds it except while it polls."""
+        self._turn.acquire()
+
+    def send_here(self) -> bool:
+        """Write the waiting messages on the calling thread, if the bus's thread polls. False: that thread has work left, and must be woken."""
+        if not self._turn.acquire(blocking=False):
+            return False
+        try:
+            client = self._client
+            if not self.up_at or client.socket() is None or client.want_write():
+                return False
+            return not (self._feed() or client.want_write() or client.socket() is None)
+        finally:
+            self._turn.release()
 
     def unacknowledged(self) -> list[Queued]:
         return [letter for _, letter in self._unacknowledged]
@@ -189,7 +204,13 @@ class MqttConnection:
                 poll.register(polled, select.POLLIN)
             poll.modify(polled, select.POLLIN | select.POLLOUT if waiting else select.POLLIN)
             buffered = isinstance(sock, ssl.SSLSocket) and sock.pending() > 0
-            ready = dict(poll.poll(0 if buffered or more else TICK_MS if self.up_at else TICK_MS // 10))
+            self._turn.release()
+            try:
+                ready = dict(poll.poll(0 if buffered or more else TICK_MS if self.up_at else TICK_MS // 10))
+            finally:
+                self._turn.acquire()
+            if client.socket() is None:
+                continue
             if bell.fileno() in ready:
                 bell.answer()
             if buffered or ready.get(polled, 0) & ~select.POLLOUT:
@@ -198,9 +219,12 @@ class MqttConnection:
                     bell.wait(self._options.gather_s)
 
     def _read(self) -> None:
-        for _ in range(READ_BATCH):
-            if not self._client.read(self._on_received):
-                break
+        try:
+            for _ in range(READ_BATCH):
+                if not self._client.read(self._on_received):
+                    break
+        finally:
+            self._line.end_read()
         while self._unacknowledged and self._unacknowledged[0][0].rc == 0 and self._unacknowledged[0][0].is_published():
             _, letter = self._unacknowledged.popleft()
             self._line.acknowledged(letter)

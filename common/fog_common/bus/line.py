@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from fog_common.bus.base import BusEvent, OnEvent
@@ -26,6 +26,7 @@ class BusLine:
         self._changes: deque[Change] = deque()
         self._up = False
         self._handed_bytes = 0
+        self._calls: list[Callable[[], None]] = []
         self.bell = Bell()
         self.max_payload = max_payload
         self.handler_errors = 0
@@ -121,6 +122,18 @@ class BusLine:
             if letter.qos:
                 self._handed_bytes -= len(letter.payload)
         log.error("dropped a message: %s topic=%s size=%d", why, letter.topic, len(letter.payload))
+
+    def after_read(self, call: Callable[[], None]) -> None:
+        """For the handler of a message: call this once the other messages of the read are handled, and before their answers are sent."""
+        self._calls.append(call)
+
+    def end_read(self) -> None:
+        while self._calls:
+            try:
+                self._calls.pop(0)()
+            except Exception:
+                self.handler_errors += 1
+                log.exception("handler failed after a read")
 
     def emit(self, event: BusEvent) -> None:
         """Hand an event to the handler; log and count its exceptions."""

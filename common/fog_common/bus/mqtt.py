@@ -51,6 +51,7 @@ class MqttBus:
         self._thread = threading.Thread(target=self._run, name=f"mqtt {name}", daemon=True)
         self._closing_lock = threading.Lock()
         self._started = False
+        self._connection: MqttConnection | None = None
         if seat:
             self.subscribe(seat, qos=1)
 
@@ -98,8 +99,11 @@ class MqttBus:
         """As `publish` with QoS 0, but the message may wait for `flush`: several of them wake the bus's thread once."""
         self.line.publish(topic, payload, 0, False)
 
-    def flush(self) -> None:
-        if threading.get_ident() != self._thread.ident:  # that thread looks at the queue after each handler
+    def flush(self, here: bool = False) -> None:
+        """here: write on this thread as far as that needs no waiting; waking the bus's thread takes longer than a small message."""
+        if threading.get_ident() == self._thread.ident:  # that thread looks at the queue after each handler
+            return
+        if not (here and self._connection is not None and self._connection.send_here()):
             self.line.bell.ring()
 
     def close(self, farewell: Will | None = None) -> None:
@@ -121,7 +125,7 @@ class MqttBus:
     def _run(self) -> None:
         version, up = V5, False
         while not self.leave.asked.is_set():
-            connection = MqttConnection(self._options, self.line, self.leave, version)
+            connection = self._connection = MqttConnection(self._options, self.line, self.leave, version)
             try:
                 end = connection.run()
             except Exception as error:  # a bug, here or in paho, must not end the thread

@@ -24,7 +24,7 @@ from fog_common.errors import WireError
 from fog_common.runtime.barrier import Barrier
 from fog_common.runtime.effects import HOST, Fetch, Missing, Replica, Tidings, decode_host_message
 from fog_common.runtime.hosted import Hosted
-from fog_common.runtime.machine import Blob, Delivered
+from fog_common.runtime.machine import Blob, Delivered, Frequent
 from fog_common.runtime.mail import Key
 from fog_common.runtime.placing import Placer
 from fog_common.runtime.saves import Record
@@ -102,7 +102,7 @@ class Inbound:
         if hosted.gate.refusal(hosted.table, message, letter.node, hosted.me.node):
             hosted.refuse(letter, "no_consent")
             return
-        hosted.endpoint.accept(letter)
+        hosted.endpoint.accept(letter, at_once=not isinstance(message, Frequent))
         if content.blobs and hosted.table.keeps(content.sender):
             hosted.foreseen[content.sender] = {meta.digest for meta in content.blobs}
         for target in targets:

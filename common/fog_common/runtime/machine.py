@@ -200,6 +200,10 @@ class Send(Struct, frozen=True, tag="Send"):
     """Not 0: of the unacknowledged messages of its type to that task only so many stay, so that a silent receiver costs bounded memory."""
 
 
+class Frequent(Struct, frozen=True, gc=False):
+    """Base of messages that come with each request. Their acknowledgement waits a little, so that several share one (ADR 33)."""
+
+
 class Fading(Struct, frozen=True):
     """Base of messages of which a spool need not keep all as they are."""
 

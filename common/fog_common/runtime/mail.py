@@ -11,7 +11,7 @@ import msgspec
 from fog_common.errors import FogError
 from fog_common.runtime.acks import Acks
 from fog_common.runtime.effects import HOST, HostMessage, Replica
-from fog_common.runtime.machine import Blob, Cast, Send
+from fog_common.runtime.machine import Blob, Cast, Frequent, Send
 from fog_common.runtime.saves import Codebook
 from fog_common.runtime.walk import refs_in
 from fog_common.transfer.endpoint import Address, BlobMeta, Content, Endpoint
@@ -115,7 +115,8 @@ class Mail:
         blobs = {ref.digest: ref for ref in refs_in(message) if isinstance(ref, Blob)}
         size = 0 if deferred else sum(blob.size for blob in blobs.values())
         self.ideal_bytes += size
-        self.acks.sent(now, key, size)
+        if not isinstance(message, Frequent):  # the time of its acknowledgement is not that of the link
+            self.acks.sent(now, key, size)
         metas = tuple(BlobMeta(blob.digest, blob.size) for blob in blobs.values())
         return Content(sender=sender, to=to, body=self._codebook.encode_message(message), blobs=metas)
 

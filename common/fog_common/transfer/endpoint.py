@@ -188,9 +188,12 @@ class Endpoint:
 
     # -- receiving -------------------------------------------------------------------------
 
-    def accept(self, letter: Letter) -> None:
-        """The host accepts the letter: the sender is told, and the letter does not arrive again."""
-        self._receiver.accept(letter)
+    def accept(self, letter: Letter, at_once: bool = True) -> None:
+        """The host accepts the letter: the sender is told, and the letter does not arrive again.
+
+        at_once: False lets the Ack wait for half a window of frames, or for a twentieth of `stall_s`.
+        """
+        self._receiver.accept(letter, None if at_once else self._now + self.limits.stall_s / 20)
 
     def refuse(self, letter: Letter, reason: str) -> None:
         """The host refuses the letter: the sender is told the reason, and the letter does not arrive again under its view."""
@@ -209,7 +212,7 @@ class Endpoint:
 
     def next_timer(self) -> float | None:
         """Latest time of the next on_timer(), the current time if take() has outputs; None without a timer."""
-        if self._sender.busy or (self._online and self._receiver.waiting):
+        if self._sender.busy or (self._online and self._receiver.acks.due):
             return self._now
         at = min(self._sender.next_timer(), self._receiver.next_timer())
         return at if at < math.inf else None

@@ -174,8 +174,11 @@ class Source:
     def heard(self) -> None:
         """Count a frame; an Ack is due every half window."""
         self.count += 1
-        if self.count >= max(1, min(self.window, *self.told) // 2):
-            self.flush = True
+        self.flush = self.flush or self.half_full
+
+    @property
+    def half_full(self) -> bool:
+        return self.count >= max(1, min(self.window, *self.told) // 2)
 
     def begin(self, assembly: Assembly) -> None:
         """Wait for the chunks of a blob."""

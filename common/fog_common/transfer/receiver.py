@@ -12,9 +12,10 @@ from fog_common.errors import WireError
 from fog_common.transfer import frames
 from fog_common.transfer.assembly import Assembly
 from fog_common.transfer.blobs import Blobs
-from fog_common.transfer.frames import MAX_STATES, Ack, BlobPart, BlobState, LetterState, Offer, StateProbe, is_hash
+from fog_common.transfer.frames import BlobPart, Offer, StateProbe, is_hash
 from fog_common.transfer.incoming import MAX_STREAMS, LetterRefusal, Memory, PendingLetter, Source, Underway, offered
-from fog_common.transfer.letters import REST, Address, Arrived, BlobMeta, Content, Letter, Output, PublishFrame, TransferLimits
+from fog_common.transfer.letters import REST, Address, Arrived, BlobMeta, Content, Letter, Output, TransferLimits
+from fog_common.transfer.owed import OwedAcks
 from fog_common.wire.text import printable
 from fog_common.wire.topics import Route
 
@@ -38,10 +39,8 @@ class Receiver:
         self._incarnation, self._blobs, self.limits, self._counters = incarnation, blobs, limits, counters
         self._reject, self._way, self._address_of = reject, way, address_of
         self._sources: dict[str, Source] = {}
-        self._flushing: dict[str, Source] = {}
+        self.acks = OwedAcks(incarnation)
         self._underway = Underway()
-        self._acks = 0
-        """Number of the last Ack. All peers share the numbers: a peer that was forgotten does not take the next Ack for an old one."""
         self._sweep_at = math.inf
         self.outputs: list[Output] = []
 
@@ -55,7 +54,7 @@ class Receiver:
         """Drop all that came from a node; what it still wants to say it offers again."""
         if (source := self._sources.pop(node, None)) is not None:
             source.close()
-        self._flushing.pop(node, None)
+        self.acks.forget(node)
 
     def renewed(self) -> None:
         """Other nodes may send now, and some may be elsewhere."""
@@ -73,7 +72,7 @@ class Receiver:
         """Tell a node at once what has come of it."""
         if (source := self._sources.get(node)) is not None:
             source.flush = True
-            self._mark(source)
+            self.acks.mark(source)
 
     def received(self, node: str) -> int:
         source = self._sources.get(node)
@@ -96,12 +95,12 @@ class Receiver:
         self._raise_base(source, offer.stream, memory, offer.base)
         if seq < memory.base:
             if source.count > 1:  # earlier frames wait for an Ack
-                self._mark(source)
+                self.acks.mark(source)
             self._reject(route.sender, "overtaken")
             return
         source.news[name] = None
         source.flush = source.flush or offer.ask
-        self._mark(source)
+        self.acks.mark(source)
         refusal = memory.refused.get(seq)
         if seq in memory.accepted or seq in memory.parked or (refusal is not None and offer.view <= refusal.view):
             self._count("repeated_offers")
@@ -164,7 +163,7 @@ class Receiver:
         assembly = source.assemblies.get(head.number)
         if assembly is None:
             source.heard()
-            self._mark(source)
+            self.acks.mark(source)
             if head.number in source.finished:
                 self._count("duplicate_chunks")
                 source.dirty[head.number] = None
@@ -174,7 +173,7 @@ class Receiver:
             raise WireError(f"chunk {head.place} of {head.total} with {len(payload)} B does not fit blob {assembly.digest[:12]}", "misfit")
         content = frames.chunk_content(payload)
         source.heard()
-        self._mark(source)
+        self.acks.mark(source)
         assembly.touched = now
         if assembly.has(head.place):
             self._count("duplicate_chunks")
@@ -195,14 +194,17 @@ class Receiver:
         source.dirty.update(dict.fromkeys(probe.blobs))
         source.echo = max(source.echo, probe.number)
         source.flush = True
-        self._mark(source)
+        self.acks.mark(source)
 
     # -- the host --------------------------------------------------------------------------
 
-    def accept(self, letter: Letter) -> None:
+    def accept(self, letter: Letter, by: float | None = None) -> None:
+        """by: time until which the Ack may wait."""
         if (found := self._parked(letter)) is not None:
             found[1].accepted.add(letter.id[2])
             self._tell(*found, letter)
+            if by is not None:
+                self.acks.delay(found[0], by)
 
     def refuse(self, letter: Letter, reason: str) -> None:
         if (found := self._parked(letter)) is not None:
@@ -225,43 +227,21 @@ class Receiver:
         memory.parked.pop(letter.id[2], None)
         source.news[letter.id[1], letter.id[2]] = None
         source.flush = True
-        self._mark(source)
+        self.acks.mark(source)
 
     # -- time and output -------------------------------------------------------------------
 
     def acknowledge(self) -> None:
         """Send an Ack to every peer that is due one."""
-        if not self._flushing:
-            return
-        flushing, self._flushing = [source for source in self._flushing.values() if source.flush], {}
-        grant = max(2, min(self.limits.window_chunks, self.limits.inbox_messages // max(1, len(self._underway.sources))))
-        for source in flushing:
-            source.told = (source.told[1], grant)
-            self._answer(source, *source.states(self.limits.chunk_bytes // 4))
-
-    def _answer(self, source: Source, letters: tuple[LetterState, ...], blobs: tuple[BlobState, ...], more: bool = False) -> None:
-        """Send an Ack, or several that each fit into a frame."""
-        self._acks += 1
-        ack = Ack(self._incarnation, source.incarnation, self._acks, source.echo, source.told[1], letters, blobs, more)
-        frame = frames.encode(ack)
-        count = len(letters) + len(blobs)
-        if count > 1 and (len(frame) > self.limits.chunk_bytes or count > MAX_STATES):
-            half = 0 if letters and blobs else count // 2
-            self._answer(source, letters[:half], blobs[: half or len(blobs)], more=True)
-            self._answer(source, letters[half:], blobs[half or len(blobs) :], more)
-            return
-        self.outputs.append(PublishFrame(source.topic, frame, source.plane))
-
-    @property
-    def waiting(self) -> bool:
-        """Whether an Ack is due."""
-        return bool(self._flushing) and any(source.flush for source in self._flushing.values())
+        if self.acks.marked:
+            self.outputs += self.acks.take(self.limits, len(self._underway.sources))
 
     def next_timer(self) -> float:
-        return self._sweep_at
+        return min(self._sweep_at, self.acks.late_at)
 
     def on_timer(self, now: float) -> None:
-        """Drop letters that made no progress for `idle_s`."""
+        """Send the Acks that have waited, and drop letters that made no progress for `idle_s`."""
+        self.acks.on_timer(now)
         if now < self._sweep_at:
             return
         self._sweep_at = math.inf
@@ -284,9 +264,6 @@ class Receiver:
 
     def _count(self, name: str) -> None:
         self._counters[name] = self._counters.get(name, 0) + 1
-
-    def _mark(self, source: Source) -> None:
-        self._flushing[source.address.node] = source
 
     def _source(self, node: str, incarnation: int) -> Source:
         """The peer's entry, a new one for a newer incarnation. WireError for an older incarnation."""
@@ -349,7 +326,7 @@ class Receiver:
             same = other.by_digest.get(digest)
             if same is not None and same.size == len(content):
                 other.flush = True
-                self._mark(other)
+                self.acks.mark(other)
                 self._settle(other, same, content)
 
     def _settle(self, source: Source, assembly: Assembly, content: memoryview) -> None:

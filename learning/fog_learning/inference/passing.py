@@ -13,6 +13,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
+from fog_common.runtime.machine import Frequent
 from fog_common.wire.serving import TensorSpec
 from fog_common.wire.split import ChainKeys
 from fog_common.wire.types import Text, Whole
@@ -82,7 +83,7 @@ class RowEnds(Struct, frozen=True, array_like=True, gc=False):
         return f"RowEnds({len(self.ends)}, open={self.open})"
 
 
-class Onward(Struct, frozen=True, tag="Onward", gc=False):
+class Onward(Frequent, frozen=True, tag="Onward", gc=False):
     """The open rows of a flight, for the next task of its chain. ended: of all rows that have left the entry; empty on the first hop."""
 
     chain: Whole
@@ -91,7 +92,7 @@ class Onward(Struct, frozen=True, tag="Onward", gc=False):
     ended: RowEnds = RowEnds()
 
 
-class Scores(Struct, frozen=True, tag="Scores", gc=False):
+class Scores(Frequent, frozen=True, tag="Scores", gc=False):
     """The ends of all rows that have left the entry."""
 
     flight: Whole

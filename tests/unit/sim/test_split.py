@@ -11,7 +11,7 @@ from fog_common.wire.api.verbs import OpenInference
 from fog_common.wire.consent import Circle, RowPolicies
 from fog_learning.inference.messages import InferRefusal
 from fog_sim.shape import NodePlace
-from support.split import FAST, PLACES, SLOW, SplitWorld, cnn, is_right, picture
+from support.split import FAST, FLEET, PLACES, SLOW, SplitWorld, cnn, is_right, picture
 
 pytest.importorskip("onnxruntime")
 CLOUD = {"tier": ["cloud"]}
@@ -42,6 +42,21 @@ def test_a_named_cut_answers_like_the_whole_model(cut: str, way: str) -> None:
     first = cnn().export.blocks["c1"].digest
     assert (first in world.nodes["pi-1"].disk.files.contents) == (not cut.startswith("input"))
     assert cnn().export.blocks["head"].digest not in world.nodes["pi-1"].disk.files.contents
+
+
+@pytest.mark.parametrize(("latency_s", "gathers"), [(0.001, True), (0.05, False)])
+def test_requests_wait_for_fuller_flights_only_on_a_near_chain(latency_s: float, gathers: bool) -> None:
+    world = SplitWorld(fleet=replace(FLEET, link=replace(FAST, latency_s=latency_s), tiers={})).split("input", CLOUD, fallback=False)
+    assert answers(world)
+    replies: list[Any] = []
+    worker: Any = world.nodes["pi-1"].workers["s"]
+    (task,) = worker.core.host._hosted.tasks.values()
+    before = task.machine.flight
+    for number in range(8):
+        world.kernel.after(number * 0.0002, lambda: world.nodes["pi-1"].ask("s", picture(), replies.append))
+    world.wait(1.0)
+    flights = task.machine.flight - before
+    assert [is_right(picture(), reply) for reply in replies] == [True] * 8 and flights == (4 if gathers else 8)
 
 
 def test_the_cut_follows_the_link_after_the_hold_time_and_no_request_notices() -> None:

@@ -42,6 +42,7 @@ class Flight(Struct, gc=False):
     requests: list[Admitted]
     own: list[RowEnds]
     """The ends that the rows of each request have found here."""
+    rows: int
     size_bytes: int
     began: float
     left: float
@@ -122,7 +123,7 @@ class SplitEntry(EntryTask, kw_only=True):
     def _first(self, now: float) -> int | None:
         held = self.probe_since is not None and now >= self.probe_since + QUIET_S
         full = held or len(self.flights) >= FLIGHTS or sum(flight.size_bytes for flight in self.flights.values()) >= self.plan.queue_bytes
-        versions = {version for version, way in self.ways.best.items() if not (full and way.chain.hops)}
+        versions = {version for version, way in self.ways.best.items() if not (way.chain.hops and (full or self._gathers(way)))}
         return next((index for index, each in enumerate(self.queue.waiting) if each.runner.version in versions), None) if versions else None
 
     def _most_rows(self, first: int) -> int:
@@ -135,6 +136,13 @@ class SplitEntry(EntryTask, kw_only=True):
             batches = self.batches
             commands += super()._begin_batch(now, at_once)
         return commands
+
+    def _gathers(self, way: EntryWay) -> bool:
+        """Whether fewer rows wait than are on a near chain, and than fill a batch: there two large flights are faster than many small ones."""
+        if not self.flights or not self.ways.is_near(way.chain):
+            return False
+        most, away = self.plan.max_batch, sum(flight.rows for flight in self.flights.values() if flight.way.chain == way.chain)
+        return sum(each.rows for each in self.queue.waiting[:most]) < min(away, most)
 
     def _run(self, now: float) -> list[Command]:
         version, rows = self.batch[0].runner.version, sum(each.rows for each in self.batch)
@@ -167,7 +175,7 @@ class SplitEntry(EntryTask, kw_only=True):
             requests, own = [each for each, _ in pairs], [ends for _, ends in pairs]
             left_s = min(each.due for each in requests if not each.refused) - now
             silent_at = now + self.ways.patience_s(way.chain, left_s, advance.open.count, self.parts)
-            self.flights[self.flight] = Flight(way, requests, own, len(advance.open.data), self.began, now, silent_at)
+            self.flights[self.flight] = Flight(way, requests, own, advance.open.count, len(advance.open.data), self.began, now, silent_at)
             commands.append(Send(way.chain.hops[0].task, Onward(way.chain.key, self.flight, advance.open), newest=2 * FLIGHTS))
             commands += self._wake(silent_at)
         return commands + self._drained(way, now)

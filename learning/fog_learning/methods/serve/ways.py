@@ -25,6 +25,8 @@ HURRIED_S: Final = 0.1
 """The least patience of a request whose deadline is near: as a multiple of the usual time, and in seconds."""
 ROW_EXTRA_BYTES: Final = 9
 """Beside its values a row may travel with its end, and with the range of int8."""
+NEAR_S: Final = 0.01
+"""A chain is near while its flights can be so short: their messages then cost more than their way."""
 FIRST_REST_S: Final = 0.25
 LONGEST_REST_S: Final = 30.0
 
@@ -44,6 +46,8 @@ class EntryWay(Struct, frozen=True, gc=False):
 class ChainRecord(Struct):
     usual_s: float = FIRST_FLIGHT_S
     """The longest of its recent flights."""
+    quick_s: float = FIRST_FLIGHT_S
+    """The shortest."""
     rest_s: float = 0.0
     """Its last pause; 0 since a flight has landed."""
     rests_until: float = 0.0
@@ -92,6 +96,10 @@ class Ways(Struct):
     def landed(self, chain: SegmentChain, took_s: float) -> None:
         if (record := self.records.get(chain.key)) is not None:
             record.usual_s, record.rest_s = max(took_s, 0.9 * record.usual_s), 0.0
+            record.quick_s = min(took_s, 2 * record.quick_s)
+
+    def is_near(self, chain: SegmentChain) -> bool:
+        return chain.key in self.records and self.records[chain.key].quick_s <= NEAR_S
 
     def rest(self, chain: SegmentChain, why: str, now: float, took_s: float = 0.0) -> None:
         """Take no further flight on the chain for a time, which doubles until one lands. took_s: of a flight that is given up."""

@@ -34,7 +34,9 @@ class QueueingBus:
 
     def subscribe(self, *filters: str) -> None: ...
 
-    flush = close = subscribe
+    def flush(self, here: bool) -> None: ...
+
+    close = subscribe
 
 
 def test_replies_to_devices_do_not_pile_up_behind_a_slow_broker(monkeypatch: pytest.MonkeyPatch):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from fog_common.transfer.endpoint import PublishFrame
+from fog_common.transfer.endpoint import Arrived, PublishFrame
+from fog_common.wire import topics
 from support.endpoints import SMALL, noise, only, pair
 from support.letternet import Net, content
 
@@ -23,6 +24,29 @@ def test_a_parked_letter_is_reported_once_and_acknowledged_when_it_is_taken() ->
     net.run()
     assert ada.acked == [("k", "bob")]
     assert len(bob.arrived) == 1
+
+
+@pytest.mark.parametrize(("letters", "waits"), [(3, True), (4, False)])
+def test_letters_without_haste_share_an_ack_after_half_a_window_or_a_short_time(letters: int, waits: bool) -> None:
+    net = Net()
+    ada, bob = pair(net, SMALL)
+    for key in range(letters):
+        ada.endpoint.send(0.0, bob.address, content("s", "t", b""), key)
+    for frame in ada.endpoint.take():
+        assert isinstance(frame, PublishFrame)
+        bob.endpoint.on_frame(0.0, topics.parse(frame.topic), frame.payload)
+        (arrived,) = bob.endpoint.arrivals()
+        assert isinstance(arrived, Arrived)
+        bob.endpoint.accept(arrived.letter, at_once=False)
+        outputs = bob.endpoint.take()
+    if waits:
+        assert (outputs, bob.endpoint.next_timer()) == ([], 0.1)
+        bob.endpoint.on_timer(0.1)
+        outputs = bob.endpoint.take()
+    (ack,) = outputs
+    assert isinstance(ack, PublishFrame)
+    ada.endpoint.on_frame(0.1, topics.parse(ack.topic), ack.payload)
+    assert ada.endpoint.pending() == []
 
 
 def test_a_stale_letter_waits_for_the_next_view() -> None:
