@@ -1,6 +1,6 @@
 """All figures, side by side in one run: a table here, bench/results/latest.json for machines.
 
-python -m bench [--rounds N] [--only rounds|fleet|workers|averaging|split|simulation|observability|movement|serving]
+python -m bench [--rounds N] [--only rounds|fleet|workers|averaging|split|simulation|observability|movement|serving|cut]
 """
 
 from __future__ import annotations
@@ -49,9 +49,9 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=40)
     parser.add_argument(
         "--only",
-        choices=("rounds", "fleet", "workers", "averaging", "split", "simulation", "observability", "movement", "serving"),
+        choices=("rounds", "fleet", "workers", "averaging", "split", "simulation", "observability", "movement", "serving", "cut"),
         default=None,
-        help="a part: round time, bytes and memory, workers, the op, split training, the simulator, what it costs to be seen, planning of data movement, serving",
+        help="a part: round time, bytes and memory, workers, the op, split training, the simulator, what it costs to be seen, planning of data movement, serving, serving with a cut",
     )
     options = parser.parse_args()
     results: dict[str, Any] = {}
@@ -83,6 +83,10 @@ def main() -> int:
         from bench.serving import live
 
         results |= live.measure()
+    if options.only in (None, "cut"):
+        from bench.serving import cut
+
+        results |= cut.measure()
     about = {
         "machine": platform.machine(),
         "cores": os.cpu_count(),

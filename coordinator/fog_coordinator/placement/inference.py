@@ -23,8 +23,8 @@ from fog_learning.costs.place import Place
 from fog_learning.inference.cutting import Coding, CutKeys, block_flops, blocks_bytes, coding_before, row_bytes, tensor_before
 from fog_learning.job.sections import Placing
 
-ENVELOPE_BYTES: Final = 200
-"""Of a message beside its rows, with its acknowledgement."""
+ENVELOPE_BYTES: Final = 266
+"""Of a message beside its rows, with its acknowledgement: half of `cut_bytes` of `python -m bench --only cut`, without the scores."""
 BUSIEST: Final = 0.95
 AFTER_BATTERY: Final = 1e-6
 """Weight of the objective beside the joules of nodes with a low battery."""

@@ -280,12 +280,12 @@ class LocalFleet:
             process.stdin.close()
 
     def workers_of(self, node: str) -> list[int]:
-        """Process ids of the node's workers: children of its daemon, and forks of the spawner that hold a file of the node."""
+        """Process ids of the node's workers: children of its daemon except the readers of data sets, and forks of the spawner that hold its files."""
         import psutil
 
         pids: list[int] = []
         with contextlib.suppress(psutil.NoSuchProcess):
-            pids += [child.pid for child in psutil.Process(self.processes[node].pid).children(recursive=True)]
+            pids += [child.pid for child in psutil.Process(self.processes[node].pid).children(recursive=True) if not _reads_data(child)]
         if "spawner" in self.processes:
             own = f"{self.folder / node}{os.sep}"
             with contextlib.suppress(psutil.NoSuchProcess):
@@ -360,6 +360,16 @@ class _Notes:
         if (now := time.monotonic()) >= self._due_at:
             self._due_at = now + NOTE_S
             self._note(text)
+
+
+def _reads_data(process: psutil.Process) -> bool:
+    """Whether a child of a daemon is the reader of a data set, or has just ended."""
+    import psutil
+
+    try:
+        return "fog_learning.data.contents" in process.cmdline()
+    except psutil.NoSuchProcess:
+        return True
 
 
 def _open_files(process: psutil.Process) -> list[Any]:

@@ -10,8 +10,8 @@ from typing import Final
 from fog_sim.experiments.base import ExperimentSettings, Outcome, ResultTable, TableRow, held, mean_std
 from fog_sim.experiments.early_exit_runs import PAYLOADS, PLACES, Carried, ExitFigures, ExitRun, ExitSetup
 
-ENVELOPE_BYTES: Final = 400
-"""Envelope, acknowledgements and answer of one request that leaves the device; modelled."""
+ENVELOPE_BYTES: Final = 573
+"""Envelope, acknowledgements and answer of one request that leaves the device: `cut_bytes` of `python -m bench --only cut`."""
 LEAST_SHARE: Final = 0.6
 JUDGED: Final[Carried] = "activations int8"
 COLUMNS: Final = (
@@ -22,7 +22,7 @@ COLUMNS: Final = (
     "accuracy %",
     "points lost",
     "B from device",
-    f"with {ENVELOPE_BYTES} B a message (modelled)",
+    f"with {ENVELOPE_BYTES} B a request (modelled)",
     "B from edge",
 )
 

@@ -1,0 +1,75 @@
+"""The reference for a way over the broker: bare paho in two processes, with QoS 0, without threads and without Nagle's delay.
+
+python -m bench.serving.pingpong PORT BYTES    (the far end, which answers with so many bytes; the bench starts it)
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import paho.mqtt.client as mqtt
+
+from bench.serving.clients import TIMEOUT_S
+
+PING: Final = "raw/ping"
+PONG: Final = "raw/pong"
+
+
+class PahoEnd:
+    """A client that is subscribed to one topic."""
+
+    def __init__(self, port: int, topic: str) -> None:
+        self.client, self._events = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, protocol=mqtt.MQTTv5), 0
+        self.client.on_subscribe = self.client.on_message = self._count
+        self.client.connect("127.0.0.1", port, keepalive=0)
+        line = self.client.socket()
+        assert isinstance(line, socket.socket)
+        line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.line = line
+        self.client.subscribe(topic)
+        self.receive()
+
+    def _count(self, *arguments: object) -> None:
+        self._events += 1
+
+    def receive(self) -> None:
+        until = time.monotonic() + TIMEOUT_S
+        while not self._events:
+            if self.client.loop() != mqtt.MQTT_ERR_SUCCESS or time.monotonic() > until:
+                raise SystemExit("bench: the ping-pong gets no message")
+        self._events -= 1
+
+    def round_trip(self, payload: bytes) -> None:
+        self.client.publish(PING, payload)
+        self.receive()
+
+
+@contextmanager
+def near_end(port: int) -> Iterator[PahoEnd]:
+    end = PahoEnd(port, PONG)
+    try:
+        yield end
+    finally:
+        end.client.disconnect()
+
+
+def main(port: int, size_bytes: int) -> None:
+    """Print the process id, then answer until the standard input closes."""
+    end = PahoEnd(port, PING)
+    end.client.on_message = lambda *_: end.client.publish(PONG, bytes(size_bytes))
+    sys.stdout.write(f"{os.getpid()}\n")
+    sys.stdout.flush()
+    while sys.stdin not in select.select([end.line, sys.stdin], [], [])[0]:
+        end.client.loop_read()
+        end.client.loop_write()
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]), int(sys.argv[2]))

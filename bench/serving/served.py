@@ -1,0 +1,77 @@
+"""What the benchmarks of serving share: an untrained model of the zoo in a job, its images, and the processes of references."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import numpy as np
+import psutil
+
+from bench.serving.clients import bare_loop
+from fog_common.wire.api.jobs import CARD, ModelCard
+from fog_common.wire.api.verbs import PushModel, ReadPush, SubmitJob
+from fog_common.wire.inputs import Inputs
+from fog_learning.backend.onnx import runtime_session
+from fog_learning.export.source import export_source
+from fog_learning.models import resolve_model
+from fog_learning.models.drawn import first_weights
+from fog_learning.ops.arrays import Arrays
+from fogctl.client import Client
+from fogctl.files import upload
+from fogctl.fleet.local_fleet import LocalFleet
+from fogctl.following import poll, until_answering
+
+SHAPE: Final = (1, 28, 28)
+IN_FLIGHT: Final = 16
+TURNS: Final = 9
+TURN_S: Final = 0.15
+IMAGES: Final = np.random.default_rng(0).integers(0, 256, (32, *SHAPE)).astype(np.float32)
+
+
+class Served:
+    """A model of the zoo in a job on one node, and in a bare session here."""
+
+    def __init__(self, fleet: LocalFleet, client: Client, zoo_name: str, node: str, *, via: str = "", **keys: Any) -> None:
+        """via: the node behind a cut. keys: of the method."""
+        self.name, self.result = f"on-{node}", result_of(zoo_name)
+        self.session = runtime_session(export_source(self.result).whole)
+        client.ask(PushModel(self.name, stored := upload(client, self.result)))
+        poll(client, ReadPush(self.name, stored), lambda pushed: bool(pushed.model))
+        spec = {"name": self.name, "method": {"name": "serve", **keys}, "model": {"registry": self.name}, "nodes": {"select": {"names": [node]}}}
+        self.job = client.ask(SubmitJob(spec | ({"placement": {"names": [via]}} if via else {}))).job
+        serving = until_answering(client, self.job, lambda text: None, 120.0).serving
+        assert serving is not None
+        (self.url,), (self.pid,) = [server.url for server in serving.nodes if server.node == node], fleet.workers_of(node)
+        self.start_s = sum(psutil.Process(self.pid).cpu_times()[:2])
+
+    def bare(self, rows: int) -> tuple[list[float], float]:
+        return bare_loop(partial(self.session.run, None, {"input": IMAGES[:rows]}), TURN_S / 2)
+
+
+def memory_mb(pid: int) -> dict[str, float]:
+    """The peak as `value`, and the part of the present memory that is mapped files."""
+    kib = dict(re.findall(r"(\w+):\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text()))
+    return {"value": int(kib["VmHWM"]) * 1024 / 1e6, "libraries": int(kib["RssFile"]) * 1024 / 1e6}
+
+
+def result_of(zoo_name: str) -> bytes:
+    card = ModelCard(job="bench", model={"name": zoo_name}, outputs=10, inputs=Inputs(SHAPE, (0.0,), (255.0,), classes=tuple("0123456789")))
+    weights = first_weights(resolve_model(card.model, SHAPE, card.outputs), seed=0)
+    return bytes(Arrays({name: array.astype(np.float32) for name, array in weights.items()}).encode({CARD: msgspec.json.encode(card).decode()}))
+
+
+@contextmanager
+def reference(name: str, *arguments: str) -> Iterator[str]:
+    """The first line of a module of this package, which runs in a process of its own: the URL of a server, or a process id."""
+    command = [sys.executable, "-m", f"bench.serving.{name}", *arguments]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        yield process.stdout.readline().strip()
