@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from bench.chaos.serving.model import right_digest
-from bench.chaos.serving.stage import episodes
+from bench.chaos.serving.plays import episodes
 from bench.chaos.serving.verdict import SPARED, STRUCK, Call, Episode, Reply, table
 
 from fogctl.fleet.broker import find_mosquitto

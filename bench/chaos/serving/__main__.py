@@ -1,8 +1,9 @@
 """A closed loop of eight clients on a live fleet that serves, while its processes are killed and its model is replaced.
 
-    python -m bench.chaos.serving [--turns 4] [--only "worker killed,rollout"] [--keep FOLDER]
+    python -m bench.chaos.serving [--plays whole,fallback,no-fallback,auto] [--turns 4] [--only "worker killed,rollout"] [--keep FOLDER]
 
-Prints the table of docs/serving.md. Ends with 1 if a request ended as it must not (`verdict.py`), or the fleet did not come back.
+Prints a table for each play: `whole` for docs/serving.md, those with a cut for docs/split-inference-costs.md.
+Ends with 1 if a request ended as it must not (`verdict.py`), or the fleet did not come back.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.chaos.serving.clients import DEADLINE_S
-from bench.chaos.serving.stage import FAULTS, episodes
+from bench.chaos.serving.plays import PLAYS, episodes
 from bench.chaos.serving.verdict import table
 from fog_common.errors import FogError
 
@@ -27,30 +28,43 @@ SHOWN: Final = 5
 
 def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.chaos.serving", description=str(__doc__).splitlines()[0])
+    parser.add_argument("--plays", default=",".join(PLAYS), help="the whole model; three segments with and without fallback; a cut that moves")
     parser.add_argument("--turns", type=int, default=4, help="times that each fault is played")
-    parser.add_argument("--only", default=",".join(FAULTS), help="faults, separated by commas; a rollback needs a rollout before it")
+    parser.add_argument("--only", default="", help="faults, separated by commas; a rollback needs a rollout before it")
     parser.add_argument("--pause", type=float, default=0.0, help="seconds that a client waits after an answer")
-    parser.add_argument("--keep", type=Path, default=None, help="new folder for the fleet's state and logs; kept")
+    parser.add_argument("--keep", type=Path, default=None, help="new folder for the fleets' state and logs; kept")
     options = parser.parse_args(arguments)
-    faults = options.only.split(",") * options.turns
-    if not faults or set(faults) - FAULTS.keys():
-        parser.error(f"expected at least one turn, and faults out of: {', '.join(FAULTS)}")
+    plays, only = options.plays.split(","), options.only.split(",") if options.only else []
+    if set(plays) - PLAYS.keys():
+        parser.error(f"expected plays out of: {', '.join(PLAYS)}")
+    known = dict.fromkeys(fault for name in plays for fault in PLAYS[name].faults)
+    if options.turns < 1 or set(only) - known.keys():
+        parser.error(f"expected at least one turn, and faults out of: {'; '.join(known)}")
     logging.basicConfig(level="ERROR", format="%(levelname)s %(message)s")
-    played, violations = [], 0
+    violations = 0
     with tempfile.TemporaryDirectory(prefix="foglearn-chaos-") as folder:
-        try:
-            for episode in episodes(options.keep or Path(folder), faults, pause_s=options.pause):
-                played.append(episode)
-                found = list(episode.violations(DEADLINE_S + SLACK_S))
-                violations += len(found)
-                line = f"{episode.fault}: over in {episode.over - episode.began:.1f} s, {len(episode.calls)} requests"
-                sys.stdout.write("\n    VIOLATION ".join([line, *found[:SHOWN]]) + "\n")
-                sys.stdout.flush()
-        except FogError as error:
-            sys.stdout.write(f"VIOLATION {faults[len(played)]}: {error}\n")
-            return 1
-    sys.stdout.write(f"\n{table(played)} {violations} violations.\n")
+        for name in plays:
+            if faults := [fault for fault in only or PLAYS[name].faults if fault in PLAYS[name].faults]:
+                violations += _play(name, faults * options.turns, (options.keep or Path(folder)) / name, options.pause)
     return 1 if violations else 0
+
+
+def _play(name: str, faults: list[str], folder: Path, pause_s: float) -> int:
+    """Print the episodes and their table; returns the number of violations."""
+    played, violations = [], 0
+    try:
+        for episode in episodes(folder, faults, pause_s=pause_s, play=PLAYS[name]):
+            played.append(episode)
+            found = list(episode.violations(DEADLINE_S + SLACK_S))
+            violations += len(found)
+            line = f"{name}: {episode.fault}: over in {episode.over - episode.began:.1f} s, {len(episode.calls)} requests"
+            sys.stdout.write("\n    VIOLATION ".join([line, *found[:SHOWN]]) + "\n")
+            sys.stdout.flush()
+    except FogError as error:
+        sys.stdout.write(f"VIOLATION {name}: {faults[len(played)]}: {error}\n")
+        return violations + 1
+    sys.stdout.write(f"\n{table(played)} {violations} violations.\n\n")
+    return violations
 
 
 if __name__ == "__main__":

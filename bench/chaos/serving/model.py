@@ -20,10 +20,14 @@ Rows = NDArray[np.float32]
 
 
 def result_file(version: int, contrary: bool = False) -> bytes:
-    """As a job would write it. All versions choose the same class, except a contrary one."""
+    """As a job would write it, with the blocks fc1, fc2 and head. All versions choose the same class, except a contrary one.
+
+    Each block adds a part of the fraction, so that a block that is left out, repeated or of another version shows.
+    """
     inputs = Inputs((WIDTH,), (0.0,), (1.0,), classes=tuple("abcd"))
-    card = ModelCard(job=NAME, model={"name": "mlp", "hidden": [WIDTH]}, outputs=WIDTH, inputs=inputs)
-    values = np.eye(WIDTH), np.zeros(WIDTH), np.eye(WIDTH) * (-1 if contrary else 1), np.full(WIDTH, version / 1024)
+    card = ModelCard(job=NAME, model={"name": "mlp", "hidden": [WIDTH, WIDTH]}, outputs=WIDTH, inputs=inputs)
+    same, eighth = np.eye(WIDTH), np.full(WIDTH, version / 8192)
+    values = same, eighth, same, 2 * eighth, -same if contrary else same, 5 * eighth
     names = resolve_model(card.model, inputs.shape, WIDTH).parameter_shapes()
     weights = {name: value.astype(np.float32) for name, value in zip(names, values, strict=True)}
     return bytes(Arrays(weights).encode({CARD: msgspec.json.encode(card).decode()}))

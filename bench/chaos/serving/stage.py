@@ -1,20 +1,16 @@
-"""A live fleet of two nodes that serve with onnxruntime, its eight clients, and the faults that it meets."""
+"""A live fleet of two nodes that serve with onnxruntime, and the faults that it meets."""
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 import time
-from collections.abc import Callable, Iterable, Iterator
-from functools import cache, partial
-from http.client import HTTPConnection
-from pathlib import Path
+from collections.abc import Callable
 from typing import Final
 
 import psutil
 
-from bench.chaos.serving.clients import Ask, Loop, over_broker, over_http
+from bench.chaos.serving.clients import Loop
 from bench.chaos.serving.model import NAME, result_file
 from bench.chaos.serving.verdict import SPARED, STRUCK, Episode
 from fog_common.errors import FogError, TimedOut
@@ -27,7 +23,6 @@ from fogctl.client import Client
 from fogctl.files import upload
 from fogctl.fleet.local_fleet import LocalFleet
 from fogctl.following import poll
-from fogctl.inference import InferenceClient
 
 PATIENCE_S: Final = 90.0
 
@@ -35,25 +30,32 @@ PATIENCE_S: Final = 90.0
 class Stage:
     """away_s: for how long an agent, the coordinator or the broker stays dead. shadowed: requests that a canary needs."""
 
+    AGENTS = 2
+
     def __init__(self, fleet: LocalFleet, client: Client, away_s: float, shadowed: int) -> None:
         self.fleet, self.client, self._away_s = fleet, client, away_s
         self.ports = {node: free_port() for node in (STRUCK, SPARED)}
-        self._policy = {"min_requests": shadowed, "max_slowdown": 1000}  # the model takes microseconds, on a machine that all share
+        self._policy: dict[str, float] = {"min_requests": shadowed, "max_slowdown": 1000}  # the model takes microseconds, on a machine that all share
         self._version, self._before, self._pushed, self._began = 1, 1, 0, 0.0
 
     def serve(self) -> None:
-        for node in self.ports:
+        for node in self.fleet.agents:
             self._start(node)
-        self.fleet.wait_for_nodes(self.client, len(self.ports), PATIENCE_S)
-        self.client.ask(SubmitJob({"name": NAME, "method": {"name": "serve"}, "model": {"registry": self._push().ref}}))
+        self.fleet.wait_for_nodes(self.client, self.AGENTS, PATIENCE_S)
+        self.submit(self._push().ref)
         self._wait(self._not_serving)
 
-    def play(self, fault: str, loop: Loop) -> Episode:
+    def submit(self, model: str) -> None:
+        self.client.ask(SubmitJob({"name": NAME, "method": {"name": "serve"}, "model": {"registry": model}}))
+
+    def close(self) -> None:
+        """End what runs beside the fleet."""
+
+    def play(self, fault: str, strike: Callable[[], None], ends_entry: bool, loop: Loop) -> Episode:
         """FogError if the fleet does not come back, or a rollout ends otherwise than it should."""
-        strike, ends_entry = FAULTS[fault]
         self._wait_for_answers(loop)
         old, self._began = self._version, time.monotonic()
-        strike(self)
+        strike()
         self._wait_for_answers(loop)
         self._wait(self._not_serving)
         over = time.monotonic()
@@ -65,15 +67,15 @@ class Stage:
     def rest(self) -> None:
         time.sleep(self._away_s)
 
-    def kill_worker(self) -> None:
-        for pid in self.fleet.workers_of(STRUCK):
+    def kill_worker(self, node: str = STRUCK) -> None:
+        for pid in self.fleet.workers_of(node):
             os.kill(pid, signal.SIGKILL)
 
-    def kill_agent(self) -> None:
-        workers = [psutil.Process(pid) for pid in self.fleet.workers_of(STRUCK)]
-        self.fleet.kill(STRUCK)
+    def kill_agent(self, node: str = STRUCK) -> None:
+        workers = [psutil.Process(pid) for pid in self.fleet.workers_of(node)]
+        self.fleet.kill(node)
         self.rest()
-        self._start(STRUCK)
+        self._start(node)
         self._wait(lambda: any(map(_runs, workers)) and "a worker outlives its agent")
 
     def kill_coordinator(self) -> None:
@@ -87,10 +89,10 @@ class Stage:
         self.rest()
         self.fleet.restart_broker()
 
-    def drain(self) -> None:
-        self.client.ask(DrainNode(STRUCK))
-        self._wait(lambda: bool(self.fleet.workers_of(STRUCK)) and "the drained node has a worker")
-        self.client.ask(DrainNode(STRUCK, undo=True))
+    def drain(self, node: str = STRUCK) -> None:
+        self.client.ask(DrainNode(node))
+        self._wait(lambda: bool(self.fleet.workers_of(node)) and "the drained node has a worker")
+        self.client.ask(DrainNode(node, undo=True))
 
     def roll_forward(self, meanwhile: Callable[[Stage], None] = lambda stage: None) -> None:
         self._roll_out(version := self._push())
@@ -119,8 +121,8 @@ class Stage:
 
     # -- parts -----------------------------------------------------------------------------------
 
-    def _start(self, node: str) -> None:
-        self.fleet.start_agent(node, backend="torch", http={"port": self.ports[node]})
+    def _start(self, node: str, **options: object) -> None:
+        self.fleet.start_agent(node, backend="torch", http={"port": self.ports.get(node, 0)}, **options)
 
     def _push(self, contrary: bool = False) -> ModelVersion:
         self._pushed += 1
@@ -156,48 +158,8 @@ class Stage:
             time.sleep(0.05)
 
 
-FAULTS: Final[dict[str, tuple[Callable[[Stage], None], bool]]] = {
-    "none": (Stage.rest, False),
-    "worker killed": (Stage.kill_worker, True),
-    "agent killed": (Stage.kill_agent, True),
-    "coordinator killed": (Stage.kill_coordinator, False),
-    "broker killed": (Stage.restart_broker, False),
-    "drain and undo": (Stage.drain, True),
-    "rollout": (Stage.roll_forward, False),
-    "rollback": (Stage.roll_back, False),
-    "rollout of a damaged file": (Stage.roll_out_damaged, False),
-    "rollout of wrong weights": (Stage.roll_out_contrary, False),
-    "coordinator killed in a rollout": (partial(Stage.roll_forward, meanwhile=Stage.kill_coordinator), False),
-}
-"""Name -> (what happens, Episode.ends_entry)."""
-
-
 def _runs(process: psutil.Process) -> bool:
     try:
         return process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return False
-
-
-def episodes(folder: Path, faults: Iterable[str], away_s: float = 2.5, shadowed: int = 200, pause_s: float = 0.0) -> Iterator[Episode]:
-    """Play the faults in turn on one new fleet. Arguments and errors as of Stage and Loop."""
-    with contextlib.ExitStack() as stack:
-        # the stand-in only spares the fleet a spawner with torch; the agents get the real backend
-        fleet = stack.enter_context(LocalFleet(folder, 2, broker="mosquitto", backend="standin", start_agents=False, log_level="INFO"))
-        stage = Stage(fleet, stack.enter_context(fleet.client(PATIENCE_S)), away_s, shadowed)
-        stage.serve()
-        clients: list[Ask] = []
-        roaming = []
-        for _ in range(2):  # in the order of WAYS
-            for node, port in stage.ports.items():
-                clients.append(partial(over_http, stack.enter_context(contextlib.closing(HTTPConnection("127.0.0.1", port, PATIENCE_S / 3))), node))
-            for node in (STRUCK, ""):
-                opened = cache(partial(InferenceClient, stack.enter_context(fleet.client(PATIENCE_S)), NAME, node=node))
-                opened()
-                clients.append(partial(over_broker, opened))
-                roaming += [] if node else [opened]
-        loop = stack.enter_context(Loop(clients, pause_s))
-        for fault in faults:
-            for opened in roaming:  # or they would still avoid the node of the last fault, and not meet this one
-                opened.cache_clear()
-            yield stage.play(fault, loop)

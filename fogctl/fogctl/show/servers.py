@@ -8,7 +8,7 @@ from math import prod
 from typing import Final
 from urllib.parse import urlsplit
 
-from fog_common.wire.api.serving import ServingShown
+from fog_common.wire.api.serving import ServerShown, ServingShown
 from fog_common.wire.serving import Signature
 from fogctl.show.output import listing
 
@@ -22,12 +22,16 @@ LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
 def server_lines(serving: ServingShown, indent: str = "") -> list[str]:
     """A table of the nodes, and their notes below it; [] without nodes."""
     rows = [
-        (each.node, each.state, f"{serving.model}:{each.version}" if each.version else "-", each.url or "-", str(each.requests), str(each.errors))
-        for each in serving.nodes
+        (each.node, each.state, f"{serving.model}:{each.version}" if each.version else "-", each.url or "-", *_counts(each)) for each in serving.nodes
     ]
     table = listing(("node", "state", "version", "URL", "requests", "errors"), rows, ("errors",), indent) if rows else []
     more = [f"and {serving.nodes_hidden} more nodes"] if serving.nodes_hidden else []
     return [*table, *(indent + line for line in (*more, *cut_lines(serving), *server_notes(serving)))]
+
+
+def _counts(server: ServerShown) -> tuple[str, str]:
+    """A helper takes no requests: 0 would say that it has no work."""
+    return ("-", "-") if server.state == "helping" else (str(server.requests), str(server.errors))
 
 
 def cut_lines(serving: ServingShown) -> list[str]:

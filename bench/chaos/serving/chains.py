@@ -1,0 +1,92 @@
+"""Stages on which the two nodes are entries of a model that is cut, and the faults that only these meet."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any, ClassVar, Final
+
+from bench.chaos.serving.model import NAME
+from bench.chaos.serving.stage import Stage
+from bench.chaos.serving.verdict import STRUCK
+from fog_common.wire.api.verbs import ReadJob, SubmitJob
+from fogctl.fleet.proxy import Proxy, ProxyLink
+
+SLOW_DUTY: Final = 0.01
+SLOW_LINK_S: Final = 0.05
+"""One way."""
+
+
+class ChainStage(Stage):
+    """Three segments. The entries share three helpers, of which a chain needs two."""
+
+    AGENTS = 5
+    METHOD: ClassVar[dict[str, Any]] = {"cut": "fc1,fc2"}
+    PLACEMENT: ClassVar[dict[str, Any]] = {}
+
+    def submit(self, model: str) -> None:
+        entries, helpers = list(self.ports), [node for node in self.fleet.agents if node not in self.ports]
+        spec = {"name": NAME, "method": {"name": "serve", **self.METHOD}, "model": {"registry": model}, "nodes": {"select": {"names": entries}}}
+        self.client.ask(SubmitJob(spec | {"placement": {"names": helpers, **self.PLACEMENT}}))
+
+    def strike_helper(self, hop: int, strike: Callable[[Stage, str], None]) -> None:
+        """hop: its place in the chain of STRUCK, from 1."""
+        view = self.client.ask(ReadJob(NAME)).view
+        node = self._chain()[hop]
+        workers = set(self.fleet.workers_of(node))
+        strike(self, node)
+        self._wait(lambda: not set(self.fleet.workers_of(node)) - workers and f"{node} has no new worker")
+        self._wait(lambda: self.client.ask(ReadJob(NAME)).view == view and "the coordinator has not noticed")
+
+    def _chain(self) -> list[str]:
+        """The nodes that compute the requests of STRUCK."""
+        serving = self.client.ask(ReadJob(NAME)).serving
+        ways = [server.cut.taken for server in (serving.nodes if serving else ()) if server.node == STRUCK and server.cut is not None]
+        return [part.rpartition(" on ")[2] for way in ways for part in way.split(", ")]
+
+    def _not_serving(self) -> str:
+        status = self.client.ask(ReadJob(NAME))
+        servers = status.serving.nodes if status.serving else ()
+        entries = sum(each.state == "answering" and each.version == self._version and bool(each.cut and each.cut.settled) for each in servers)
+        helpers = sum(each.state == "helping" for each in servers)
+        return "" if (entries, entries + helpers) == (len(self.ports), self.AGENTS) else f"job: {status.line}: {servers}"
+
+
+class LoneChainStage(ChainStage):
+    """The same without the fallback, and so without a canary."""
+
+    METHOD = ChainStage.METHOD | {"fallback": False}
+
+    def serve(self) -> None:
+        self._policy["canary"] = 0.0
+        super().serve()
+
+
+class MovingStage(ChainStage):
+    """`cut: auto` with one helper and short times. STRUCK computes slowly, and reaches the broker through the fault proxy."""
+
+    AGENTS = 3
+    METHOD: ClassVar[dict[str, Any]] = {"cut": "auto", "probe_s": 1}
+    PLACEMENT: ClassVar[dict[str, Any]] = {"hold_s": 1}
+
+    def recut(self) -> None:
+        """Its link gets slow, so that STRUCK takes all blocks; or fast again, so that it gives them away."""
+        alone = self._chain() == [STRUCK]
+        self._link.shape(latency_s=0.0 if alone else SLOW_LINK_S)
+        self._wait(lambda: (self._chain() == [STRUCK]) == alone and "the cut does not move")
+
+    def close(self) -> None:
+        self._proxy.close()
+
+    @cached_property
+    def _proxy(self) -> Proxy:
+        return Proxy().__enter__()
+
+    @cached_property
+    def _link(self) -> ProxyLink:
+        return self._proxy.link(STRUCK, self.fleet.broker_config.host, self.fleet.broker_config.port)
+
+    def _start(self, node: str, **options: object) -> None:
+        if node == STRUCK:
+            options |= {"duty": SLOW_DUTY, "broker": {"host": self._link.host, "port": self._link.port}}
+        super()._start(node, **options)
