@@ -228,19 +228,19 @@ class SplitRun(ServingRun):
         self._later(15.0, node.boot)
 
     def _take_right(self) -> None:
-        self._set_for_a_time(self._draw.choice(HELPERS), {"without": ["see_samples"]}, {"rights": ["see_samples"]})
+        self._set_for_a_time(self._draw.choice(HELPERS), {"rights": ["aggregate"], "without": ["see_samples"]})
 
     def _swap_role(self) -> None:
         """A device becomes an edge node, or the other way round."""
         name = self._draw.choice((ENTRIES[0], "edge-1"))
-        self._set_for_a_time(name, {"tier": "edge" if name in ENTRIES else "thing"}, {})
+        self._set_for_a_time(name, {"tier": "edge" if name in ENTRIES else "thing"})
 
-    def _set_for_a_time(self, name: str, change: dict[str, Any], undo: dict[str, Any]) -> None:
+    def _set_for_a_time(self, name: str, change: dict[str, Any]) -> None:
         profile, seconds = self.world.nodes[name].profile, self._draw.uniform(1.0, 25.0)
-        record = {"node": name, "tier": profile.tier, "site": profile.site}
+        record = {"node": name, "tier": profile.tier, "site": profile.site, "rights": ["aggregate", "see_samples"]}
         self._note("stop", name, seconds + 5.0)
         self.world.coordinator.request("node.set", **record | change)
-        self._later(seconds, lambda: self._until_done("node.set", record | undo))
+        self._later(seconds, lambda: self._until_done("node.set", record))
 
     def _until_done(self, verb: str, arguments: dict[str, Any]) -> None:
         if self.world.coordinator.request(verb, **arguments).exit_code:

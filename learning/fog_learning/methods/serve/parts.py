@@ -170,7 +170,7 @@ class NodeParts(Struct):
         else:
             times.seconds[part.first] = shortest / times.pace
         self._drop(self.releases)
-        return not again and next(self._untimed(), None) is None
+        return not again  # the report frees the block's session
 
     def _drop(self, versions: Iterable[int]) -> None:
         versions = set(versions)

@@ -121,7 +121,6 @@ def test_a_helper_of_another_site_is_left():
     world.body("node.drain", node="cloud-1")
     world.run(3.0, 0.25)
     assert helper(world) == "edge-0"
-    world.body("node.set", node="edge-0", tier="edge", site="elsewhere")
     world.nodes["edge-0"].site = "elsewhere"
     world.boot("edge-0")
     world.run(10.0, 0.25)
