@@ -27,13 +27,17 @@ class Unheard:
                 self.note(sender, send)
 
     def note(self, sender: str, send: Send) -> None:
-        """Add a message to a silent task. With `latest` it replaces an older one of its kind; the spool looks after messages with `keep`."""
+        """Add a message to a silent task. `latest` and `newest` hold as for a letter; the spool looks after messages with `keep`."""
         waiting = self._waiting[send.to][1]
         if send.latest:
             kind = type(send.message)
             waiting[:] = [(name, old) for name, old in waiting if not (name == sender and old.latest and type(old.message) is kind)]
         if send.keep is None and (sender, send) not in waiting:
             waiting.append((sender, send))
+        if send.newest:
+            alike = [index for index, (name, old) in enumerate(waiting) if name == sender and type(old.message) is type(send.message)]
+            for index in reversed(alike[: -send.newest]):
+                del waiting[index]
 
     def back(self, peer: Peer) -> list[tuple[str, Send]]:
         """The task is live again: messages for it, in order, if it is the instance that fell silent; [] for a new one."""

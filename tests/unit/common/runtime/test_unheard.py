@@ -57,3 +57,10 @@ def test_only_the_latest_of_its_kind_waits_and_nothing_twice_and_nothing_that_is
     unheard.note("trainer-1", Send("head", Other(7)))
     unheard.note("trainer-1", Send("head", Other(8), keep=3))
     assert [send.message for _, send in unheard.back(WAS)] == [Other(1), Word(2), Other(7)]
+
+
+def test_only_the_newest_of_a_kind_wait() -> None:
+    unheard = silent(Send("head", Other(0)))
+    for number in range(100):
+        unheard.note("trainer-1", Send("head", Word(number), newest=2))
+    assert [send.message for _, send in unheard.back(WAS)] == [Other(0), Word(98), Word(99)]
