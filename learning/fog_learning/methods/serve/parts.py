@@ -106,7 +106,7 @@ class NodeParts(Struct):
         return [RunOn("load_blocks", {}, (TAG, "load"), numbers, argument=release, aside=True)]
 
     def end(self, event: Ran | Failed) -> bool:
-        """Take the end of the op; returns whether the coordinator should hear of it at once."""
+        """Take the end of the op; returns whether a report is due at once, with which dropped sessions are freed, too."""
         assert self.busy is not None
         part, outdated, self.busy, self.outdated = self.busy, self.outdated, None, False
         if outdated:
@@ -120,7 +120,7 @@ class NodeParts(Struct):
         else:
             self.loaded[part] = LoadedPart(session, sum(block_flops(self.releases[part.version].export)[part.first : part.end]))
             self._drop(self.releases)
-        return part in self.wanted or part in self.failed
+        return True
 
     @property
     def settled(self) -> bool:

@@ -30,7 +30,7 @@ DEFECTS: dict[str, tuple[int, Schedule, Callable[[pytest.MonkeyPatch], None]]] =
 
 
 @pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=pytest.mark.thorough if seed == 79 else pytest.mark.slow) for seed in (79, 9, 30, 67, 210)]
+    "seed", [pytest.param(seed, marks=pytest.mark.thorough if seed == 79 else pytest.mark.slow) for seed in (79, 9, 30, 67, 210, 1036)]
 )
 def test_a_split_model_serves_and_rolls_out_under_faults(seed: int):
     (played,) = chaos.serving_campaign(seed, 1, split.NAME)
