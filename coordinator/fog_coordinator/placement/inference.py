@@ -1,6 +1,6 @@
 """Cost of one row on a chain of nodes, and the cheapest chain (Neurosurgeon, for any number of segments). Pure.
 
-    seconds = sum over segments of: the way to it + its blocks + the way of the scores back to the entry
+    seconds = sum over segments of: the way to it + one op + its blocks + the way of the scores back to the entry
 
 Each term counts by the share of the rows that get so far, which early exits lower. Joules are those of busy cores and of bytes at both ends
 of a way; the nodes are on anyway. The search is that of training (fog_coordinator.placement.chain).
@@ -123,6 +123,8 @@ class ChainPrices:
     def _cost(self, segment: Segment[str], before: Segment[str] | None) -> tuple[Cost, dict[str, float]]:
         """(what the segment adds, its joules by task)"""
         task, compute_s = self._tasks[segment.place], self._compute_s(segment)
+        if task is not self._entry:  # the entry has its op on every chain
+            compute_s += self._reach[segment.first] * task.place.op_s
         seconds, sent, joules = compute_s / (1.0 - min(task.busy, BUSIEST)), 0.0, {task.task: compute_s * task.place.core_w}
         if task is not self._entry:
             sender, coming = self._entry if before is None else self._tasks[before.place], self._reach[segment.first]

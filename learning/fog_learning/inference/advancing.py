@@ -9,11 +9,12 @@ from typing import Any, cast
 import numpy as np
 
 from fog_common.files.store import load_file
-from fog_common.wire.serving import Export, Release
+from fog_common.wire.serving import Export, Release, StoredFile
 from fog_learning.backend.base import OpResult
 from fog_learning.backend.sessions import SessionBackend
 from fog_learning.inference.computing import load_failure
 from fog_learning.inference.cutting import Activations
+from fog_learning.inference.joining import joined_blocks
 from fog_learning.inference.ops import Advance
 from fog_learning.inference.passing import FAILED, NOT_FINITE, OPEN, RowEnds
 from fog_learning.inference.segments import Advanced, BlockGraphs, Rows, SegmentSession, as_bytes, joined, packed, unpacked
@@ -22,7 +23,7 @@ from fog_learning.ops.row import Arguments
 
 
 def load_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
-    """As `load`, for the blocks from `first` to before `end`. Sessions share the graphs of the blocks that they have in common."""
+    """As `load`, for the blocks from `first` to before `end`. Sessions share the graphs of large blocks that they have in common."""
     release: Release = inputs["argument"]
     blocks, failure = range(int(numbers["first"]), int(numbers["end"])), ""
 
@@ -34,8 +35,13 @@ def load_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], n
         graph = backend.graphs.get((export.whole, export.signature))
         return graph or backend.graphs.setdefault((export.whole, export.signature), backend.open(content, export, 0))
 
+    def as_one(export: Export, files: Sequence[StoredFile]) -> Runnable | None:
+        with suppress(Exception):  # the blocks then open one by one, which tells what is wrong
+            return backend.open(joined_blocks([load_file(inputs["files"], file) for file in files]), export, 0)
+        return None
+
     try:
-        graphs = BlockGraphs(release, blocks, opened)
+        graphs = BlockGraphs(release, blocks, opened, as_one)
         failure = "the self-test failed: "
         session = SegmentSession(graphs, release, blocks, int(numbers["max_batch"]))
     except Exception as error:

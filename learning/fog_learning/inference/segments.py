@@ -20,6 +20,8 @@ from fog_learning.inference.session import BadRun, Feed, ModelSession, Runnable,
 
 Rows = NDArray[Any]
 LARGEST_HALF: Final = 65504.0
+JOINED_BYTES: Final = 1 << 20
+"""Blocks of this size together run as one graph, because each further run costs as much as a small block. Larger ones stay apart, to be shared."""
 
 
 class Advanced(NamedTuple):
@@ -41,8 +43,10 @@ class _Block(NamedTuple):
 class BlockGraphs:
     """A Runnable of blocks. Its `run` is of use only if they reach the model's output."""
 
-    def __init__(self, release: Release, blocks: range, opened: Callable[[Export], Runnable]) -> None:
-        """opened: the graph in `whole` of an export that describes one block or side head."""
+    def __init__(
+        self, release: Release, blocks: range, opened: Callable[[Export], Runnable], as_one: Callable[[Export, Sequence[StoredFile]], Runnable | None]
+    ) -> None:
+        """opened: the graph in `whole` of an export that describes one block or side head. as_one: that of several blocks, if they have one."""
         export, thresholds = release.export, {each.block: each.threshold for each in release.exits}
         self.output, self.gives = export.signature.outputs[0], tensor_before(export, blocks.stop)
         self._final, self._classes = blocks.stop == len(export.borders), bool(export.signature.classes)
@@ -50,7 +54,15 @@ class BlockGraphs:
         def graph(file: StoredFile, flops: float, takes: TensorSpec, gives: TensorSpec) -> Runnable:
             return opened(Export(export.precision, file, Signature((takes,), (gives,)), flops=flops))
 
-        self._blocks = []
+        self._blocks: list[_Block] = []
+        names, takes = list(export.borders)[blocks.start : blocks.stop], tensor_before(export, blocks.start)
+        files = [export.blocks[name] for name in names]
+        self._plain = thresholds.keys().isdisjoint(names)
+        if len(files) > 1 and self._plain and sum(file.size_bytes for file in files) <= JOINED_BYTES:
+            flops = sum(export.borders[name].flops for name in names)
+            if (whole := as_one(Export(export.precision, files[0], Signature((takes,), (self.gives,)), flops=flops), files)) is not None:
+                self._blocks.append(_Block(whole, takes, self.gives, None, 1))
+                return
         for index, (name, border) in list(enumerate(export.borders.items()))[blocks.start : blocks.stop]:
             takes, side = tensor_before(export, index), export.exits[name] if name in thresholds else None
             head = None if side is None else graph(side.file, side.flops, border.tensor, self.output)
@@ -78,6 +90,8 @@ class BlockGraphs:
 
     def advance(self, rows: Rows, further: Feed, options: Terminable | None = None) -> Advanced:
         """further: inputs of the first block beside the rows. BadRun, or an error of the runtime."""
+        if self._plain:
+            return self._advance_all(rows, further, options)
         ends = np.zeros(len(rows), np.uint8)
         scores, places = self.no_scores(len(rows)), np.arange(len(rows))
         for block in self._blocks:
@@ -95,6 +109,18 @@ class BlockGraphs:
         if self._classes and np.count_nonzero(np.isnan(rows)):
             ends[np.isnan(scores).reshape(len(ends), -1).any(axis=1)] = FAILED
         return Advanced(ends, scores, self.no_rows())
+
+    def _advance_all(self, rows: Rows, further: Feed, options: Terminable | None) -> Advanced:
+        """As `advance`, without side heads."""
+        count = len(rows)
+        for block in self._blocks:
+            rows, further = _checked(block.graph.run([], {block.takes.name: rows, **further}, options)[0], block.gives, count), {}
+        if not self._final:
+            return Advanced(np.zeros(count, np.uint8), self.no_scores(0), rows)
+        ends = np.frombuffer(bytes([WHOLE]) * count, np.uint8)
+        if self._classes and np.count_nonzero(np.isnan(rows)):
+            ends = np.where(np.isnan(rows).reshape(count, -1).any(axis=1), FAILED, ends).astype(np.uint8)
+        return Advanced(ends, rows, self.no_rows())
 
     def no_scores(self, count: int) -> Rows:
         return np.zeros((count, *self.output.shape[1:]), DTYPES[self.output.datatype])

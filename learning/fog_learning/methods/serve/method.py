@@ -32,8 +32,8 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     assert isinstance(plan, Plan)
     if not plan.by_blocks:
         return EntryTask(plan=plan)
-    moves = plan.cut == AUTO and (job.placement is None or job.placement.objective != "bytes")
-    every_s = plan.probe_s if moves else 0.0
+    timed = job.placement is None or job.placement.objective not in ("bytes", "energy")  # measuring again would only add to these two
+    every_s = plan.probe_s if plan.cut == AUTO and timed else 0.0
     if peer.slot < 0:
         return HelperTask(plan=plan, name=peer.task, prober=Prober(every_s))
     return SplitEntry(plan=plan, prober=Prober(every_s, PROBED_AFTER), flight=(peer.since % 4096 << 8 | peer.incarnation % 256) << 32)

@@ -16,10 +16,10 @@ from fog_learning.methods.serve.versions import same_session
 from fog_learning.ops.row import TOUCH_FLOPS
 
 SAMPLES: Final = 3
-"""Ops of which the shortest gives a block's time."""
+"""Ops of which the shortest gives a block's time. As many ops without a run give the op's own cost, which a segment pays only once."""
 TIMED_FLOPS: Final = 4e6
 MOST_RUNS: Final = 32
-"""A small block runs several times in one op, so that the op's own cost does not count."""
+"""A small block runs several times in one op, so that its time stands out from the op's own cost."""
 TAG: Final = "parts"
 
 
@@ -46,8 +46,10 @@ class BlockTimes(Struct):
     """Of one version. Each block is timed once; later only one of them, by which all are scaled."""
 
     seconds: dict[int, float] = {}
+    ops_s: dict[int, float] = {}
+    """Of the ops that have timed them."""
     paces: list[float] = []
-    """The last two times of that block over its first one."""
+    """The last two times of that block's op over its first one."""
     stale: bool = False
 
     @property
@@ -63,7 +65,7 @@ class NodeParts(Struct):
     failed: dict[BlockSpan, str] = {}
     times: dict[int, BlockTimes] = {}
     samples: list[float] = []
-    """Of the block that is being timed."""
+    """Of the block that is being timed: seconds of its ops, first of those with runs."""
     timed: BlockSpan | None = None
     timed_at: float = 0.0
     busy: BlockSpan | None = None
@@ -99,7 +101,7 @@ class NodeParts(Struct):
             return []
         self.busy, release = part, self.releases[part.version]
         if (loaded := self.loaded.get(part)) is not None:
-            runs = self._runs(part)
+            runs = self._runs(part) if part != self.timed or len(self.samples) < SAMPLES else 0
             return [RunOn("time_blocks", {"session": loaded.session}, (TAG, "time"), {"flops": runs * loaded.flops}, argument=runs, aside=True)]
         flops = TOUCH_FLOPS * sum(file.size_bytes for file in release.files_of(range(part.first, part.end)))
         numbers: OpNumbers = {"first": part.first, "end": part.end, "max_batch": plan.max_batch, "flops": flops}
@@ -114,7 +116,7 @@ class NodeParts(Struct):
         if isinstance(event, Failed):
             self.failed[part] = event.why
         elif event.tag == (TAG, "time"):
-            return self._sample(part, event.seconds / self._runs(part))
+            return self._sample(part, event.seconds)
         elif (session := event.refs.get("session")) is None:
             self.failed[part] = event.result
         else:
@@ -125,6 +127,12 @@ class NodeParts(Struct):
     @property
     def settled(self) -> bool:
         return all(part in self.loaded or part in self.failed for part in self.wanted)
+
+    @property
+    def calm(self) -> bool:
+        """No file is on its way and no op runs, either of which would make a link seem slower."""
+        splits = (release.split for release in self.releases.values() if release.split is not None)
+        return self.busy is None and all(len(split.present) >= len(split.blocks) for split in splits)
 
     @property
     def loading(self) -> int:
@@ -162,13 +170,15 @@ class NodeParts(Struct):
 
     def _sample(self, part: BlockSpan, seconds: float) -> bool:
         self.samples, self.timed = [*(self.samples if part == self.timed else ()), max(seconds, 1e-9)], part
-        if len(self.samples) < SAMPLES:
+        times = self.times[part.version]
+        if len(self.samples) < (SAMPLES if (again := part.first in times.seconds) else 2 * SAMPLES):
             return False
-        times, shortest, self.timed = self.times[part.version], min(self.samples), None
-        if again := part.first in times.seconds:
-            times.paces, times.stale = [*times.paces[-1:], shortest / times.seconds[part.first]], False
+        shortest, self.timed = min(self.samples[:SAMPLES]), None
+        if again:
+            times.paces, times.stale = [*times.paces[-1:], shortest / times.ops_s[part.first]], False
         else:
-            times.seconds[part.first] = shortest / times.pace
+            times.ops_s[part.first] = shortest / times.pace
+            times.seconds[part.first] = max(0.0, shortest - min(self.samples[SAMPLES:])) / self._runs(part) / times.pace
         self._drop(self.releases)
         return not again  # the report frees the block's session
 

@@ -1,7 +1,8 @@
-"""Measurement of the ways from one task to segments, one at a time: an empty LinkPing, and right behind it a long one.
+"""Measurement of the ways from one task to segments, one at a time: an empty LinkPing, and after its LinkPong a long one.
 
-The first LinkPong gives the round trip, the second the rate towards the segment. The best of the last SAMPLES counts, because waiting for a
-processor only makes a way seem worse. A sample that differs much from that is followed by further ones at once.
+The first gives the round trip, the second the rate towards the segment; sent together, the long one would delay the other. The best of the last
+SAMPLES counts, because waiting for a processor only makes a way seem worse. A sample that differs much from that is followed by further ones at
+once. While the round trip stays the same, most long ones are left out.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ FIRST_PING: Final = 16 << 10
 SHORTEST_PING: Final = 2 << 10
 PING_S: Final = 0.01
 """The long LinkPing takes this time on the link, or half a round trip if that is more."""
+LONG_EVERY: Final = 3
+"""Periods of measurement after which a long LinkPing is due although the round trip has not changed."""
 FINEST_S: Final = 0.0001
 PATIENCE_S: Final = 5.0
 IDLE_S: Final = 60.0
@@ -41,7 +44,10 @@ class Gauge(Struct):
     """Samples that are due at once."""
     at: float = 0.0
     uses: int = 0
-    """Time of the last sample, and the task's uses then."""
+    """Time of the last measurement, and the task's uses then."""
+    long_at: float = 0.0
+    trip_s: float | None = None
+    """Of the sample whose long LinkPing is due."""
     told: LinkFigures | None = None
     """The figures when the last series of samples ended."""
 
@@ -56,6 +62,17 @@ class Gauge(Struct):
             return False
         before, self.told = self.told, figures_of(self.samples)
         return before is None or _differ(before, self.told)
+
+    def long_bytes(self) -> int:
+        """Size of the next long LinkPing."""
+        if not self.samples:
+            return FIRST_PING
+        slowest = min((figures_of(self.samples), figures_of(self.samples[-1:])), key=lambda each: each.bytes_per_s)
+        return int(min(LONGEST_PING, max(SHORTEST_PING, slowest.bytes_per_s * max(PING_S, slowest.rtt_s / 2))))
+
+    def expects(self, trip_s: float) -> bool:
+        """Whether the round trip is as in the samples, and no series is under way."""
+        return not self.owed and not _differ(known := figures_of(self.samples), LinkFigures(trip_s, known.bytes_per_s))
 
 
 def figures_of(samples: Sequence[PingTimes]) -> LinkFigures:
@@ -72,7 +89,6 @@ class OpenProbe(Struct):
     task: str
     at: float
     size_bytes: int
-    trip_s: float | None = None
 
 
 class Prober(Struct):
@@ -83,7 +99,7 @@ class Prober(Struct):
     uses: int = 0
     gauges: dict[str, Gauge] = {}
     number: int = 0
-    """Of the last long LinkPing; that of the empty one is 1 less."""
+    """Of the last LinkPing."""
     open: OpenProbe | None = None
 
     def watch(self, tasks: Iterable[str]) -> None:
@@ -99,29 +115,23 @@ class Prober(Struct):
             self._end(now)
         for task, gauge in self.gauges.items():
             waited_s = now - gauge.at
-            if gauge.owed or (0 < self.every_s <= waited_s and self.uses - gauge.uses >= (1 if waited_s >= IDLE_S else self.least_uses)):
+            in_turn = 0 < self.every_s <= waited_s and self.uses - gauge.uses >= (1 if waited_s >= IDLE_S else self.least_uses)
+            if in_turn or gauge.owed or gauge.trip_s is not None:
                 return task
         return ""
 
     def begin(self, task: str, now: float) -> list[Send]:
-        size = FIRST_PING
-        if samples := self.gauges[task].samples:
-            slowest = min((figures_of(samples), figures_of(samples[-1:])), key=lambda each: each.bytes_per_s)
-            size = int(min(LONGEST_PING, max(SHORTEST_PING, slowest.bytes_per_s * max(PING_S, slowest.rtt_s / 2))))
-        self.number += 2
+        gauge = self.gauges[task]
+        size = 0 if gauge.trip_s is None else gauge.long_bytes()
+        self.number += 1
         self.open = OpenProbe(task, now, size)
-        self.gauges[task] = self.gauges.pop(task)  # the others come first next time
-        return [Send(task, ping, newest=PINGS) for ping in (LinkPing(self.number - 1), LinkPing(self.number, bytes(size)))]
+        if size:
+            self.gauges[task] = self.gauges.pop(task)  # the others come first next time
+        return [Send(task, LinkPing(self.number, bytes(size)), newest=PINGS)]
 
     def take(self, sender: str, number: int, now: float) -> bool:
         """A LinkPong has come; returns whether the coordinator should hear of its way at once."""
-        if (probe := self.open) is None or probe.task != sender:
-            return False
-        if number == self.number - 1:
-            probe.trip_s = now - probe.at
-        elif number == self.number:
-            return self._end(now)
-        return False
+        return self.open is not None and (self.open.task, self.number) == (sender, number) and self._end(now)
 
     @property
     def overdue_at(self) -> float | None:
@@ -135,7 +145,13 @@ class Prober(Struct):
         assert self.open is not None
         probe, self.open = self.open, None
         gauge, took_s = self.gauges[probe.task], now - probe.at
-        gauge.at, gauge.uses = now, self.uses
-        if probe.trip_s is None:
-            return gauge.add(PingTimes(took_s, probe.size_bytes, 2 * took_s))
-        return gauge.add(PingTimes(probe.trip_s, probe.size_bytes, took_s))
+        trip_s, gauge.trip_s, gauge.at, gauge.uses = gauge.trip_s, None, now, self.uses
+        if trip_s is not None:
+            gauge.long_at = now
+            return gauge.add(PingTimes(trip_s, probe.size_bytes, took_s))
+        if now >= probe.at + PATIENCE_S:
+            self.gauges[probe.task] = self.gauges.pop(probe.task)
+            return gauge.add(PingTimes(took_s, gauge.long_bytes(), 2 * took_s))
+        if not gauge.expects(took_s) or now >= gauge.long_at + LONG_EVERY * self.every_s:
+            gauge.trip_s = took_s
+        return False

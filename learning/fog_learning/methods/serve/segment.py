@@ -58,7 +58,7 @@ class HelperTask(Machine, kw_only=True):
         commands = self._take(event, now)
         if self.queue and not self.batch:
             commands.append(self._begin_batch())
-        if self.prober.gauges and (task := self.prober.due(now)):
+        if self.prober.gauges and self.parts.calm and (task := self.prober.due(now)):
             commands += [*self.prober.begin(task, now), WakeAt(self.prober.overdue_at or now)]
         return commands
 
@@ -80,8 +80,8 @@ class HelperTask(Machine, kw_only=True):
                 return [_decline(each.leg.entry, each.onward, "has failed at its blocks") for each in batch]
             case Ran() | Failed() if event.tag[0] == TAG:
                 return self._changed() if self.parts.end(event) else [*self.parts.begin(self.plan)]
-            case Delivered(sender, LinkPing(number, filler)):
-                return [self._pong(sender, number), *(self._probed(sender, now) if filler else ())]
+            case Delivered(sender, LinkPing(number)):
+                return [self._pong(sender, number), *(self._probed(sender, now) if number else ())]
             case Delivered(sender, LinkPong(number)):
                 return [self._offering()] if self.prober.take(sender, number, now) else []
             case Deployed(deployment):

@@ -258,7 +258,7 @@ class SplitEntry(EntryTask, kw_only=True):
 
     def _probe(self, now: float) -> list[Command]:
         """Measure a way while no flight is on it: behind one, a LinkPing would measure the queue."""
-        if not (task := self.prober.due(now)):
+        if not (self.parts.calm and (task := self.prober.due(now))):
             held, self.probe_since = self.probe_since is not None, None
             return self._wake(now) if held else []
         if self.flights:
