@@ -6,7 +6,7 @@ import math
 import os
 import tempfile
 import time
-from contextlib import closing, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -24,6 +24,7 @@ from fogctl.stopping import stoppable
 
 if TYPE_CHECKING:
     from fog_sim.experiments import Experiment, ExperimentSettings, Outcome
+    from fog_sim.experiments.split_setting import Testbed
     from fog_sim.runs.progress import RunsProgress
 
 app = typer.Typer(no_args_is_help=True, help="Experiments of the papers, our figures beside theirs.")
@@ -68,6 +69,8 @@ def run(
 
     chosen = [experiment(name) for name in names]
     settings = ExperimentSettings(quick=quick, seeds=seeds, say=session.out.note, live=partial(_on_a_fleet, session) if live else None)
+    if live:
+        settings = replace(settings, testbed=_testbed)
     for one in chosen:
         one.check(settings)
     flags = {"--quick": quick, f"--seeds {seeds}": seeds, "--live": live, f"--parallel {parallel}": parallel > 1}
@@ -141,6 +144,13 @@ def _report(session: Session, one: Experiment, outcome: Outcome, data: dict[str,
             data["no_plots"] = why
             session.out.note(why)
     return lines
+
+
+def _testbed(model: str) -> AbstractContextManager[Testbed]:
+    """Imports onnxruntime only for an experiment that serves."""
+    from fogctl.fleet.testbed import on_this_machine
+
+    return on_this_machine(model)
 
 
 def _on_a_fleet(session: Session, spec: dict[str, Any], agents: int, sites: int) -> dict[str, Any]:

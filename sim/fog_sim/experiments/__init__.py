@@ -72,6 +72,7 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             "early_exit",
             (("mnist",), ("emnist-byclass-subset",)),
         ),
+        Experiment("split-inference", "latency, energy and bytes by cut and link", "Neurosurgeon", "split_inference", live=True),
     )
 }
 

@@ -8,12 +8,15 @@ from functools import partial
 from importlib import import_module
 from math import sqrt
 from statistics import fmean, stdev
-from typing import Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 from msgspec import Struct, field
 
 from fog_common.errors import ConfigError
 from fog_sim.runs.runner import Runner
+
+if TYPE_CHECKING:
+    from fog_sim.experiments.split_setting import OpenTestbed
 
 _Case = TypeVar("_Case")
 _T = TypeVar("_T")
@@ -30,6 +33,8 @@ class ExperimentSettings(Struct, frozen=True, kw_only=True):
     live: Callable[[dict[str, Any], int, int], dict[str, Any]] | None = None
     """Runs a job on real processes of this machine: (job, agents, sites with a broker of their own) -> its STATUS at the end. None: no live
     run."""
+    testbed: OpenTestbed | None = None
+    """Opens a fleet of this machine that serves; given together with `live`."""
     runner: Runner = field(default_factory=Runner)
 
     def repeat(self, full: int, quick: int = 2) -> range:
@@ -128,7 +133,7 @@ class Experiment(Struct, frozen=True):
     def check(self, settings: ExperimentSettings) -> None:
         """ConfigError for missing data files, or a live run that does not exist."""
         if settings.live is not None and not self.live:
-            raise ConfigError(f"--live: {self.name} runs in the simulator only; fog-vs-fl has a live part")
+            raise ConfigError(f"--live: {self.name} runs in the simulator only; fog-vs-fl and split-inference have live parts")
         for group in self.data:
             find_data(group, settings.env)
 
