@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from fog_common.config import read
 from fog_common.runtime.host import Host
 from fog_common.wire import topics
+from fog_common.wire.api.states import RUNNING
 from fog_common.wire.api.verbs import ReadJob
 from fog_common.wire.consent import Circle, RowPolicies
 from fog_common.wire.serving import Deployment
@@ -207,10 +208,15 @@ class SplitRun(ServingRun):
         self.world.nodes[self._draw.choice((*ENTRIES, "edge-1"))].battery = 0.1
 
     def _copy_journal(self) -> None:
-        self._older = copy.deepcopy(self.world.coordinator.rows)
+        """Not with a drain or a pause in it, which nothing would undo a second time."""
+        if not any(fault.kind in ("drain", "pause") and fault.at <= self._age_s for fault in self._faults):
+            self._older = copy.deepcopy(self.world.coordinator.rows)
 
     def _lose_journal(self) -> None:
-        """The versions are in the registry again at once."""
+        """The versions are in the registry again at once. No node knows a job that is paused, so it would be lost, too."""
+        if self.world.status(self._job)["state"] != RUNNING or not any(self._workers()):
+            self._later(5.0, self._lose_journal)
+            return
         coordinator, self._unsure_until_s = self.world.coordinator, self._age_s + BACK_S
         coordinator.kill()
         lost = self._draw.random() < 0.5
