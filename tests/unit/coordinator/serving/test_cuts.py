@@ -19,6 +19,7 @@ from fog_common.wire.types import LARGEST
 from fog_coordinator.reading.exporter import Exporter
 from fog_coordinator.serving.chooser import RETRY_S
 from fog_coordinator.serving.cuts import MOST_OLDER
+from fog_coordinator.serving.cutter import URGENT
 from fog_coordinator.state.effects import Tell
 from fog_coordinator.state.jobs import decode_job
 from fogctl.show.servers import server_lines
@@ -158,5 +159,5 @@ def costs(entries: int) -> tuple[float, float, float]:
 @pytest.mark.parametrize("many", [pytest.param(100, marks=pytest.mark.thorough), pytest.param(1000, marks=pytest.mark.slow)])
 def test_work_and_tables_are_linear_in_the_entries(many: int):
     split()  # imports
-    few_costs, many_costs = costs(20), costs(many)
-    assert all(each < 1.3 * few for few, each in zip(few_costs, many_costs, strict=True))
+    start, *others = (each / few for few, each in zip(costs(20), costs(many), strict=True))
+    assert max(others) < 1.3 and start < 1.2 + 0.06 * many / URGENT  # a sweep gives URGENT entries their first chain, and looks at all nodes
