@@ -74,6 +74,10 @@ class BlockGraphs:
         return self._blocks[0].graph.options() if self._blocks else _NoOptions()
 
     def run(self, outputs: list[str], feed: Feed, options: Terminable | None = None) -> list[Rows]:
+        if self._plain:
+            for block in self._blocks:
+                feed = {block.gives.name: block.graph.run([], feed, options)[0]}
+            return [feed[self.gives.name]]
         advanced = self.advance(*self._apart(feed), options)
         if FAILED in advanced.ends:
             raise BadRun("its outputs hold NaN, so that they name no class")
@@ -201,7 +205,11 @@ def _rounded(rows: Rows) -> bytes | None:
     with np.errstate(all="ignore"):
         low = rows.min(axis=1, keepdims=True)
         step = np.maximum((rows.max(axis=1, keepdims=True) - low) / 255, np.finfo(np.float32).tiny)
-    return low.tobytes() + step.tobytes() + np.rint((rows - low) / step).astype(np.uint8).tobytes() if np.isfinite(step).all() else None
+    if not np.isfinite(step).all():
+        return None
+    steps = rows - low
+    steps /= step
+    return b"".join([low.tobytes(), step.tobytes(), np.rint(steps, out=steps).astype(np.uint8).tobytes()])
 
 
 def unpacked(rows: PackedRows, tensor: TensorSpec) -> Rows:
@@ -212,6 +220,8 @@ def unpacked(rows: PackedRows, tensor: TensorSpec) -> Rows:
     if rows.coding != "int8":
         return np.ndarray(shape, "<f2" if rows.coding == "float16" else np.uint8, rows.data).astype(np.float32)
     low, step = np.ndarray((2, rows.count, 1), "<f4", rows.data)
+    values = np.frombuffer(rows.data, np.uint8, offset=8 * rows.count).reshape(rows.count, -1).astype(np.float32)
     with np.errstate(all="ignore"):
-        values: Rows = low + step * np.frombuffer(rows.data, np.uint8, offset=8 * rows.count).reshape(rows.count, -1)
+        values *= step
+        values += low
     return values.reshape(shape)

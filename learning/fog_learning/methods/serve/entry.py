@@ -169,11 +169,14 @@ class EntryTask(Machine, kw_only=True):
         return self.plan.max_batch
 
     def _run(self, now: float) -> list[Command]:
-        runner, inputs = self.batch[0].runner, [each.request.inputs for each in self.batch]
-        assert runner.session is not None
-        self.session = runner.session
-        flops = runner.flops * sum(each.rows for each in self.batch)
-        return [RunOn("infer", {"session": runner.session}, ("infer",), {"flops": flops, "batch": self.batches}, argument=inputs)]
+        self.session = self.batch[0].runner.session
+        return [self._infer()]
+
+    def _infer(self) -> RunOn:
+        """The op that takes the batch through a whole model."""
+        assert self.session is not None
+        flops, inputs = self.batch[0].runner.flops * sum(each.rows for each in self.batch), [each.request.inputs for each in self.batch]
+        return RunOn("infer", {"session": self.session}, ("infer",), {"flops": flops, "batch": self.batches}, argument=inputs)
 
     def _interrupt(self) -> list[Command]:
         """End a batch for which no request waits any more."""
@@ -182,11 +185,12 @@ class EntryTask(Machine, kw_only=True):
         self.interrupted = self.batches
         return [RunOn("interrupt", {"session": self.session}, ("interrupt", self.batches), {"flops": 0}, argument=self.batches, aside=True)]
 
-    def _end_batch(self, results: list[InferTensors | InferRefusal], now: float) -> list[Command]:
+    def _end_batch(self, results: list[InferTensors | InferRefusal], now: float, end: str = "last") -> list[Command]:
+        """end: as which the rows count."""
         commands = self._expire_if_due(now)
         batch, self.batch, self.session = self.batch, [], None
         pairs = list(zip(batch, results, strict=True))
-        self._count_rows("last", sum(each.rows for each, result in pairs if not (each.refused or isinstance(result, InferRefusal))))
+        self._count_rows(end, sum(each.rows for each, result in pairs if not (each.refused or isinstance(result, InferRefusal))))
         return commands + self._finish(pairs, self.began, now)
 
     def _count_rows(self, end: str, count: int) -> None:

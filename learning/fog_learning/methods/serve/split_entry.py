@@ -95,9 +95,10 @@ class SplitEntry(EntryTask, kw_only=True):
                 return self._versions_changed(now) if measured or changed else []
             case Delivered(sender, InferRequest()) if sender in self.ways.live:  # a segment has no right to ask
                 return []
-            case Failed(("advance",), why):
-                self.way = None
-                return self._end_batch([InferRefusal("failed", why)] * len(self.batch), now)
+            case Ran(("infer",)):
+                return self._end_here(event.result, now)
+            case Failed(("advance" | "infer",), why):
+                return self._end_here([InferRefusal("failed", why)] * len(self.batch), now)
             case Ran() | Failed() if event.tag[0] == TAG:
                 return self._versions_changed(now) if self.parts.end(event) else [*self.parts.begin(self.plan)]
             case Started(roster):
@@ -152,11 +153,22 @@ class SplitEntry(EntryTask, kw_only=True):
             return self._end_batch([InferRefusal("too_large", why)] * len(self.batch), now)
         self.way, self.session = way, way.session
         self.prober.uses += len(self.batch)
+        look, timing = int(self.batches % LOOK_EVERY == 1), self.parts.time_again(self.plan, self.prober.every_s, now)
+        if not (look or way.chain.hops or self.parts.releases[version].exits):  # alone it costs no more than an entry without a cut
+            return [self._infer(), *timing]
         inputs = [PackedRows(each.rows, "plain", each.request.inputs[0].data) for each in self.batch]
-        look = int(self.batches % LOOK_EVERY == 1)
         numbers: OpNumbers = {"flops": max(1.0, way.flops) * rows, "batch": self.batches, "activations": self.plan.activations, "look": look}
-        run = RunOn("advance", {"session": way.session}, ("advance",), numbers, argument=[inputs])
-        return [run, *self.parts.time_again(self.plan, self.prober.every_s, now)]
+        return [RunOn("advance", {"session": way.session}, ("advance",), numbers, argument=[inputs]), *timing]
+
+    def _end_here(self, results: list[InferTensors | InferRefusal], now: float) -> list[Command]:
+        assert self.way is not None
+        way, self.way = self.way, None
+        return self._end_batch(results, now, self._end_of(way)) + self._drained(way, now)
+
+    def _end_of(self, way: EntryWay) -> str:
+        """As which the rows count that pass the last block on this way."""
+        split = release.split if (release := self.parts.releases.get(way.chain.version)) is not None else None
+        return "fallback" if not way.chain.hops and split is not None and (split.why or way.chain not in split.chains[:1]) else "last"
 
     def _advanced(self, advance: Advance, now: float) -> list[Command]:
         """The batch has passed this node's blocks."""
@@ -203,9 +215,8 @@ class SplitEntry(EntryTask, kw_only=True):
         if FAILED in ended.ends:
             return InferRefusal("failed", "the model failed on this request: a block cannot take its values, or its outputs hold NaN")
         release, early = self.parts.releases[admitted.runner.version], ended.ends.count(EARLY)
-        stands_in = not way.chain.hops and release.split is not None and (bool(release.split.why) or way.chain not in release.split.chains[:1])
         self._count_rows("exit", early)
-        self._count_rows("fallback" if stands_in else "last", admitted.rows - early)
+        self._count_rows(self._end_of(way), admitted.rows - early)
         spec = release.export.signature.outputs[0]
         return (InferTensor(spec.name, spec.datatype, (admitted.rows, *spec.shape[1:]), ended.scores),)
 
