@@ -18,13 +18,14 @@ from fog_learning.job.sections import job_spec
 from fog_learning.job.reading import load_job
 from fog_common.files.store import stored_file
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.serving import Export, Signature, TensorSpec
+from fog_common.wire.serving import Border, Export, Signature, TensorSpec
 from support.stand_ins import StandIn, World
 
 world = World(StandIn("cloud-1", "cloud", "cloud"), StandIn("fog-1", "fog"), *(StandIn(f"pi-{n}") for n in range(5)))
 world.run(1.0)
 file, tensors = stored_file(b"a model"), (TensorSpec("x", "FP32", (-1, 4)),)
-exports = {"float32": Export("float32", file, Signature(tensors, tensors), 0)}
+blocks, borders = dict.fromkeys(("fc1", "head"), file), dict.fromkeys(("fc1", "head"), Border(tensors[0]))
+exports = {"float32": Export("float32", file, Signature(tensors, tensors), 0, blocks=blocks, borders=borders)}
 world.core.models.add(ModelVersion(name="digits", source=file, format="onnx", exports=exports))
 ended = []
 for path in sorted(Path(sys.argv[1]).glob("*.yaml")):
@@ -53,7 +54,7 @@ def test_the_coordinators_process_has_neither_torch_nor_numpy(tmp_path: Path) ->
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120, env=environment)
     assert done.returncode == 0, done.stderr
     told = json.loads(done.stdout.splitlines()[-1])
-    assert {"digits", "fcddt-auto", "fog", "serve"} <= set(told["jobs"])
+    assert {"digits", "fcddt-auto", "fog", "serve", "serve-split"} <= set(told["jobs"])
     heavy = {"torch", "numpy", "sklearn", "scipy", "onnx", "onnxruntime"}
     assert not heavy & {name.partition(".")[0] for name in told["modules"]}
     assert "fog_coordinator.placement.planner" in told["modules"], "it did what it does"
