@@ -22,6 +22,8 @@ Rows = NDArray[Any]
 LARGEST_HALF: Final = 65504.0
 JOINED_BYTES: Final = 1 << 20
 """Blocks of this size together run as one graph, because each further run costs as much as a small block. Larger ones stay apart, to be shared."""
+WHOLE_BYTES: Final = 16 << 20
+"""The same for all blocks of a model, of which a node has one session at most: between two graphs the runtime reorders each picture."""
 
 
 class Advanced(NamedTuple):
@@ -58,7 +60,8 @@ class BlockGraphs:
         names, takes = list(export.borders)[blocks.start : blocks.stop], tensor_before(export, blocks.start)
         files = [export.blocks[name] for name in names]
         self._plain = thresholds.keys().isdisjoint(names)
-        if len(files) > 1 and self._plain and sum(file.size_bytes for file in files) <= JOINED_BYTES:
+        most = WHOLE_BYTES if len(blocks) == len(export.borders) else JOINED_BYTES
+        if len(files) > 1 and self._plain and sum(file.size_bytes for file in files) <= most:
             flops = sum(export.borders[name].flops for name in names)
             if (whole := as_one(Export(export.precision, files[0], Signature((takes,), (self.gives,)), flops=flops), files)) is not None:
                 self._blocks.append(_Block(whole, takes, self.gives, None, 1))
