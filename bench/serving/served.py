@@ -1,4 +1,4 @@
-"""What the benchmarks of serving share: an untrained model of the zoo in a job, its images, and the processes of references."""
+"""The common parts of the benchmarks of serving: an untrained model of the zoo in a job, its images, and the processes of references."""
 
 from __future__ import annotations
 

@@ -69,7 +69,7 @@ class LinkFigures(Struct, frozen=True, array_like=True):
 
 
 class SplitState(Struct, frozen=True, omit_defaults=True):
-    """What a task that runs blocks tells the coordinator."""
+    """The report of a task that runs blocks to the coordinator."""
 
     block_s: Annotated[dict[Whole, Annotated[dict[BlockNumber, Amount], Meta(max_length=FEW)]], Meta(max_length=8)] = {}
     """Version -> block -> seconds of one row."""

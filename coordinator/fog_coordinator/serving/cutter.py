@@ -34,7 +34,7 @@ LINES: Final = 5
 
 
 class _Memory:
-    """What the sweeps know of a job beside its row."""
+    """The sweeps' facts about a job, beside its row."""
 
     def __init__(self, pool: HelperPool, now: float) -> None:
         self.pool, self.pool_at = pool, now

@@ -39,7 +39,7 @@ class SideHead(Struct, frozen=True):
     after: str
     """Name of that block."""
     spec: ModelSpec
-    """It has one block, of its own name."""
+    """The head as a model of one block, which has the head's name."""
     weight: float
     """Of its loss; that of the main head has 1."""
 

@@ -318,7 +318,7 @@ class SplitRun(ServingRun):
 
 
 def _leftovers(host: Host, deployment: Deployment, chosen: Sequence[SegmentChain], fallback: bool) -> str:
-    """What a node has beside its part in the chosen chains."""
+    """The surplus of a node beside its part in the chosen chains."""
     task, version = deployment.task, chosen[0].version
     own = {chain for chain in chosen if task in chain.tasks} | ({SegmentChain(task, version)} if fallback and not deployment.segment else set())
     told = {release.version: set(release.split.chains) for release in deployment.releases if release.split is not None}

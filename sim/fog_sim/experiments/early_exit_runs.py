@@ -31,7 +31,7 @@ from fog_sim.world import Simulation
 NAME: Final = "early-exit"
 LIMIT_S: Final = 1e5
 Carried = Literal["picture float32", "picture uint8", "activations float32", "activations float16", "activations int8"]
-"""What a request carries from one tier to the next."""
+"""The payload of a request from one tier to the next."""
 PAYLOADS: Final[dict[Carried, Coding]] = {
     "picture float32": "plain",
     "picture uint8": "bytes",

@@ -64,7 +64,7 @@ class ServedWay(Struct, frozen=True):
         return f"{TIER_OF.get(self.helper, 'device')} only"
 
     def job(self, name: str) -> dict[str, Any]:
-        """It serves the model of its own name. A named cut has no fallback, so that each answer has taken that cut."""
+        """The job serves the model of its name. A named cut has no fallback, so that each answer has taken that cut."""
         method: dict[str, Any] = {"name": "serve", "cut": self.cut, "activations": self.activations}
         job = {"name": name, "method": method, "model": {"registry": name}, "nodes": {"select": {"names": [self.entry]}}}
         if self.cut == AUTO:

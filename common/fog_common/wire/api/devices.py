@@ -11,7 +11,7 @@ class DeviceShown(Struct, frozen=True, kw_only=True):
     infer: bool
     """False: its right was revoked."""
     node: bool
-    """It is a node with that right."""
+    """The user is a node with that right."""
 
 
 class DeviceList(Struct, frozen=True, kw_only=True):

@@ -95,7 +95,7 @@ class Prober(Struct):
     every_s: float = 0.0
     """Least time between two measurements of a way; 0: each is measured once."""
     least_uses: int = 1
-    """Uses of the task since the last measurement, without which there is no further one."""
+    """Uses of the task since the last measurement, which a further one needs."""
     uses: int = 0
     gauges: dict[str, Gauge] = {}
     number: int = 0

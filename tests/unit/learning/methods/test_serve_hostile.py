@@ -1,4 +1,4 @@
-"""What the tasks of a chain do with messages that are forged, late, repeated or of the wrong size, and with requests that are too large."""
+"""The tasks of a chain under messages that are forged, late, repeated or of the wrong size, and under requests that are too large."""
 
 from __future__ import annotations
 
