@@ -17,7 +17,6 @@ from fog_agent.http.access import PortInUse, bearer_token, listen, server_contex
 from fog_agent.node import probes
 from fog_agent.node.contents import opened
 from fog_agent.node.state import StateDir
-from fog_common import signing
 from fog_common.bus.base import BusEvent, Connected, Disconnected
 from fog_common.bus.mqtt import MqttBus
 from fog_common.energy.meter import Meter
@@ -98,8 +97,6 @@ def _workers(config: AgentConfig) -> str:
             raise ConfigError(
                 f"allow_models: no module {module!r} can be imported here; install it beside foglearn, or name its folder in PYTHONPATH"
             )
-    if config.policy.modules.keys:
-        signing.check_installed()
     if config.methods:
         from fog_learning.methods import METHODS
 

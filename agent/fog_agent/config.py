@@ -26,6 +26,8 @@ from fog_common.energy.model import EnergyConfig
 from fog_common.energy.sensors import check_reader
 from fog_common.errors import ConfigError
 from fog_common.facts import Link
+from fog_common.identity.config import IdentityConfig
+from fog_common.identity.files import located
 from fog_common.ids import Id
 
 Module = Annotated[
@@ -51,6 +53,8 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     fleet: Id = "main"
     """Name of the fleet in all topics: several fleets may share a broker."""
     broker: BrokerConfig = BrokerConfig()
+    identity: IdentityConfig | None = None
+    """The node's certificate and key, as `fog-agent join` writes them; without them the node gets no sealed job."""
     state_dir: str = ""
     """Folder of blobs, Saves and locks. '' = $STATE_DIRECTORY of the unit, otherwise ~/.local/state/foglearn/NODE."""
     datasets: dict[str, str] = {}
@@ -126,7 +130,7 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
 
 def load_config(path: str | Path) -> AgentConfig:
     """The configuration in a file. ConfigError names file, line, key, found value and allowed values."""
-    return load(path, AgentConfig)
+    return located(load(path, AgentConfig), path)
 
 
 def text_path(path: str | Path, what: str) -> Path:

@@ -1,28 +1,20 @@
-"""Ed25519 keys, and signatures of modules. The package cryptography is imported by the first call; ConfigError without it."""
+"""Ed25519 keys, and signatures of modules. The package cryptography is imported by the first call."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from fog_common.errors import ConfigError
 from fog_common.wire.modules import ShippedModule
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 
-def check_installed() -> None:
-    if find_spec("cryptography") is None:
-        raise ConfigError("signatures of modules need the package cryptography: pip install 'foglearn[signing]'")
-
-
 def new_key() -> bytes:
     """The file of a new private key: PKCS #8 in PEM, without a passphrase."""
-    check_installed()
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
@@ -31,7 +23,6 @@ def new_key() -> bytes:
 
 def private_key(content: bytes, passphrase: Callable[[], str] = str) -> Ed25519PrivateKey:
     """The key in a file of OpenSSL (PKCS #8) or OpenSSH. passphrase: is asked if the key is encrypted. ValueError says why there is no key."""
-    check_installed()
     from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
     from cryptography.hazmat.primitives.serialization import load_pem_private_key, load_ssh_private_key
@@ -66,7 +57,6 @@ def signed(module: ShippedModule, key: Ed25519PrivateKey) -> ShippedModule:
 
 def is_signed(module: ShippedModule) -> bool:
     """Whether the key that the module names has signed its digest, name and factory."""
-    check_installed()
     from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
     from cryptography.hazmat.primitives.serialization import load_ssh_public_key

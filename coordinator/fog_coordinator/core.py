@@ -36,11 +36,13 @@ from fog_coordinator.serving.life import admit_services
 from fog_coordinator.state.aside import readable
 from fog_coordinator.state.audit import Audit
 from fog_coordinator.state.book import Book, Check
+from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Answer, Effect, Row, ShareResult, Tables, Tell
 from fog_coordinator.state.invariants import violations
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node, Registry
+from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.operators import Operators
+from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.senders import Senders
 from fog_coordinator.state.story import Story, workers_of
@@ -60,12 +62,14 @@ class Core:
         nodes: Mapping[str, NodeRecord] | None = None,
         operators: Mapping[str, OperatorRole] | None = None,
         files: FileStore | None = None,
+        credentials: Credentials = Credentials(),
     ) -> None:
         """tables: what the journal holds. check: see Check; by default that of fog_learning. secret: see Seal. nodes, operators: of the
         configuration, see Records and Operators. files: by default in memory."""
         self.nonce = nonce
         self.rules = rules
         self.version = version
+        self.credentials = credentials
         self.check = check or admission.checked
         self.started_at: float | None = None
         self.denied: tuple[str, ...] = ()
@@ -76,7 +80,7 @@ class Core:
         read, self.aside = readable(tables or {})
         """aside: what of the journal cannot be read, for a person."""
         self.audit = Audit(body for _, body in read.get("audit", []))
-        self._docket = Docket(nonce, read, rules, self.check, secret, nodes)
+        self._docket = Docket(nonce, read, rules, self.check, secret, nodes, credentials)
         self.files = Holdings(files or MemoryFiles(), self._docket.desk.files_of, self._docket.out)
         if self.aside:  # the rows that cannot be read may claim any file
             self.files.claims.append(self.files.store.names)
@@ -170,18 +174,7 @@ class Core:
 
     def on_unsent(self, now: float, name: str, size_bytes: int, limit_bytes: int) -> str | None:
         """A node's Desired is larger than a message may be. Why, for a person, the first time that its content is; else None."""
-        node = self.registry.get(name)
-        if node is None or node.unsent:
-            return None
-        jobs = [entry.job for entry in self.book.placed if entry.job.involves(name)]
-        tasks = sum(len(job.seats) for job in jobs)
-        node.unsent = (
-            f"the tables of its {len(jobs)} jobs, {tasks} tasks, take {size_bytes} B, more than the {limit_bytes} B of a message: "
-            "place them on fewer nodes (placement, topology), or fewer jobs at a time"
-        )
-        for job in jobs:
-            self._docket.log(now, job, f"{name} cannot be told what to run: {node.unsent}")
-        return node.unsent
+        return self._docket.unsent(now, name, size_bytes, limit_bytes)
 
     def expects(self, job: str, task: str, node: str) -> str | None:
         """As accounts.results.refusal."""

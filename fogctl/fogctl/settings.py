@@ -11,6 +11,8 @@ from msgspec.structs import replace
 from fog_common import config
 from fog_common.bus.base import BrokerConfig
 from fog_common.errors import ConfigError
+from fog_common.identity.config import IdentityConfig
+from fog_common.identity.files import located
 from fog_common.ids import Id, checked_id
 from fog_common.program.broker import address
 
@@ -24,6 +26,8 @@ class Settings(Struct, frozen=True, forbid_unknown_fields=True):
     methods: tuple[str, ...] = ()
     """Learning methods of installed packages that a job file may name (entry points of the group `foglearn.methods`); those of this program
     are always allowed."""
+    identity: IdentityConfig | None = None
+    """The operator's certificate and key; models and requests of a sealed fleet travel only with them."""
 
 
 def settings(
@@ -31,7 +35,7 @@ def settings(
 ) -> Settings:
     """Settings from options over the configuration file over the defaults. ConfigError if a named file is missing or invalid."""
     file = Path(path).expanduser() if path else config_home() / "fogctl.yaml"
-    base = config.load(file, Settings) if path or file.exists() else Settings()
+    base = located(config.load(file, Settings), file) if path or file.exists() else Settings()
     at = base.broker
     if broker is not None:
         host, port = address(broker)
@@ -44,7 +48,7 @@ def settings(
         at = replace(at, username=name, password=secret, password_file="")
     elif at.password_file and not at.password:
         at = replace(at, password=_first_line(str(file.parent / Path(at.password_file).expanduser())), password_file="")
-    return Settings(checked_id(fleet, "--fleet") if fleet is not None else base.fleet, name, at, base.methods)
+    return replace(base, fleet=checked_id(fleet, "--fleet") if fleet is not None else base.fleet, user=name, broker=at)
 
 
 def config_home() -> Path:

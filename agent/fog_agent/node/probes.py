@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from fog_common.energy.battery import battery_folder
+from fog_common.identity.files import certificate_in
 from fog_common.program.version import version
 from fog_common.telemetry.speed import Speed, speed_facts
 from fog_common.wire.messages import Profile
@@ -49,6 +50,7 @@ def profile(config: AgentConfig, folder: Path, datasets: Iterable[str], energy_s
         labels=config.labels,
         links=dict(config.links),
         rows=config.policy.rows,
+        certificate=certificate_in(config.identity.certificate, "identity.certificate") if config.identity is not None else b"",
         **(msgspec.structs.asdict(known) if known else {}),
         machine=machine_id(root) if config.shares_machine else "",
         idle_w=None if config.energy.idle_w is None else power.board.idle_w,

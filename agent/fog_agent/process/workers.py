@@ -99,6 +99,7 @@ class Workers:
             tier=config.tier,
             fleet=config.fleet,
             broker=config.broker,
+            identity=config.identity,
             state_dir=str(self._folder),
             job=job,
             incarnation=incarnation,

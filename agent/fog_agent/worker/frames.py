@@ -8,6 +8,7 @@ from fog_agent.http.config import HttpConfig
 from fog_agent.module_trust import ModuleTrust
 from fog_common.bus.base import BrokerConfig
 from fog_common.energy.model import EnergyConfig, PowerModel
+from fog_common.identity.config import IdentityConfig
 from fog_common.wire.consent import RowPolicies, Statistic
 from fog_common.wire.messages import DesiredJob, WorkerState
 
@@ -49,6 +50,7 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     log_level: str = "INFO"
     http: HttpConfig | None = None
     """With the job's own port; None for a job that does not serve."""
+    identity: IdentityConfig | None = None
 
 
 class Assign(Struct, frozen=True, tag="assign"):

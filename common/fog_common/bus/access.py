@@ -32,9 +32,15 @@ def tls_context(config: BrokerConfig) -> ssl.SSLContext | None:
     if not config.tls_ca:
         return None
     try:
-        return ssl.create_default_context(cafile=str(Path(config.tls_ca).expanduser()))
+        context = ssl.create_default_context(cafile=str(Path(config.tls_ca).expanduser()))
     except (OSError, ssl.SSLError) as error:
         raise ConfigError(f"broker.tls_ca: cannot read {config.tls_ca} as a CA file: {error}") from None
+    if config.tls_cert:
+        try:
+            context.load_cert_chain(config.tls_cert, config.tls_key or None, password="")
+        except OSError as error:
+            raise ConfigError(f"broker.tls_cert, tls_key: cannot use {config.tls_cert} with {config.tls_key or 'the key in it'}: {error}") from None
+    return context
 
 
 def speaks_tls(config: BrokerConfig, patience_s: float) -> bool:

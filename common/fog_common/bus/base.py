@@ -90,6 +90,11 @@ class BrokerConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """Read at start. A relative path names a systemd credential in $CREDENTIALS_DIRECTORY, if that is set."""
     tls_ca: str = ""
     """CA file; a path switches TLS on."""
+    tls_cert: str = ""
+    """Client certificate, for a broker that knows its users by it."""
+    tls_key: str = ""
+    insecure: bool = False
+    """Allow plain text: a connection without TLS beyond loopback, and jobs that are not sealed."""
     keepalive_s: int = 15
     max_payload_bytes: int = 0
     """Cap for brokers that do not announce their limit (AWS IoT 128 KB, …); 0 = the broker's limit."""

@@ -20,3 +20,19 @@ def credential(name: str, key: str) -> str:
         return path.read_text(encoding="utf-8").strip("\r\n")
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"{key}: cannot read {path}: {error}") from None
+
+
+def beside(folder: Path, name: str) -> str:
+    """The whole path of a file that a configuration in `folder` names; '' stays ''. Credentials of a service share a folder with its configuration."""
+    return str(folder.absolute() / Path(name).expanduser()) if name else ""
+
+
+def write_whole(path: Path, text: str, secret: bool) -> None:
+    """Write a file durably, whole or not at all. secret: only its owner may read it. OSError."""
+    draft = path.with_name(path.name + ".new")
+    draft.unlink(missing_ok=True)
+    with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if secret else 0o644), "w", encoding="utf-8") as file:
+        file.write(text)
+        file.flush()
+        os.fsync(file.fileno())
+    draft.replace(path)

@@ -30,6 +30,7 @@ from fog_common.wire.types import (
     MANY,
     Amount,
     Builtins,
+    CertificateBytes,
     Finite,
     GaugeValues,
     HashOrNone,
@@ -72,6 +73,7 @@ class Profile(NodeFacts, frozen=True):
     """Longest message that came back from the node's broker, if that silently drops longer ones; 0 = it drops none, as far as is known."""
     rows: RowPolicies = RowPolicies()
     """With whom the node shares rows, by its agent's configuration."""
+    certificate: CertificateBytes = b""
 
 
 def dropping(payload_bytes: int) -> str:

@@ -46,6 +46,9 @@ IdOrNone = Annotated[str, Meta(pattern=r"^([a-z0-9][a-z0-9-]{0,31})?\Z")]
 TaskOrNone = Annotated[str, Meta(pattern=r"^([a-z0-9][a-z0-9_-]{0,95})?\Z")]
 HashOrNone = Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")]
 
+CertificateBytes = Annotated[bytes, Meta(max_length=2048)]
+"""X.509 as DER, unchecked; empty for none."""
+
 Word = Annotated[str, Meta(max_length=128)]
 """A name or a version."""
 Text = Annotated[str, Meta(max_length=64_000)]

@@ -28,7 +28,8 @@ from fog_coordinator.serving.members import first_seats
 from fog_coordinator.serving.state import Serving
 from fog_coordinator.state.book import Book
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node, Registry
+from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.seats import Seat
 from fog_coordinator.state.troubles import listed, merged

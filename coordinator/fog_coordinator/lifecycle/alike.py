@@ -15,7 +15,7 @@ from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_common.wire.messages import WorkerState
 from fog_common.wire.types import FEW
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Registry
+from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.troubles import listed
 from fog_learning.data.scaling import drowned, inputs_of
 from fog_learning.job.sections import Data

@@ -16,10 +16,12 @@ from fog_coordinator.accounts.reports import Ending
 from fog_coordinator.models.registry import ModelRegistry
 from fog_coordinator.moves.desired import Desk
 from fog_coordinator.state.book import Book, Check
+from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import EffectQueue, Erase, Tables
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node, Registry
+from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.records import Records
+from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.seal import Seal
 from fog_coordinator.state.troubles import cut
@@ -34,13 +36,21 @@ class Docket:
     """State of all jobs and nodes. next_timer: time at which the next touched job, or the next admission, is due."""
 
     def __init__(
-        self, nonce: str, tables: Tables, rules: Rules, check: Check, secret: str = "", nodes: Mapping[str, NodeRecord] | None = None
+        self,
+        nonce: str,
+        tables: Tables,
+        rules: Rules,
+        check: Check,
+        secret: str = "",
+        nodes: Mapping[str, NodeRecord] | None = None,
+        credentials: Credentials = Credentials(),
     ) -> None:
         """tables: of the journal. nonce: of this process of the coordinator. secret: see Seal. nodes: see Records."""
         self.rules = rules
         self.check = check
+        self.credentials = credentials
         records = Records(nodes, {str(node): body for (node, *_), body in tables.get("records", [])})
-        self.registry = Registry(rules.silent_s, [body for _, body in tables.get("nodes", [])], records)
+        self.registry = Registry(rules.silent_s, [body for _, body in tables.get("nodes", [])], records, credentials)
         self.book = Book(check, tables)
         self.out = EffectQueue()
         self.models = ModelRegistry(tables, self.out)
@@ -187,6 +197,21 @@ class Docket:
                 self.out.write(node.row())
                 self.desk.changed(name)
         self.out.emit(Erase(job.id))
+
+    def unsent(self, now: float, name: str, size_bytes: int, limit_bytes: int) -> str | None:
+        """See Core.on_unsent."""
+        node = self.registry.get(name)
+        if node is None or node.unsent:
+            return None
+        jobs = [entry.job for entry in self.book.placed if entry.job.involves(name)]
+        tasks = sum(len(job.seats) for job in jobs)
+        node.unsent = (
+            f"the tables of its {len(jobs)} jobs, {tasks} tasks, take {size_bytes} B, more than the {limit_bytes} B of a message: "
+            "place them on fewer nodes (placement, topology), or fewer jobs at a time"
+        )
+        for job in jobs:
+            self.log(now, job, f"{name} cannot be told what to run: {node.unsent}")
+        return node.unsent
 
     # -- time --------------------------------------------------------------------------------
 

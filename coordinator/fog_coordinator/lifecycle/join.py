@@ -10,7 +10,8 @@ from fog_coordinator.placement import simple, tree
 from fog_coordinator.placement.eligible import eligible, slot_task
 from fog_coordinator.state.book import Entry
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node, Registry
+from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import Rules
 
 

@@ -11,7 +11,7 @@ from fog_common.wire.api.states import OFFLINE, PAUSED, QUEUED, RUNNING, WAITING
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.lifecycle.preflight import lacking
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Registry
+from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import READY, Rules
 
 

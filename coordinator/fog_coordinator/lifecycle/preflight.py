@@ -10,7 +10,8 @@ from msgspec import Struct
 from fog_coordinator.lifecycle.alike import misfit, unequal
 from fog_coordinator.placement.eligible import absent, worker_of
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node, Registry
+from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import READY, REFUSED, Rules
 from fog_coordinator.state.troubles import mistakes
 from fog_learning.job.sections import JobFile

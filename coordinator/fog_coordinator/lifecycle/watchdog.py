@@ -15,7 +15,8 @@ from fog_coordinator.serving.director import Director
 from fog_coordinator.serving.members import review
 from fog_coordinator.state.book import Entry
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node, Registry
+from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.registry import Registry
 
 LOOK_AGAIN: Final = 10
 """Number of sweeps after which every table is settled again, even without a change."""

@@ -7,7 +7,7 @@ from fog_coordinator.models.registry import ModelRegistry
 from fog_coordinator.serving.reports import serving_state
 from fog_coordinator.state.book import Book
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Registry
+from fog_coordinator.state.registry import Registry
 
 
 def model_uses(book: Book, nodes: Registry, models: ModelRegistry) -> dict[str, tuple[ModelUse, ...]]:

@@ -23,7 +23,8 @@ from fog_coordinator.serving.deployment import deployment_of
 from fog_coordinator.state.book import Book, Entry
 from fog_coordinator.state.effects import Tell
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node, Registry
+from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import READY, Rules
 from fog_coordinator.state.seal import Seal
 

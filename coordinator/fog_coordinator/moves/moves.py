@@ -17,7 +17,8 @@ from fog_coordinator.placement import tree
 from fog_coordinator.placement.eligible import barred, eligible, is_there, note_refusal, refusals, refused, task_of, worker_of
 from fog_coordinator.placement.simple import best
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node, Registry
+from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import READY, Rules
 from fog_coordinator.state.seats import Seat
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from msgspec import Struct
 
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node, Registry
+from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import NOTHING, Rules
 from fog_coordinator.state.seats import Seat
 

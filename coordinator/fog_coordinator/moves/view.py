@@ -12,7 +12,7 @@ from fog_coordinator.placement.consent import row_terms
 from fog_coordinator.placement.eligible import keeps_copies, worker_of
 from fog_coordinator.placement.simple import buddies
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Registry
+from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.seats import Seat
 

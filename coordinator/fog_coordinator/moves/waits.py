@@ -15,7 +15,8 @@ from fog_coordinator.moves.live import finished_by, given_up_at
 from fog_coordinator.moves.recovery import gone_since, inherited_at, recovery
 from fog_coordinator.placement.eligible import absent, refusals, task_of, worker_of
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node, Registry
+from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.seats import Seat
 from fog_coordinator.state.troubles import merged

@@ -9,7 +9,7 @@ import msgspec
 from fog_common.wire.api.plans import RowsStay
 from fog_common.wire.consent import RowTerms, Sharer, row_refusal
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Registry
+from fog_coordinator.state.registry import Registry
 from fog_learning.job.sections import Privacy
 
 MOST_NAMED: Final = 20

@@ -24,7 +24,8 @@ from fog_coordinator.placement.free import worker_bytes
 from fog_coordinator.placement.places import described
 from fog_coordinator.serving.state import ServedVersion
 from fog_coordinator.state.jobs import Job, Refuser
-from fog_coordinator.state.nodes import Node, Registry
+from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import READY, REFUSED, Rules
 from fog_coordinator.state.seats import Seat
 from fog_coordinator.state.troubles import cut

@@ -27,7 +27,7 @@ from fog_coordinator.serving.life import check_service
 from fog_coordinator.serving.versions import cutting_of
 from fog_coordinator.state.history import History
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Registry
+from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.troubles import merged
 from fog_learning.data.known import known_value_bytes
 from fog_learning.job.sections import JobFile, Placing

@@ -16,7 +16,7 @@ from fog_coordinator.placement import planner
 from fog_coordinator.placement.consent import row_terms
 from fog_coordinator.placement.cost import compute_s
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Registry
+from fog_coordinator.state.registry import Registry
 from fog_learning.costs.demands import TRAIN, UPDATE_FLOPS, Phase, value_bytes
 from fog_learning.costs.place import Place
 from fog_learning.data.known import known_value_bytes

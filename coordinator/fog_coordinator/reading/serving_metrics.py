@@ -6,7 +6,7 @@ from fog_common.telemetry.metrics import PREPARE, TRAINING, Samples
 from fog_common.telemetry.requests import add_requests
 from fog_coordinator.serving.reports import serving_state
 from fog_coordinator.state.book import Entry
-from fog_coordinator.state.nodes import Registry
+from fog_coordinator.state.registry import Registry
 
 
 def add_serving(samples: Samples, entry: Entry, registry: Registry, fresh: set[str]) -> None:

@@ -14,7 +14,7 @@ from fog_coordinator.placement.eligible import is_there, unfit_for
 from fog_coordinator.serving.state import ServedVersion
 from fog_coordinator.serving.versions import served_version
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Registry
+from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.troubles import listed, merged
 
 

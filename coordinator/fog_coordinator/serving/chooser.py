@@ -23,7 +23,8 @@ from fog_coordinator.serving.reports import failed_versions, serving_state
 from fog_coordinator.serving.state import ServedVersion
 from fog_coordinator.serving.wording import chain_text
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node, Registry
+from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.seats import Seat
 from fog_coordinator.state.troubles import merged
 from fog_learning.costs.place import Place

@@ -19,7 +19,8 @@ from fog_coordinator.placement import simple
 from fog_coordinator.placement.eligible import TaskNeeds, admits, barred, is_there, refusals, where_of
 from fog_coordinator.placement.places import described
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node, Registry
+from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.seats import Seat
 from fog_coordinator.state.troubles import merged
 from fog_learning.costs.demands import SERVING_BYTES

@@ -21,7 +21,7 @@ from fog_coordinator.serving.state import Serving
 from fog_coordinator.serving.versions import cutting_of, served_version
 from fog_coordinator.state.book import Book
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Registry
+from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.troubles import cut, listed
 from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import JobFile

@@ -14,7 +14,8 @@ from fog_coordinator.placement import simple
 from fog_coordinator.placement.eligible import Refusal, TaskNeeds, note_refusal, refusals, refused
 from fog_coordinator.state.book import Entry
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node, Registry
+from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.seats import Seat
 from fog_coordinator.state.troubles import listed, merged
 from fog_learning.job.sections import JobFile

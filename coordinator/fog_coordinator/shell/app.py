@@ -33,6 +33,7 @@ from fog_coordinator.shell.results import Results
 from fog_coordinator.shell.scrape import Scrapes
 from fog_coordinator.shell.service import Clock, Item, Service
 from fog_coordinator.shell.version_copies import VersionCopies
+from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Tables
 from fog_learning.methods import METHODS
 
@@ -76,6 +77,7 @@ def check(config: File = None, broker: Broker = None, fleet: Fleet = None, state
     def action() -> int:
         settings = _settings(config, broker, fleet, state, debug)
         METHODS.allow(settings.methods)
+        _credentials(settings)
         folder = state_dir(settings)
         with _locked(folder):
             tables = _journal(settings, folder).load()
@@ -102,8 +104,10 @@ def serve(config: CoordinatorConfig) -> int:
         clock = Clock(journal.clock)
         files = FileFolder.under(folder)
 
+        credentials = _credentials(config)
+        secret = credentials.keys.secret("tables").hex() if credentials.keys is not None else password(config.broker) or ""
+
         def begin(tables: Tables) -> Core:
-            secret = password(config.broker) or ""
             return Core(
                 secrets.token_hex(6),
                 tables,
@@ -113,6 +117,7 @@ def serve(config: CoordinatorConfig) -> int:
                 nodes=config.nodes,
                 operators=config.operators,
                 files=files,
+                credentials=credentials,
             )
 
         core = begin(journal.load())
@@ -156,6 +161,21 @@ def _settings(config: Path | None, broker: str | None, fleet: str | None, state:
         if beside.exists():
             found = replace(found, broker=replace(found.broker, password_file=str(beside)))
     return replace(found, log_level="DEBUG") if debug else found
+
+
+def _credentials(config: CoordinatorConfig) -> Credentials:
+    """ConfigError if the files cannot be read, or are not those of the coordinator."""
+    if config.identity is None:
+        return Credentials(insecure=config.broker.insecure)
+    from fog_common.identity.authority import Authority
+    from fog_common.identity.keyring import Keyring
+
+    keys = Keyring.read(config.identity)
+    if keys.own.kind != "coordinator":
+        raise ConfigError(
+            f"identity.certificate: {config.identity.certificate} is that of the {keys.own.kind} {keys.own.name}, not of the coordinator"
+        )
+    return Credentials(keys, Authority.read(config.identity.ca, config.ca_key) if config.ca_key else None, config.broker.insecure)
 
 
 def _journal(config: CoordinatorConfig, folder: Path) -> Journal:

@@ -14,11 +14,15 @@ from pathlib import Path
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from fog_common.bus.base import BrokerConfig
 from fog_common.config import load
 from fog_common.errors import ConfigError
+from fog_common.identity.config import IdentityConfig
+from fog_common.identity.files import located
 from fog_common.ids import Id
+from fog_common.program.credentials import beside
 from fog_common.wire.api.trust import NodeRecord, OperatorRole
 from fog_coordinator.state.rules import Rules
 
@@ -36,6 +40,10 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True):
 
 class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     broker: BrokerConfig = BrokerConfig()
+    identity: IdentityConfig | None = None
+    """With it new jobs are sealed, unless `broker.insecure` is set."""
+    ca_key: str = ""
+    """Private key of `identity.ca`, with which the coordinator enrols nodes and renews their certificates."""
     fleet: Id = "main"
     """First level of all topics: several fleets may share a broker."""
     state_dir: str = ""
@@ -87,10 +95,12 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
 
 def load_config(path: str | Path) -> CoordinatorConfig:
     """ConfigError names file, line, key, what was found and what is allowed."""
-    config = load(path, CoordinatorConfig)
+    config = located(load(path, CoordinatorConfig), path)
     if both := sorted((config.nodes or {}).keys() & (config.operators or {}).keys()):
         raise ConfigError(f"{path}: operators: {both[0]!r} is a node, too; give the operator a user of its own")
-    return config
+    if config.ca_key and config.identity is None:
+        raise ConfigError(f"{path}: ca_key: it needs the section `identity`, which names the CA's certificate")
+    return replace(config, ca_key=beside(Path(path).parent, config.ca_key))
 
 
 def state_dir(config: CoordinatorConfig, environ: Mapping[str, str] = os.environ) -> Path:

@@ -1,4 +1,4 @@
-"""The nodes of the fleet and their state. Pure: events in, answers out.
+"""A node of the fleet and its state. Pure.
 
 A node is *online* while its connection (named by a nonce) is known and a message came lately; *unknown* after a restart of the
 coordinator, until its first message or a long silence: tasks on an unknown node count as running.
@@ -6,9 +6,7 @@ coordinator, until its first message or a long silence: tasks on an unknown node
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Iterable, Iterator
-from itertools import takewhile
+from collections.abc import Iterable
 from typing import Annotated, Final
 
 import msgspec
@@ -16,22 +14,21 @@ from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
 from fog_common.facts import NodeFacts
+from fog_common.identity.roles import Holder
 from fog_common.ids import Id
 from fog_common.telemetry.speed import speed_facts
-from fog_common.wire.api.states import OFFLINE, ONLINE, UNKNOWN
+from fog_common.wire.api.states import ONLINE, UNKNOWN
 from fog_common.wire.api.trust import NodeRecord, Right
-from fog_common.wire.messages import Announce, Heartbeat, Presence, Profile, WorkerState, dropping
+from fog_common.wire.messages import Profile, WorkerState, dropping
 from fog_common.wire.types import FEW, Amount, Finite
 from fog_coordinator.state.counts import Totals
 from fog_coordinator.state.effects import Row
 from fog_coordinator.state.jobs import Reading
 from fog_coordinator.state.plausible import plausible
-from fog_coordinator.state.records import Records
 
 MOST_RETURNS: Final = 20.0
 CALM_S: Final = 10.0
 STOPPED: Final = "its agent was stopped"
-MOST_NONCES: Final = 8
 DOUBLED_S: Final = 1500.0
 """Two agents with one id take turns; each waits for at most 600 s (fog_common.bus.backoff)."""
 
@@ -53,6 +50,8 @@ class Node(Struct):
     """What the agent announced, as far as it counts: tier and site are those of the record, figures are plausible."""
     record: NodeRecord | None = None
     """What an operator says of the node; None: nothing."""
+    holder: Holder | None = None
+    """Of the certificate that the node has announced; None unless the fleet's CA has issued it to this node."""
     announced: tuple[str, str] = ("", "")
     """(tier, site) in the words of the agent; ('', ''): not heard since the coordinator's start."""
     shut: str = ""
@@ -207,175 +206,3 @@ _decoder = msgspec.msgpack.Decoder(NodeRow)
 
 def decode_node(body: bytes) -> NodeRow:
     return _decoder.decode(body)
-
-
-class Registry:
-    """Nodes by id. silent_s: seconds of silence after which a node counts as offline."""
-
-    def __init__(self, silent_s: float, rows: list[bytes] | None = None, records: Records | None = None) -> None:
-        self.silent_s = silent_s
-        self.listening_since = 0.0
-        """Time of the last connection to the broker."""
-        self.records = records or Records()
-        self._nodes: dict[str, Node] = {}
-        for body in rows or []:
-            row = decode_node(body)
-            node = Node(row.node, row.profile, drain=row.drain, totals=row.totals, spoke_at=row.spoke_at, kept_at=row.spoke_at, removed=row.removed)
-            self._nodes[row.node], node.kept = node, dict(row.totals.sums())
-            self._judge(node, row.profile)
-        self._by_silence = OrderedDict(self._nodes)
-        """Nodes that are not offline, the one that was heard longest ago first."""
-        self._by_name: list[Node] | None = None
-        self._unkept: OrderedDict[str, Node] = OrderedDict()
-
-    def __iter__(self) -> Iterator[Node]:
-        """In order of their names."""
-        if self._by_name is None:
-            self._by_name = self.besides(())
-        return iter(self._by_name)
-
-    def besides(self, names: Iterable[str]) -> list[Node]:
-        """All other nodes, in order of their names."""
-        return [self._nodes[name] for name in sorted(self._nodes.keys() - names)]
-
-    def __len__(self) -> int:
-        return len(self._nodes)
-
-    def get(self, name: str) -> Node | None:
-        return self._nodes.get(name)
-
-    def changed_rows(self, most: int) -> list[Row]:
-        """Rows of at most so many nodes that have spoken since they were returned here, those that have waited longest."""
-        return [self._unkept.popitem(last=False)[1].row() for _ in range(min(most, len(self._unkept)))]
-
-    def begin(self, now: float) -> None:
-        """The coordinator can hear from now on: the silence of every node begins now."""
-        self.listening_since = now
-        for node in self._nodes.values():
-            node.heard_at = max(node.heard_at, now)
-            if node.state == UNKNOWN and not node.since:
-                node.since = now
-
-    def presence(self, now: float, presence: Presence) -> Node | None:
-        """The node if its state changed; None otherwise. A stale will (of another connection) is ignored."""
-        node = self._nodes.get(presence.node)
-        if node is None:
-            return None
-        if presence.online:
-            if presence.nonce != node.nonce:
-                self._new_connection(now, node, presence.nonce)
-                return node
-            if node.state != ONLINE:
-                self._online(now, node)
-                return node
-            self._online(now, node)
-            return None
-        if (node.nonce and presence.nonce != node.nonce) or node.state == OFFLINE:
-            return None
-        self._offline(now, node, STOPPED if presence.stopped else "its connection ended", now)
-        node.nonce = ""  # only a new announcement makes it current again
-        return node
-
-    def announce(self, now: float, announce: Announce) -> tuple[Node, bool]:
-        """Take over an announcement; returns (the node, whether its row changed)."""
-        node, before = self._nodes.get(announce.node), None
-        if node is None:
-            node = self._nodes[announce.node] = Node(announce.node, announce.profile)
-            self._by_name = None
-        else:
-            before = node.profile
-        if node.nonce != announce.nonce:
-            self._new_connection(now, node, announce.nonce)
-        node.announced = (announce.profile.tier, announce.profile.site)
-        self._judge(node, announce.profile)
-        self._online(now, node)
-        node.spoke_at = now
-        self._unkept[node.node] = node
-        return node, node.profile != before
-
-    def record(self, name: str, record: NodeRecord) -> Row:
-        """An operator's word on a node, which may never have been seen. Returns the journal's row."""
-        row = self.records.put(name, record)
-        if (node := self._nodes.get(name)) is not None:
-            self._judge(node, node.profile)
-        return row
-
-    def remove(self, name: str) -> list[Row]:
-        """Forget a node and its record; returns the rows that remove them from the journal."""
-        self._nodes.pop(name, None)
-        self._unkept.pop(name, None)
-        self._by_silence.pop(name, None)
-        self._by_name = None
-        return [Row("nodes", (name,), None), *self.records.remove(name)]
-
-    def _judge(self, node: Node, profile: Profile) -> None:
-        """Take over a profile as far as it counts beside the node's record."""
-        record = node.record = self.records.get(node.node)
-        site, node.shut = node.announced[1], self.records.lack(node.node)
-        if record is not None:
-            profile = replace(profile, tier=record.tier, site=record.site)
-            if site not in ("", record.site) and not node.shut:
-                where = f"its agent is at site {site} and hears nothing at {record.site}, where its record has it"
-                node.shut = f"{where}: correct the wrong one (agent.yaml, `fogctl node set`)"
-        node.profile = plausible(profile)
-
-    def heartbeat(self, now: float, beat: Heartbeat) -> Node | None:
-        """The node with the facts of the heartbeat; None if it must announce itself first, or a newer heartbeat came before."""
-        node = self._nodes.get(beat.node)
-        if node is None or not node.nonce or node.nonce != beat.nonce:
-            return None
-        if beat.uptime_s < node.uptime_s and not node.held:
-            return None
-        self._online(now, node)
-        node.held = False
-        node.uptime_s = beat.uptime_s
-        node.reported_at = node.spoke_at = now
-        self._unkept[node.node] = node
-        node.desired_heard = beat.desired
-        node.goodbye = beat.draining
-        node.gauges, node.counters = beat.gauges, beat.counters
-        node.totals.update(beat.nonce, {"carbon_g": beat.gauges.get("carbon_g", 0.0), **beat.counters})
-        return node
-
-    def known(self, beat: Heartbeat) -> bool:
-        """Whether the heartbeat comes from the connection that announced itself last."""
-        node = self._nodes.get(beat.node)
-        return node is not None and bool(node.nonce) and node.nonce == beat.nonce
-
-    def silent_at(self, node: Node) -> float:
-        """Time after which the node counts as offline if nothing more is heard of it."""
-        return node.heard_at + self.silent_s
-
-    def silent(self, now: float) -> list[Node]:
-        """Declare nodes offline that are silent for too long, and return them."""
-        gone = list(takewhile(lambda node: now > self.silent_at(node), self._by_silence.values()))
-        for node in gone:
-            why = f"nothing heard for {self.silent_s:.0f} s" if node.state == ONLINE else "not heard of since the coordinator's start"
-            self._offline(now, node, why, node.heard_at)
-        return sorted(gone, key=lambda node: node.node)
-
-    def _new_connection(self, now: float, node: Node, nonce: str) -> None:
-        if nonce in node.nonces[:-1]:
-            node.doubled_at = now
-        node.nonces = (*(other for other in node.nonces if other != nonce), nonce)[-MOST_NONCES:]
-        node.goodbye = False
-        node.nonce = nonce
-        node.held = True
-        node.uptime_s = 0.0
-        node.told = None
-
-    def _online(self, now: float, node: Node) -> None:
-        node.heard_at = now
-        self._by_silence[node.node] = node
-        self._by_silence.move_to_end(node.node)
-        if node.state != ONLINE:
-            node.state, node.since, node.why = ONLINE, now, ""
-            if node.held:
-                node.told = None
-
-    def _offline(self, now: float, node: Node, why: str, gone_at: float) -> None:
-        node.state, node.since, node.why, node.gone_at = OFFLINE, now, why, gone_at
-        del self._by_silence[node.node]
-        node.told = None
-        node.held = True
-        node.goodbye = False

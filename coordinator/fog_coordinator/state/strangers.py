@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from fog_common.ids import CLOUD_SITE, is_id
-from fog_coordinator.state.nodes import Registry
+from fog_coordinator.state.registry import Registry
 
 MAX_STRANGERS: Final = 20_000
 FIRST_SITES: Final = (CLOUD_SITE, "home")

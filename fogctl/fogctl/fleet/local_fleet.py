@@ -20,10 +20,14 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
+import msgspec
+
 from fog_agent.supervised import exit_reason
 from fog_common.bus.base import BrokerConfig
 from fog_common.errors import ConfigError, JobFailed, TimedOut, Unreachable
-from fog_common.ids import CLOUD_SITE
+from fog_common.identity.config import IdentityConfig
+from fog_common.identity.roles import HolderKind
+from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.program.child import environment
 from fog_common.program.logs import last_lines
 from fog_common.program.ports import free_port
@@ -31,6 +35,7 @@ from fog_common.wire.api.states import ONLINE
 from fog_common.wire.api.verbs import ListNodes
 from fogctl.client import Client
 from fogctl.fleet.broker import Broker
+from fogctl.fleet.identities import Identities
 from fogctl.fleet.tap import Tap
 from fogctl.settings import Settings
 
@@ -67,12 +72,13 @@ class LocalFleet:
         sites: int = 0,
         bridge_port: Callable[[str, int], int] = lambda site, port: port,
         broker_lines: str = "",
+        sealed: bool = False,
     ) -> None:
         """metrics: the coordinator serves them on a free port of this machine, see `metrics_url`.
 
         sites: number of sites (site-1 …), each with a mosquitto of its own that is bridged to the cloud's; agents are spread over them in turn.
         0: one broker. bridge_port: (site, the cloud broker's port) -> the port to which the site's bridge connects (e.g. of a proxy).
-        broker_lines: further lines of the configuration of the (cloud's) mosquitto.
+        broker_lines: further lines of the configuration of the (cloud's) mosquitto. sealed: all members have certificates of a CA in the folder.
         """
         self.folder = folder
         self.fleet = fleet
@@ -92,6 +98,7 @@ class LocalFleet:
         self.site_brokers: dict[str, Broker] = {}
         self.taps: dict[str, Tap] = {}
         """broker (a site, or `cloud`) -> its tap; only with sites."""
+        self.identities = Identities(folder / "keys", fleet) if sealed else None
         self.metrics_port = free_port() if metrics else 0
 
     def __enter__(self) -> Self:
@@ -192,11 +199,16 @@ class LocalFleet:
 
     @property
     def _settings(self) -> Settings:
-        return Settings(fleet=self.fleet, broker=self.broker_config)
+        return Settings(fleet=self.fleet, broker=self.broker_config, identity=self._identity("operator", "operator"))
+
+    def _identity(self, name: str, kind: HolderKind) -> IdentityConfig | None:
+        return self.identities.of(name, kind) if self.identities is not None else None
 
     def start_coordinator(self) -> None:
         config: dict[str, Any] = {
             "broker": self._broker_section(),
+            "identity": self._identity(COORDINATOR, "coordinator"),
+            "ca_key": str(self.identities.ca_key) if self.identities is not None else "",
             "fleet": self.fleet,
             "state_dir": str(self.folder / "coordinator"),
             "log_level": self._log_level,
@@ -217,6 +229,7 @@ class LocalFleet:
             "site": self.site_of(node),
             "fleet": self.fleet,
             "broker": self._broker_section(self.site_of(node)),
+            "identity": self._identity(node, "node"),
             "state_dir": str(self.folder / node),
             "backend": self._backend,
             "heartbeat_s": 2.0,
@@ -246,7 +259,7 @@ class LocalFleet:
 
     def _write(self, name: str, config: dict[str, Any]) -> Path:
         path = self.folder / f"{name}.yaml"
-        path.write_text(json.dumps(config, indent=1) + "\n")  # JSON is YAML
+        path.write_text(json.dumps(msgspec.to_builtins(config), indent=1) + "\n")  # JSON is YAML
         return path
 
     # -- processes -------------------------------------------------------------------------

@@ -1,0 +1,92 @@
+"""The fleet's certificate authority (CA)."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import Final, Self
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from fog_common.errors import ConfigError
+from fog_common.identity.keys import PrivateKey, new_key, public_key_of, read_certificate, read_key
+from fog_common.identity.roles import HolderKind
+
+VALID_FROM: Final = datetime(2000, 1, 1, tzinfo=UTC)
+"""Of every certificate: a board whose clock is behind still accepts it."""
+NO_END: Final = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
+"""Of the CA's own certificate (RFC 5280, section 4.1.2.5)."""
+
+
+class Authority:
+    """See fog_common.identity.roles.Issuer."""
+
+    def __init__(self, key: PrivateKey, ca: x509.Certificate) -> None:
+        self.key, self.ca = key, ca
+
+    @classmethod
+    def new(cls, fleet: str) -> Self:
+        key = new_key()
+        name = _name(f"foglearn CA of {fleet}", x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest.hex()[:16])
+        draft = _draft(name, name, key.public_key(), NO_END, signs_certificates=True)
+        return cls(key, draft.sign(key, hashes.SHA256()))
+
+    @classmethod
+    def read(cls, ca_path: str, key_path: str) -> Self:
+        """ConfigError if a file cannot be read, or the two do not belong together."""
+        key, ca = read_key(key_path, "ca_key"), read_certificate(ca_path, "identity.ca")
+        if key.public_key() != ca.public_key():
+            raise ConfigError(f"ca_key: {key_path} is not the key of the CA in {ca_path}")
+        return cls(key, ca)
+
+    @property
+    def certificate(self) -> bytes:
+        """The CA's own certificate as DER."""
+        return self.ca.public_bytes(serialization.Encoding.DER)
+
+    def issue(self, name: str, kind: HolderKind, public_key: bytes, expires_at: float, hosts: Sequence[str] = ()) -> bytes:
+        """See Issuer.issue. hosts: names and addresses of a broker, the only kind that may be a TLS server."""
+        use = ExtendedKeyUsageOID.SERVER_AUTH if kind == "broker" else ExtendedKeyUsageOID.CLIENT_AUTH
+        draft = _draft(_name(name, kind), self.ca.subject, public_key_of(public_key), datetime.fromtimestamp(expires_at, UTC))
+        draft = draft.add_extension(x509.ExtendedKeyUsage([use]), critical=False)
+        draft = draft.add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False)
+        if hosts:
+            draft = draft.add_extension(x509.SubjectAlternativeName(map(_host, hosts)), critical=False)
+        return draft.sign(self.key, hashes.SHA256()).public_bytes(serialization.Encoding.DER)
+
+
+def _name(common: str, unit: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, unit), x509.NameAttribute(NameOID.COMMON_NAME, common)])
+
+
+def _host(host: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ipaddress.ip_address(host.partition("%")[0]))
+    except ValueError:
+        return x509.DNSName(host)
+
+
+def _draft(
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, until: datetime, signs_certificates: bool = False
+) -> x509.CertificateBuilder:
+    usage = x509.KeyUsage(
+        digital_signature=True,
+        key_agreement=not signs_certificates,
+        key_cert_sign=signs_certificates,
+        crl_sign=signs_certificates,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
+    return (
+        x509.CertificateBuilder(issuer, subject, key, x509.random_serial_number(), VALID_FROM, until)
+        .add_extension(x509.BasicConstraints(ca=signs_certificates, path_length=0 if signs_certificates else None), critical=True)
+        .add_extension(usage, critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
+    )

@@ -1,0 +1,89 @@
+"""The keys of one member of a fleet: its signatures, and secrets that are wrapped for it."""
+
+from __future__ import annotations
+
+from typing import Final, Self, cast, get_args
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, InvalidTag, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
+from cryptography.x509.oid import NameOID
+
+from fog_common.errors import ConfigError, WireError
+from fog_common.identity.config import IdentityConfig
+from fog_common.identity.files import certificate_in
+from fog_common.identity.keys import PrivateKey, derived, new_key, point_of, public_key_of, read_certificate, read_key
+from fog_common.identity.roles import Holder, HolderKind
+
+POINT_BYTES: Final = 33
+_SIGNATURE: Final = ec.ECDSA(hashes.SHA256())
+_ONLY_NONCE: Final = bytes(12)
+"""A wrapping key is used once."""
+
+
+def holder_of(certificate: bytes, ca: x509.Certificate) -> Holder:
+    """See Keys.holder."""
+    try:
+        parsed = x509.load_der_x509_certificate(certificate)
+        parsed.verify_directly_issued_by(ca)
+        (name,), (kind,) = (parsed.subject.get_attributes_for_oid(oid) for oid in (NameOID.COMMON_NAME, NameOID.ORGANIZATIONAL_UNIT_NAME))
+        key = parsed.public_key()
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion):
+        raise WireError("the certificate is not one of this fleet's CA", "foreign_certificate") from None
+    if kind.value not in get_args(HolderKind) or not isinstance(key, ec.EllipticCurvePublicKey):
+        raise WireError("the certificate is not that of a member of the fleet", "foreign_certificate")
+    return Holder(str(name.value), cast(HolderKind, kind.value), point_of(key), parsed.serial_number, parsed.not_valid_after_utc.timestamp())
+
+
+class Keyring:
+    """See fog_common.identity.roles.Keys. Wrapping is ECIES: ECDH with a key for this one secret, HKDF, ChaCha20-Poly1305."""
+
+    def __init__(self, key: PrivateKey, certificate: bytes, ca: x509.Certificate) -> None:
+        """WireError if the certificate is not that of this key and CA."""
+        self._key, self._ca, self.certificate = key, ca, certificate
+        self.own = self.holder(certificate)
+        if self.own.public_key != point_of(key.public_key()):
+            raise WireError("the certificate is that of another key", "bad_key")
+
+    @classmethod
+    def read(cls, config: IdentityConfig) -> Self:
+        """ConfigError if a file cannot be read, or the three do not belong together."""
+        key, ca = read_key(config.key, "identity.key"), read_certificate(config.ca, "identity.ca")
+        try:
+            return cls(key, certificate_in(config.certificate, "identity.certificate"), ca)
+        except WireError as error:
+            raise ConfigError(f"identity.certificate: {config.certificate}: {error}") from None
+
+    def holder(self, certificate: bytes) -> Holder:
+        return holder_of(certificate, self._ca)
+
+    def secret(self, purpose: str) -> bytes:
+        return derived(self._key.private_numbers().private_value.to_bytes(32), b"foglearn secret: " + purpose.encode())
+
+    def sign(self, statement: bytes) -> bytes:
+        return self._key.sign(statement, _SIGNATURE)
+
+    def is_signed(self, statement: bytes, signature: bytes, by: Holder) -> bool:
+        try:
+            public_key_of(by.public_key).verify(signature, statement, _SIGNATURE)
+        except InvalidSignature:
+            return False
+        return True
+
+    def wrap(self, secret: bytes, to: Holder, context: bytes) -> bytes:
+        ephemeral = new_key()
+        point = point_of(ephemeral.public_key())
+        return point + _cipher(ephemeral, to.public_key, point + to.public_key).encrypt(_ONLY_NONCE, secret, context)
+
+    def unwrap(self, wrapped: bytes, context: bytes) -> bytes:
+        point = wrapped[:POINT_BYTES]
+        try:
+            return _cipher(self._key, point, point + self.own.public_key).decrypt(_ONLY_NONCE, wrapped[POINT_BYTES:], context)
+        except InvalidTag:
+            raise WireError("the secret was wrapped for another key or purpose, or altered", "wrong_seal") from None
+
+
+def _cipher(key: PrivateKey, other: bytes, both: bytes) -> ChaCha20Poly1305:
+    return ChaCha20Poly1305(derived(key.exchange(ec.ECDH(), public_key_of(other)), b"foglearn wrap: " + both))

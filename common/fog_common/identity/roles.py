@@ -1,0 +1,64 @@
+"""What deciding code knows of certificates and keys: plain values and two protocols. Pure; `keyring` and `authority` implement them."""
+
+from __future__ import annotations
+
+from typing import Literal, Protocol
+
+from msgspec import Struct
+
+HolderKind = Literal["coordinator", "broker", "bridge", "node", "operator", "device"]
+
+
+class Holder(Struct, frozen=True):
+    """The content of a certificate of the fleet's CA."""
+
+    name: str
+    """The user at the broker."""
+    kind: HolderKind
+    public_key: bytes
+    """A point of P-256, compressed: 33 bytes."""
+    serial: int
+    expires_at: float
+    """Unix time."""
+
+
+class Keys(Protocol):
+    """The private key of one holder, and the fleet's CA."""
+
+    @property
+    def own(self) -> Holder: ...
+
+    @property
+    def certificate(self) -> bytes:
+        """The own certificate as DER."""
+        ...
+
+    def holder(self, certificate: bytes) -> Holder:
+        """The content of a DER certificate, expired or not. WireError unless the fleet's CA has signed it."""
+        ...
+
+    def secret(self, purpose: str) -> bytes:
+        """32 bytes that follow from the private key and the purpose."""
+        ...
+
+    def sign(self, statement: bytes) -> bytes:
+        """statement: begins with words that no other kind of statement begins with."""
+        ...
+
+    def is_signed(self, statement: bytes, signature: bytes, by: Holder) -> bool: ...
+
+    def wrap(self, secret: bytes, to: Holder, context: bytes) -> bytes:
+        """The secret in a form that only that holder opens, with the same context; 49 bytes longer. It does not prove its sender."""
+        ...
+
+    def unwrap(self, wrapped: bytes, context: bytes) -> bytes:
+        """WireError if it was wrapped for another key or context, or altered."""
+        ...
+
+
+class Issuer(Protocol):
+    """The private key of the fleet's CA."""
+
+    def issue(self, name: str, kind: HolderKind, public_key: bytes, expires_at: float) -> bytes:
+        """A certificate as DER. WireError if the key is not a point of P-256."""
+        ...
