@@ -59,6 +59,8 @@ class NodeFacts(NodeLink, frozen=True, gc=True):
     """False: torch is not installed, so the node takes light tasks only."""
     onnx: bool = False
     """ONNX Runtime is installed, so the node can serve models."""
+    aes: bool = False
+    """The processor has instructions for AES-GCM."""
     flops: Amount | None = None
     """FLOP/s on the standard op."""
     op_s: Amount | None = None

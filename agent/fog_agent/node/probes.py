@@ -15,6 +15,7 @@ import msgspec
 from fog_common.energy.battery import battery_folder
 from fog_common.identity.files import certificate_in
 from fog_common.program.version import version
+from fog_common.sealing.processor import has_aes
 from fog_common.telemetry.speed import Speed, speed_facts
 from fog_common.wire.messages import Profile
 
@@ -44,6 +45,7 @@ def profile(config: AgentConfig, folder: Path, datasets: Iterable[str], energy_s
         libraries={name: found for name in LIBRARIES if (found := version(name))},
         torch=can_train(config),
         onnx=can_serve(config),
+        aes=has_aes(root),
         battery=battery_level(root),
         datasets=tuple(sorted(datasets)),
         energy_source=energy_source,

@@ -1,0 +1,1 @@
+"""Sealing: what only the members of a job can read or alter (docs/sealing.md)."""

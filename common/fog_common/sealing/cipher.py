@@ -1,0 +1,42 @@
+"""The two ciphers, as deciding code knows them. Pure; `primitives` implements the protocols."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, Literal, Protocol
+
+from fog_common.wire.tensors import Buffer
+
+CipherName = Literal["aes-gcm", "chacha20-poly1305"]
+KEY_BYTES: Final = 32
+NONCE_BYTES: Final = 12
+TAG_BYTES: Final = 16
+
+
+def cipher_for(aes: Iterable[bool]) -> CipherName:
+    """The cipher between processors, of which `aes` says whether each has instructions for AES (NodeFacts.aes)."""
+    return "aes-gcm" if all(aes) else "chacha20-poly1305"
+
+
+class Cipher(Protocol):
+    """One key. The caller never seals twice with one nonce."""
+
+    def seal_into(self, nonce: bytes, plain: Buffer, associated: bytes, into: bytearray | memoryview) -> None:
+        """into: TAG_BYTES longer than `plain`."""
+        ...
+
+    def open(self, nonce: bytes, sealed: Buffer, associated: bytes) -> bytes:
+        """WireError (wrong_seal) unless key, nonce, associated data and bytes are those of the sender."""
+        ...
+
+
+class Primitives(Protocol):
+    def derived(self, secret: bytes, info: bytes) -> bytes:
+        """KEY_BYTES by HKDF."""
+        ...
+
+    def cipher(self, name: CipherName, key: bytes) -> Cipher: ...
+
+    def random(self, size: int) -> bytes:
+        """Bytes that no other call gives, in this or any other process."""
+        ...
