@@ -12,7 +12,6 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Mapping
-from functools import cache
 from typing import Final
 
 import msgspec
@@ -57,7 +56,6 @@ JSON: Final = "application/json"
 _ROUTES: Final = [(compile_path(path)[0], endpoint) for path, endpoint in ENDPOINTS.items()]
 _THIS_MACHINE: Final = re.compile(rb"(localhost|[0-9.]+|\[[0-9a-f:.]+\])(:[0-9]+)?", re.IGNORECASE)
 _JSON_LENGTH: Final = JSON_LENGTH.lower().encode()
-_version = cache(version)
 
 
 class InferenceApp:
@@ -122,7 +120,7 @@ class InferenceApp:
         content: object
         match endpoint:
             case "server":
-                content = {"name": "foglearn", "version": _version(), "extensions": ["binary_tensor_data"]}
+                content = {"name": "foglearn", "version": version(), "extensions": ["binary_tensor_data"]}
             case "live":
                 content = {"live": True}
             case "model":

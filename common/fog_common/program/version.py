@@ -1,10 +1,15 @@
-"""Versions of installed packages."""
+"""The version of foglearn, and those of installed packages."""
 
 from __future__ import annotations
 
+VERSION = "0.2.0"
+"""The build reads it here, so that a source tree and an installation say the same."""
+
 
 def version(package: str = "foglearn") -> str:
-    """'' if the package is not installed, as when foglearn runs from a source tree."""
+    """'' if the package is not installed."""
+    if package == "foglearn":
+        return VERSION
     from importlib import metadata
 
     try:
