@@ -16,6 +16,7 @@ from fog_common.program.credentials import beside, credential
 C = TypeVar("C", bound=Struct)
 FILE_KEYS: Final = {"broker": ("tls_ca", "tls_cert", "tls_key"), "identity": ("ca", "certificate", "key")}
 """Section -> its keys that name certificates and keys."""
+NAMED_KEYS: Final = tuple(f"{section}.{key}" for section, keys in FILE_KEYS.items() for key in keys)
 _PEM: Final = re.compile(r"-----BEGIN CERTIFICATE-----([A-Za-z0-9+/=\s]+)-----END CERTIFICATE-----")
 
 

@@ -1,4 +1,4 @@
-"""`fog-coordinator run | check`: the only place of the coordinator that builds objects."""
+"""`fog-coordinator run | check | install`: the only place of the coordinator that builds objects."""
 
 from __future__ import annotations
 
@@ -90,6 +90,22 @@ def check(config: File = None, broker: Broker = None, fleet: Fleet = None, state
         return 0
 
     _guarded(action)
+
+
+@app.command()
+def install(
+    config: Annotated[Path, typer.Option(metavar="FILE", help="Configuration file; the files that it names lie beside it.")],
+    prefix: Annotated[Path, typer.Option(metavar="DIR", help="Root of the file system to write to.")] = Path("/"),
+    no_start: Annotated[bool, typer.Option("--no-start", help="Write the files, do not enable or start the service.")] = False,
+    show: Annotated[bool, typer.Option("--print", help="Print what would be written, change nothing.")] = False,
+    debug: Debug = False,
+) -> None:
+    """Write the systemd unit, the configuration and its keys to their places, enable and start the service."""
+    from fog_coordinator.shell.install import UNIT, planned
+
+    files = planned(config, prefix)
+    _credentials(load_config(config))
+    typer.echo(UNIT.install(files, prefix, not no_start, show))
 
 
 def serve(config: CoordinatorConfig) -> int:

@@ -14,6 +14,7 @@ import pytest
 from fog_agent import install
 from fog_agent.config import AgentConfig, load_config
 from fog_common.errors import ConfigError
+from fog_common.program import units
 from support.paths import ROOT
 
 UNITS = ROOT / "systemd"
@@ -26,7 +27,9 @@ needs_systemd = pytest.mark.skipif(shutil.which("systemd-analyze") is None and n
 def unit(folder: Path, name: str, *drop_ins: str) -> Path:
     """A copy whose program exists, as `verify` wants it."""
     path = folder / name
-    path.write_text((UNITS / name).read_text().replace("/opt/foglearn/bin/", f"{Path(sys.executable).parent}/"))
+    path.write_text(
+        (UNITS / name).read_text().replace("/opt/foglearn/bin/", f"{Path(sys.executable).parent}/").replace("/usr/sbin/mosquitto", "/bin/true")
+    )
     for drop_in in drop_ins:
         (folder / f"{name}.d").mkdir(exist_ok=True)
         shutil.copy(UNITS / "boards" / drop_in, folder / f"{name}.d")
@@ -36,7 +39,14 @@ def unit(folder: Path, name: str, *drop_ins: str) -> Path:
 @needs_systemd
 @pytest.mark.parametrize(
     ("name", "drop_ins"),
-    [("fog-agent.service", ()), ("fog-agent.service", ("pi.conf",)), ("fog-agent.service", ("nvidia.conf",)), ("fog-coordinator.service", ())],
+    [
+        ("fog-agent.service", ()),
+        ("fog-agent.service", ("pi.conf",)),
+        ("fog-agent.service", ("nvidia.conf",)),
+        ("fog-agent.service", ("rapl.conf",)),
+        ("fog-broker.service", ()),
+        ("fog-coordinator.service", ()),
+    ],
 )
 def test_systemd_accepts_the_unit_and_finds_it_closed_enough(tmp_path, name, drop_ins):
     path = unit(tmp_path, name, *drop_ins)
@@ -73,7 +83,7 @@ def test_the_agents_unit_leaves_time_to_drain_and_room_for_a_crash():
 @pytest.fixture
 def environment(tmp_path, monkeypatch) -> Path:
     """An environment that is not hidden from services, as far as `install` can see."""
-    monkeypatch.setattr(install, "HIDDEN", ("/home/ada",))
+    monkeypatch.setattr(units, "HIDDEN", ("/home/ada",))
     return tmp_path
 
 
@@ -93,7 +103,7 @@ def test_install_plans_unit_configuration_and_what_the_configuration_needs(envir
     assert f"ExecStart={Path(sys.executable).parent}/fog-agent run" in files[folder]
     assert "LoadCredential=secret:/etc/foglearn/secret" in files[f"{folder}.d/credentials.conf"]
     bound = 'BindReadOnlyPaths="/home/ada/faces"\nBindReadOnlyPaths="/home/ada/front.safetensors"\n'
-    assert files[f"{folder}.d/paths.conf"] == "[Service]\n" + bound, "what a service does not see anyway, and no more"
+    assert files[f"{folder}.d/paths.conf"] == f"{units.MARK}[Service]\n{bound}", "what a service does not see anyway, and no more"
     assert "TimeoutStopSec=325" in files[f"{folder}.d/stop.conf"]
 
 
@@ -118,6 +128,6 @@ def test_what_would_not_run_as_a_service_is_refused_before_anything_is_written(e
 
 
 def test_an_environment_in_a_home_is_refused_with_the_way_out(environment, monkeypatch):
-    monkeypatch.setattr(install, "HIDDEN", (str(Path(sys.executable).parent),))
+    monkeypatch.setattr(units, "HIDDEN", (str(Path(sys.executable).parent),))
     with pytest.raises(ConfigError, match="/opt/foglearn"):
         planned(environment, "node: pi-1\n")

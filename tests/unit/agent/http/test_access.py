@@ -14,12 +14,13 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from fog_agent import check, install
-from fog_agent.config import AgentConfig
+from fog_agent.config import AgentConfig, load_config
 from fog_agent.http.config import HttpConfig
 from fog_agent.http.frontend import HttpFrontend
 from fog_agent.node.state import StateDir
 from fog_common.config import parse
 from fog_common.errors import ConfigError
+from fog_common.program import units
 from fog_common.program.ports import free_port
 from fog_common.wire.messages import TaskState, WorkerState
 from fog_common.wire.serving import ServingState
@@ -88,10 +89,11 @@ def test_tls_with_handshakes_that_fail_or_never_end(tmp_path, caplog):
 
 
 def test_a_service_gets_token_and_key_as_credentials(tmp_path, monkeypatch):
-    monkeypatch.setattr(install, "_program", lambda: "fog-agent")
-    files = install.planned(agent("token_file: token, tls_cert: cert, tls_key: key"), tmp_path / "empty", tmp_path)
-    loaded = files[install.SYSTEMD / "fog-agent.service.d/credentials.conf"]
-    assert all(f"LoadCredential={name}:/etc/foglearn/{name}" in loaded and install.ETC / name in files for name in ("token", "cert", "key"))
+    monkeypatch.setattr(units, "HIDDEN", ())
+    (tmp_path / "agent.yaml").write_text("node: a\nhttp: {token_file: token, tls_cert: cert, tls_key: key}\n")
+    files = install.planned(load_config(tmp_path / "agent.yaml"), tmp_path / "agent.yaml", tmp_path)
+    loaded = files[units.SYSTEMD / "fog-agent.service.d/credentials.conf"]
+    assert all(f"LoadCredential={name}:/etc/foglearn/{name}" in loaded and units.ETC / name in files for name in ("token", "cert", "key"))
     with pytest.raises(ConfigError, match="below 1024"):
         install.planned(agent("port: 443"), tmp_path / "empty", tmp_path)
 
