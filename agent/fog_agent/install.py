@@ -8,7 +8,7 @@ from typing import Final
 from fog_agent.config import AgentConfig, load_config
 from fog_common.errors import ConfigError
 from fog_common.identity.files import NAMED_KEYS
-from fog_common.program.units import Unit, hidden, template
+from fog_common.program.units import Unit, hidden, templates
 
 UNIT: Final = Unit("fog-agent")
 CREDENTIALS: Final = (*NAMED_KEYS, "broker.password_file", "http.token_file", "http.tls_cert", "http.tls_key")
@@ -37,6 +37,6 @@ def planned(config: AgentConfig, config_path: Path, prefix: Path = Path("/")) ->
     if (needs_s := config.drain_s + config.stop_s + 15) > 60:
         files |= UNIT.drop_in("stop", [f"TimeoutStopSec={needs_s:.0f}"])
     boards = [board for board, device in DEVICES.items() if (prefix / device).exists()]
-    for board in boards + (["rapl"] if config.energy.reader == "rapl" else []):
-        files |= UNIT.drop_in(board, template(f"boards/{board}.conf").partition("[Service]\n")[2].splitlines())
+    for name in (*boards, config.energy.reader):  # The drop-in of a sensor grants more, and so needs the sensor's name in the configuration.
+        files |= UNIT.drop_in(name, templates().get(f"boards/{name}.conf", "").partition("[Service]\n")[2].splitlines())
     return files

@@ -41,7 +41,7 @@ class Unit:
 
     def itself(self, prefix: Path) -> dict[Path, str]:
         """The plan of the unit, for the program of this environment; empty if a package has the same."""
-        text, default = template(self.file), f"/opt/foglearn/bin/{self.name}"
+        text, default = templates()[self.file], f"/opt/foglearn/bin/{self.name}"
         text = text.replace(default, str(self._program())) if default in text else text
         packaged = present(prefix / PACKAGED / self.file) == text and not (prefix / SYSTEMD / self.file).exists()
         return {} if packaged else {SYSTEMD / self.file: text}
@@ -120,11 +120,11 @@ def hidden(path: Path) -> bool:
     return any(path.is_relative_to(folder) for folder in HIDDEN)
 
 
-def template(name: str) -> str:
-    """A file of share/foglearn/systemd of the environment, or of the source tree. ConfigError without it."""
+def templates() -> dict[str, str]:
+    """Path -> text of the files in systemd/ of the source tree, or in share/foglearn/systemd of the environment. ConfigError without them."""
     for folder in (Path(__file__).parents[3] / "systemd", Path(sys.prefix) / "share/foglearn/systemd"):
-        if (folder / name).is_file():
-            return _text(folder / name)
+        if any(folder.glob("fog-*.service")):
+            return {str(path.relative_to(folder)): _text(path) for path in folder.rglob("*.*")}
     raise ConfigError("the systemd units are not part of this installation; install the wheel, or run from a source tree")
 
 
