@@ -71,7 +71,16 @@ class GuardedFleet(LocalFleet):
 
     def _init(self, port: int) -> None:
         nodes = [f"{node}:edge:home" for node in (MEMBER, *HONEST, STRANGER)] + [f"{node}:cloud:cloud" for node in (CLOUD_NODE, SPARE)]
-        words = ["broker", "init", "--listen", f"127.0.0.1:{port}", "--out", str(self.lan), *(word for node in nodes for word in ("--node", node))]
+        words = [
+            "broker",
+            "init",
+            "--insecure",
+            "--listen",
+            f"127.0.0.1:{port}",
+            "--out",
+            str(self.lan),
+            *(word for node in nodes for word in ("--node", node)),
+        ]
         command = [sys.executable, "-c", "from fogctl.app import main; raise SystemExit(main())", *words]
         subprocess.run(command, check=True, capture_output=True, env=environment())
         users, secret = self.lan / "passwords", mosquitto.password()

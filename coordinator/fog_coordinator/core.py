@@ -84,7 +84,7 @@ class Core:
         self.files = Holdings(files or MemoryFiles(), self._docket.desk.files_of, self._docket.out)
         if self.aside:  # the rows that cannot be read may claim any file
             self.files.claims.append(self.files.store.names)
-        self.models = self._docket.models
+        self.models, self.broker_users, self.revocations = self._docket.models, self._docket.broker_users, self._docket.revocations
         self.registrar = Registrar(self._docket, self.files, self.audit, self.operators, len(self.book) == len((tables or {}).get("jobs", [])))
         self._settling = Settling(self._docket)
         self._watchdog = Watchdog(self._docket)

@@ -26,6 +26,7 @@ from fog_coordinator.files.uploads import FilePeer
 from fog_coordinator.letters import Came, Letters
 from fog_coordinator.models.results import ResultFiles, result_files
 from fog_coordinator.reading import verbs
+from fog_coordinator.state import broker_users
 from fog_coordinator.state.effects import Answer, Erase, Tell
 from fog_coordinator.state.effects import Effect as CoreEffect
 
@@ -135,7 +136,7 @@ class Exchange:
 
     def next_timer(self) -> float | None:
         """None: only another event can change anything."""
-        times = (self._core.next_timer(), self._letters.next_timer())
+        times = (self._core.next_timer(), self._letters.next_timer(), self._core.broker_users.next_timer())
         return min((time for time in times if time is not None), default=None)
 
     # -- in ----------------------------------------------------------------------------------
@@ -147,12 +148,16 @@ class Exchange:
                 self._max_payload = max_payload
                 self._core.denied = refused
                 self._core.on_connected(now)
+                self._core.broker_users.on_connected()
                 self._letters.connected(now)
             case Denied(refused):
                 self._core.denied = (*self._core.denied, *refused)
             case Disconnected():
                 self._core.on_disconnected(now)
+                self._core.broker_users.on_disconnected()
                 self._letters.disconnected(now)
+            case Received(broker_users.RESPONSES, payload):
+                self._core.broker_users.on_response(now, payload)
             case Received(topic, payload):
                 route = topics.parse(topic)
                 try:
@@ -163,6 +168,7 @@ class Exchange:
                     raise
 
     def on_timer(self, now: float) -> None:
+        self._core.broker_users.on_timer(now)
         at = self._core.next_timer()
         if at is not None and at <= now:
             if self._core.files.uploads.under_way():

@@ -6,11 +6,13 @@ import base64
 import json
 import os
 import queue
+import re
 import shutil
 import stat
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -20,39 +22,40 @@ from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.errors import ConfigError, Refused
+from fog_common.identity.keyring import Keyring
 from fog_common.program.ports import free_port
 from fog_common.wire import topics
 from fog_coordinator.shell.config import load_config as coordinator_config
+from fog_coordinator.state.broker_users import COMMANDS, RESPONSES, BrokerGuest, BrokerUsers
+from fog_coordinator.state.effects import EffectQueue
 from fogctl import app as fogctl
 from fogctl.client import Client
 from fogctl.fleet import mosquitto
 from fogctl.fleet.broker import Broker, find_mosquitto, start_process
-from fogctl.settings import settings
-from fogctl.verbs.broker import Member, write
+from fogctl.fleet.broker_folder import Member, write
+from fogctl.settings import Settings, settings
 
 pytestmark = pytest.mark.skipif(find_mosquitto() is None, reason="mosquitto is not installed")
 
 MEMBERS = [
     Member("coordinator", "coordinator"),
     Member("operator", "operator"),
-    Member("pi-1", "agent", "edge", "home"),
-    Member("pi-2", "agent", "edge", "home"),
-    Member("cloud-1", "agent", "cloud", "cloud"),
+    Member("pi-1", "node", "edge", "home"),
+    Member("pi-2", "node", "edge", "home"),
+    Member("cloud-1", "node", "cloud", "cloud"),
     Member("cam-1", "device", "thing", "home"),
 ]
 
 
 def start(folder: Path, port: int) -> Broker:
-    program = find_mosquitto()
-    assert program is not None
-    return start_process([program, "-c", str(folder / "mosquitto.conf")], port, folder / "log", "mosquitto")
+    return start_process([str(find_mosquitto()), "-c", str(folder / "mosquitto.conf")], port, folder / "log", "mosquitto", tls=True)
 
 
 @pytest.fixture(scope="module")
 def lan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """The folder of a broker that runs as `broker init` says."""
     folder, port = _open_folder(tmp_path_factory.mktemp("lan")), free_port()
-    write(folder, f"127.0.0.1:{port}", "main", MEMBERS)
+    write(folder, f"127.0.0.1:{port}", "main", MEMBERS, password_port=free_port())
     with start(folder, port):
         yield folder
 
@@ -68,12 +71,11 @@ def _open_folder(path: Path) -> Path:
 class Someone:
     """A connection of one member; `heard` are the topics that reached it, in order."""
 
-    def __init__(self, folder: Path, file: str, password: str | None = None) -> None:
+    def __init__(self, folder: Path, file: str, **changes: Any) -> None:
         section = yaml.safe_load((folder / file).read_text())["broker"]
-        config = BrokerConfig(**{**section, **({"password": password} if password is not None else {})})
-        self.user = config.username
+        config = BrokerConfig(**{key: str(folder / value) if key.startswith("tls_") else value for key, value in section.items()} | changes)
         self.events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
-        self.bus = MqttBus(config, f"test-{self.user}", self.events.put, backoff=Backoff(first_s=30.0))
+        self.bus = MqttBus(config, "test", self.events.put, backoff=Backoff(first_s=30.0))
 
     def connect(self, *filters: str) -> BusEvent:
         self.bus.subscribe(*filters)
@@ -105,12 +107,12 @@ def test_every_member_gets_in_with_its_own_file(lan: Path) -> None:
 
 
 def test_a_wrong_password_and_no_password_do_not(lan: Path) -> None:
-    with Someone(lan, "agent-pi-1.yaml", password="guess") as someone:
+    with Someone(lan, "device-cam-1.yaml", password="guess") as someone:
         event = someone.connect()
         assert isinstance(event, Disconnected)
         assert "Not authorized" in event.why
-    broker = yaml.safe_load((lan / "fogctl-operator.yaml").read_text())["broker"]
-    nobody = settings(broker=f"127.0.0.1:{broker['port']}")
+    broker = yaml.safe_load((lan / "device-cam-1.yaml").read_text())["broker"]
+    nobody = Settings(broker=BrokerConfig(port=broker["port"], tls_ca=str(lan / "ca.crt")))
     with pytest.raises(Refused, match="refuses user"), Client(nobody, timeout_s=5.0):
         pass
 
@@ -195,7 +197,7 @@ def test_a_device_asks_as_itself_and_hears_only_its_replies(lan: Path) -> None:
         for topic in (cast, answered.replace("cam-1", "cam-2"), answered, beat := topics.to_coordinator("main", "pi-1")):
             node.publish(topic)
         assert device.heard_until(answered) == [answered]
-        assert coordinator.heard_until(beat) == [beat]
+        assert coordinator.heard_until(beat) == [cast, beat]
 
 
 def test_a_later_run_keeps_a_device_a_device(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -226,13 +228,13 @@ def test_doctor_notices_an_open_broker(capsys: pytest.CaptureFixture[str]) -> No
     assert (states["round trip"], states["access list"]) == ("ok", "warning")
 
 
-def test_a_second_run_adds_users_and_changes_no_password(tmp_path: Path) -> None:
+def test_a_second_run_adds_users_and_changes_no_key(tmp_path: Path) -> None:
     folder, port = _open_folder(tmp_path) / "lan", free_port()
-    write(folder, f"127.0.0.1:{port}", "main", MEMBERS[:3])
-    before = {path.name: path.read_text() for path in folder.iterdir()}
-    written = write(folder, f"127.0.0.1:{port}", "main", [*MEMBERS[:2], Member("pi-9", "agent", "edge", "home")])
+    write(folder, f"127.0.0.1:{port}", "main", MEMBERS[:3], password_port=free_port())
+    before = {path.name: path.read_text() for path in folder.glob("*.*")}
+    written = write(folder, f"127.0.0.1:{port}", "main", [*MEMBERS[:2], Member("pi-9", "node", "edge", "home")])
     assert [member["name"] for member in written["members"] if member["new"]] == ["pi-9"]
-    assert [name for name, text in before.items() if name.endswith(".yaml") and (folder / name).read_text() != text] == ["coordinator.yaml"]
+    assert [name for name, text in before.items() if name != "broker.crt" and (folder / name).read_text() != text] == ["coordinator.yaml"]
     earlier, now = (yaml.safe_load(text) for text in (before["coordinator.yaml"], (folder / "coordinator.yaml").read_text()))
     assert now == {**earlier, "nodes": {"pi-1": {"tier": "edge", "site": "home"}, "pi-9": {"tier": "edge", "site": "home"}}}
     with start(folder, port):
@@ -244,13 +246,14 @@ def test_a_second_run_adds_users_and_changes_no_password(tmp_path: Path) -> None
 def test_files_are_their_owners_alone_and_are_good_configurations(tmp_path: Path) -> None:
     folder = _open_folder(tmp_path) / "lan"
     write(folder, "0.0.0.0", "lab", MEMBERS)
-    for path in folder.iterdir():
-        assert stat.S_IMODE(path.stat().st_mode) == 0o600, path.name
+    for path in folder.rglob("*"):
+        assert stat.S_IMODE(path.stat().st_mode) == (0o700 if path.is_dir() else 0o644 if path.suffix == ".crt" else 0o600), path.name
     agent = load_config(folder / "agent-pi-1.yaml")
-    assert (agent.node, agent.tier, agent.site, agent.fleet, agent.broker.username) == ("pi-1", "edge", "home", "lab", "pi-1")
+    assert (agent.node, agent.tier, agent.site, agent.fleet) == ("pi-1", "edge", "home", "lab")
+    assert agent.identity is not None and Keyring.read(agent.identity).own.name == "pi-1" and not agent.broker.insecure
     assert agent.broker.host not in ("0.0.0.0", "")
     operator = settings(str(folder / "fogctl-operator.yaml"))
-    assert (operator.fleet, operator.user, operator.broker.username) == ("lab", "operator", "operator")
+    assert (operator.fleet, operator.user, operator.broker.port) == ("lab", "operator", 8883)
 
 
 def test_the_coordinators_file_has_the_first_records_and_roles(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -272,7 +275,7 @@ def test_the_coordinators_file_has_the_first_records_and_roles(tmp_path: Path, c
 
 def test_a_second_run_adds_nobody_who_was_not_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = _open_folder(tmp_path) / "lan"
-    init = ["broker", "init", "--listen", "127.0.0.1", "--out", str(folder)]
+    init = ["broker", "init", "--listen", "127.0.0.1", "--out", str(folder), "--insecure"]
     assert fogctl.run([*init, "--node", "server:cloud", "--operator", "ada"]) == 0
     before = (folder / "passwords").read_text()
     assert fogctl.run([*init, "--node", "007", "--json"]) == 0
@@ -284,11 +287,11 @@ def test_a_second_run_adds_nobody_who_was_not_named(tmp_path: Path, capsys: pyte
 
 def test_a_folder_of_an_earlier_version_stays_as_open_as_it_was(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = _open_folder(tmp_path) / "lan"
-    write(folder, "127.0.0.1", "main", MEMBERS)
+    write(folder, "127.0.0.1", "main", MEMBERS, plain="open")
     file = folder / "coordinator.yaml"
     old = "".join(line for line in file.read_text().splitlines(keepends=True) if line.startswith(("fleet:", "broker:")))
     file.write_text(old)
-    assert fogctl.run(["broker", "init", "--listen", "127.0.0.1", "--out", str(folder), "--node", "pi-3"]) == 0
+    assert fogctl.run(["broker", "init", "--listen", "127.0.0.1", "--out", str(folder), "--node", "pi-3", "--insecure"]) == 0
     assert file.read_text() == old
     told = capsys.readouterr().out
     missing = yaml.safe_load(told[told.index("\nnodes:") :])
@@ -308,7 +311,7 @@ def test_a_folder_of_an_earlier_version_stays_as_open_as_it_was(tmp_path: Path, 
     ],
 )
 def test_bad_names_write_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], said: str) -> None:
-    folder = tmp_path / "lan"
+    folder = _open_folder(tmp_path) / "lan"
     code = fogctl.run(["broker", "init", "--listen", "127.0.0.1", "--out", str(folder), *arguments])
     assert code == 2
     assert said in capsys.readouterr().err
@@ -323,7 +326,7 @@ def test_it_prints_a_line_for_every_machine(tmp_path: Path, capsys: pytest.Captu
     for line in (
         f"fog-coordinator run --config {folder}/coordinator.yaml",
         f"fog-agent run --config {folder}/agent-cloud-1.yaml",
-        f"scp {folder}/agent-pi-1.yaml pi-1:",
+        f"scp {folder}/agent-pi-1.yaml {folder}/ca.crt {folder}/node-pi-1.crt {folder}/node-pi-1.key pi-1:",
         "fog-agent run --config ~/agent-pi-1.yaml",
     ):
         assert line in lines
@@ -340,10 +343,112 @@ def test_mosquitto_passwd_and_we_write_the_same_format(tmp_path: Path) -> None:
     assert mosquitto.hashed("a password", base64.b64decode(salt)) == line
 
 
-def test_root_is_told_of_a_folder_that_mosquitto_cannot_enter(tmp_path: Path) -> None:
+def test_root_is_told_of_a_folder_that_mosquitto_cannot_enter(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     if os.geteuid() != 0:
         pytest.skip("only root's broker changes its user")
     closed = _open_folder(tmp_path) / "closed"
     closed.mkdir(mode=0o700)
-    with pytest.raises(ConfigError, match="closed to mosquitto's own user"):
-        write(closed / "lan", "127.0.0.1", "main", MEMBERS)
+    assert fogctl.run(["broker", "init", "--listen", "127.0.0.1", "--out", str(closed / "lan")]) == 2
+    assert "closed to mosquitto's own user" in capsys.readouterr().err
+
+
+def test_a_plain_folder_gets_tls_and_locks_nobody_out_before_its_plain_listener_closes(tmp_path: Path) -> None:
+    folder, old, plain, tls = _open_folder(tmp_path) / "lan", tmp_path / "old", free_port(), free_port()
+
+    def admitted(place: Path, **changes: Any) -> list[str]:
+        names = []
+        for member in MEMBERS:
+            with Someone(place, member.file, **changes) as someone:
+                names += [member.name] if isinstance(someone.connect(), Connected) else []
+        return names
+
+    everybody = [member.name for member in MEMBERS]
+    write(folder, f"127.0.0.1:{plain}", "main", MEMBERS, plain="open")
+    file = folder / "coordinator.yaml"
+    file.write_text(
+        "# a comment\n" + re.sub(r"broker: {(.*)}", lambda m: "broker:\n  keepalive_s: 7\n  " + m[1].replace(", ", "\n  "), file.read_text())
+    )
+    shutil.copytree(folder, old)
+    with pytest.raises(ConfigError, match="nobody has a certificate yet"):
+        write(folder, "127.0.0.1", "main", MEMBERS[:2], plain="close")
+    written = write(folder, f"127.0.0.1:{tls}", "main", MEMBERS[:2], password_port=free_port())
+    assert written["upgraded"] == ["coordinator", "cloud-1", "operator"]
+    config = coordinator_config(file)
+    assert (config.broker.port, config.broker.keepalive_s, config.broker.insecure, config.dynamic_security) == (tls, 7, True, True)
+    with start(folder, tls):
+        assert admitted(old) == admitted(folder) == everybody
+    ports = write(folder, "127.0.0.1", "main", MEMBERS[:2], plain="close")["ports"]
+    assert ports == written["ports"] | {"plain": 0}
+    assert file.read_text().startswith("# a comment\n") and not coordinator_config(file).broker.insecure
+    with start(folder, tls):
+        assert admitted(folder) == ["coordinator", "operator", "cloud-1", "cam-1"]
+        assert admitted(old, port=ports["passwords"], tls_ca=str(folder / "ca.crt")) == ["cam-1"]
+
+
+class Manager(Someone):
+    """The coordinator's client of dynamic security, on the coordinator's connection."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder, "coordinator.yaml")
+        self.out = EffectQueue()
+        self.users = BrokerUsers(True, "n", self.out)
+        assert self.connect(RESPONSES) == Connected(2_000_000 - 1024)
+        self.users.on_connected()
+
+    def settle(self) -> None:
+        for _ in range(5):
+            self.users.on_timer(0.0)
+            for effect in self.out.take():
+                self.bus.publish(effect.topic, effect.payload)
+                self.users.on_response(0.0, self.events.get(timeout=10).payload)
+        assert self.users.next_timer() is None
+
+
+def test_a_guest_has_its_own_two_topics_until_it_is_dismissed(lan: Path) -> None:
+    asked, answered = topics.to_coordinator("main", "guest", "enrol"), topics.from_coordinator("main", "cloud", "guest", "enrol")
+    cast = topics.CAST.at(fleet="main", scope="all", group="g", sender="coordinator", kind="k")
+    access = {"username": "guest", "password": "secret"}
+    with Manager(lan) as manager, Someone(lan, "coordinator.yaml") as coordinator, Someone(lan, "device-cam-1.yaml", **access) as guest:
+        manager.users.invite("guest", BrokerGuest("secret", (asked,), (answered,)))
+        assert not manager.users.is_confirmed("guest")
+        manager.settle()
+        assert manager.users.is_confirmed("guest")
+        coordinator.connect("fog/#")
+        assert guest.connect(answered, "#", cast, RESPONSES).refused == ("#", cast, RESPONSES)
+        for topic in (topics.to_coordinator("main", "guest"), topics.PRESENCE.at(fleet="main", node="guest"), asked):
+            guest.publish(topic)
+        assert coordinator.heard_until(asked) == [asked]
+        for topic in (cast, answered):
+            coordinator.publish(topic)
+        assert guest.heard_until(answered) == [answered]
+        with Manager(lan) as restarted:  # it invites nobody
+            restarted.settle()
+        assert isinstance(guest.events.get(timeout=10), Disconnected)
+    with Someone(lan, "device-cam-1.yaml", **access) as again:
+        assert "Not authorized" in again.connect().why
+
+
+@pytest.mark.parametrize(("file", "user"), [("agent-pi-2.yaml", "pi-2"), ("device-cam-1.yaml", "cam-1")])
+def test_a_barred_user_is_kicked_and_has_no_topic_until_the_bar_is_lifted(lan: Path, file: str, user: str) -> None:
+    inbox, said = topics.from_coordinator("main", "home", user), topics.inbox("main", "home", "pi-1", user, "home", "ctl")
+    own = said.replace(user, "pi-1")
+    with Manager(lan) as manager, Someone(lan, file) as barred, Someone(lan, "agent-pi-1.yaml") as node:
+        assert barred.connect(inbox).refused == node.connect(said, own).refused == ()
+        barred.bus.publish(COMMANDS, b'{"commands": [{"command": "createClient", "username": "intruder"}]}')
+        manager.users.bar(user)
+        manager.settle()
+        assert isinstance(barred.events.get(timeout=10), Disconnected)
+        assert "intruder" not in (lan / "mosquitto/users.json").read_text()
+    with Manager(lan) as manager, Someone(lan, file) as barred, Someone(lan, "agent-pi-1.yaml") as node:
+        manager.settle()  # a coordinator without its journal lifts no bar
+        node.connect(said, own)
+        event = barred.connect(inbox)
+        assert "Not authorized" in event.why if user == "cam-1" else event.refused == (inbox,)
+        barred.publish(said)
+        barred.bus.close()
+        node.publish(own)
+        assert node.heard_until(own) == [own]
+        manager.users.dismiss(user)
+        manager.settle()
+    with Someone(lan, file) as again:
+        assert again.connect(inbox).refused == ()

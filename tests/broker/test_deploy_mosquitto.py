@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import shutil
 import socket
-import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,11 +13,13 @@ import paho.mqtt.client as paho
 import pytest
 from paho.mqtt.enums import CallbackAPIVersion
 
+from fog_common.bus.access import tls_context
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig, Connected, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
 from fogctl.fleet.broker import Broker, find_mosquitto
-from fogctl.fleet.mosquitto import configuration
+from fogctl.fleet.identities import Identities
+from fogctl.fleet.mosquitto import NO_USERS, Listeners, configuration, find_plugin, hashed
 from support.broker import PATIENCE_S, Inbox, needs
 
 DEPLOY = Path(__file__).parents[2] / "deploy" / "mosquitto"
@@ -26,45 +27,51 @@ SECRET = "a-password"
 
 
 class Fleet:
-    """Brokers from the files, with the users given, and connections to them."""
+    """Brokers from the files, and connections to them."""
 
     def __init__(self, folder: Path) -> None:
         needs("mosquitto", find_mosquitto())
-        needs("mosquitto", shutil.which("mosquitto_passwd"))
         self.folder, self.brokers, self.buses = folder, list[Broker](), list[MqttBus]()
         self.texts = dict[int, str]()
         """port -> configuration of the broker there."""
+        self.identities = Identities(folder / "keys", "main")
 
-    def start(self, conf: str, users: tuple[str, ...] = (), acl: str = "", **words: str) -> Broker:
+    def start(self, conf: str, acl: str = "", **words: str) -> Broker:
+        """The listener for passwords is on 127.0.0.2, and knows cam-1."""
         port = free_port()
         folder = self.folder / f"{conf}-{port}"
-        folder.mkdir()
-        passwords, access = folder / "passwords", folder / "acl"
-        passwords.write_text("".join(f"{user}:{SECRET}\n" for user in users))
-        passwords.chmod(0o600)
-        if users:
-            subprocess.run(["mosquitto_passwd", "-U", str(passwords)], check=True)
-        access.write_text((DEPLOY / "acl").read_text() + acl)
-        access.chmod(0o600)
-        text = (
-            (DEPLOY / conf).read_text().replace("listener 1883 ADDRESS", f"listener {port} 127.0.0.1").replace("listener 1883 ", f"listener {port} ")
-        )
-        text = text.replace("/etc/foglearn/passwords", str(passwords)).replace("/etc/foglearn/acl", str(access))
-        for word, value in words.items():
+        (folder / "mosquitto").mkdir(parents=True)
+        (folder / "mosquitto/users.json").write_text(NO_USERS)
+        (folder / "passwords").write_text(f"cam-1:{hashed(SECRET)}\n")
+        (folder / "acl").write_text((DEPLOY / "acl").read_text() + acl)
+        own = {"broker": self.identities.of("broker", "broker", ["127.0.0.1", own_address()]), "bridge": self.identities.of("bridge-hall", "bridge")}
+        for name, files in own.items():
+            for source, target in ((files.ca, "ca.crt"), (files.certificate, f"{name}.crt"), (files.key, f"{name}.key")):
+                shutil.copy(source, folder / target)
+        text = (DEPLOY / conf).read_text()
+        listeners = {"8883 ADDRESS": f"{port} 127.0.0.1", "8884 ADDRESS": f"{port} {own_address()}", "listener 1883 ": f"listener {port} "}
+        for word, value in {**listeners, **words, "PLUGIN": find_plugin(find_mosquitto()), "/etc/foglearn": str(folder)}.items():
             text = text.replace(word, value)
         self.texts[port] = text
-        self.brokers.append(Broker.start("mosquitto", port=port, config=text, listener=False, log=folder / "log"))
+        self.brokers.append(Broker.start("mosquitto", port=port, config=text, listener=False, log=folder / "log", tls=True))
         return self.brokers[-1]
+
+    def access(self, broker: Broker, user: str) -> BrokerConfig:
+        if "certfile" not in self.texts[broker.port]:
+            return BrokerConfig(port=broker.port)
+        if user == "cam-1":
+            return BrokerConfig(own_address(), broker.port, user, SECRET, tls_ca=str(self.identities.ca))
+        files = self.identities.of(user, "node")
+        return BrokerConfig(port=broker.port, tls_ca=files.ca, tls_cert=files.certificate, tls_key=files.key)
 
     def restart(self, broker: Broker) -> Broker:
         """The same one again, after it was killed; it remembers nothing."""
-        self.brokers.append(Broker.start("mosquitto", port=broker.port, config=self.texts[broker.port], listener=False, log=broker.log))
+        self.brokers.append(Broker.start("mosquitto", port=broker.port, config=self.texts[broker.port], listener=False, log=broker.log, tls=True))
         return self.brokers[-1]
 
     def connect(self, broker: Broker, user: str, *filters: str) -> tuple[MqttBus, Inbox]:
         inbox = Inbox()
-        access = {"username": user, "password": SECRET} if user else {}
-        bus = MqttBus(BrokerConfig(port=broker.port, **access), f"{user}-{len(self.buses)}", inbox, backoff=Backoff(first_s=60.0))
+        bus = MqttBus(self.access(broker, user), f"{user}-{len(self.buses)}", inbox, backoff=Backoff(first_s=60.0))
         self.buses.append(bus)
         bus.subscribe(*filters, qos=1)
         bus.start()
@@ -108,22 +115,21 @@ def test_lan_conf_is_what_broker_init_writes() -> None:
     def settings(text: str) -> list[str]:
         return [line for line in text.splitlines() if line and not line.startswith("#")]
 
-    written = configuration("ADDRESS", 1883, "/etc/foglearn/passwords", "/etc/foglearn/acl")
+    written = configuration(Listeners("ADDRESS", 8883, 8884), "/etc/foglearn", "PLUGIN")
     assert settings((DEPLOY / "lan.conf").read_text()) == settings(written)
 
 
 def test_lan_conf_wants_a_password(fleet: Fleet) -> None:
-    broker = fleet.start("lan.conf", users=("pi-1",))
-    for access in ({}, {"username": "pi-1", "password": "wrong"}, {"username": "pi-2", "password": SECRET}):
+    broker = fleet.start("lan.conf")
+    for access in ({}, {"username": "cam-1", "password": "wrong"}, {"username": "pi-2", "password": SECRET}):
         inbox = Inbox()
-        bus = MqttBus(BrokerConfig(port=broker.port, **access), "x", inbox, backoff=Backoff(first_s=60.0))
+        bus = MqttBus(BrokerConfig(own_address(), broker.port, tls_ca=str(fleet.identities.ca), **access), "x", inbox, backoff=Backoff(first_s=60.0))
         fleet.buses.append(bus)
         bus.start()
         assert "check broker.username and broker.password" in inbox.next(Disconnected).why
 
 
 AUDITOR = "\nuser auditor\ntopic read #\ntopic write fog/v1/main/#\n"
-USERS = ("coordinator", "operator", "pi-1", "pi-2", "auditor")
 
 
 @pytest.mark.parametrize(
@@ -153,7 +159,7 @@ USERS = ("coordinator", "operator", "pi-1", "pi-2", "auditor")
     ],
 )
 def test_who_may_write_what(fleet: Fleet, user: str, allowed: list[str], forbidden: list[str]) -> None:
-    broker = fleet.start("lan.conf", users=USERS, acl=AUDITOR)
+    broker = fleet.start("lan.conf", acl=AUDITOR)
     _, audit = fleet.connect(broker, "auditor", "#")
     bus, _ = fleet.connect(broker, user)
     for topic in [*forbidden, *allowed]:
@@ -185,7 +191,7 @@ def test_who_may_write_what(fleet: Fleet, user: str, allowed: list[str], forbidd
     ],
 )
 def test_who_may_read_what(fleet: Fleet, user: str, allowed: list[str], forbidden: list[str]) -> None:
-    broker = fleet.start("lan.conf", users=USERS, acl=AUDITOR)
+    broker = fleet.start("lan.conf", acl=AUDITOR)
     _, inbox = fleet.connect(broker, user, "#", "fog/v1/main/to/#", "fog/v1/main/node/+/presence")
     auditor, _ = fleet.connect(broker, "auditor")
     for topic in [*forbidden, *allowed]:
@@ -195,7 +201,7 @@ def test_who_may_read_what(fleet: Fleet, user: str, allowed: list[str], forbidde
 
 
 def test_a_node_sees_when_somebody_says_that_it_is_gone(fleet: Fleet) -> None:
-    broker = fleet.start("lan.conf", users=USERS, acl=AUDITOR)
+    broker = fleet.start("lan.conf", acl=AUDITOR)
     _, inbox = fleet.connect(broker, "pi-1", "fog/v1/main/node/pi-1/presence")
     auditor, _ = fleet.connect(broker, "auditor")
     auditor.publish("fog/v1/main/node/pi-1/presence", b"offline", 1, retain=True)
@@ -203,7 +209,7 @@ def test_a_node_sees_when_somebody_says_that_it_is_gone(fleet: Fleet) -> None:
 
 
 def test_the_largest_packet_is_told(fleet: Fleet) -> None:
-    broker = fleet.start("lan.conf", users=("pi-1",))
+    broker = fleet.start("lan.conf")
     bus, _ = fleet.connect(broker, "pi-1")
     assert bus.max_payload == 2_000_000 - 1024
 
@@ -211,17 +217,17 @@ def test_the_largest_packet_is_told(fleet: Fleet) -> None:
 # -- quotas --------------------------------------------------------------------------------
 
 SHIPPED = ("lan.conf", "local.conf", "cloud.conf", "site.conf")
-NO_CLOUD = {"SITE": "hall", "CLOUD": "127.0.0.1:1", "SECRET": SECRET}
+NO_CLOUD = {"SITE": "hall", "CLOUD": "127.0.0.1:1"}
 
 
 @pytest.mark.parametrize("conf", SHIPPED)
 def test_who_opens_too_many_connections_ends_none_of_the_others(fleet: Fleet, conf: str) -> None:
-    (limit,) = re.findall(r"^max_connections \d+$", (DEPLOY / conf).read_text(), re.MULTILINE)
-    broker = fleet.start(conf, users=("pi-1",), **{limit: "max_connections 3", **NO_CLOUD})
+    (limit,) = set(re.findall(r"^max_connections \d+$", (DEPLOY / conf).read_text(), re.MULTILINE))
+    broker = fleet.start(conf, **{limit: "max_connections 3", **NO_CLOUD})
     inboxes = [fleet.connect(broker, "pi-1")[1] for _ in range(3)]
     refused = Inbox()
     for _ in range(4):  # mosquitto may let one more in than it says
-        fleet.buses.append(MqttBus(BrokerConfig(port=broker.port, username="pi-1", password=SECRET), "x", refused, backoff=Backoff(first_s=60.0)))
+        fleet.buses.append(MqttBus(fleet.access(broker, "pi-1"), "x", refused, backoff=Backoff(first_s=60.0)))
         fleet.buses[-1].start()
     for _ in range(3):
         refused.next(Disconnected)
@@ -233,25 +239,26 @@ def test_an_absent_session_keeps_no_more_than_its_quota(fleet: Fleet, conf: str)
     text = (DEPLOY / conf).read_text()
     assert "\npersistent_client_expiration 1h\n" in text
     (quota,) = re.findall(r"^max_queued_bytes \d+$", text, re.MULTILINE)
-    broker = fleet.start(conf, users=("pi-1",), **{quota: "max_queued_bytes 100000", **NO_CLOUD})
+    broker = fleet.start(conf, **{quota: "max_queued_bytes 100000", **NO_CLOUD})
     topic = "fog/v1/main/to/hall/pi-1/pi-1/ctl"
-    assert asleep(broker, topic) == 0
+    assert asleep(fleet.access(broker, "pi-1"), topic) == 0
     sender, inbox = fleet.connect(broker, "pi-1", topic)
     for _ in range(50):
         sender.publish(topic, bytes(10_000), 1)
     sender.publish(topic, b"end", 1)
     inbox.until(b"end")
-    assert 0 < asleep(broker, topic) <= 11
+    assert 0 < asleep(fleet.access(broker, "pi-1"), topic) <= 11
 
 
-def asleep(broker: Broker, topic: str) -> int:
+def asleep(access: BrokerConfig, topic: str) -> int:
     """Connect with a session that outlives its connection, and leave again; the number of messages that the broker had kept for it."""
     client = paho.Client(CallbackAPIVersion.VERSION2, client_id="sleeper", clean_session=False)
-    client.username_pw_set("pi-1", SECRET)
+    if (context := tls_context(access)) is not None:
+        client.tls_set_context(context)
     kept, subscribed = list[int](), list[int]()
     client.on_message = lambda *arguments: kept.append(len(arguments[2].payload))
     client.on_subscribe = lambda *arguments: subscribed.append(1)
-    client.connect(broker.host, broker.port)
+    client.connect(access.host, access.port)
     by = time.monotonic() + PATIENCE_S
     while not client.is_connected() and time.monotonic() < by:
         client.loop(0.1)
@@ -274,9 +281,9 @@ class Bridged:
 
     def __init__(self, fleet: Fleet) -> None:
         bridge = (DEPLOY / "acl.bridge").read_text().replace("SITE", "hall")
-        cloud = fleet.start("cloud.conf", users=("coordinator", "operator", "cloud-1", "auditor", "bridge-hall"), acl=bridge + AUDITOR)
+        cloud = fleet.start("cloud.conf", acl=bridge + AUDITOR)
         address = f"127.0.0.1:{cloud.port}"
-        site = fleet.start("site.conf", users=("pi-1", "pi-2", "cam-1", "auditor"), acl=AUDITOR, SITE="hall", CLOUD=address, SECRET=SECRET, **SOON)
+        site = fleet.start("site.conf", acl=AUDITOR, SITE="hall", CLOUD=address, **SOON)
         self.cloud, self.site = cloud, site
         self.cloud_audit, self.above = fleet.connect(cloud, "auditor", "#")
         self.site_audit, self.below = fleet.connect(site, "auditor", "#")

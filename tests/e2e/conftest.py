@@ -15,6 +15,7 @@ from fog_common.wire.api.states import ENDED
 from fogctl.client import Client
 from fogctl.fleet.broker import find_mosquitto
 from fogctl.fleet.local_fleet import LocalFleet
+from fogctl.fleet.tls_fleet import TlsFleet
 from fogctl.following import whole_status
 from support.broker import needs
 
@@ -72,6 +73,10 @@ class Fleet(LocalFleet):
 
     def in_round(self, client: Client, job: str, number: int) -> dict[str, Any]:
         return self.until(client, job, lambda status: status["round"] >= number, f"round {number}")
+
+
+class SecureFleet(Fleet, TlsFleet):
+    """On the files of `fogctl broker init`."""
 
 
 @pytest.fixture

@@ -18,6 +18,7 @@ import numpy as np
 import pytest
 import torch
 
+from fog_common.program.ports import free_port
 from fog_learning.ops.values import Weights, encode
 from fogctl.fleet.broker import find_mosquitto
 from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
@@ -222,16 +223,17 @@ def test_a_model_that_does_not_fit_the_classes_is_refused(uneven: Commands):
     assert "7" in message
 
 
-def test_a_network_with_passwords_runs_by_the_lines_that_broker_init_prints(commands: Commands):
+def test_a_network_with_tls_runs_by_the_lines_that_broker_init_prints(commands: Commands):
     needs("mosquitto", find_mosquitto())
     home = commands.home
     for place in (home, *home.parents):  # pytest closes its folders, and a broker started by root runs as mosquitto's own user
         if os.geteuid() == 0 and not place.stat().st_mode & stat.S_IXOTH:
             place.chmod(place.stat().st_mode | stat.S_IXGRP | stat.S_IXOTH)
-    program(commands, "scp", 'mkdir -p "$HOME/${2%:}" && exec cp "$1" "$HOME/${2%:}"')  # a folder in the place of another machine
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    ended = commands.run(f"fogctl broker init --listen 127.0.0.1:{port} --out broker --node pi-1 --node pi-2")
+    program(
+        commands, "scp", 'last="${!#}"; to="$HOME/${last%:}"; mkdir -p "$to" && exec cp "${@:1:$#-1}" "$to"'
+    )  # a folder in the place of another machine
+    port = free_port()
+    ended = commands.run(f"fogctl broker init --listen 127.0.0.1:{port} --password-port {free_port()} --out broker --node pi-1 --node pi-2")
     assert ended.returncode == 0, ended.stderr
     log, machine, typed = open(home / "log", "w"), home, []  # noqa: SIM115 - the children keep it
     for line in ended.stdout.splitlines():
@@ -261,7 +263,7 @@ def test_a_network_with_passwords_runs_by_the_lines_that_broker_init_prints(comm
     assert commands.json("fogctl job result digits --out result")[0] == 0
     assert (home / "result" / "digits.safetensors").exists()
     (home / "nobody.yaml").write_text(f"broker: {{host: 127.0.0.1, port: {port}}}\n")
-    assert commands.json("fogctl node list --config nobody.yaml")[0] == 4  # no password, no entry
+    assert commands.json("fogctl node list --config nobody.yaml --timeout 1")[0] == 3  # no TLS, no entry
 
 
 def program(commands: Commands, name: str, script: str) -> None:

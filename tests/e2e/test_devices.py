@@ -38,7 +38,7 @@ def test_a_device_is_added_asks_and_is_revoked(tmp_path: Path):
         fleet.start_agent(MEMBER)
         options = ["--config", str(fleet.lan / "fogctl-operator.yaml"), "--timeout", "120"]
         here = {"10.0.0.5": f"127.0.0.1:{fleet.broker_config.port}", "~/fog-broker": str(fleet.lan)}
-        assert app.run([here.get(word, word) for word in documented("fogctl broker init")[1:]]) == 0
+        assert app.run([here.get(word, word) for word in documented("fogctl broker init")[1:]] + ["--insecure"]) == 0
         os.kill(fleet.broker.pid, signal.SIGHUP)
         assert app.run([*documented("fogctl device add")[1:], *options]) == 0
         (file := tmp_path / "digits.safetensors").write_bytes(small_result(shape=(1, 8, 8), classes=tuple("0123456789")))

@@ -1,4 +1,4 @@
-"""foglearn as the README deploys it on real machines: `fogctl broker init`, and the defaults of all daemons."""
+"""foglearn as the README deploys it on real machines, but in plain text like its peers: `fogctl broker init --insecure`, and the defaults of all daemons."""
 
 from __future__ import annotations
 
@@ -48,7 +48,9 @@ class Foglearn(System):
 
     def configure(self) -> None:
         nodes = [f"--node={node}" for node in self.nodes]
-        self.deployment.run("init", *AS_USER, "fogctl", "broker", "init", f"--listen={SERVER_ADDRESS}:{PORT}", "--out", self.folder, *nodes)
+        self.deployment.run(
+            "init", *AS_USER, "fogctl", "broker", "init", "--insecure", f"--listen={SERVER_ADDRESS}:{PORT}", "--out", self.folder, *nodes
+        )
         for slot, node in enumerate(self.nodes):
             with (self.folder / f"agent-{node}.yaml").open("a") as file:
                 file.write(f"datasets: {json.dumps({'rows': str(self.workload.rows_file(slot))})}\n")

@@ -16,12 +16,14 @@ from fog_coordinator.accounts.reports import Ending
 from fog_coordinator.models.registry import ModelRegistry
 from fog_coordinator.moves.desired import Desk
 from fog_coordinator.state.book import Book, Check
+from fog_coordinator.state.broker_users import BrokerUsers
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import EffectQueue, Erase, Tables
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.records import Records
 from fog_coordinator.state.registry import Registry
+from fog_coordinator.state.revocations import Revocations
 from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.seal import Seal
 from fog_coordinator.state.troubles import cut
@@ -49,10 +51,12 @@ class Docket:
         self.rules = rules
         self.check = check
         self.credentials = credentials
+        self.out = EffectQueue()
+        self.broker_users = BrokerUsers(credentials.dynamic_security, nonce, self.out)
+        self.revocations = Revocations({str(name): body for (name, *_), body in tables.get("standings", [])}, self.broker_users, self.out)
         records = Records(nodes, {str(node): body for (node, *_), body in tables.get("records", [])})
         self.registry = Registry(rules.silent_s, [body for _, body in tables.get("nodes", [])], records, credentials)
         self.book = Book(check, tables)
-        self.out = EffectQueue()
         self.models = ModelRegistry(tables, self.out)
         self.desk = Desk(nonce, self.registry, self.book, rules, Seal(secret))
         self.ending = Ending(rules.closing_s)

@@ -246,6 +246,7 @@ def _ping(core: Core, now: float) -> Pong:
         open=tuple(name for name, there in (("nodes", not core.registry.records.open), ("operators", not core.operators.open)) if not there),
         troubles=(
             *core.aside,
+            *core.broker_users.troubles(now),
             *core.files.troubles(),
             *core.models.troubles(),
             *merged([*((node.node, text) for node in core.registry for text in node.troubles(now)), *core.senders.troubles(now)]),

@@ -182,7 +182,7 @@ def _settings(config: Path | None, broker: str | None, fleet: str | None, state:
 def _credentials(config: CoordinatorConfig) -> Credentials:
     """ConfigError if the files cannot be read, or are not those of the coordinator."""
     if config.identity is None:
-        return Credentials(insecure=config.broker.insecure)
+        return Credentials(insecure=config.broker.insecure, dynamic_security=config.dynamic_security)
     from fog_common.identity.authority import Authority
     from fog_common.identity.keyring import Keyring
 
@@ -191,7 +191,8 @@ def _credentials(config: CoordinatorConfig) -> Credentials:
         raise ConfigError(
             f"identity.certificate: {config.identity.certificate} is that of the {keys.own.kind} {keys.own.name}, not of the coordinator"
         )
-    return Credentials(keys, Authority.read(config.identity.ca, config.ca_key) if config.ca_key else None, config.broker.insecure)
+    issuer = Authority.read(config.identity.ca, config.ca_key) if config.ca_key else None
+    return Credentials(keys, issuer, config.broker.insecure, config.dynamic_security)
 
 
 def _journal(config: CoordinatorConfig, folder: Path) -> Journal:

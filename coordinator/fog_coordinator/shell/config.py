@@ -44,6 +44,10 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """With it new jobs are sealed, unless `broker.insecure` is set."""
     ca_key: str = ""
     """Private key of `identity.ca`, with which the coordinator enrols nodes and renews their certificates."""
+    dynamic_security: bool = False
+    """The broker is a mosquitto with the plugin of that name, in which the coordinator makes one-time users and bars revoked nodes."""
+    password_port: Annotated[int, Meta(ge=0, le=65_535)] = 0
+    """The broker's listener with TLS that asks for no certificate, at which nodes enrol; 0 = `broker.port`."""
     fleet: Id = "main"
     """First level of all topics: several fleets may share a broker."""
     state_dir: str = ""

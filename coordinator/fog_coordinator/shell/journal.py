@@ -38,10 +38,11 @@ LOG = _table("log", _text("job"), _integer("number"))
 COUNTS = _table("counts", _text("job"))
 USAGE = _table("usage", _text("job"), _integer("page"))
 RECORDS = _table("records", _text("node"))
+STANDINGS = _table("standings", _text("name"))
 AUDIT = _table("audit", _integer("number"))
 VERSIONS = _table(VERSION_ROWS, _text("model"), _integer("number"))
 CHECKS = _table("checks", _integer("number"))
-TABLES: Final = {table.name: table for table in (NODES, JOBS, ROUNDS, LOG, COUNTS, USAGE, RECORDS, AUDIT, VERSIONS, CHECKS)}
+TABLES: Final = {table.name: table for table in (NODES, JOBS, ROUNDS, LOG, COUNTS, USAGE, RECORDS, STANDINGS, AUDIT, VERSIONS, CHECKS)}
 _META = sql.Table("meta", _metadata, _text("name"), sql.Column("value", sql.String(128), nullable=False))
 
 

@@ -27,7 +27,8 @@ from fog_coordinator.shell.faults import Blame
 from fog_coordinator.shell.journal import Journal, JournalError
 from fog_coordinator.shell.results import Results
 from fog_coordinator.shell.scrape import Look, LookAsked
-from fog_coordinator.state.effects import Answer, CheckModel, Erase, EraseFiles, JournalRecord, ShareResult, Tables, Tell, one_transaction
+from fog_coordinator.state.broker_users import RESPONSES
+from fog_coordinator.state.effects import Answer, CheckModel, Erase, EraseFiles, JournalRecord, ShareResult, Tables, Tell, TellBroker, one_transaction
 
 log = logging.getLogger(__name__)
 
@@ -109,6 +110,8 @@ class Service:
     def run(self) -> int:
         """Until SIGTERM. Jobs go on without us. 0."""
         self._bus.subscribe(*filters(self._fleet), qos=1)
+        if self._core.broker_users.managed:
+            self._bus.subscribe(RESPONSES)
         self._bus.start()
         notify("READY=1", "STATUS=connecting")
         try:
@@ -205,7 +208,7 @@ class Service:
             case Received(topic, payload):
                 self._bytes["received"] += len(payload)
                 try:
-                    self._guarded(lambda: self._exchange.on_bus(now, item), topics.parse(topic).sender)
+                    self._guarded(lambda: self._exchange.on_bus(now, item), "" if topic == RESPONSES else topics.parse(topic).sender)
                 except WireError as error:
                     self._reject(error.reason, topic, error)
             case CheckOutcome():
@@ -276,6 +279,8 @@ class Service:
             case Tell() | Answer():
                 for frame in self._exchange.frames(now, effect):
                     self._send(*frame, qos=1)
+            case TellBroker(topic, payload):
+                self._send(topic, payload)
             case ShareResult():
                 self._share_result(effect)
             case CheckModel():

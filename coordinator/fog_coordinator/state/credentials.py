@@ -16,6 +16,8 @@ class Credentials:
     """None: it has no `ca_key:`."""
     insecure: bool = False
     """The configuration says `insecure: true`."""
+    dynamic_security: bool = False
+    """The broker is a mosquitto whose users the coordinator may change."""
 
     @property
     def seals(self) -> bool:

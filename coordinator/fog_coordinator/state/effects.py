@@ -51,6 +51,17 @@ class Answer(Struct, frozen=True):
     reply: Reply
 
 
+class TellBroker(Struct, frozen=True):
+    """Commands for the broker itself, to publish with QoS 0."""
+
+    topic: str
+    payload: bytes
+
+    def __repr__(self) -> str:
+        """Without the payload, which may hold passwords."""
+        return f"TellBroker({self.topic})"
+
+
 class ShareResult(Struct, frozen=True):
     """Put the weights of an ended job into the store of files, from which fogctl fetches them."""
 
@@ -93,7 +104,7 @@ class CheckModel(Struct, frozen=True):
         return "float32" if self.claimed is None else self.claimed.precision
 
 
-Effect = JournalRecord | CheckModel | EraseFiles | Tell | Answer | ShareResult | Erase
+Effect = JournalRecord | CheckModel | EraseFiles | Tell | TellBroker | Answer | ShareResult | Erase
 
 Tables = dict[str, list[tuple[tuple[str | int, ...], bytes]]]
 """A loaded journal: table -> rows (key, body), sorted by key."""

@@ -128,10 +128,10 @@ class Broker:
         self.stop()
 
 
-def start_process(command: list[str], port: int, log: Path | None = None, name: str = "broker") -> Broker:
-    """Start any other MQTT broker as a child, which is ready with a CONNACK and ends with its parent. Unreachable as of Broker.start."""
+def start_process(command: list[str], port: int, log: Path | None = None, name: str = "broker", tls: bool = False) -> Broker:
+    """Start any other MQTT broker as a child, which is ready with a CONNACK and ends with its parent. tls, Unreachable: as of Broker.start."""
     process = _spawn(command, log)
-    if why := _wait_ready(process, port):
+    if why := _wait_ready(process, port, tls):
         _end(process)
         raise Unreachable(f"{name} on port {port} {why}{_tail(log)}")
     return Broker(HOST, port, name, f"{name} on {HOST}:{port}", log, process)

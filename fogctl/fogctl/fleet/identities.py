@@ -7,9 +7,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from cryptography import x509
+
 from fog_common.identity.authority import Authority
 from fog_common.identity.config import IdentityConfig
-from fog_common.identity.keys import certificate_text, key_text, new_key, point_of, read_key
+from fog_common.identity.keys import certificate_text, key_text, new_key, point_of, read_certificate, read_key
 from fog_common.identity.roles import HolderKind
 from fog_common.program.credentials import write_whole
 
@@ -30,11 +32,22 @@ class Identities:
             write_whole(self.ca, certificate_text(authority.certificate), secret=False)
         self.authority = Authority.read(str(self.ca), str(self.ca_key))
 
+    def hosts_of(self, broker: str) -> list[str]:
+        """Names and addresses in a broker's certificate; [] without one."""
+        file = self._file(broker, "broker", "crt")
+        if not file.exists():
+            return []
+        names = read_certificate(str(file), "the broker's certificate").extensions.get_extension_for_class(x509.SubjectAlternativeName)
+        return [str(name.value) for name in names.value]
+
     def of(self, name: str, kind: HolderKind, hosts: Sequence[str] = (), valid_s: float = VALID_S) -> IdentityConfig:
         """Write a new certificate, for the key that the name has or a new one. hosts: see Authority.issue."""
-        key_file, certificate_file = self.folder / f"{kind}-{name}.key", self.folder / f"{kind}-{name}.crt"
+        key_file, certificate_file = self._file(name, kind, "key"), self._file(name, kind, "crt")
         if not key_file.exists():
             write_whole(key_file, key_text(new_key()), secret=True)
         point = point_of(read_key(str(key_file), f"key of {name}").public_key())
         write_whole(certificate_file, certificate_text(self.authority.issue(name, kind, point, time.time() + valid_s, hosts)), secret=False)
         return IdentityConfig(str(self.ca), str(certificate_file), str(key_file))
+
+    def _file(self, name: str, kind: HolderKind, ending: str) -> Path:
+        return self.folder / (f"{kind}.{ending}" if name == kind else f"{kind}-{name}.{ending}")

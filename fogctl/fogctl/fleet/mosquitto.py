@@ -8,12 +8,15 @@ import ipaddress
 import re
 import secrets
 import socket
+import sysconfig
 from collections.abc import Sequence
-from typing import Final
+from pathlib import Path
+from typing import Final, NamedTuple, Self
 
 from fog_common.errors import ConfigError
 from fog_common.ids import COORDINATOR
 from fog_common.wire import topics
+from fog_coordinator.state.broker_users import COMMANDS, RESPONSES
 
 ITERATIONS: Final = 101
 """Number of iterations of mosquitto_passwd; 192 random bits need no more."""
@@ -25,7 +28,45 @@ max_queued_bytes 268435456
 # foglearn leaves no sessions behind; those of others are removed.
 persistent_client_expiration 1h
 """
+PLAIN_PORT: Final = 1883
+TLS_PORT: Final = 8883
+OWN_FOLDER: Final = "mosquitto"
+"""The only folder in which the broker writes."""
+USERS_FILE: Final = "users.json"
+NO_USERS: Final = """\
+{"defaultACLAccess": {"publishClientSend": false, "publishClientReceive": false, "subscribe": false, "unsubscribe": true},
+ "clients": [], "groups": [], "roles": []}
+"""
+"""First state of the plugin for dynamic security, which then leaves all decisions to the access list."""
 _HOST = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,251}[A-Za-z0-9])?")
+
+
+class Listeners(NamedTuple):
+    """Ports of one broker; 0: it has no such listener."""
+
+    host: str
+    certificates: int = 0
+    """TLS; a client's certificate names its user."""
+    passwords: int = 0
+    """TLS; for devices, and for nodes that enrol."""
+    plain: int = 0
+
+    @classmethod
+    def of(cls, conf: str) -> Self:
+        """Those of a mosquitto.conf."""
+        host, ports = "", {}
+        for block in re.split(r"^listener ", conf, flags=re.MULTILINE)[1:]:
+            port, _, host = block.partition("\n")[0].partition(" ")
+            ports["certificates" if "\nrequire_certificate true" in block else "passwords" if "\ncertfile " in block else "plain"] = int(port)
+        return cls(host, **ports)
+
+
+def find_plugin(program: str | None) -> str:
+    """Path of the plugin for dynamic security of that mosquitto; Debian's path if there is none."""
+    prefixes = [*([Path(program).resolve().parents[1]] if program else []), Path("/usr"), Path("/usr/local")]
+    folders = [f"lib/{sysconfig.get_config_var('MULTIARCH') or ''}", "lib64", "lib"]
+    paths = [prefix / folder / "mosquitto_dynamic_security.so" for prefix in prefixes for folder in folders]
+    return str(next((path for path in paths if path.exists()), paths[-2 * len(folders)]))
 
 
 def password() -> str:
@@ -50,21 +91,21 @@ def password_file(users: dict[str, str]) -> str:
 
 
 def listen_address(text: str) -> tuple[str, int]:
-    """'10.0.0.5', '10.0.0.5:1884', '[::]:1883', 'broker.local' -> (host, port). ConfigError otherwise."""
+    """'10.0.0.5', '10.0.0.5:1884', '[::]:1883', 'broker.local' -> (host, port or 0). ConfigError otherwise."""
     match = re.fullmatch(r"\[([0-9A-Fa-f:.%\w]+)\](?::(\d+))?|([^:\s]+)(?::(\d+))?", text.strip())
-    host, port = ("", "") if match is None else (match[1] or match[3], match[2] or match[4] or "1883")
+    host, port = ("", "") if match is None else (match[1] or match[3], match[2] or match[4])
     if match is None:
-        host, port = text.strip(), "1883"  # a bare IPv6 address
+        host, port = text.strip(), ""  # a bare IPv6 address
     try:
         ipaddress.ip_address(host.partition("%")[0])
     except ValueError:
         if not _HOST.fullmatch(host) or re.fullmatch(r"[\d.]+", host):
             raise ConfigError(
-                f"{text!r} is not an address to listen on; give an address of this machine such as 192.168.1.10[:1883], or 0.0.0.0 for all"
+                f"{text!r} is not an address to listen on; give an address of this machine such as 192.168.1.10[:8883], or 0.0.0.0 for all"
             ) from None
-    if not 1 <= int(port) <= 65535:
+    if port and not 1 <= int(port) <= 65535:
         raise ConfigError(f"{text!r}: the port must be 1 to 65535")
-    return host, int(port)
+    return host, int(port or 0)
 
 
 def reachable(host: str) -> str:
@@ -84,16 +125,32 @@ def reachable(host: str) -> str:
             return socket.gethostname()
 
 
-def configuration(host: str, port: int, password_path: str, acl_path: str) -> str:
+def configuration(listeners: Listeners, folder: str, plugin: str) -> str:
     """mosquitto.conf, equal to deploy/mosquitto/lan.conf. Paths must be absolute, because mosquitto resolves others against its working directory."""
-    return f"""\
-# A broker for foglearn. Start: mosquitto -c <this file>. After adding users: kill -HUP <its pid>.
-listener {port} {host}
+    tls = f"cafile {folder}/ca.crt\ncertfile {folder}/broker.crt\nkeyfile {folder}/broker.key\n"
+    with_tls = f"""\
+# Nodes, operators and the coordinator: the name in a client's certificate is its user.
+listener {listeners.certificates} {listeners.host}
+{tls}require_certificate true
+use_identity_as_username true
 # Two or more for each node. A service may open 1024 files: raise its LimitNOFILE together with this.
 max_connections 1000
-allow_anonymous false
-password_file {password_path}
-acl_file {acl_path}
+
+# Devices, and nodes that enrol: passwords.
+listener {listeners.passwords} {listeners.host}
+{tls}max_connections 1000
+
+# The coordinator makes one-time users here, and bars revoked nodes.
+plugin {plugin}
+plugin_opt_config_file {folder}/{OWN_FOLDER}/{USERS_FILE}
+
+"""
+    plain = f"# Plain text: the network can read passwords and messages.\nlistener {listeners.plain} {listeners.host}\nmax_connections 1000\n\n"
+    return f"""\
+# A broker for foglearn. Start: mosquitto -c <this file>. After adding operators or devices: kill -HUP <its pid>.
+{with_tls if listeners.certificates else ""}{plain if listeners.plain else ""}allow_anonymous false
+password_file {folder}/passwords
+acl_file {folder}/acl
 # No state needs to survive a restart: nodes announce themselves again, and messages on their way are repaired end to end.
 persistence false
 # Chunks are at most 256 KiB and control messages 1 MB; foglearn sends no larger packets.
@@ -130,10 +187,10 @@ restart_timeout 1
 """
 
 
-def access_list(fleet: str, agents: list[str], operators: list[str], devices: Sequence[str] = ()) -> str:
-    """The access list: a user writes only as itself ({sender} is the connection's user) and reads only its own inbox; agents read casts.
+def access_list(fleet: str, operators: Sequence[str], devices: Sequence[str] = ()) -> str:
+    """The access list: a user writes only as itself ({sender} is the connection's user) and reads only its own inbox. Nodes read casts.
 
-    A device has no part in casts and presence, and does not reach the coordinator.
+    A user that the list does not name is a node. A device has no part in casts and presence, and does not reach the coordinator.
     """
     sent = [topic.filter(fleet=fleet, sender="%u") for topic in (topics.D2D, topics.TO, topics.CAST)]
     inbox = [topic.filter(fleet=fleet, node="%u") for topic in (topics.D2D, topics.TO)]
@@ -142,20 +199,23 @@ def access_list(fleet: str, agents: list[str], operators: list[str], devices: Se
         *(f"pattern write {topic}" for topic in sent),
         *(f"pattern read {topic}" for topic in inbox),
         f"pattern readwrite {topics.PRESENCE.at(fleet=fleet, node='%u')}",
+        "# mosquitto warns that this pattern names no user; it is meant for all nodes.",
+        f"pattern read {topics.CAST.filter(fleet=fleet)}",
         "",
-        "# The coordinator: reads presence and the requests of operators.",
+        "# The coordinator: reads presence and the requests of operators, and changes the broker's users.",
         "user coordinator",
         f"topic read {topics.PRESENCE.filter(fleet=fleet)}",
         f"topic read {topics.REQUEST.filter(fleet=fleet)}",
+        f"topic write {COMMANDS}",
+        f"topic read {RESPONSES}",
     ]
-    for agent in agents:
-        lines += ["", f"user {agent}", f"topic read {topics.CAST.filter(fleet=fleet)}"]
     for operator in operators:
         lines += [
             "",
             "# An operator: may send requests to the coordinator.",
             f"user {operator}",
             f"topic write {topics.REQUEST.filter(fleet=fleet, sender=operator)}",
+            f"topic deny {topics.CAST.filter(fleet=fleet)}",
         ]
     barred = [topics.CAST.filter(fleet=fleet), topics.PRESENCE.filter(fleet=fleet), topics.TO.filter(fleet=fleet, node=COORDINATOR)]
     for device in devices:

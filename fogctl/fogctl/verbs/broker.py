@@ -4,36 +4,21 @@ from __future__ import annotations
 
 import os
 import shlex
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from fogctl.session import Session, command
 from fogctl.verbs.devices import topic_lines
 
+if TYPE_CHECKING:
+    from fogctl.fleet.broker_folder import Member
+
 app = typer.Typer(no_args_is_help=True, help="A broker for a local network.")
 
-COORDINATOR_FILE: Final = "coordinator.yaml"
 MAY: Final = {"read": "see everything", "submit": "submit jobs and end them", "admin": "do everything"}
 """Role of an operator -> what it is for."""
-
-
-@dataclass(frozen=True, slots=True)
-class Member:
-    """A user of the broker. kind: coordinator, operator, agent, device."""
-
-    name: str
-    kind: str
-    tier: str = ""
-    site: str = ""
-    role: str = ""
-    """Of an operator: read, submit or admin."""
-
-    @property
-    def file(self) -> str:
-        return {"coordinator": COORDINATOR_FILE, "operator": f"fogctl-{self.name}.yaml"}.get(self.kind, f"{self.kind}-{self.name}.yaml")
 
 
 @command(app, "init", connects=False)
@@ -41,53 +26,56 @@ def init(
     session: Session,
     listen: Annotated[str, typer.Option(metavar="ADDRESS[:PORT]", help="This machine's address on the network, or 0.0.0.0 for all of them.")],
     out: Annotated[Path, typer.Option(metavar="DIR", help="Folder for the files; made if it is missing.")],
-    node: Annotated[list[str] | None, typer.Option(metavar="NAME[:TIER[:SITE]]", help="A node that may connect; repeat it.")] = None,
+    node: Annotated[
+        list[str] | None, typer.Option(metavar="NAME[:TIER[:SITE]]", help="A node whose key is made here; repeat it. `fogctl enroll` needs none.")
+    ] = None,
     operator: Annotated[
         list[str] | None,
         typer.Option(metavar="NAME[:ROLE]", help="A person: read, submit (and end own jobs) or admin, the default; repeat it (default: operator)."),
     ] = None,
     device: Annotated[list[str] | None, typer.Option(metavar="NAME[:SITE]", help="A device that may ask served models; repeat it.")] = None,
     fleet: Annotated[str, typer.Option(help="Name of the fleet on this broker.")] = "main",
+    address: Annotated[
+        list[str] | None, typer.Option(metavar="HOST", help="The name by which others reach this machine, if not --listen; repeat it.")
+    ] = None,
+    password_port: Annotated[
+        int,
+        typer.Option(
+            min=0, max=65_535, metavar="PORT", show_default=False, help="For devices and for nodes that enrol (default: the port after --listen)."
+        ),
+    ] = 0,
+    insecure: Annotated[bool, typer.Option("--insecure", help="--listen is a listener without TLS, and new users get passwords for it.")] = False,
+    close_plain: Annotated[bool, typer.Option("--close-plain", help="Remove the listener without TLS, once all nodes have certificates.")] = False,
 ) -> None:
-    """Write mosquitto's configuration, password file and access list, and one configuration file for each machine.
+    """Write a CA, mosquitto's configuration with TLS, and the files of coordinator, operators and the cloud node.
 
-    Unless another cloud node is named, cloud-1 is added. Run the command again with more --node, --device or --operator to add users; existing
-    users keep their passwords.
+    Unless another cloud node is named, cloud-1 is added. Run the command again to add users; all keep their keys and passwords. In a folder
+    without TLS it adds TLS, and the old listener stays until --close-plain.
     """
+    from fog_common.errors import ConfigError
     from fog_common.ids import checked_id
+    from fogctl.fleet.broker_folder import Member, Plain, members_in, write
 
     checked_id(fleet, "--fleet")
-    agents, operators, earlier = [_agent(text) for text in node or []], [_operator(text) for text in operator or []], _earlier(out.expanduser())
+    if insecure and close_plain:
+        raise ConfigError("--insecure opens the listener that --close-plain removes; give one of them")
+    agents, operators, earlier = [_agent(text) for text in node or []], [_operator(text) for text in operator or []], members_in(out.expanduser())
     if not any(agent.tier == "cloud" for agent in agents):
-        agents += [member for member in earlier if member.tier == "cloud"] or [Member("cloud-1", "agent", "cloud", "cloud")]
+        agents += [member for member in earlier if member.tier == "cloud"] or [Member("cloud-1", "node", "cloud", "cloud")]
     operators = operators or [member for member in earlier if member.kind == "operator"] or [_operator("operator")]
-    written = write(out, listen, fleet, [Member("coordinator", "coordinator"), *operators, *agents, *map(_device, device or [])])
+    members = [Member("coordinator", "coordinator"), *operators, *agents, *map(_device, device or [])]
+    _enterable(out.expanduser().resolve())
+    plain: Plain = "open" if insecure else "close" if close_plain else "keep"
+    written = write(out, listen, fleet, members, plain=plain, password_port=password_port, addresses=address or ())
+    written["start"] = [_program(), "-c", written.pop("conf")]
     session.out.result(written, _instructions(written), wrap=False)
-
-
-def _earlier(folder: Path) -> list[Member]:
-    """Operators, nodes and devices of earlier runs, by their files in the folder."""
-    import yaml
-
-    from fogctl.fleet import roster
-
-    file, found = folder / COORDINATOR_FILE, []
-    roles = roster.recorded(file.read_text(encoding="utf-8"), "operators") if file.exists() else {}
-    for path in sorted(folder.glob("*.yaml")):
-        said = yaml.safe_load(path.read_text(encoding="utf-8"))
-        if name := said.get("user"):
-            found.append(Member(name, "operator", role=roles.get(name, "admin")))
-        elif name := said.get("node"):
-            found.append(Member(name, "agent", said.get("tier", "edge"), said.get("site", "home")))
-        elif name := said.get("device"):
-            found.append(Member(name, "device", "thing", said.get("site", "home")))
-    return found
 
 
 def _operator(text: str) -> Member:
     from fog_common.errors import ConfigError
     from fog_common.ids import checked_id
     from fog_common.wire.api.trust import ROLES
+    from fogctl.fleet.broker_folder import Member
 
     name, _, role = text.partition(":")
     if role and role not in ROLES:
@@ -98,6 +86,7 @@ def _operator(text: str) -> Member:
 def _agent(text: str) -> Member:
     from fog_common.errors import ConfigError
     from fog_common.ids import CLOUD_SITE, TIERS, checked_id
+    from fogctl.fleet.broker_folder import Member
 
     name, _, rest = text.partition(":")
     tier, _, site = rest.partition(":")
@@ -105,119 +94,15 @@ def _agent(text: str) -> Member:
     tier = tier or "edge"
     if tier not in TIERS:
         raise ConfigError(f"--node {text}: tier {tier!r} is not one of {', '.join(TIERS)}")
-    return Member(name, "agent", tier, checked_id(site, "site") if site else CLOUD_SITE if tier == "cloud" else "home")
+    return Member(name, "node", tier, checked_id(site, "site") if site else CLOUD_SITE if tier == "cloud" else "home")
 
 
 def _device(text: str) -> Member:
     from fog_common.ids import checked_id
+    from fogctl.fleet.broker_folder import Member
 
     name, _, site = text.partition(":")
     return Member(checked_id(name, "--device"), "device", "thing", checked_id(site or "home", "site"))
-
-
-def write(folder: Path, listen: str, fleet: str, members: list[Member]) -> dict[str, Any]:
-    """Write all files; returns the data of --json. ConfigError, before any file is written, if two members share a name."""
-    from fog_common.errors import ConfigError
-    from fogctl.fleet import mosquitto
-
-    host, port = mosquitto.listen_address(listen)
-    names = [member.name for member in members]
-    if twice := sorted({name for name in names if names.count(name) > 1}):
-        raise ConfigError(f"{twice[0]!r} is named twice; operators, nodes, devices and the coordinator each need a name of their own")
-    folder = folder.expanduser().resolve()
-    for member in members:
-        for kind in ("agent", "operator") if member.kind == "device" else ("device",):
-            if (other := folder / Member(member.name, kind).file).exists():
-                raise ConfigError(f"{member.name!r} is in use already ({other}); a device needs a name of its own")
-    folder.mkdir(parents=True, exist_ok=True)
-    _enterable(folder)
-    passwords, acl, conf = folder / "passwords", folder / "acl", folder / "mosquitto.conf"
-    users = mosquitto.parse_password_file(passwords.read_text()) if passwords.exists() else {}
-    new = [member for member in members if member.name not in users or not (folder / member.file).exists()]
-    address = mosquitto.reachable(host)
-    for member in new:
-        secret = mosquitto.password()
-        users[member.name] = mosquitto.hashed(secret)
-        _private(folder / member.file, _configuration(member, fleet, address, port, secret))
-    unrecorded = _record(folder, members)
-    operators = sorted(user for user in users if (folder / Member(user, "operator").file).exists())
-    devices = sorted(user for user in users if (folder / Member(user, "device").file).exists())
-    agents = sorted(users.keys() - {*operators, *devices, "coordinator"})
-    _private(passwords, mosquitto.password_file(users), for_broker=True)
-    _private(acl, mosquitto.access_list(fleet, agents, operators, devices), for_broker=True)
-    _private(conf, mosquitto.configuration(host, port, str(passwords), str(acl)), for_broker=True)
-    return {
-        "folder": str(folder),
-        "start": [_program(), "-c", str(conf)],
-        "broker": f"[{address}]:{port}" if ":" in address else f"{address}:{port}",
-        "fleet": fleet,
-        "members": [
-            {"name": m.name, "kind": m.kind, "tier": m.tier, "site": m.site, "role": m.role, "file": str(folder / m.file), "new": m in new}
-            for m in members
-        ],
-        "unrecorded": unrecorded,
-    }
-
-
-def _record(folder: Path, members: list[Member]) -> dict[str, dict[str, str]]:
-    """Tell the coordinator's file who its nodes and operators are; returns the entries for which it has no place, by section."""
-    from fogctl.fleet import roster
-
-    file, unrecorded = folder / COORDINATOR_FILE, {}
-    before = text = file.read_text(encoding="utf-8")
-    for section, kinds in (("nodes", ("agent", "device")), ("operators", ("operator",))):
-        text, left = roster.entered(text, section, {member.name: _entry(member) for member in members if member.kind in kinds})
-        if left and not roster.recorded(text, section):  # with the section, who is not in it may do nothing any more
-            left = {member.name: _entry(member) for member in [*_earlier(folder), *members] if member.kind in kinds}
-        if left:
-            unrecorded[section] = left
-    if text != before:
-        _private(file, text)
-    return unrecorded
-
-
-def _entry(member: Member) -> str:
-    from fogctl.fleet import roster
-
-    if member.kind == "operator":
-        return member.role or "admin"
-    return f"{{tier: {member.tier}, site: {roster.word(member.site)}{', device: true' if member.kind == 'device' else ''}}}"
-
-
-def _configuration(member: Member, fleet: str, host: str, port: int, secret: str) -> str:
-    """The member's YAML file with its password, so that a single file is copied."""
-    from fogctl.fleet import roster
-
-    name, fleet = roster.word(member.name), f"fleet: {roster.word(fleet)}\n"
-    broker = f'broker: {{host: "{host}", port: {port}, username: {name}, password: "{secret}"}}\n'
-    match member.kind:
-        case "agent":
-            return f"node: {name}\ntier: {member.tier}\nsite: {roster.word(member.site)}\n{fleet}{broker}"
-        case "device":
-            return f"device: {name}\nsite: {roster.word(member.site)}\n{fleet}{broker}"
-        case "operator":
-            return f"user: {name}\n{fleet}{broker}"
-        case _:
-            return roster.begun(f"{fleet}{broker}")
-
-
-def _private(path: Path, text: str, for_broker: bool = False) -> None:
-    """Write a file that only its owner may read, whole or not at all. for_broker: root makes mosquitto's user the owner, because the broker runs
-    as that user."""
-    draft = path.with_name(path.name + ".new")
-    draft.unlink(missing_ok=True)
-    with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as file:
-        file.write(text)
-    if for_broker and os.geteuid() == 0:
-        import pwd
-
-        try:
-            owner = pwd.getpwnam("mosquitto")
-        except KeyError:
-            pass
-        else:
-            os.chown(draft, owner.pw_uid, owner.pw_gid)
-    draft.replace(path)
 
 
 def _program() -> str:
@@ -235,7 +120,7 @@ def _enterable(folder: Path) -> None:
         return
     from fog_common.errors import ConfigError
 
-    if closed := [place for place in (folder, *folder.parents) if not place.stat().st_mode & 0o001]:
+    if closed := [place for place in (folder, *folder.parents) if place.exists() and not place.stat().st_mode & 0o001]:
         raise ConfigError(f"{closed[-1]} is closed to mosquitto's own user, as which a broker started by root runs; choose --out /etc/foglearn")
 
 
@@ -244,6 +129,7 @@ def _instructions(written: dict[str, Any]) -> list[str]:
     from fogctl.fleet import roster
 
     files = {member["name"]: shlex.quote(member["file"]) for member in written["members"]}
+    needs = {member["name"]: shlex.join(member["needs"]) for member in written["members"]}
     again = "" if written["members"][0]["new"] else "; one that runs already needs a restart, and its clients come back by themselves"
     lines = [f"# on this machine: the broker{again}", shlex.join(written["start"]), "", "# on this machine, in other terminals"]
     for member in written["members"]:
@@ -258,15 +144,17 @@ def _instructions(written: dict[str, Any]) -> list[str]:
                 f"# operator {member['name']}, who may {MAY[member['role'] or 'admin']}",
                 f"mkdir -p ~/.config/foglearn && cp {files[member['name']]} ~/.config/foglearn/fogctl.yaml",
             ]
+            if needs[member["name"]]:
+                lines[-1] += f" && cp {needs[member['name']]} ~/.config/foglearn/"
             lines += ["fogctl doctor"]
     for member in written["members"]:
-        if member["kind"] == "agent" and member["tier"] != "cloud":
-            lines += ["", f"# node {member['name']} ({member['tier']}, site {member['site']}): its file goes there"]
-            lines += [f"scp {files[member['name']]} {member['name']}:", f"# on {member['name']}: the agent"]
+        if member["kind"] == "node" and member["tier"] != "cloud":
+            lines += ["", f"# node {member['name']} ({member['tier']}, site {member['site']}): copy it there"]
+            lines += [f"scp {shlex.join([member['file'], *member['needs']])} {member['name']}:", f"# on {member['name']}: the agent"]
             lines += [f"fog-agent run --config ~/{Path(member['file']).name}"]
     for member in written["members"]:
         if member["kind"] == "device":
-            lines += ["", f"# device {member['name']} (site {member['site']}): its user and password are in {member['file']}"]
+            lines += ["", f"# device {member['name']} (site {member['site']}): its port, user and password are in {member['file']}"]
             lines += [f"#{line}" for line in topic_lines(written["fleet"], member["name"], member["site"])]
     coordinator, *others = written["members"]
     newcomers = [member for member in others if member["new"]]
@@ -281,6 +169,18 @@ def _instructions(written: dict[str, Any]) -> list[str]:
             for member in newcomers:
                 verb = f"device add {member['name']}" if member["kind"] == "device" else f"node set {member['name']} --tier {member['tier']}"
                 lines.append(f"fogctl {verb} --site {member['site']}")
-    if not any(member["kind"] == "agent" and member["tier"] != "cloud" for member in written["members"]):
-        lines += ["", "# no node was named: run this again with --node NAME for each machine that trains"]
+    return [*lines, *_next_steps(written)]
+
+
+def _next_steps(written: dict[str, Any]) -> list[str]:
+    ports, lines = written["ports"], []
+    if written["missing_plugin"]:
+        lines += ["", f"# {written['missing_plugin']} is missing: install mosquitto 2 with its plugin for dynamic security, and run this again"]
+    if written["upgraded"]:
+        lines += ["", f"# now with certificates: {', '.join(written['upgraded'])}; restart the broker first, then these"]
+    if ports["plain"]:
+        step = "when all nodes have certificates, run this again with --close-plain" if ports["certificates"] else "without --insecure it gets TLS"
+        lines += ["", f"# port {ports['plain']} is plain text, and jobs are not sealed; {step}"]
+    if ports["certificates"]:
+        lines += ["", "# each further node: `fogctl enroll NAME --tier edge --site home` prints the line to type there"]
     return lines

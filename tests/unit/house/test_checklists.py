@@ -64,10 +64,10 @@ def test_a_message_is_a_struct_in_a_table_and_a_topic_is_a_line_and_a_rule():
         assert set(tagged) <= {kind.__name__ for kind in method.messages}
     for kind in (*get_args(messages.Control), *(kind for method in METHODS.values() for kind in method.messages)):
         assert kind.__struct_config__.frozen and kind.__struct_config__.tag and not kind.__struct_config__.forbid_unknown_fields
-    rules = access_list("lab", ["pi-1"], ["ada"])
+    rules = access_list("lab", ["ada"])
     for topic in [each for each in vars(topics).values() if isinstance(each, topics.Topic)]:
         assert topic.template.count("/") <= 7
-        assert topic.template.split("/")[3] in {line.split("/")[3] for line in rules.splitlines() if "/" in line}
+        assert topic.template.split("/")[3] in {line.split("/")[3] for line in rules.splitlines() if topics.PREFIX in line}
 
 
 def test_a_metric_is_a_row_that_is_measured_and_read():

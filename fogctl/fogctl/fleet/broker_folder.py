@@ -1,0 +1,263 @@
+"""The folder of `fogctl broker init`: mosquitto's files, the fleet's CA, and a configuration for each user that is named there.
+
+A later run keeps all keys, passwords and ports. It gives a folder with plain text the listeners with TLS beside the plain one.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, Literal
+
+import yaml
+
+from fog_common.errors import ConfigError
+from fog_common.identity.roles import HolderKind
+from fog_common.ids import COORDINATOR
+from fog_common.program.credentials import write_whole
+from fogctl.fleet import mosquitto, roster
+from fogctl.fleet.broker import find_mosquitto
+from fogctl.fleet.identities import CA_FILE, CA_KEY_FILE, Identities
+from fogctl.fleet.mosquitto import Listeners
+
+COORDINATOR_FILE: Final = "coordinator.yaml"
+Plain = Literal["keep", "open", "close"]
+"""Fate of the listener without TLS. open: it is the one that `listen` names, and new users get passwords for it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A user of the broker."""
+
+    name: str
+    kind: HolderKind
+    tier: str = ""
+    site: str = ""
+    role: str = ""
+    """Of an operator: read, submit or admin."""
+
+    @property
+    def file(self) -> str:
+        files = {"coordinator": COORDINATOR_FILE, "operator": f"fogctl-{self.name}.yaml", "node": f"agent-{self.name}.yaml"}
+        return files.get(self.kind, f"{self.kind}-{self.name}.yaml")
+
+    @property
+    def is_local(self) -> bool:
+        """Whether its program runs with the file in the folder, as a rule."""
+        return self.kind in ("coordinator", "operator") or self.tier == "cloud"
+
+
+def members_in(folder: Path) -> list[Member]:
+    """Operators, nodes and devices of earlier runs, by their files in the folder."""
+    file, members = folder / COORDINATOR_FILE, []
+    roles = roster.recorded(file.read_text(encoding="utf-8"), "operators") if file.exists() else {}
+    for path in sorted(folder.glob("*.yaml")):
+        content = _content(path)
+        if name := content.get("user"):
+            members.append(Member(name, "operator", role=roles.get(name, "admin")))
+        elif name := content.get("node"):
+            members.append(Member(name, "node", content.get("tier", "edge"), content.get("site", "home")))
+        elif name := content.get("device"):
+            members.append(Member(name, "device", "thing", content.get("site", "home")))
+    return members
+
+
+def write(
+    folder: Path, listen: str, fleet: str, members: list[Member], *, plain: Plain = "keep", password_port: int = 0, addresses: Sequence[str] = ()
+) -> dict[str, Any]:
+    """Write all files; returns the data of --json. ConfigError, before any file is written, for names or ports that clash.
+
+    addresses: further names of the broker's machine, for its certificate; new files name the first one.
+    """
+    folder = folder.expanduser().resolve()
+    conf = folder / "mosquitto.conf"
+    earlier = Listeners.of(conf.read_text(encoding="utf-8")) if conf.exists() else Listeners("")
+    listeners = _listeners(earlier, listen, plain, password_port)
+    addresses = [*(mosquitto.listen_address(address)[0] for address in addresses), mosquitto.reachable(listeners.host)]
+    _check_names(folder, members)
+    folder.mkdir(parents=True, exist_ok=True)
+    users = _Users(folder, fleet, addresses[0], listeners)
+    new = [member for member in members if not users.has(member)]
+    for member in new:
+        users.add(member, plain == "open")
+    everybody = [Member(COORDINATOR, "coordinator"), *members_in(folder)]
+    upgraded = [member for member in everybody if plain != "open" and member.is_local and users.upgrade(member)]
+    if plain == "close":
+        users.close_plain(everybody)
+    unrecorded = _record(folder, members)
+    operators, devices = ([member.name for member in everybody if member.kind == kind] for kind in ("operator", "device"))
+    _for_broker(folder / "passwords", mosquitto.password_file(users.passwords))
+    _for_broker(folder / "acl", mosquitto.access_list(fleet, operators, devices))
+    plugin = mosquitto.find_plugin(find_mosquitto())
+    if listeners.certificates:
+        _write_tls(Identities(folder, fleet), addresses)
+    _for_broker(conf, mosquitto.configuration(listeners, str(folder), plugin))
+    address, port = f"[{addresses[0]}]" if ":" in addresses[0] else addresses[0], listeners.plain if plain == "open" else listeners.certificates
+    return {
+        "folder": str(folder),
+        "conf": str(conf),
+        "broker": f"{address}:{port}",
+        "ports": {"certificates": listeners.certificates, "passwords": listeners.passwords, "plain": listeners.plain},
+        "fleet": fleet,
+        "members": [
+            {"name": m.name, "kind": m.kind, "tier": m.tier, "site": m.site, "role": m.role, "file": str(folder / m.file), "new": m in new}
+            | {"needs": users.needs(m)}
+            for m in members
+        ],
+        "upgraded": [member.name for member in upgraded],
+        "unrecorded": unrecorded,
+        "missing_plugin": plugin if listeners.certificates and not Path(plugin).exists() else "",
+    }
+
+
+def _listeners(earlier: Listeners, listen: str, plain: Plain, password_port: int) -> Listeners:
+    host, port = mosquitto.listen_address(listen)
+    if plain == "open":
+        listeners = Listeners(host, earlier.certificates, earlier.passwords, port or earlier.plain or mosquitto.PLAIN_PORT)
+    else:
+        if plain == "close" and not earlier.certificates and earlier.plain:
+            raise ConfigError("--close-plain: nobody has a certificate yet; run the command without it, and move all nodes first (docs/tls.md)")
+        port = (port if port != earlier.plain else 0) or earlier.certificates or mosquitto.TLS_PORT
+        listeners = Listeners(host, port, password_port or earlier.passwords or port + 1, earlier.plain if plain == "keep" else 0)
+    ports = [port for port in (listeners.certificates, listeners.passwords, listeners.plain) if port]
+    if len(set(ports)) < len(ports) or max(ports) > 65_535:
+        raise ConfigError(f"the listeners would have the ports {', '.join(map(str, ports))}; give each its own (--listen, --password-port)")
+    return listeners
+
+
+def _check_names(folder: Path, members: list[Member]) -> None:
+    names = [member.name for member in members]
+    if twice := sorted({name for name in names if names.count(name) > 1}):
+        raise ConfigError(f"{twice[0]!r} is named twice; operators, nodes, devices and the coordinator each need a name of their own")
+    kinds: tuple[HolderKind, ...] = ("node", "operator", "device")
+    for member in members:
+        for kind in kinds:
+            if kind != member.kind and (other := folder / Member(member.name, kind).file).exists():
+                raise ConfigError(f"{member.name!r} is in use already ({other}); give the {member.kind} a name of its own")
+
+
+class _Users:
+    """The members' files, and the hashes of their passwords."""
+
+    def __init__(self, folder: Path, fleet: str, address: str, listeners: Listeners) -> None:
+        self._folder, self._fleet, self._address, self._listeners = folder, fleet, address, listeners
+        file = folder / "passwords"
+        self.passwords = mosquitto.parse_password_file(file.read_text()) if file.exists() else {}
+
+    def has(self, member: Member) -> bool:
+        return (self._folder / member.file).exists() and (member.name in self.passwords or "identity" in _content(self._folder / member.file))
+
+    def needs(self, member: Member) -> list[str]:
+        """Paths of the files that the member's configuration names."""
+        content = _content(self._folder / member.file)
+        names = [content.get("broker", {}).get("tls_ca"), *(content.get("identity") or {}).values()]
+        return [str(self._folder / name) for name in dict.fromkeys(names) if name]
+
+    def add(self, member: Member, plain: bool) -> None:
+        name, fleet = roster.word(member.name), f"fleet: {roster.word(self._fleet)}\n"
+        head = {
+            "node": f"node: {name}\ntier: {member.tier}\nsite: {roster.word(member.site)}\n",
+            "device": f"device: {name}\nsite: {roster.word(member.site)}\n",
+            "operator": f"user: {name}\n",
+        }.get(member.kind, "")
+        access = self._by_password(member, plain) if plain or member.kind == "device" else self._by_certificate(member, {})
+        text = head + fleet + roster.flowing(access)
+        write_whole(self._folder / member.file, roster.begun(text) if member.kind == "coordinator" else text, secret=True)
+
+    def upgrade(self, member: Member) -> bool:
+        """Give a member with a password a certificate in its place; False if it has one. The password holds until the plain listener closes."""
+        content = _content(self._folder / member.file)
+        if "identity" not in content:
+            self._change(member, self._by_certificate(member, content.get("broker", {})))
+        return "identity" not in content
+
+    def close_plain(self, members: list[Member]) -> None:
+        for member in members:
+            broker = _content(self._folder / member.file).get("broker", {})
+            broker.pop("insecure", None)
+            if member.kind == "device":
+                self._change(member, {"broker": broker | {"port": self._listeners.passwords, "tls_ca": CA_FILE}})
+            elif "tls_cert" in broker:
+                self._change(member, {"broker": broker})
+        self.passwords = {each.name: self.passwords[each.name] for each in members if each.kind == "device" and each.name in self.passwords}
+
+    def _change(self, member: Member, sections: dict[str, Any]) -> None:
+        file = self._folder / member.file
+        write_whole(file, roster.replaced(file.read_text(encoding="utf-8"), sections), secret=True)
+
+    def _by_password(self, member: Member, plain: bool) -> dict[str, Any]:
+        secret = mosquitto.password()
+        self.passwords[member.name] = mosquitto.hashed(secret)
+        broker = {"host": self._address, "port": self._listeners.plain if plain else self._listeners.passwords}
+        return {"broker": broker | {"username": member.name, "password": secret} | ({"insecure": True} if plain else {"tls_ca": CA_FILE})}
+
+    def _by_certificate(self, member: Member, earlier: dict[str, Any]) -> dict[str, Any]:
+        """earlier: the member's section `broker`, whose other keys stay."""
+        files = Identities(self._folder, self._fleet).of(member.name, member.kind)
+        certificate, key = Path(files.certificate).name, Path(files.key).name
+        broker = {key: value for key, value in earlier.items() if key not in ("username", "password", "password_file")}
+        broker |= {"host": self._address, "port": self._listeners.certificates, "tls_ca": CA_FILE, "tls_cert": certificate, "tls_key": key}
+        if self._listeners.plain and member.is_local:
+            broker["insecure"] = True  # nodes without certificates still take part in jobs
+        sections: dict[str, Any] = {"broker": broker, "identity": {"ca": CA_FILE, "certificate": certificate, "key": key}}
+        if member.kind == "coordinator":
+            sections |= {"ca_key": CA_KEY_FILE, "dynamic_security": True, "password_port": self._listeners.passwords}
+        return sections
+
+
+def _write_tls(identities: Identities, addresses: Sequence[str]) -> None:
+    """The broker's certificate, for the addresses of earlier runs too, and the folder in which its plugin writes."""
+    own = identities.folder / mosquitto.OWN_FOLDER
+    own.mkdir(mode=0o700, exist_ok=True)
+    _give_to_broker(own)
+    hosts = dict.fromkeys([*addresses, *identities.hosts_of("broker"), "localhost", "127.0.0.1"])
+    files = identities.of("broker", "broker", list(hosts))
+    _give_to_broker(Path(files.key))
+    for public in (files.ca, files.certificate):
+        os.chmod(public, 0o644)  # whatever the umask
+    if not (own / mosquitto.USERS_FILE).exists():
+        _for_broker(own / mosquitto.USERS_FILE, mosquitto.NO_USERS)
+
+
+def _record(folder: Path, members: list[Member]) -> dict[str, dict[str, str]]:
+    """Tell the coordinator's file who its nodes and operators are; returns the entries for which it has no place, by section."""
+    file, unrecorded = folder / COORDINATOR_FILE, {}
+    before = text = file.read_text(encoding="utf-8")
+    for section, kinds in (("nodes", ("node", "device")), ("operators", ("operator",))):
+        text, left = roster.entered(text, section, {member.name: _entry(member) for member in members if member.kind in kinds})
+        if left and not roster.recorded(text, section):  # with the section, a user outside it may do nothing any more
+            left = {member.name: _entry(member) for member in [*members_in(folder), *members] if member.kind in kinds}
+        if left:
+            unrecorded[section] = left
+    if text != before:
+        write_whole(file, text, secret=True)
+    return unrecorded
+
+
+def _entry(member: Member) -> str:
+    if member.kind == "operator":
+        return member.role or "admin"
+    return f"{{tier: {member.tier}, site: {roster.word(member.site)}{', device: true' if member.kind == 'device' else ''}}}"
+
+
+def _content(path: Path) -> dict[str, Any]:
+    return yaml.safe_load(path.read_text(encoding="utf-8")) or {}
+
+
+def _for_broker(path: Path, text: str) -> None:
+    write_whole(path, text, secret=True)
+    _give_to_broker(path)
+
+
+def _give_to_broker(path: Path) -> None:
+    """As root, make mosquitto's user the owner, because the broker runs as that user."""
+    if os.geteuid() == 0:
+        import pwd
+
+        try:
+            owner = pwd.getpwnam("mosquitto")
+        except KeyError:
+            return
+        os.chown(path, owner.pw_uid, owner.pw_gid)
