@@ -14,7 +14,7 @@ from fog_coordinator.state.history import decode_line, decode_round
 from fog_coordinator.state.jobs import decode_job
 from fog_coordinator.state.nodes import decode_node
 from fog_coordinator.state.records import decode_record
-from fog_coordinator.state.revocations import decode_standing
+from fog_coordinator.state.revocations import decode_name
 from fog_coordinator.state.usage import decode_usage
 
 READERS: Final[Mapping[str, Callable[[bytes], Any]]] = {
@@ -25,7 +25,7 @@ READERS: Final[Mapping[str, Callable[[bytes], Any]]] = {
     "counts": decode_tally,
     "usage": decode_usage,
     "records": decode_record,
-    "standings": decode_standing,
+    "standings": decode_name,
     "audit": decode_entry,
     "checks": msgspec.json.Decoder(CheckModel).decode,
 }

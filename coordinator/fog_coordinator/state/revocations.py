@@ -20,7 +20,7 @@ MOST_SERIALS: Final = 64
 """Certificates that are remembered of one name; those that end first are forgotten."""
 
 
-class Standing(Struct, frozen=True):
+class NameRow(Struct, frozen=True):
     """Row of a name in the journal."""
 
     serials: dict[str, float] = {}
@@ -29,14 +29,14 @@ class Standing(Struct, frozen=True):
     """An operator; '': the name is not revoked."""
 
 
-decode_standing = msgspec.msgpack.Decoder(Standing).decode
+decode_name = msgspec.msgpack.Decoder(NameRow).decode
 
 
 class Revocations:
     def __init__(self, rows: Mapping[str, bytes], users: BrokerUsers, out: EffectQueue) -> None:
         """rows: name -> body in the journal."""
         self._users, self._out = users, out
-        self._standings = {name: decode_standing(body) for name, body in rows.items()}
+        self._standings = {name: decode_name(body) for name, body in rows.items()}
         self._revoked = {name for name, standing in self._standings.items() if standing.revoked_by}
         for name in sorted(self._revoked):
             users.bar(name)
@@ -52,11 +52,11 @@ class Revocations:
 
     def issued(self, holder: Holder) -> None:
         """Remember a certificate, for a later list of revoked ones."""
-        standing, serial = self._standings.get(holder.name, Standing()), f"{holder.serial:x}"
+        standing, serial = self._standings.get(holder.name, NameRow()), f"{holder.serial:x}"
         if serial not in standing.serials:
             serials = sorted({**standing.serials, serial: holder.expires_at}.items(), key=lambda item: item[1])
             self._put(holder.name, replace(standing, serials=dict(serials[-MOST_SERIALS:])))
 
-    def _put(self, name: str, standing: Standing) -> None:
+    def _put(self, name: str, standing: NameRow) -> None:
         self._standings[name] = standing
         self._out.write(Row("standings", (name,), msgspec.msgpack.encode(standing)))
