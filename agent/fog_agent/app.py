@@ -53,6 +53,7 @@ def run(config: AgentConfig) -> int:
         probe_bytes=config.link_probe_kb * 1024,
         chunk_bytes=config.chunk_bytes,
         policy=config.policy,
+        sealed_only=config.identity is not None and not config.broker.insecure,
     )
     core = AgentCore(
         config.node,

@@ -179,6 +179,11 @@ class AgentCore:
             if files.on_frame(now, payload):
                 self._supervisor.on_files(now)
 
+    def on_unsealed(self, digest: str, why: str, now: float) -> None:
+        """why: as in FileFetch.on_opened."""
+        if (files := self._supervisor.files) is not None and files.on_unsealed(now, digest, why):
+            self._supervisor.on_files(now)
+
     def on_worker_state(self, job: str, state: WorkerState, urgent: bool, now: float) -> None:
         if self._supervisor.on_state(job, state, urgent, now, self.connected):
             self._learn(now, **speed_facts(state.gauges))
@@ -302,7 +307,8 @@ class AgentCore:
         if self._supervisor.files is None and any(job.all_files for job in wanted.values()):
             from fog_agent.file_cache import FileCache
 
-            self._supervisor.files = FileCache(self._open_store() if self._open_store is not None else None, self._effects)
+            store = self._open_store() if self._open_store is not None else None
+            self._supervisor.files = FileCache(store, self._effects, bool(self.profile.certificate), self._supervisor.limits.sealed_only)
         news |= self._supervisor.on_desired(wanted, now, desired.paused, desired.removed)
         if news or self.draining:
             self._herald.changed(now)

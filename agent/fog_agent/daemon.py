@@ -19,6 +19,7 @@ from fog_agent.node.contents import Opened
 from fog_agent.node.gauges import Gauges
 from fog_agent.node.logfile import LogFile
 from fog_agent.node.state import StateDir
+from fog_agent.node.unsealing import Unsealed, unseal_later
 from fog_agent.process.workers import Ended, Reported, WorkerEvent, Workers
 from fog_agent.supervisor import CANNOT_START
 from fog_common.bus.base import Bus, BusEvent, Connected, Disconnected, Received
@@ -35,7 +36,7 @@ FRESH_S: Final = 0.2
 """A heartbeat carries samples that are at most this old, even if many urgent ones follow each other."""
 
 
-Item = BusEvent | WorkerEvent | Opened | StopAsked
+Item = BusEvent | WorkerEvent | Opened | Unsealed | StopAsked
 
 
 class Daemon:
@@ -113,6 +114,8 @@ class Daemon:
                 self._core.on_worker_exited(job, incarnation, code, now, hint)
             case Opened(contents):
                 self._core.on_contents(contents, now)
+            case Unsealed(digest, why):
+                self._core.on_unsealed(digest, why, now)
             case StopAsked():
                 notify("STOPPING=1")
                 self._core.on_stop(now)
@@ -184,6 +187,8 @@ class Daemon:
                         self._save_incarnations()
                     case do.Speak() | do.ShowPresence() | do.ProbeLink() | do.SendFileFrame():
                         self._publish(effect)
+                    case do.UnsealPieces(digest) if self._config.identity is not None:
+                        unseal_later(self._config.identity, self._state.folder, digest, self._inbox.put)
                     case do.SendLog(query, running):
                         self._publish(do.Speak(LogFile(self._state.folder, query.job).piece(self._config.node, query, running)))
                     case do.Say(text, warning):

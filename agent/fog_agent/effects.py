@@ -74,6 +74,12 @@ class SendFileFrame(Struct, frozen=True, tag=True):
     payload: bytes
 
 
+class UnsealPieces(Struct, frozen=True, tag=True):
+    """Have the spool of a stored file opened; the end comes as on_unsealed(digest, …)."""
+
+    digest: str
+
+
 class SendLog(Struct, frozen=True, tag=True):
     """Answer a query with a piece of the job's log. running: a worker of the job runs."""
 
@@ -103,6 +109,7 @@ Effect = (
     | ShowPresence
     | ProbeLink
     | SendFileFrame
+    | UnsealPieces
     | SendLog
     | Say
     | Exit

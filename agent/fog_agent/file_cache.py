@@ -12,8 +12,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fog_agent.effects import Effect, Say, SendFileFrame
+from fog_agent.effects import Effect, Say, SendFileFrame, UnsealPieces
 from fog_common.files.fetch import FileFetch
+from fog_common.files.sealed import PieceTerms
 from fog_common.files.store import FileStore, MemoryFiles, digest_in
 from fog_common.wire.messages import DesiredJob
 from fog_common.wire.serving import FileState, StoredFile
@@ -41,9 +42,12 @@ class _Wanted:
 
 
 class FileCache:
-    def __init__(self, store: FileStore | None, effects: list[Effect]) -> None:
-        """store: None: one in memory. effects: list to which effects are appended."""
+    def __init__(self, store: FileStore | None, effects: list[Effect], certified: bool, sealed_only: bool) -> None:
+        """store: None: one in memory. effects: list to which effects are appended. certified: the node has an identity."""
         self._store, self._effects = store or MemoryFiles(), effects
+        self._terms = PieceTerms(plain=not sealed_only, spools=certified)
+        self._unsealing: set[str] = set()
+        """Digests of the files whose spools are being opened."""
         self._wanted: dict[StoredFile, _Wanted] = {}
         self._attempts: dict[str, tuple[float, int]] = {}
         self._fetching: _Wanted | None = None
@@ -100,7 +104,7 @@ class FileCache:
         for file in files:
             wanted = self._wanted.get(file)
             if wanted is not None and wanted.fetch is None and (wanted.present or self._store.size(file.digest) is not None):
-                wanted.fetch, wanted.due = FileFetch(now, self._store, file, check_first=True), None
+                wanted.fetch, wanted.due = FileFetch(now, self._store, file, check_first=True, terms=self._terms), None
 
     def on_connected(self, now: float) -> None:
         if self._fetching is not None and self._fetching.fetch is not None:
@@ -113,13 +117,23 @@ class FileCache:
         wanted.fetch.on_frame(now, payload)
         return self._settle(now, wanted, wanted.fetch)
 
+    def on_unsealed(self, now: float, digest: str, why: str) -> bool:
+        """The answer to UnsealPieces; returns whether a try has ended."""
+        self._unsealing.discard(digest)
+        ended = False
+        for file, wanted in self._wanted.items():
+            if file.digest == digest and (fetch := wanted.fetch) is not None and fetch.awaits_opening:
+                fetch.on_opened(now, why)
+                ended |= self._settle(now, wanted, fetch)
+        return ended
+
     def on_timer(self, now: float) -> bool:
         """Returns whether a try or a check has ended."""
         ended = False
         self._give_way(now)
         for file, wanted in self._wanted.items():
             if self._fetching is None and wanted.due is not None and now >= wanted.due:
-                self._fetching, wanted.fetch, wanted.due = wanted, FileFetch(now, self._store, file), None
+                self._fetching, wanted.fetch, wanted.due = wanted, FileFetch(now, self._store, file, terms=self._terms), None
             if (fetch := wanted.fetch) is not None:
                 fetch.payload_bytes = self.payload_bytes
                 fetch.on_timer(now)
@@ -152,6 +166,9 @@ class FileCache:
 
     def _settle(self, now: float, wanted: _Wanted, fetch: FileFetch) -> bool:
         self._effects += map(SendFileFrame, fetch.take())
+        if fetch.awaits_opening and fetch.file.digest not in self._unsealing:
+            self._unsealing.add(fetch.file.digest)
+            self._effects.append(UnsealPieces(fetch.file.digest))
         if not (fetch.ended or fetch.found_damaged):
             return False
         wanted.fetch, wanted.present = None, fetch.done

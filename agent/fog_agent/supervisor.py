@@ -56,6 +56,8 @@ class AgentLimits(Struct, frozen=True):
     chunk_bytes: int = 0
     """Bytes of a worker's chunk, which the broker must pass on; 0 = any broker does."""
     policy: Policy = Policy()
+    sealed_only: bool = False
+    """The node has an identity, and its configuration does not say `insecure: true`."""
 
 
 class Supervisor:

@@ -36,6 +36,7 @@ from fog_coordinator.serving.life import admit_services
 from fog_coordinator.state.aside import readable
 from fog_coordinator.state.audit import Audit
 from fog_coordinator.state.book import Book, Check
+from fog_coordinator.state.callers import Callers
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Answer, Effect, Row, ShareResult, Tables, Tell
 from fog_coordinator.state.invariants import violations
@@ -76,12 +77,12 @@ class Core:
         """Subscriptions that the broker refuses the coordinator: set by the shell, shown by `ping`."""
         self.senders = Senders()
         """Users whose messages were refused: kept by the exchange, shown by `ping` and `node show`."""
-        self.operators = Operators(operators)
+        self.operators, self.callers = Operators(operators), Callers(nonce, credentials)
         read, self.aside = readable(tables or {})
         """aside: what of the journal cannot be read, for a person."""
         self.audit = Audit(body for _, body in read.get("audit", []))
         self._docket = Docket(nonce, read, rules, self.check, secret, nodes, credentials)
-        self.files = Holdings(files or MemoryFiles(), self._docket.desk.files_of, self._docket.out)
+        self.files = Holdings(files or MemoryFiles(), self._docket.desk.files_of, self._docket.out, credentials)
         if self.aside:  # the rows that cannot be read may claim any file
             self.files.claims.append(self.files.store.names)
         self.models, self.broker_users, self.revocations = self._docket.models, self._docket.broker_users, self._docket.revocations

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, Received
 from fog_common.errors import TooLarge, WireError
@@ -216,7 +217,10 @@ class Exchange:
         for effect in self._core.take():
             if isinstance(effect, Erase):
                 self._letters.forget(effect.job)
-            self._out.append(effect)
+            if isinstance(effect, Answer):
+                self._out.append(replace(effect, reply=self._core.callers.sealed(effect.user, effect.session, effect.reply)))
+            else:
+                self._out.append(effect)
 
     def _files_of(self, came: Came) -> ResultFiles:
         return result_files(self._core.book[came.result.job].method, came.result, came.digest, came.contents)
@@ -274,8 +278,12 @@ class Exchange:
         if isinstance(message, Request):
             if route.plane != "ctl" or not route.kind.startswith("request~"):
                 raise WireError("a request outside the operators' topic", "not_allowed")
-            self._asked = (route.sender, route.kind.removeprefix("request~"), message.id)
-            verbs.answer(core, now, *self._asked[:2], message)
+            user, session = route.sender, route.kind.removeprefix("request~")
+            if (reply := core.callers.screen(now, user, session, message)) is not None:
+                core.answer(now, user, session, reply)
+                return
+            self._asked = (user, session, message.id)
+            verbs.answer(core, now, user, session, message)
             self._asked = None
             return
         if isinstance(message, Presence | Announce | Heartbeat | Goodbye | LogPiece) and (

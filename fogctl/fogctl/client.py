@@ -26,6 +26,7 @@ from fog_common.wire.api.verbs import QUESTIONS, Body, Question
 from fog_common.wire.messages import Reply, Request
 from fog_common.wire.parts import ControlCodec
 from fogctl.settings import Settings
+from fogctl.signer import Signer
 from fogctl.silence import AnswerWait
 
 RESEND_S = 2.0
@@ -51,6 +52,8 @@ class Client:
         self.timeout_s = timeout_s
         self.session = secrets.token_hex(6)
         self.user = settings.user
+        self.signer = _signer(settings, self.session)
+        """None without an identity."""
         self._events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
         self._bus = (connect or _mqtt)(settings, f"fogctl-{self.user}", self._events.put)
         self._codec = ControlCodec(self.session)
@@ -114,13 +117,19 @@ class Client:
         deadline, again = time.monotonic() + timeout_s, 0.0
         while (now := time.monotonic()) < deadline:
             if self._connected and now >= again:
-                for payload in self._payloads(request):
+                for payload in self._payloads(request if self.signer is None else self.signer.signed(request)):
                     self._bus.publish(topic, payload, qos=1)
                 again = now + RESEND_S
             reply = self._handle(self._next(min(deadline, again if self._connected else deadline, self._check())))
-            if reply is not None and reply.id == request.id:
-                self._end_silence()
-                return _body(reply)
+            if reply is None or reply.id != request.id:
+                continue
+            self._end_silence()
+            if self.signer is not None:
+                stamp = self.signer.stamp
+                if (reply := self.signer.opened(reply)) is None:
+                    again = again if self.signer.stamp == stamp else 0.0
+                    continue
+            return _body(reply)
         if not self._connected or self._silent == "broker":
             raise self._unreachable()
         raise Unreachable(
@@ -256,6 +265,14 @@ def _body(reply: Reply) -> Any:
         return reply.body
     kinds: dict[int, type[FogError]] = {1: JobFailed, 2: ConfigError, 3: Unreachable, 4: Refused, 5: TimedOut}
     raise kinds.get(reply.exit_code, FogError)(reply.error or "the coordinator gives no reason")
+
+
+def _signer(settings: Settings, session: str) -> Signer | None:
+    if settings.identity is None:
+        return None
+    from fog_common.identity.keyring import Keyring
+
+    return Signer(Keyring.read(settings.identity), session, settings.broker.insecure)
 
 
 def _mqtt(settings: Settings, client_id: str, on_event: OnEvent) -> Bus:

@@ -14,6 +14,7 @@ from fog_common.errors import ConfigError, FogError, TimedOut
 from fog_common.files.check import STEP_BYTES
 from fog_common.files.fetch import FileFetch
 from fog_common.files.folder import FileFolder
+from fog_common.files.sealed import PieceOpener, PieceSeal, PieceTerms
 from fog_common.files.sending import PieceSender
 from fog_common.files.store import FileStore
 from fog_common.wire import topics
@@ -57,7 +58,8 @@ def fetch_into(client: Client, digest: str, store: FileStore) -> None:
     question = OpenFile(digest, client.session)
     file = client.ask(question)
     opened_at = client.now()
-    fetch = FileFetch(opened_at, store, file)
+    terms = PieceTerms() if client.signer is None else PieceTerms(client.settings.broker.insecure, PieceOpener(client.signer.keys))
+    fetch = FileFetch(opened_at, store, file, terms=terms)
     with _hearing(client, lambda payload: fetch.on_frame(client.now(), payload)):
         while (due := fetch.next_timer()) is not None:
             client.pump(due)
@@ -83,7 +85,13 @@ def _upload(client: Client, stream: BinaryIO) -> StoredFile:
         stream.seek(offset)
         return stream.read(length) if digest == file.digest else "missing"
 
-    with _hearing(client, lambda payload: _publish(client, sender.on_frame(client.now(), None, payload, read))):
+    def answer(payload: bytes) -> None:
+        signer = client.signer
+        seal = PieceSeal(signer.keys, signer.coordinator) if signer is not None and signer.coordinator is not None else None
+        if seal is not None or signer is None or client.settings.broker.insecure:  # a broker may ask before the coordinator has answered
+            _publish(client, sender.on_frame(client.now(), None, payload, read, seal=seal))
+
+    with _hearing(client, answer):
         state, progress_at = client.ask(PutFile(file.digest, file.size_bytes, client.session)), client.now()
         while state.state not in ("stored", "failed"):
             until, before = client.now() + POLL_S, state

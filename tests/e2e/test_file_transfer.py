@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-import numpy as np
 import pytest
-from onnx import TensorProto, helper, numpy_helper
 
 from fog_common.files.folder import FileFolder
 from fog_common.files.store import load_file, partial_name
@@ -16,16 +14,10 @@ from fogctl import app
 from fogctl.fleet.local_fleet import LocalFleet
 from fogctl.fleet.proxy import Proxy
 from fogctl.following import until_answering
+from support.dense import dense
 from support.serving import serving_job
 
 RATE = 1_000_000
-
-
-def dense(megabytes: int) -> bytes:
-    weights = np.random.default_rng(1).random((250 * megabytes, 1000), dtype=np.float32)
-    ends = [helper.make_tensor_value_info(name, TensorProto.FLOAT, ["batch", size]) for name, size in zip("xy", weights.shape, strict=True)]
-    graph = helper.make_graph([helper.make_node("MatMul", ["x", "w"], ["y"])], "dense", ends[:1], ends[1:], [numpy_helper.from_array(weights, "w")])
-    return helper.make_model(graph, ir_version=8, opset_imports=[helper.make_opsetid("", 17)]).SerializeToString()
 
 
 @pytest.mark.slow

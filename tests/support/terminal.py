@@ -47,6 +47,7 @@ class SimClient:
         self.on_file: Callable[[bytes], None] = lambda payload: None
         self.on_bulk: Callable[[topics.Route, bytes], None] = lambda route, payload: None
         self.bulk_kind, self.timeout_s, self.max_payload = f"bulk~{session}", 10.0, 0
+        self.signer = None
         self._came: list[Received] = []
 
     @cached_property

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import importlib.util
-import os
-import subprocess
-import sys
 import threading
 from collections.abc import Callable, Mapping
 
 import msgspec
 from msgspec import Struct
 
-from fog_agent.supervised import exit_reason
-from fog_common.program.child import environment
+from fog_agent.node.short_child import run_module
 from fog_common.wire.contents import Contents
 
 
@@ -36,10 +32,5 @@ def opened(sets: Mapping[str, str]) -> list[Contents]:
 
 def _opened(name: str, path: str) -> Contents:
     """Each set has a process of its own, so that one that needs more memory than there is ends only its reader."""
-    reader = [sys.executable, "-m", "fog_learning.data.contents", name, path]
-    command = [sys.executable, "-m", "fog_common.program.tether", str(os.getpid()), *reader]
-    ended = subprocess.run(command, capture_output=True, check=False, env=environment())
-    if ended.returncode == 0:
-        return msgspec.json.decode(ended.stdout, type=Contents)
-    lines = ended.stderr.decode(errors="replace").strip().splitlines()
-    return Contents(name, problem=f"{path} cannot be opened: {exit_reason(ended.returncode, lines[-1] if lines else '')}")
+    output, failure = run_module("fog_learning.data.contents", name, path)
+    return Contents(name, problem=f"{path} cannot be opened: {failure}") if failure else msgspec.json.decode(output, type=Contents)

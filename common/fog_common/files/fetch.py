@@ -2,6 +2,7 @@
 
 The receiver asks for one piece at a time and appends it to a partial file, whose length is all that a later try needs to go on. The file gets
 its name once all of it matches the digest. A file that is there already is checked in the same way.
+A receiver that cannot open sealed pieces itself spools them, and its owner has each spool opened (`fog_common.files.sealed`).
 """
 
 from __future__ import annotations
@@ -9,8 +10,10 @@ from __future__ import annotations
 import errno
 from typing import Final
 
+from fog_common.errors import WireError
 from fog_common.files.check import DigestCheck
-from fog_common.files.piece import IncomingPiece, next_serial
+from fog_common.files.piece import IncomingPiece, WholePiece, next_serial
+from fog_common.files.sealed import SPOOL_BYTES, PieceTerms, spool, spool_name
 from fog_common.files.store import FileStore, lack_of_room, partial_name
 from fog_common.wire import pieces
 from fog_common.wire.pieces import LEAST_PIECE_BYTES, MOST_PIECE_BYTES, NoPiece, PieceLack, PieceQuery
@@ -28,15 +31,30 @@ LACKS: Final[dict[PieceLack, str]] = {
     "missing": "it is missing on the disk of {}",
     "damaged": "it is damaged on the disk of {}",
     "too_often": "{} has sent it too often in the last minutes",
+    "sealed_only": "{} sends it only sealed, and knows no valid certificate of this machine: see `fogctl enroll`",
 }
+REFUSED_PIECE: Final = "a piece was refused: {}"
+_FULL: Final = (errno.ENOSPC, errno.EDQUOT)
+
+
+def unwritable(error: OSError) -> str:
+    return "the disk is full" if error.errno in _FULL else f"it cannot be written: {error.strerror or error}"
 
 
 class FileFetch:
     """Publish what `take()` returns to the sender; call `on_timer` when `next_timer()` is reached. It ends `done`, or with `why`."""
 
-    def __init__(self, now: float, store: FileStore, file: StoredFile, sender: str = "the coordinator", check_first: bool = False) -> None:
+    def __init__(
+        self,
+        now: float,
+        store: FileStore,
+        file: StoredFile,
+        sender: str = "the coordinator",
+        check_first: bool = False,
+        terms: PieceTerms = PieceTerms(),
+    ) -> None:
         """sender: as `why` names it. check_first: the file should be there, so that its absence counts as damage."""
-        self._store, self.file, self._sender = store, file, sender
+        self._store, self.file, self._sender, self._terms = store, file, sender, terms
         self._partial = partial_name(file.digest)
         self.payload_bytes = 0
         """As in PieceQuery; set by the owner."""
@@ -50,6 +68,9 @@ class FileFetch:
         self.disk_full = False
         self.found_damaged = False
         """A file of this name was there, did not match, and is deleted."""
+        self.awaits_opening = False
+        """Nothing goes on until the owner has had the spool opened, and calls `on_opened`."""
+        self._spooled_bytes = 0
         self._check = DigestCheck(store, file.digest) if check_first or store.size(file.digest) is not None else None
         self._piece: IncomingPiece | None = None
         self._length, self._ticket, self._stall_s = FIRST_PIECE_BYTES, 0, STALL_S
@@ -65,13 +86,13 @@ class FileFetch:
         return payloads
 
     def next_timer(self) -> float | None:
-        return None if self.ended else self._due
+        return None if self.ended or self.awaits_opening else self._due
 
     def on_connected(self, now: float) -> None:
         self._due = now
 
     def on_timer(self, now: float) -> None:
-        if self.ended or now < self._due:
+        if self.ended or self.awaits_opening or now < self._due:
             return
         try:
             if self._check is not None:
@@ -95,38 +116,68 @@ class FileFetch:
             if isinstance(message, NoPiece) and message.ticket == piece.query.ticket:
                 self.why = LACKS[message.lack].format(self._sender)
             return
-        content = piece.on_frame(now, payload)
+        whole = piece.on_frame(now, payload)
         self._out += piece.take()
-        if content is not None or piece.progress_at > max(self.progress_at, piece.asked_at):
+        if whole is not None or piece.progress_at > max(self.progress_at, piece.asked_at):
             self.progress_at, self._due = now, now + REPEAT_S
-        if content is not None:
-            self.came_bytes += len(content)
-            rate = len(content) / max(now - piece.asked_at, 1e-6)
+        if whole is not None:
+            self.came_bytes += len(whole.content)
+            rate = len(whole.content) / max(now - piece.asked_at, 1e-6)
             self._length, self._stall_s = int(max(LEAST_PIECE_BYTES, min(rate * PIECE_S, 4 * self._length, MOST_PIECE_BYTES))), STALL_S
             try:
                 if self._has_room():  # others write to the same disk
-                    self._store.append(self._partial, content)
+                    self._keep(piece.query.offset, whole)
                     self._go_on(now)
+            except WireError as error:
+                self.why = REFUSED_PIECE.format(error)
             except OSError as error:
                 self._unwritable(error)
+
+    def on_opened(self, now: float, why: str) -> None:
+        """The spool's content is in the partial file. why: not '' if a part of it is not."""
+        self._store.delete(spool_name(self.file.digest))
+        self.have_bytes = self._store.size(self._partial) or 0
+        self.awaits_opening, self._spooled_bytes, self.why, self.progress_at, self._due = False, 0, why, now, now
+
+    def _keep(self, offset: int, piece: WholePiece) -> None:
+        """WireError for a piece that does not meet the terms."""
+        terms, digest = self._terms, self.file.digest
+        if not piece.sealed:
+            if not terms.plain or self._spooled_bytes:
+                raise WireError(f"it is not sealed; while {self._sender} does not seal, the receiver needs `insecure: true` under `broker:`")
+            self._store.append(self._partial, piece.content)
+        elif terms.opener is not None:
+            self._store.append(self._partial, terms.opener(digest, offset, piece.content))
+        elif terms.spools:
+            self._spooled_bytes += spool(self._store, digest, offset, piece.content)
+        else:
+            raise WireError("it is sealed, and the receiver's configuration has no `identity:`")
 
     def _begin(self, now: float) -> None:
         self.have_bytes = self._store.size(self._partial) or 0
         if not self._has_room():
+            return
+        if self._terms.spools and self._store.size(spool_name(self.file.digest)) is not None:
+            self.awaits_opening = True
             return
         if not self.file.size_bytes:
             self._store.append(self._partial, b"")
         self._go_on(now)
 
     def _has_room(self) -> bool:
-        """Whether the rest of the file fits; if not, the try ends."""
-        self.why = lack_of_room(self._store, self.file.size_bytes - self.have_bytes)
+        """Whether the rest of the file fits, beside a spool that is being opened; if not, the try ends."""
+        rest = self.file.size_bytes - self.have_bytes
+        twice = min(rest + self._spooled_bytes, SPOOL_BYTES + MOST_PIECE_BYTES) if self._terms.spools else 0
+        self.why = lack_of_room(self._store, rest + twice)
         self.disk_full = bool(self.why)
         return not self.disk_full
 
     def _go_on(self, now: float) -> None:
-        """Ask for the next piece, or begin the check."""
-        self.have_bytes = self._store.size(self._partial) or 0
+        """Ask for the next piece, or wait for the spool's opening, or begin the check."""
+        self.have_bytes = (self._store.size(self._partial) or 0) + self._spooled_bytes
+        if self._spooled_bytes >= SPOOL_BYTES or (self._spooled_bytes and self.have_bytes >= self.file.size_bytes):
+            self._piece, self.awaits_opening = None, True
+            return
         if self.have_bytes >= self.file.size_bytes:
             self._piece, self._check, self._due = None, DigestCheck(self._store, self._partial), now
             return
@@ -158,5 +209,4 @@ class FileFetch:
             self.done, self.have_bytes = True, self.file.size_bytes
 
     def _unwritable(self, error: OSError) -> None:
-        self.disk_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-        self.why = "the disk is full" if self.disk_full else f"it cannot be written: {error.strerror or error}"
+        self.disk_full, self.why = error.errno in _FULL, unwritable(error)

@@ -11,6 +11,7 @@ from typing import Final
 
 from fog_common.errors import WireError
 from fog_common.files.piece import OutgoingPiece, next_serial
+from fog_common.files.sealed import PieceSeal
 from fog_common.wire import pieces
 from fog_common.wire.pieces import NoPiece, PieceLack, PieceQuery
 
@@ -32,8 +33,13 @@ class PieceSender:
         self._pieces: dict[Hashable, OutgoingPiece] = {}
         self._incarnation = 0
 
-    def on_frame(self, now: float, receiver: Hashable, payload: bytes, read: ReadPiece, payload_bytes: int = 0) -> list[bytes]:
-        """The payloads that answer one of a receiver. payload_bytes: see OutgoingPiece. WireError for a message that is dropped."""
+    def on_frame(
+        self, now: float, receiver: Hashable, payload: bytes, read: ReadPiece, payload_bytes: int = 0, seal: PieceSeal | None = None
+    ) -> list[bytes]:
+        """The payloads that answer one of a receiver. payload_bytes: see OutgoingPiece. seal: None sends plain text.
+
+        WireError for a message that is dropped.
+        """
         message, piece = pieces.decode(payload), self._pieces.get(receiver)
         if isinstance(message, NoPiece):
             raise WireError("an answer to no query", "not_allowed")
@@ -44,7 +50,7 @@ class PieceSender:
         elif piece is not None and piece.query == message:
             piece.on_repeated(now)
         else:
-            return self._begin(now, receiver, message, read, payload_bytes)
+            return self._begin(now, receiver, message, read, payload_bytes, seal)
         frames = piece.take()
         if piece.answered or piece.sent_bytes > MOST_REPEATS * max(piece.size_bytes, SHARE_BYTES):
             self._drop(receiver)
@@ -54,14 +60,16 @@ class PieceSender:
         for receiver in [receiver for receiver, piece in self._pieces.items() if now >= piece.heard_at + IDLE_S]:
             self._drop(receiver)
 
-    def _begin(self, now: float, receiver: Hashable, query: PieceQuery, read: ReadPiece, payload_bytes: int) -> list[bytes]:
+    def _begin(self, now: float, receiver: Hashable, query: PieceQuery, read: ReadPiece, payload_bytes: int, seal: PieceSeal | None) -> list[bytes]:
         self._drop(receiver)
         share = min(ROOM_BYTES // (len(self._pieces) + 1), (ROOM_BYTES - self.held_bytes) // 4)
         content = read(query.digest, query.offset, min(query.length, max(SHARE_BYTES, share)))
         if isinstance(content, str) or not content:
             return [pieces.encode(NoPiece(query.ticket, content if isinstance(content, str) else "damaged"))]
+        if seal is not None:
+            content = seal(query.digest, query.offset, content)
         self._incarnation = next_serial(now, self._incarnation)
-        piece = self._pieces[receiver] = OutgoingPiece(now, query, content, self._incarnation, payload_bytes)
+        piece = self._pieces[receiver] = OutgoingPiece(now, query, content, self._incarnation, payload_bytes, seal is not None)
         self.held_bytes += piece.size_bytes
         return piece.take()
 

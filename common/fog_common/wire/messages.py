@@ -24,6 +24,7 @@ from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_common.wire.logs import LogPiece, LogQuery
 from fog_common.wire.planes import Planes
+from fog_common.wire.proofs import RequestProof, SealedParcel
 from fog_common.wire.serving import Deployment, FileState, ServingState, StoredFile
 from fog_common.wire.types import (
     FEW,
@@ -340,16 +341,18 @@ class Request(Struct, frozen=True, tag="Request"):
     id: Word
     verb: Word
     arguments: Builtins = {}
+    proof: RequestProof | None = None
 
 
 class Reply(Struct, frozen=True, tag="Reply"):
-    """Coordinator -> fogctl. Either body or (exit_code, error)."""
+    """Coordinator -> fogctl. Either body or (exit_code, error); to a signed request, a parcel with such a reply."""
 
     id: Word
     body: Any = None
     """At the sender the struct that the question names (Question.body), after decoding its builtins; None with an error."""
     exit_code: Whole = 0
     error: Text = ""
+    parcel: SealedParcel | None = None
 
 
 # -- what no broker takes whole ----------------------------------------------------------------

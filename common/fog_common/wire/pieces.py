@@ -14,12 +14,12 @@ LEAST_PIECE_BYTES: Final = 16 << 10
 MOST_PIECE_BYTES: Final = 4 << 20
 MAX_QUERY_BYTES: Final = 512
 
-PieceLack = Literal["missing", "damaged", "too_often"]
+PieceLack = Literal["missing", "damaged", "too_often", "sealed_only"]
 
 
 class PieceQuery(Struct, frozen=True, tag="PieceQuery"):
-    """Asks for a letter whose body is the ticket and whose blob is the piece, which may be shorter. Repeated until that has come: the same
-    query again changes nothing, another one replaces it."""
+    """Asks for a letter whose body names the ticket and whose blob is the piece, which may be shorter, and sealed. Repeated until that has come:
+    the same query again changes nothing, another one replaces it."""
 
     ticket: Whole
     digest: Hash

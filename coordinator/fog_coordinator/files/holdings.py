@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
 from fog_common.errors import FogError, WireError
+from fog_common.files.sealed import PieceOpener, PieceSeal, PieceTerms
 from fog_common.files.sending import PieceSender
 from fog_common.files.store import FileStore, digest_in
+from fog_common.identity.roles import Holder
 from fog_common.wire.api.files import UploadState
 from fog_common.wire.pieces import PieceLack
 from fog_common.wire.serving import StoredFile
 from fog_coordinator.accounts.ration import Ration
+from fog_coordinator.files.grants import FileGrant
 from fog_coordinator.files.scrubber import Scrubber
 from fog_coordinator.files.uploads import FilePeer, Uploads
+from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import EffectQueue, EraseFiles
 
 SWEEP_S: Final = 60.0
@@ -32,15 +36,15 @@ NOT_NAMED: Final = "file_not_named"
 
 
 class Holdings:
-    def __init__(self, store: FileStore, named: Callable[[str], Collection[str]], out: EffectQueue) -> None:
-        """named: node -> digests that its last Desired names."""
-        self.store, self._named, self._out = store, named, out
+    def __init__(self, store: FileStore, named: Callable[[str], FileGrant], out: EffectQueue, credentials: Credentials = Credentials()) -> None:
+        """named: node -> the files that its last Desired names."""
+        self.store, self._named, self._out, self._credentials = store, named, out, credentials
         self.claims: list[Callable[[], Iterable[str]]] = []
         """Each gives digests of files that must stay."""
         self.sender = PieceSender()
         self.uploads = Uploads(store)
         self._scrubber = Scrubber(store)
-        self._readers: dict[FilePeer, str] = {}
+        self._readers: dict[FilePeer, FileGrant] = {}
         self._ration = Ration(COPIES, 1 / COPY_EVERY_S)
         self._expires: dict[str, float] = {}
         """Digest -> time from which the file goes unless it is claimed."""
@@ -56,20 +60,22 @@ class Holdings:
 
     # -- operators ---------------------------------------------------------------------------
 
-    def open(self, peer: FilePeer, digest: str) -> StoredFile:
-        """Let a session read a file. FogError if that is not here."""
+    def open(self, peer: FilePeer, digest: str, operator: Holder | None) -> StoredFile:
+        """Let a session read a file. operator: of the certificate that has signed the request. FogError if that is not here."""
         size = self.store.size(digest)
         if size is None:
             raise FogError(f"file {digest[:12]} is missing on the disk of the coordinator")
         self._readers.pop(peer, None)
-        self._readers[peer] = digest
+        self._readers[peer] = FileGrant((digest,), operator)
         if len(self._readers) > MOST_READERS:
             del self._readers[next(iter(self._readers))]
         return StoredFile(digest, size)
 
-    def receive(self, now: float, peer: FilePeer, file: StoredFile) -> UploadState:
-        """Fetch a file from a session. Errors as of Uploads.begin."""
-        self.uploads.begin(now, peer, file)
+    def receive(self, now: float, peer: FilePeer, file: StoredFile, operator: Holder | None) -> UploadState:
+        """Fetch a file from a session. operator: as for `open`. Errors as of Uploads.begin."""
+        keys = self._credentials.keys
+        opener = PieceOpener(keys, (operator.name, operator.kind)) if keys is not None and operator is not None else None
+        self.uploads.begin(now, peer, file, PieceTerms(plain=opener is None and not self._credentials.seals, opener=opener))
         self._expires[file.digest] = now + UNCLAIMED_S
         return UploadState(state="receiving")
 
@@ -81,7 +87,9 @@ class Holdings:
 
     def on_frame(self, now: float, peer: FilePeer, payload: bytes, payload_bytes: int) -> list[bytes]:
         """A payload of a peer that reads; as PieceSender.on_frame."""
-        return self.sender.on_frame(now, peer, payload, partial(self._read, now, peer), payload_bytes)
+        grant, keys = self._readers.get(peer, FileGrant()) if peer.session else self._named(peer.user), self._credentials.keys
+        seal = PieceSeal(keys, grant.holder) if keys is not None and grant.holder is not None else None
+        return self.sender.on_frame(now, peer, payload, partial(self._read, now, peer, grant), payload_bytes, seal)
 
     def next_timer(self) -> float | None:
         times = (self._sweep_at, self._scrubber.next_timer(), self.uploads.next_timer())
@@ -123,9 +131,11 @@ class Holdings:
         due = {digest for digest, at in self._expires.items() if now >= at} - claimed - self.uploads.under_way()
         return tuple(name for name in names if digest_in(name) in due)
 
-    def _read(self, now: float, peer: FilePeer, digest: str, offset: int, length: int) -> bytes | PieceLack:
-        if not (self._readers.get(peer) == digest if peer.session else digest in self._named(peer.user)):
+    def _read(self, now: float, peer: FilePeer, grant: FileGrant, digest: str, offset: int, length: int) -> bytes | PieceLack:
+        if digest not in grant.digests:
             raise WireError(f"{peer.user} asks for file {digest[:12]}, which is not named to it", NOT_NAMED)
+        if self._credentials.seals and grant.holder is None and digest not in grant.unsealed:
+            return "sealed_only"
         size = self.store.size(digest)
         if size is None:
             return "missing"

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from fog_common.errors import ConfigError, Refused
 from fog_common.files.fetch import FileFetch
+from fog_common.files.sealed import PieceTerms
 from fog_common.files.store import FileStore
 from fog_common.wire.api.files import UploadState
 from fog_common.wire.serving import StoredFile
@@ -44,7 +45,7 @@ class Uploads:
         self.payload_bytes = 0
         """As in PieceQuery; set by the exchange."""
 
-    def begin(self, now: float, peer: FilePeer, file: StoredFile) -> None:
+    def begin(self, now: float, peer: FilePeer, file: StoredFile, terms: PieceTerms) -> None:
         """A later session takes over from an earlier one with the same file. ConfigError if the file is too large; Refused without room."""
         if file.size_bytes > MOST_FILE_BYTES:
             raise ConfigError(f"the file has {file.size_bytes} B; the coordinator takes at most {MOST_FILE_BYTES} B")
@@ -58,7 +59,7 @@ class Uploads:
         if known is not None:
             del self._uploads[known.fetch.file.digest]
         self._unclaimed = unclaimed
-        self._uploads[file.digest] = _Upload(peer, FileFetch(now, self._store, file, "fogctl"), now)
+        self._uploads[file.digest] = _Upload(peer, FileFetch(now, self._store, file, "fogctl", terms=terms), now)
 
     def state(self, now: float, peer: FilePeer, digest: str) -> UploadState:
         upload = self._uploads.get(digest)

@@ -6,7 +6,7 @@ each table (fog_coordinator.moves.excerpts); a long one as its difference from t
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
@@ -17,6 +17,7 @@ from fog_common.wire.messages import Desired, DesiredJob, Placement, WorkerState
 from fog_common.wire.parts import smallest
 from fog_common.wire.table_delta import header
 from fog_common.wire.types import LARGEST
+from fog_coordinator.files.grants import FileGrant
 from fog_coordinator.moves.contacts import Contacts
 from fog_coordinator.moves.excerpts import Excerpt, Excerpts
 from fog_coordinator.serving.deployment import deployment_of
@@ -43,7 +44,7 @@ class Desk:
         self._sent: dict[str, dict[str, Excerpt]] = {}  # node -> job -> table of the node's last Desired
         self._devices = registry.records.devices  # the table for which nodes were last marked as stale
         self._sent_devices: dict[str, DeviceTable] = {}  # node -> table of its last Desired, shared by all that have it
-        self._files: dict[str, set[str]] = {}  # node -> digests that its last Desired names
+        self._files: dict[str, FileGrant] = {}  # node -> files that its last Desired names
         self._lengths: dict[str, int] = {}  # job -> longest message that passes all brokers on its way
         self._ahead: dict[str, set[str]] = {}  # job -> nodes whose last heartbeat showed more of it than is known here
         self._paused: dict[str, set[str]] = {}  # job -> nodes that keep its Saves
@@ -120,10 +121,10 @@ class Desk:
         """Whether the node is to run a worker of the job."""
         return job in self._wanted.get(node, ())
 
-    def files_of(self, node: str) -> Collection[str]:
-        """Digests of the stored files that the node may read: those of its last Desired, while it is online."""
+    def files_of(self, node: str) -> FileGrant:
+        """The stored files that the node may read: those of its last Desired, while it is online."""
         known = self._registry.get(node)
-        return self._files.get(node, ()) if known is not None and known.online else ()
+        return self._files.get(node, FileGrant())._replace(holder=known.holder) if known is not None and known.online else FileGrant()
 
     def is_behind(self, job: Job) -> bool:
         """Whether a node may know a newer table of the job."""
@@ -218,7 +219,7 @@ class Desk:
         tables = tuple(self._job(now, job, node.node, confirmed.get(job.id)) for job in jobs)
         self._files.pop(node.node, None)
         if digests := {file.digest for table in tables for file in table.all_files}:
-            self._files[node.node] = digests
+            self._files[node.node] = FileGrant(digests, unsealed=digests)
         return Tell(node.node, node.profile.site, Desired(node.number, self._nonce, tables, release, untouched, paused, node.removed, devices))
 
     def _job(self, now: float, job: Job, node: str, base: Excerpt | None) -> DesiredJob:

@@ -174,9 +174,10 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
         case FetchResult():
             body = _result(core, now, _job(core, question.job), question.round)
         case OpenFile():
-            body = core.files.open(FilePeer(user, question.session), question.digest)
+            body = core.files.open(FilePeer(user, question.session), question.digest, core.callers.holder(user, id))
         case PutFile():
-            body = core.files.receive(now, FilePeer(user, question.session), StoredFile(question.digest, question.size_bytes))
+            file = StoredFile(question.digest, question.size_bytes)
+            body = core.files.receive(now, FilePeer(user, question.session), file, core.callers.holder(user, id))
         case ReadUpload():
             body = core.files.uploads.state(now, FilePeer(user, question.session), question.digest)
         case ListModels():

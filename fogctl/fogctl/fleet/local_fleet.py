@@ -204,7 +204,8 @@ class LocalFleet:
     def _identity(self, name: str, kind: HolderKind) -> IdentityConfig | None:
         return self.identities.of(name, kind) if self.identities is not None else None
 
-    def start_coordinator(self) -> None:
+    def start_coordinator(self, **options: Any) -> None:
+        """options: keys of its configuration, for this start."""
         config: dict[str, Any] = {
             "broker": self._broker_section(),
             "identity": self._identity(COORDINATOR, "coordinator"),
@@ -214,6 +215,7 @@ class LocalFleet:
             "log_level": self._log_level,
             "metrics": {"port": self.metrics_port},
             **self._coordinator_options,
+            **options,
         }
         self.spawn("coordinator", [sys.executable, "-m", "fog_coordinator.shell.app", "run", "--config", str(self._write("coordinator", config))])
 
@@ -293,12 +295,12 @@ class LocalFleet:
             process.stdin.close()
 
     def workers_of(self, node: str) -> list[int]:
-        """Process ids of the node's workers: children of its daemon except the readers of data sets, and forks of the spawner that hold its files."""
+        """Process ids of the node's workers: children of its daemon except the short ones, and forks of the spawner that hold its files."""
         import psutil
 
         pids: list[int] = []
         with contextlib.suppress(psutil.NoSuchProcess):
-            pids += [child.pid for child in psutil.Process(self.processes[node].pid).children(recursive=True) if not _reads_data(child)]
+            pids += [child.pid for child in psutil.Process(self.processes[node].pid).children(recursive=True) if not _is_short(child)]
         if "spawner" in self.processes:
             own = f"{self.folder / node}{os.sep}"
             with contextlib.suppress(psutil.NoSuchProcess):
@@ -375,12 +377,12 @@ class _Notes:
             self._note(text)
 
 
-def _reads_data(process: psutil.Process) -> bool:
-    """Whether a child of a daemon is the reader of a data set, or has just ended."""
+def _is_short(process: psutil.Process) -> bool:
+    """Whether a child of a daemon reads a data set, opens sealed pieces, or has just ended."""
     import psutil
 
     try:
-        return "fog_learning.data.contents" in process.cmdline()
+        return not {"fog_learning.data.contents", "fog_agent.node.unsealing"}.isdisjoint(process.cmdline())
     except psutil.NoSuchProcess:
         return True
 

@@ -262,7 +262,7 @@ def test_a_download_is_in_frames_that_the_brokers_pass_on(running: World):
     frames: list[tuple[str, bytes]] = []
     exchange = Exchange("main", sender.exchange._core, 1, lambda topic, payload: frames.append((topic, payload)))
     exchange.on_bus(0.0, heard("pi-1", Announce("pi-1", "n", Profile("edge", "home", payload_bytes=4096))))
-    exchange._core.files.open(FilePeer("ada", "s1"), exchange._core.files.store.put(CONTENT).digest)
+    exchange._core.files.open(FilePeer("ada", "s1"), exchange._core.files.store.put(CONTENT).digest, None)
     exchange.on_bus(0.0, Received(topics.to_coordinator("main", "ada", "files~s1"), pieces.encode(pieces.PieceQuery(1, DIGEST, 0, 1 << 20))))
     assert frames and max(len(payload) for _, payload in frames) <= 4096 < len(CONTENT)
 

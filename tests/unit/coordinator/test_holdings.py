@@ -21,6 +21,7 @@ from fog_common.wire.messages import Announce, Profile, Reply, Request
 from fog_common.wire.pieces import MOST_PIECE_BYTES, PieceQuery
 from fog_coordinator.core import Core
 from fog_coordinator.exchange import Exchange
+from fog_coordinator.files.grants import FileGrant
 from fog_coordinator.files.holdings import COPIES, COPY_EVERY_S, ORPHAN_S, UNCLAIMED_S, Holdings
 from fog_coordinator.files.uploads import MOST_AT_ONCE, MOST_FILE_BYTES, SESSION_S, FilePeer
 from fog_coordinator.reading import verbs
@@ -32,7 +33,7 @@ FILE = stored_file(CONTENT)
 
 @pytest.fixture
 def holdings() -> Holdings:
-    holdings = Holdings(MemoryFiles(), lambda node: {FILE.digest}, EffectQueue())
+    holdings = Holdings(MemoryFiles(), lambda node: FileGrant({FILE.digest}), EffectQueue())
     holdings.store.put(CONTENT)
     return holdings
 
@@ -64,7 +65,7 @@ def left_at(core: Core, now: float) -> list[str]:
 def test_transfers_at_the_same_time_leave_the_reserve_of_the_disk():
     store, sender = MemoryFiles(SPARE_BYTES + 1_500_000), MemoryFiles()
     fetches = {name: FileFetch(0.0, store, sender.put(name.encode() * 1_000_000)) for name in "ab"}
-    holdings = Holdings(sender, lambda node: set(sender.names()), EffectQueue())
+    holdings = Holdings(sender, lambda node: FileGrant(sender.names()), EffectQueue())
     while not all(fetch.ended for fetch in fetches.values()):
         for name, fetch in fetches.items():
             fetch.on_timer(0.0)

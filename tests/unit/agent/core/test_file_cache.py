@@ -9,16 +9,19 @@ import sys
 from msgspec.structs import replace
 
 from fog_agent.core import AgentCore
-from fog_agent.effects import AssignWorker, SendFileFrame
+from fog_agent.effects import AssignWorker, SendFileFrame, UnsealPieces
 from fog_agent.file_cache import GIVE_WAY_S, KEEP_UNUSED
 from fog_agent.policy import DayLimits, Policy
 from fog_agent.supervisor import AgentLimits
 from fog_agent.warden import DAY_S
+from fog_common.files.sealed import PieceOpener, PieceSeal, open_spool
 from fog_common.files.sending import PieceSender
 from fog_common.files.store import SPARE_BYTES, MemoryFiles
+from fog_common.identity.authority import Authority
 from fog_common.wire.messages import TaskState
 from fog_common.wire.serving import Deployment, Export, Release, ServingState
 from support.agent_core import COORDINATOR, PROFILE, desired, ready, wanted
+from support.identities import keyring
 from support.serving import SIGNATURE
 
 SIZE = 100_000
@@ -27,10 +30,14 @@ SIZE = 100_000
 class Serving:
     """An agent, and a coordinator with a file for each of ten versions that is silent about a file which it lacks."""
 
-    def __init__(self, policy: Policy = Policy()) -> None:
+    def __init__(self, policy: Policy = Policy(), certificate: bytes = b"") -> None:
         self.source, self.disk, self.sender = MemoryFiles(), MemoryFiles(), PieceSender()
         self.files = [self.source.put(bytes([version]) * SIZE) for version in range(10)]
-        self.core = AgentCore("pi-1", "n1", PROFILE, AgentLimits(heartbeat_s=1000.0, policy=policy), files=lambda: self.disk)
+        limits = AgentLimits(heartbeat_s=1000.0, policy=policy, sealed_only=bool(certificate))
+        self.core = AgentCore("pi-1", "n1", replace(PROFILE, certificate=certificate), limits, files=lambda: self.disk)
+        self.seal: PieceSeal | None = None
+        self.children: list[str] = []
+        """Digests of the spools that are to be opened."""
         self.core.on_connected(0.0)
         self.now, self.sent_bytes = 0.0, 0
         self.told: list[bool] = []
@@ -46,9 +53,10 @@ class Serving:
         until = self.now + seconds
         while (effects := self.core.take()) or self.now < until:
             self.told += [effect.desired.deployment.active.present for effect in effects if isinstance(effect, AssignWorker)]
+            self.children += [effect.digest for effect in effects if isinstance(effect, UnsealPieces)]
             for payload in [effect.payload for effect in effects if isinstance(effect, SendFileFrame)]:
                 with contextlib.suppress(FileNotFoundError):
-                    for frame in self.sender.on_frame(self.now, None, payload, self.source.read):
+                    for frame in self.sender.on_frame(self.now, None, payload, self.source.read, seal=self.seal):
                         self.sent_bytes += len(frame)
                         self.core.on_file_frame(frame, self.now)
             if not effects:
@@ -107,6 +115,23 @@ def test_a_file_of_which_nothing_comes_holds_up_no_other():
     node = Serving()
     node.source.delete(node.files[1].digest)
     assert node.deploy(1, 2).wait(GIVE_WAY_S + 20.0).held == [2]
+
+
+def test_a_sealed_file_counts_once_one_child_has_opened_it():
+    authority = Authority.new("main")
+    keys = keyring(authority, "pi-1")
+    node = Serving(certificate=keys.certificate)
+    digest = node.files[1].digest
+    assert not node.deploy(1).disk.names(), "plain pieces are refused"
+    node.seal = PieceSeal(keyring(authority, "coordinator", "coordinator"), keys.own)
+    assert node.wait(10.0).children == [digest]
+    node.core.on_unsealed(node.children.pop(), "killed", node.now)
+    assert not node.disk.names() and "killed" in node.core._supervisor.states(node.now)[0].fetching[0].why
+    assert node.wait(10.0).deploy(2).deploy(1).children == [digest, node.files[2].digest] and not any(node.told)
+    sent_bytes = node.sent_bytes
+    open_spool(node.disk, digest, PieceOpener(keys))
+    node.core.on_unsealed(digest, "", node.now)
+    assert node.wait(1.0).told[-1] and node.held == [1] and node.sent_bytes == sent_bytes
 
 
 def test_the_policy_holds_for_files():

@@ -1,0 +1,21 @@
+"""A child process for work whose imports the daemon must not have."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+from fog_agent.supervised import exit_reason
+from fog_common.program.child import environment
+
+
+def run_module(module: str, *arguments: str) -> tuple[bytes, str]:
+    """Wait for `python -m MODULE`, which ends with this process; returns (its output, why it has failed or '')."""
+    command = [sys.executable, "-m", "fog_common.program.tether", str(os.getpid()), sys.executable, "-m", module, *arguments]
+    try:
+        ended = subprocess.run(command, capture_output=True, check=False, env=environment())
+    except OSError as error:
+        return b"", f"cannot start a process: {error.strerror or error}"
+    lines = ended.stderr.decode(errors="replace").strip().splitlines()
+    return ended.stdout, exit_reason(ended.returncode, lines[-1] if lines else "") if ended.returncode else ""

@@ -1,0 +1,34 @@
+"""Signatures and seals on what operators and the coordinator say to each other, and on pieces of stored files (ADR 38)."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from fog_common.wire.types import Amount, CertificateBytes, Word
+
+_Signature = Annotated[bytes, Meta(max_length=128)]
+
+
+class SealedParcel(Struct, frozen=True):
+    """Bytes that one holder of a certificate has wrapped for another, and signed (fog_common.identity.parcels)."""
+
+    certificate: CertificateBytes
+    signature: _Signature
+    wrapped: Annotated[bytes, Meta(max_length=16_000_000)]
+
+
+class CoordinatorStamp(Struct, frozen=True):
+    """A moment in the life of one coordinator process. A request that repeats it was signed after that moment."""
+
+    nonce: Word = ""
+    at: Amount = 0.0
+
+
+class RequestProof(Struct, frozen=True):
+    """An operator's signature on a request (fog_common.identity.calls)."""
+
+    certificate: CertificateBytes
+    signature: _Signature
+    stamp: CoordinatorStamp

@@ -1,0 +1,83 @@
+"""Which requests count as an operator's own, whatever the broker does, and the seals on their replies (ADR 38). Pure."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from dataclasses import dataclass
+from typing import Final
+
+from fog_common.errors import Refused, WireError
+from fog_common.identity.calls import StampedReply, is_signed_by, sealed_reply
+from fog_common.identity.roles import Holder
+from fog_common.wire.api.verbs import QUESTIONS, OpenFile
+from fog_common.wire.messages import Reply, Request
+from fog_common.wire.proofs import CoordinatorStamp
+from fog_coordinator.state.credentials import Credentials
+
+FRESH_S: Final = 300.0
+"""Age of its stamp up to which a request counts."""
+KEPT_S: Final = 2 * FRESH_S
+"""Time for which a request is remembered: beyond the life of its stamp."""
+REMEDY: Final = "name the files of `fogctl broker init --operator {user}` under `identity:` in fogctl.yaml"
+
+
+@dataclass(slots=True)
+class _Call:
+    operator: Holder
+    at: float
+    changes: bool
+    reply: Reply | None = None
+    """Of a request that changes something: a repetition gets it again, and has no effect."""
+
+
+class Callers:
+    def __init__(self, nonce: str, credentials: Credentials) -> None:
+        self._nonce, self._credentials = nonce, credentials
+        self._calls: OrderedDict[tuple[str, str], _Call] = OrderedDict()
+        """(user, id) -> signed request, the oldest first."""
+        self._now = 0.0
+
+    def holder(self, user: str, id: str) -> Holder | None:
+        """Of the certificate with which the request of that id is signed; None for an unsigned one."""
+        call = self._calls.get((user, id))
+        return call.operator if call is not None else None
+
+    def screen(self, now: float, user: str, session: str, request: Request) -> Reply | None:
+        """None if the request is to be done; otherwise its reply. WireError for a forged one."""
+        self._now, keys, proof = now, self._credentials.keys, request.proof
+        while self._calls and now >= next(iter(self._calls.values())).at + KEPT_S:
+            self._calls.popitem(last=False)
+        kind = QUESTIONS.get(request.verb)
+        changes = kind is not None and kind.needs != "read"
+        operator = self._credentials.holder(proof.certificate, user, "operator") if proof is not None else None
+        if keys is None or proof is None or operator is None or operator.expires_at <= now:
+            if (user, request.id) in self._calls:
+                raise WireError("an unsigned request with the id of a signed one", "wrong_seal")
+            if keys is not None and proof is not None:
+                return _refusal(request, f"fogctl's certificate has expired, or is not that of operator {user} in this fleet", user)
+            if self._credentials.seals and (changes or kind is OpenFile):
+                return _refusal(request, f"this fleet is sealed, and {request.verb} needs the operator's certificate and fogctl 0.2.0 or later", user)
+            return None
+        if not is_signed_by(keys, operator, session, request):
+            raise WireError("the request does not match its signature", "wrong_seal")
+        if proof.stamp.nonce != self._nonce or not now - FRESH_S < proof.stamp.at <= now:
+            return sealed_reply(keys, operator, session, request.id, StampedReply(self._stamp))
+        return self._calls.setdefault((user, request.id), _Call(operator, now, changes)).reply
+
+    def sealed(self, user: str, session: str, reply: Reply) -> Reply:
+        """The reply as it travels."""
+        call, keys = self._calls.get((user, reply.id)), self._credentials.keys
+        if call is None or keys is None or reply.parcel is not None:
+            return reply
+        reply = sealed_reply(keys, call.operator, session, reply.id, StampedReply(self._stamp, reply))
+        if call.changes:
+            call.reply = reply
+        return reply
+
+    @property
+    def _stamp(self) -> CoordinatorStamp:
+        return CoordinatorStamp(self._nonce, self._now)
+
+
+def _refusal(request: Request, why: str, user: str) -> Reply:
+    return Reply(request.id, exit_code=Refused.exit_code, error=f"{why}: {REMEDY.format(user=user)}")

@@ -1,0 +1,80 @@
+"""A tap at the broker of a sealed fleet, while a model is pushed, served and pulled, and a result is fetched."""
+
+from __future__ import annotations
+
+import contextlib
+import queue
+from collections.abc import Iterator
+from pathlib import Path
+
+from e2e.conftest import PATIENCE_S, Fleet
+from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Received
+from fog_common.bus.mqtt import MqttBus
+from fog_common.files.folder import FileFolder
+from fog_common.files.store import load_file, stored_file
+from fog_common.wire.api.verbs import FetchResult
+from fogctl import app
+from fogctl.fleet.broker import find_mosquitto
+from support.broker import needs
+from support.dense import dense
+from support.serving import serve_live
+
+
+@contextlib.contextmanager
+def tapped(broker: BrokerConfig) -> Iterator[bytearray]:
+    """All payloads that pass the broker meanwhile; complete after the block."""
+    events, heard = queue.SimpleQueue[BusEvent](), bytearray()
+    bus = MqttBus(broker, "tap", events.put)
+    with contextlib.closing(bus):
+        bus.subscribe("#", qos=0)
+        bus.start()
+        while not isinstance(events.get(timeout=PATIENCE_S), Connected):
+            pass
+        yield heard
+        bus.publish("tap/end", b"end", qos=1)
+        while not isinstance(event := events.get(timeout=PATIENCE_S), Received) or event.topic != "tap/end":
+            heard += event.payload if isinstance(event, Received) else b""
+
+
+def copies(content: bytes, heard: bytearray) -> int:
+    """Times that the most frequent of ten samples was heard."""
+    return max(heard.count(content[at : at + 32]) for at in range(len(content) // 20, len(content) - 32, len(content) // 10))
+
+
+def test_the_tap_finds_no_model_unless_members_lack_certificates(tmp_path: Path):
+    needs("mosquitto", find_mosquitto())
+    (tmp_path / "m.onnx").write_bytes(model := dense(1))
+
+    def fogctl(*arguments: str, certified: bool = True) -> int:
+        files = fleet.identities.of("operator", "operator")
+        section = f"identity: {{ca: {files.ca}, certificate: {files.certificate}, key: {files.key}}}" if certified else "fleet: main"
+        (tmp_path / "fogctl.yaml").write_text(section)
+        return app.run([*arguments, "--config", str(tmp_path / "fogctl.yaml"), "--broker", client.where, "--timeout", "60"])
+
+    def move_all(node: str, certified: bool) -> None:
+        out = tmp_path / f"out-{node}"
+        assert fogctl("model", "push", str(tmp_path / "m.onnx"), certified=certified) == 0
+        assert node in serve_live(client, "m", node, nodes={"select": {"names": [node]}})
+        assert fogctl("model", "pull", "m", "--out", str(out), certified=certified) == 0
+        assert fogctl("job", "result", job, "--out", str(out), certified=certified) == 0
+        assert load_file(FileFolder.under(tmp_path / node), stored_file(model)) == (out / "m.v1.onnx").read_bytes() == model
+
+    with Fleet(tmp_path, 1, broker="mosquitto", backend="standin", sealed=True) as fleet, fleet.client(PATIENCE_S) as client:
+        fleet.wait_for_nodes(client, 2)
+        fleet.finished(client, job := fleet.submit(client, train={"rounds": 1}))
+        digest = client.ask(FetchResult(job)).digest
+        weights = FileFolder.under(tmp_path / "coordinator").path(digest).read_bytes()
+        with tapped(fleet.broker_config) as heard:
+            move_all("agent-1", certified=True)
+            assert fogctl("model", "pull", "m", "--out", str(tmp_path), certified=False) == 4
+        assert len(heard) > 3 * len(model) and (copies(model, heard), copies(weights, heard)) == (0, 0)
+        assert "cryptography" not in Path(f"/proc/{fleet.processes['agent-1'].pid}/maps").read_text()
+
+        client.request("job.cancel", job="agent-1")
+        fleet.kill("coordinator")
+        FileFolder.under(tmp_path / "coordinator").delete(stored_file(model).digest)
+        fleet.start_coordinator(broker={"host": fleet.broker_config.host, "port": fleet.broker_config.port, "insecure": True})
+        fleet.start_agent("plain", identity=None)
+        with tapped(fleet.broker_config) as heard:
+            move_all("plain", certified=False)
+        assert copies(model, heard) == 3 and copies(weights, heard) >= 1

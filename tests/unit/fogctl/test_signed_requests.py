@@ -1,0 +1,178 @@
+"""fogctl and the coordinator's exchange, with a broker between them that reads, forges and replays."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from fog_common.bus.base import BrokerConfig, Connected, OnEvent, Received
+from fog_common.errors import FogError, Refused, WireError
+from fog_common.files.sealed import PieceSeal
+from fog_common.files.store import stored_file
+from fog_common.identity.calls import StampedReply, sealed_reply
+from fog_common.identity.keyring import Keyring
+from fog_common.wire import messages, topics
+from fog_common.wire.api.verbs import DrainNode, ListNodes, OpenFile, Ping, PutFile
+from fog_common.wire.messages import Announce, Profile, Reply, Request
+from fog_common.wire.proofs import CoordinatorStamp
+from fog_coordinator.core import Core
+from fog_coordinator.exchange import Exchange
+from fog_coordinator.state.callers import FRESH_S, KEPT_S
+from fog_coordinator.state.credentials import Credentials
+from fog_coordinator.state.effects import Answer
+from fogctl import files
+from fogctl.client import Client
+from fogctl.files import download, upload
+from fogctl.fleet.identities import Identities
+from fogctl.settings import Settings
+
+CONTENT = random.Random(1).randbytes(100_000)
+
+
+class Middle:
+    """A bus that leads to a coordinator with the node pi-1."""
+
+    def __init__(self, folder: Path, certified: bool = True, insecure: bool = False) -> None:
+        self.identities = Identities(folder, "main")
+        self.credentials = Credentials(Keyring.read(self.identities.of("coordinator", "coordinator")) if certified else None, insecure=insecure)
+        self.now, self.heard, self.requests = time.time(), bytearray(), list[Received]()
+        self.on_reply: Callable[[Reply], Reply] = lambda reply: reply
+        self.restart("c1")
+
+    def restart(self, nonce: str) -> None:
+        self.core = Core(nonce, credentials=self.credentials)
+        self.core.on_announce(self.now, Announce("pi-1", "n", Profile("edge", "home")))
+        self.exchange = Exchange("main", self.core, 1, self._deliver)
+
+    def client(self, certified: bool = True, insecure: bool = False, valid_s: float = 1e6, name: str = "ada") -> Client:
+        identity = self.identities.of(name, "operator", valid_s=valid_s) if certified else None
+        return Client(Settings(user="ada", broker=BrokerConfig(insecure=insecure), identity=identity), connect=self._connect)
+
+    def _connect(self, settings: Settings, name: str, on_event: OnEvent) -> Middle:
+        self._on_event = on_event
+        return self
+
+    def start(self) -> None:
+        self._on_event(Connected())
+
+    def subscribe(self, *filters: str) -> None: ...
+
+    def close(self) -> None: ...
+
+    def publish(self, topic: str, payload: bytes, qos: int = 0) -> None:
+        self.heard += payload
+        if topics.parse(topic).plane == "ctl":
+            self.requests.append(Received(topic, payload))
+        self.exchange.on_bus(self.now, Received(topic, payload))
+        for answer in (effect for effect in self.exchange.take() if isinstance(effect, Answer)):
+            for frame in self.exchange.frames(self.now, replace(answer, reply=self.on_reply(answer.reply))):
+                self._deliver(*frame)
+        self.exchange.on_timer(self.now)
+
+    def _deliver(self, topic: str, payload: bytes) -> None:
+        self.heard += payload
+        self._on_event(Received(topic, payload))
+
+    @property
+    def drained(self) -> bool:
+        return self.core.registry.get("pi-1").drain
+
+
+@pytest.mark.parametrize(
+    ("coordinator", "fogctl", "readable"),
+    [
+        ({}, {}, False),
+        ({"insecure": True}, {}, False),
+        ({"insecure": True}, {"certified": False}, True),
+        ({"certified": False}, {"insecure": True}, True),
+    ],
+)
+def test_files_and_replies_are_sealed_once_both_have_identities(tmp_path: Path, coordinator: dict, fogctl: dict, readable: bool):
+    middle = Middle(tmp_path, **coordinator)
+    with middle.client(**fogctl) as client:
+        download(client, upload(client, CONTENT), tmp_path / "back")
+        assert client.ask(ListNodes()).nodes[0].node == "pi-1"
+    assert (tmp_path / "back").read_bytes() == CONTENT
+    assert (middle.heard.count(CONTENT[500:516]), b"pi-1" in middle.heard) == (2 * readable, readable)
+
+
+def test_an_operator_without_an_identity_reads_the_state_and_is_told_what_to_do_for_more(tmp_path: Path):
+    middle = Middle(tmp_path)
+    file = middle.core.files.store.put(CONTENT)
+    with middle.client(certified=False) as client:
+        assert client.ask(Ping()).nodes == 1
+        for question in (OpenFile(file.digest, client.session), PutFile(file.digest, 1, client.session), DrainNode("pi-1")):
+            with pytest.raises(Refused, match=r"this fleet is sealed.*broker init --operator ada.*identity:"):
+                client.ask(question)
+    assert not middle.drained
+
+
+@pytest.mark.parametrize("certificate", [{"valid_s": -10.0}, {"name": "bob"}])
+def test_an_expired_certificate_and_that_of_another_are_refused(tmp_path: Path, certificate: dict):
+    with Middle(tmp_path).client(**certificate) as client, pytest.raises(Refused, match="has expired, or is not that of operator ada"):
+        client.ask(Ping())
+
+
+def test_no_answer_counts_but_the_coordinators_to_this_request(tmp_path: Path):
+    middle, replies = Middle(tmp_path), list[Reply]()
+    node, false = Keyring.read(middle.identities.of("pi-1", "node")), stored_file(b"false weights")
+    question = OpenFile(middle.core.files.store.put(CONTENT).digest, "s")
+    with middle.client() as client:
+        middle.on_reply = lambda reply: replies.append(reply) or reply
+        client.ask(question)
+        stamp = CoordinatorStamp("c1", middle.now)
+        for forged in (
+            lambda reply: Reply(reply.id, false),
+            lambda reply: replace(replies[-1], id=reply.id),
+            lambda reply: sealed_reply(node, client.signer.keys.own, client.session, reply.id, StampedReply(stamp, Reply(reply.id, false))),
+        ):
+            middle.on_reply = forged
+            with pytest.raises(Refused, match="the answer is not"):
+                client.ask(question)
+
+
+def test_an_altered_request_does_nothing(tmp_path: Path):
+    middle = Middle(tmp_path)
+    with middle.client() as client:
+        client.ask(DrainNode("pi-1", undo=True))
+    topic, request = middle.requests[-1].topic, messages.decode(middle.requests[-1].payload)
+    assert isinstance(request, Request)
+    for forged in (replace(request, id="other", arguments={"node": "pi-1"}), replace(request, arguments={"node": "pi-1"}, proof=None)):
+        with pytest.raises(WireError):
+            middle.publish(topic, messages.encode(forged))
+    with pytest.raises(WireError):
+        middle.publish(topic[:-1] + "x", messages.encode(request))
+    assert not middle.drained
+
+
+@pytest.mark.parametrize("later_s", [0.0, FRESH_S - 1, FRESH_S, KEPT_S, "restart"])
+def test_a_replayed_request_does_nothing_and_the_session_goes_on(tmp_path: Path, later_s: float | str):
+    middle = Middle(tmp_path)
+    with middle.client() as client:
+        client.ask(DrainNode("pi-1"))
+        recorded = list(middle.requests)
+        client.ask(DrainNode("pi-1", undo=True))
+        if isinstance(later_s, str):
+            middle.restart("c2")
+        else:
+            middle.now += later_s
+        for request in recorded:
+            middle.publish(request.topic, request.payload)
+        assert not middle.drained
+        client.ask(DrainNode("pi-1"))
+        assert middle.drained
+
+
+@pytest.mark.parametrize("sealer", ["bob", None])
+def test_an_upload_takes_only_pieces_that_its_operator_has_sealed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sealer: str | None):
+    middle = Middle(tmp_path)
+    other = Keyring.read(middle.identities.of("bob", "operator"))
+    monkeypatch.setattr(files, "PieceSeal", lambda keys, to: PieceSeal(other, to) if sealer else None)
+    with middle.client(insecure=True) as client, pytest.raises(FogError, match="a piece was refused"):
+        upload(client, CONTENT)
+    assert not middle.core.files.store.names()
