@@ -86,6 +86,7 @@ class Core:
         if self.aside:  # the rows that cannot be read may claim any file
             self.files.claims.append(self.files.store.names)
         self.models, self.broker_users, self.revocations = self._docket.models, self._docket.broker_users, self._docket.revocations
+        self.job_keys = self._docket.desk.keys
         self.registrar = Registrar(self._docket, self.files, self.audit, self.operators, len(self.book) == len((tables or {}).get("jobs", [])))
         self._settling = Settling(self._docket)
         self._watchdog = Watchdog(self._docket)
@@ -284,9 +285,9 @@ class Core:
 
     def add_job(self, now: float, job: Job) -> None:
         self._story.add(now, "submit", job=job.id, text=job.user)
-        job.state, job.since, job.why = WAITING, now, "submitted"
+        job.state, job.since, job.why, job.sealed = WAITING, now, "submitted", self.credentials.seals
         self.book.add(job)
-        self._docket.index(job)
+        self._docket.index(now, job)
         self._docket.log(now, job, f"submitted by {job.user}: {job.method}, {job.spec['model'].get('registry') or f'{job.rounds} rounds'}")
         self._docket.prune()
         self._admit(now)

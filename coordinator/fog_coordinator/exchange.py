@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, Received
 from fog_common.errors import TooLarge, WireError
 from fog_common.ids import CLOUD_SITE, COORDINATOR
+from fog_common.sealing.sealer import Sealer
 from fog_common.wire import topics
 from fog_common.wire.logs import LogPiece
 from fog_common.wire.messages import Announce, Goodbye, Heartbeat, Presence, Reply, Request
@@ -30,6 +31,7 @@ from fog_coordinator.reading import verbs
 from fog_coordinator.state import broker_users
 from fog_coordinator.state.effects import Answer, Erase, Tell
 from fog_coordinator.state.effects import Effect as CoreEffect
+from fog_coordinator.state.job_keys import key_holder
 
 BYTES_AT_ONCE: Final = 2 * MAX_MESSAGE_BYTES
 """Control messages that a user may send at once. To read 15 MB of them takes the coordinator about a second."""
@@ -88,7 +90,7 @@ class Exchange:
         """Largest payload that the broker announces, in bytes; 0 = unknown."""
         self._file_limit = (0.0, 0)
         """(time until which it holds, `_longest` for frames of files)."""
-        self._letters = Letters(fleet, boots, publish, self._place_of)
+        self._letters = Letters(fleet, boots, publish, self._place_of, self._sealer_of)
         self._out: list[Effect] = []
         self._asked: tuple[str, str, str] | None = None
         """(user, session, id) of the request that is being answered."""
@@ -236,9 +238,13 @@ class Exchange:
         """(site, tier) of the node that has the job's root, which alone may hand in a result; None for any other."""
         entry, known = self._core.book.get(job), self._core.registry.get(node)
         root = entry.job.seat(entry.job.root) if entry is not None else None
-        if known is None or root is None or root.node != node:
+        if known is None or root is None or root.node != node or (entry is not None and entry.job.sealed and key_holder(known) is None):
             return None
         return known.profile.site, known.profile.tier
+
+    def _sealer_of(self, name: str) -> Sealer | None:
+        job = self._core.book[name].job
+        return self._core.job_keys.sealer(job) if job.sealed else None
 
     def _receive(self, now: float, route: topics.Route, payload: bytes) -> None:
         core = self._core

@@ -9,6 +9,7 @@ from fog_common.errors import WireError
 from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.runtime.effects import RESULT, Result, decode_result
 from fog_common.runtime.machine import Blob
+from fog_common.sealing.sealer import Sealer
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.transfer.endpoint import Address, Arrived, Endpoint, Letter, PublishFrame, TransferLimits
 from fog_common.wire import topics
@@ -78,14 +79,20 @@ class Letters:
     """All mailboxes. publish: takes every frame that leaves, as (topic, payload)."""
 
     def __init__(
-        self, fleet: str, boots: int, publish: Callable[[str, bytes], None], address_of: Callable[[str, str], tuple[str, str] | None]
+        self,
+        fleet: str,
+        boots: int,
+        publish: Callable[[str, bytes], None],
+        address_of: Callable[[str, str], tuple[str, str] | None],
+        sealer_of: Callable[[str], Sealer | None] = lambda job: None,
     ) -> None:
         """boots: grows with every start of the coordinator: its incarnation as a sender.
 
         address_of: (job, node) -> (site, tier) of a node that may hand in something for that job, None for any other.
+        sealer_of: job -> its sealer, None unless it is sealed.
         """
         self._fleet = fleet
-        self._address_of = address_of
+        self._address_of, self._sealer_of = address_of, sealer_of
         self._boots = boots
         self._publish = publish
         self._mailboxes: dict[str, Mailbox] = {}
@@ -136,7 +143,8 @@ class Letters:
     def _open(self, kind: str) -> Mailbox:
         blobs, limits = MemoryBlobs(), TransferLimits(guest_bytes=0)
         me = Address(COORDINATOR, CLOUD_SITE, "cloud", kind)
-        endpoint = Endpoint(me, self._fleet, kind.split("~", 1)[1], self._boots, blobs, limits)
+        job = kind.split("~", 1)[1]
+        endpoint = Endpoint(me, self._fleet, job, self._boots, blobs, limits, sealer=self._sealer_of(job))
         endpoint.address_of = lambda node: self._sender(kind, node)
         mailbox = self._mailboxes[kind] = Mailbox(endpoint, blobs)
         return mailbox

@@ -19,6 +19,7 @@ from fog_common.wire.serving import Export, Signature
 from fog_coordinator.core import Core
 from fog_coordinator.exchange import Accept, Exchange, Store, Turned, Unsent, filters
 from fog_coordinator.reading import verbs
+from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Answer, CheckModel, Erase, EraseFiles, JournalRecord, Row, ShareResult, Tell
 from fog_coordinator.state.rules import Rules
 from fog_sim.checker import CHECK_S, STANDIN, STANDIN_SIGNATURE, run_check
@@ -43,9 +44,9 @@ class Surroundings(Protocol):
 class SimCoordinator:
     """Rows, results and files survive kill()."""
 
-    def __init__(self, world: Surroundings, rules: Rules = Rules()) -> None:
+    def __init__(self, world: Surroundings, rules: Rules = Rules(), credentials: Credentials = Credentials()) -> None:
         self.world = world
-        self.rules = rules
+        self.rules, self._credentials = rules, credentials
         self.port = Port(WIRED)
         self.rows: dict[str, dict[tuple[str | int, ...], bytes]] = {}
         self.results: dict[str, bytes] = {}
@@ -66,7 +67,7 @@ class SimCoordinator:
         self.alive = True
         tables = {table: sorted(rows.items()) for table, rows in self.rows.items()}
         connection = self.connection = Connection(self.world.broker, self.port, self._bus_event)
-        core = self.core = Core(f"coordinator-{self._boots}", tables, self.rules, files=self.files)
+        core = self.core = Core(f"coordinator-{self._boots}", tables, self.rules, files=self.files, credentials=self._credentials)
         self._exchange = Exchange(self.world.fleet, core, self._boots, connection.publish)
         connection.subscribe(*filters(self.world.fleet))
         connection.start()

@@ -18,6 +18,7 @@ from fog_common.bus.base import BusEvent
 from fog_common.energy.hardware import board_of
 from fog_common.energy.model import Parts
 from fog_common.errors import WireError
+from fog_common.identity.roles import Keys
 from fog_common.telemetry.metrics import USES, joules
 from fog_common.telemetry.speed import Speed, speed_facts
 from fog_common.wire.logs import LogPiece
@@ -59,6 +60,8 @@ class SimNode:
         self.slowness = 1.0
         self.op_joules = 0.0
         self.chunk_bytes = chunk_bytes
+        self.keys: Keys | None = None
+        """Of a node of a sealed fleet."""
         self.released = False
         self.core: AgentCore | None = None
         self.connection: Connection | None = None

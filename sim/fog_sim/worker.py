@@ -19,6 +19,7 @@ from fog_common.bus.base import BrokerConfig, BusEvent
 from fog_common.energy.hardware import Board
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, OpError
+from fog_common.identity.roles import Keys
 from fog_common.runtime.effects import Compute, Persist, Withdraw
 from fog_common.runtime.requests import Respond
 from fog_common.runtime.saves import Record
@@ -100,6 +101,7 @@ class Home(Protocol):
     slowness: float
     op_joules: float
     chunk_bytes: int
+    keys: Keys | None
 
     def speed(self) -> dict[str, float]: ...
 
@@ -136,7 +138,7 @@ class SimWorker:
             rows=profile.rows,
             backend="simulated",
         )
-        self.core = WorkerCore(setup, world.kernel.now, lambda: self.joules)
+        self.core = WorkerCore(setup, world.kernel.now, lambda: self.joules, None if (keys := home.keys) is None else lambda: keys)
         self._assigned: DesiredJob | None = None
         self._runs = False
         """The process has started and reads its assignments."""

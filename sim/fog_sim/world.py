@@ -14,13 +14,15 @@ from msgspec.structs import asdict
 
 from fog_agent.supervisor import AgentLimits
 from fog_common.errors import ConfigError, TimedOut
-from fog_common.ids import CLOUD_SITE
+from fog_common.identity.roles import HolderKind, Keys
+from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.runtime.saves import Record
 from fog_common.wire.api.shown import shown
 from fog_common.wire.api.states import ENDED
 from fog_common.wire.api.verbs import ListJobs, ReadJob
 from fog_common.wire.messages import DesiredJob, Profile
 from fog_coordinator.reading.status import shown_state
+from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.rules import Rules
 from fog_learning.job.reading import job_from
 from fog_sim.cell import Cell
@@ -58,9 +60,11 @@ class Simulation:
         heartbeat_s: float = 5.0,
         tiers: Callable[[int], tuple[str, str]] = lambda index: ("edge", "home"),
         rules: Rules = Rules(),
+        sealed: bool = False,
     ) -> None:
         """nodes: their number, or the place of each; cloud-1 is always added. backend: opens the op backend of a job. trace: gets the event
-        log as JSON lines. tiers: (tier, site) of each node, if nodes is a number. rules: of the coordinator."""
+        log as JSON lines. tiers: (tier, site) of each node, if nodes is a number. rules: of the coordinator.
+        sealed: all have identities (fog_sim.keys); the processor time of sealing is not modelled."""
         self.kernel = Kernel()
         self.fleet = "sim"
         self.links = fleet
@@ -76,7 +80,8 @@ class Simulation:
         self._backend = backend
         self._prepared: dict[str, SharedBackend] = {}
         self._specs: dict[str, tuple[dict[str, Any], float]] = {}
-        self.coordinator = SimCoordinator(self, rules)
+        self._sealed = sealed
+        self.coordinator = SimCoordinator(self, rules, Credentials(self._keys(COORDINATOR, "coordinator")))
         rng = random.Random(f"fleet-{seed}")
         self.nodes: dict[str, SimNode] = {}
         self._limits = AgentLimits(heartbeat_s=heartbeat_s, probe_bytes=16 * 1024)
@@ -115,7 +120,17 @@ class Simulation:
         self.nodes[place.name].slowness = 1.0 / (1.0 + fleet.spread * rng.uniform(-1.0, 1.0))
 
     def _add(self, name: str, profile: Profile, model: NodeModel, port: Port) -> None:
+        if (keys := self._keys(name, "node")) is not None:
+            profile = msgspec.structs.replace(profile, certificate=keys.certificate, aes=profile.tier != "thing")
         self.nodes[name] = SimNode(self, name, profile, model, port, seed=self.seed, limits=self._limits, chunk_bytes=self._chunk_bytes)
+        self.nodes[name].keys = keys
+
+    def _keys(self, name: str, kind: HolderKind) -> Keys | None:
+        if not self._sealed:
+            return None
+        from fog_sim.keys import SimKeys
+
+        return SimKeys(name, kind, self.seed)
 
     # -- for nodes -------------------------------------------------------------------------
 

@@ -5,6 +5,7 @@ Call a handler, then perform the effects of `take()`, in order, until it returns
 Phases (the agent passes them on in every report):
 
     starting   --assigned-->   preparing      a process without a job file
+    starting   --doubted-->    refused        the table is not believed (fog_agent.worker.warrant); a later phase ignores such a table
     preparing  --prepared-->   connecting     the shell builds the backend and runs the preflight
     preparing  --refused-->    refused        the preflight, or the method, found problems
     refused    --assigned-->   preparing      every new assignment tries again: the node may be repaired
@@ -29,6 +30,7 @@ from fog_agent.worker.frames import State, WorkerSetup
 from fog_agent.worker.hosting import Prepared
 from fog_agent.worker.odometer import Odometer
 from fog_agent.worker.saving import Saving
+from fog_agent.worker.warrant import ReadKeys, Warrant
 from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, Received
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, WireError
@@ -53,6 +55,7 @@ LEAST_S: Final = 0.05
 """Seconds between two reports of urgent changes; the agent passes them on no more often."""
 PHASES: Final = {
     ("starting", "assigned"): "preparing",
+    ("starting", "doubted"): "refused",
     ("refused", "assigned"): "preparing",
     ("preparing", "prepared"): "connecting",
     ("preparing", "refused"): "refused",
@@ -65,9 +68,9 @@ PHASES: Final = {
 class WorkerCore:
     """See the module text. All times are `now` as given, in seconds of one monotonic clock."""
 
-    def __init__(self, setup: WorkerSetup, now: float, joules: Callable[[], Parts] = Parts) -> None:
-        """joules: modelled joules of this process so far."""
-        self.setup = setup
+    def __init__(self, setup: WorkerSetup, now: float, joules: Callable[[], Parts] = Parts, read_keys: ReadKeys | None = None) -> None:
+        """joules: modelled joules of this process so far. read_keys: None on a node without an identity."""
+        self.setup, self._warrant = setup, Warrant(setup, read_keys)
         self._odometer = Odometer(joules)
         self.phase = "starting"
         self.host: Host | None = None
@@ -126,12 +129,15 @@ class WorkerCore:
         deaf = f"the broker refuses user {user!r} the subscription {', '.join(self._denied)}; correct its access list"
         lonely = (f"no connection to the broker: {self._unreached}",) if self._unreached and self.phase == "connecting" else ()
         between = self.host.problems if self.host is not None else ()
-        return (*self._refusals, *disk, *lonely, *((deaf,) if self._denied else ()), *between)
+        return (*self._warrant.problems, *self._refusals, *disk, *lonely, *((deaf,) if self._denied else ()), *between)
 
     # -- in: the agent ---------------------------------------------------------------------
 
     def on_assign(self, now: float, desired: DesiredJob) -> None:
         """The job as the coordinator wants it here."""
+        if not self._warrant.believes(now, desired):
+            self.phase, self._urgent = PHASES.get((self.phase, "doubted"), self.phase), True
+            return
         self.desired = desired
         self._figures.roles |= {peer.task: peer.role for peer in desired.placement.tasks if peer.node == self.setup.node}
         self._live = any(peer.node == self.setup.node and peer.incarnation == self.setup.incarnation for peer in desired.placement.tasks)
@@ -154,7 +160,7 @@ class WorkerCore:
         assert self.desired is not None
         setup = self.setup
         try:
-            host = hosting.host_of(setup, self.desired, prepared)
+            host = hosting.host_of(setup, self.desired, prepared, self._warrant.sealer)
         except FogError as error:
             self.on_refused(now, (str(error),))
             return

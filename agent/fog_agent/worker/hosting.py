@@ -18,6 +18,7 @@ from fog_common.runtime.host import Host
 from fog_common.runtime.refs import BlobTable, Codec, Disk, Refs
 from fog_common.runtime.saves import Codebook, Program
 from fog_common.runtime.shelf import Shelf
+from fog_common.sealing.sealer import Sealer
 from fog_common.transfer.endpoint import Address, Endpoint, TransferLimits
 from fog_common.wire import topics
 from fog_common.wire.consent import RowPolicies
@@ -64,6 +65,7 @@ def open_host(
     chunk_bytes: int,
     memory_bytes: int = 0,
     rows: RowPolicies = RowPolicies(),
+    sealer: Sealer | None = None,
 ) -> Host:
     """A host for the job on this node; one peer may fill half of its memory (0 = unknown) with letters. rows: the node's own policies. ConfigError if the method does not take the job, or cannot go on from a Save on the disk."""
     method, plan = resolve_method(job)
@@ -89,13 +91,13 @@ def open_host(
         program=program,
         build=lambda peer: method.build(job, plan, peer),
         refs=Refs(codec, blobs, f"{node}-{incarnation}"),
-        endpoint=Endpoint(me, fleet, name, incarnation, blobs, limits),
+        endpoint=Endpoint(me, fleet, name, incarnation, blobs, limits, sealer=sealer),
         shelf=shelf,
         gate=RowGate(node, job.privacy.share_samples, rows.of(job.data.name)),
     )
 
 
-def host_of(setup: WorkerSetup, desired: DesiredJob, prepared: Prepared) -> Host:
+def host_of(setup: WorkerSetup, desired: DesiredJob, prepared: Prepared, sealer: Sealer | None) -> Host:
     """As open_host, for a worker."""
     return open_host(
         desired,
@@ -111,6 +113,7 @@ def host_of(setup: WorkerSetup, desired: DesiredJob, prepared: Prepared) -> Host
         chunk_bytes=setup.chunk_bytes,
         memory_bytes=setup.memory_bytes,
         rows=setup.rows,
+        sealer=sealer,
     )
 
 

@@ -20,6 +20,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -45,6 +46,8 @@ from fog_common.bus.mqtt import MqttBus
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, OpError, TooLarge
 from fog_common.files.folder import FileFolder
+from fog_common.identity.config import IdentityConfig
+from fog_common.identity.roles import Keys
 from fog_common.program.logs import log_to_stderr
 from fog_common.runtime.effects import Compute, Persist, Withdraw
 from fog_common.runtime.requests import Offering, Requested, Respond
@@ -72,7 +75,7 @@ class Worker:
 
     def __init__(self, sock: socket.socket, setup: WorkerSetup) -> None:
         self._diary = Diary()
-        self.core = WorkerCore(setup, time.monotonic(), self._joules)
+        self.core = WorkerCore(setup, time.monotonic(), self._joules, None if setup.identity is None else partial(_read_keys, setup.identity))
         self._sock = sock
         self._setup = setup
         self._inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
@@ -342,6 +345,12 @@ class Worker:
         if duty < 1.0:
             self._ended.wait(busy * (1.0 / duty - 1.0))
         return OpDone(compute, outputs, numbers, busy / duty)
+
+
+def _read_keys(identity: IdentityConfig) -> Keys:
+    from fog_common.identity.keyring import Keyring  # only the worker of a sealed job pays for `cryptography`
+
+    return Keyring.read(identity)
 
 
 def _log(note: Note) -> None:

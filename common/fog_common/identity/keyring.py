@@ -16,6 +16,7 @@ from fog_common.identity.config import IdentityConfig
 from fog_common.identity.files import certificate_in
 from fog_common.identity.keys import PrivateKey, derived, new_key, point_of, public_key_of, read_certificate, read_key
 from fog_common.identity.roles import Holder, HolderKind
+from fog_common.sealing.primitives import PRIMITIVES
 
 POINT_BYTES: Final = 33
 _SIGNATURE: Final = ec.ECDSA(hashes.SHA256())
@@ -39,6 +40,8 @@ def holder_of(certificate: bytes, ca: x509.Certificate) -> Holder:
 
 class Keyring:
     """See fog_common.identity.roles.Keys. Wrapping is ECIES: ECDH with a key for this one secret, HKDF, ChaCha20-Poly1305."""
+
+    primitives = PRIMITIVES
 
     def __init__(self, key: PrivateKey, certificate: bytes, ca: x509.Certificate) -> None:
         """WireError if the certificate is not that of this key and CA."""

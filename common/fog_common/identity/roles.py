@@ -6,6 +6,8 @@ from typing import Literal, Protocol
 
 from msgspec import Struct
 
+from fog_common.sealing.cipher import Primitives
+
 HolderKind = Literal["coordinator", "broker", "bridge", "node", "operator", "device"]
 
 
@@ -31,6 +33,11 @@ class Keys(Protocol):
     @property
     def certificate(self) -> bytes:
         """The own certificate as DER."""
+        ...
+
+    @property
+    def primitives(self) -> Primitives:
+        """The ciphers for keys that were unwrapped."""
         ...
 
     def holder(self, certificate: bytes) -> Holder:

@@ -97,7 +97,9 @@ class Host:
         if view <= hosted.table.view:
             if view == hosted.table.view and desired.history_seen != hosted.history_seen:
                 self.on_history_seen(desired.history_seen)
-            if view == hosted.table.view and self._reception.deploy(desired.deployment):
+            if view == hosted.table.view and desired.grant is not None:  # another process of the coordinator has another key
+                self.endpoint.renewed(now)
+            if view == hosted.table.view and (self._reception.deploy(desired.deployment) or desired.grant is not None):
                 self._pump(now)
             return
         hosted.stimuli.note(now, "placement", "", view)
@@ -273,7 +275,7 @@ class Host:
     @property
     def problems(self) -> tuple[str, ...]:
         """What is wrong between this node and others, each as a sentence for a person."""
-        return (*self._hosted.mail.unsent.values(), *self._hosted.troubles.values())
+        return (*self._hosted.mail.unsent.values(), *self._hosted.troubles.values(), *self.endpoint.problems)
 
     @property
     def table(self) -> Table:

@@ -16,8 +16,11 @@ import math
 from collections.abc import Callable, Collection, Hashable, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from fog_common.errors import WireError
 from fog_common.ids import TIERS
+from fog_common.sealing.sealer import OLD_KEY, SEAL_BYTES, UNKNOWN_KEY, Sealer, view_in
 from fog_common.transfer import frames
 from fog_common.transfer.blobs import Blobs
 from fog_common.transfer.frames import Ack, Offer
@@ -26,6 +29,7 @@ from fog_common.transfer.letters import Acked, Address, Arrived, BlobMeta, Conte
 from fog_common.transfer.outbox import no_lag
 from fog_common.transfer.receiver import Receiver
 from fog_common.transfer.sender import Sender
+from fog_common.transfer.unopened import Unopened
 from fog_common.wire import topics
 
 __all__ = ["Acked", "Address", "Arrived", "BlobMeta", "Content", "Endpoint", "Letter", "LetterRefused", "Output", "PublishFrame", "TransferLimits"]
@@ -34,7 +38,7 @@ FRAME_BYTES = 256 * 1024
 """Room in a letter's frame beside its body and blobs."""
 BLAMED: Final = 256
 """Nodes whose dropped frames are counted apart."""
-LATE: Final = frozenset({"dead_incarnation", "full", "overtaken", "unknown_blob"})
+LATE: Final = frozenset({"dead_incarnation", "full", "overtaken", "unknown_blob", OLD_KEY, UNKNOWN_KEY})
 """Reasons for which frames of honest nodes are dropped too: those that were on their way while a process or a table was replaced."""
 
 
@@ -54,11 +58,16 @@ class Endpoint:
         blobs: Blobs,
         limits: TransferLimits = TransferLimits(),
         address_of: Callable[[str], Address | None] = _nobody,
+        sealer: Sealer | None = None,
     ) -> None:
         """address_of: where a node that may send letters to this endpoint hears answers, None for any other node; see renewed().
 
         Without it nobody may. Nodes that this endpoint sends letters to can answer in any case.
+        sealer: of a sealed job; it has a key before the first letter is sent, and renewed() follows each further one.
         """
+        if sealer is not None:
+            limits = replace(limits, seal_bytes=SEAL_BYTES).within(limits.chunk_bytes)
+        self._sealer, self._unopened = sealer, Unopened()
         self.me, self.fleet, self.job, self.incarnation = me, fleet, job, incarnation
         self.address_of = address_of
         self.limits = limits
@@ -116,7 +125,7 @@ class Endpoint:
             self.blamed.pop(node, None)
 
     def set_limits(self, limits: TransferLimits) -> None:
-        """Take new limits, e.g. the broker's largest payload; blobs on the way in larger chunks are cut anew."""
+        """Take new limits that are made from `self.limits`, e.g. the broker's largest payload; blobs on the way in larger chunks are cut anew."""
         self.limits = self._receiver.limits = limits
         self._sender.outbox.cut_anew(limits)
 
@@ -155,6 +164,8 @@ class Endpoint:
     def connected(self, now: float) -> None:
         """Probe the receivers of outstanding letters, because frames on the way may be lost."""
         self._now, self._online = now, True
+        if self._sealer is not None:
+            self._sealer.draw_salt()
         self._sender.connected(now)
 
     def disconnected(self, now: float) -> None:
@@ -165,26 +176,24 @@ class Endpoint:
     def on_frame(self, now: float, route: topics.Route, payload: frames.Payload) -> str:
         """Take any payload; never raises. Returns '', or why the frame was dropped; it is counted in `rejected` and `blamed` then."""
         self._now = now
-        try:
-            self._take(now, route, payload)
-            return ""
-        except WireError as error:
-            reason = error.reason
-        except Exception:  # a fault of ours: what came of this sender may be half changed, and it offers it again
-            self._receiver.forget(route.sender)
-            reason = "internal"
-        self._reject(route.sender, reason)
-        return reason
+        return self._guarded(now, route, payload, self._sealer)
 
     def renewed(self, now: float) -> None:
-        """`address_of` has other answers. Frames that came before the table that names their sender count from now on."""
+        """`address_of` has other answers. Frames that came before the table with their sender, or with their key, count from now on."""
         self._receiver.renewed()
         for node in self._guests:
             if self._receiver.knows(node):
                 for route, payload in self._guests.take(node):
-                    self.on_frame(now, route, payload)
+                    self._guarded(now, route, payload, None)
                 self._receiver.welcome(node)
         self._guests.drop_reached(self._sender.outbox.view)
+        for route, payload in self._unopened.take():
+            self._guarded(now, route, payload, self._sealer)
+
+    @property
+    def problems(self) -> list[str]:
+        """A sentence for each node of the table whose frames cannot be opened for some time."""
+        return [text for node, text in self._unopened.problems(self._now).items() if self._receiver.knows(node)]
 
     # -- receiving -------------------------------------------------------------------------
 
@@ -209,12 +218,15 @@ class Endpoint:
         self._now = now
         self._sender.on_timer(now)
         self._receiver.on_timer(now)
+        if now >= self._unopened.drop_at:
+            for route, _ in self._unopened.take():
+                self._reject(route.sender, UNKNOWN_KEY)
 
     def next_timer(self) -> float | None:
         """Latest time of the next on_timer(), the current time if take() has outputs; None without a timer."""
         if self._sender.busy or (self._online and self._receiver.acks.due):
             return self._now
-        at = min(self._sender.next_timer(), self._receiver.next_timer())
+        at = min(self._sender.next_timer(), self._receiver.next_timer(), self._unopened.drop_at)
         return at if at < math.inf else None
 
     def arrivals(self) -> list[Output]:
@@ -232,22 +244,56 @@ class Endpoint:
         if self._sender.outbox.outputs:
             outputs += self._sender.outbox.outputs
             self._sender.outbox.outputs = []
+        if self._sealer is not None:
+            for index, output in enumerate(outputs):
+                if isinstance(output, PublishFrame):
+                    outputs[index] = PublishFrame(
+                        output.topic, self._sealer.seal(output.topic, output.payload, self._sender.outbox.view), output.plane
+                    )
         return outputs
 
     # -- inside ----------------------------------------------------------------------------
 
+    def _guarded(self, now: float, route: topics.Route, payload: frames.Payload, sealer: Sealer | None) -> str:
+        """As on_frame. sealer: None for a frame that has no seal, or was opened before."""
+        if route.plane == "cast" and route.sender == self.me.node and route.sender not in self._sender.outbox.lines:
+            return ""  # the broker returns our own cast
+        try:
+            if (frame := payload if sealer is None else self._opened(now, route, payload, sealer)) is not None:
+                self._take(now, route, frame)
+            return ""
+        except WireError as error:
+            reason = error.reason
+        except Exception:  # a fault of ours: what came of this sender may be half changed, and it offers it again
+            self._receiver.forget(route.sender)
+            reason = "internal"
+        self._reject(route.sender, reason)
+        return reason
+
+    def _opened(self, now: float, route: topics.Route, payload: frames.Payload, sealer: Sealer) -> bytes | None:
+        """The frame inside a seal; None for one that waits for its key. WireError for one that must be dropped."""
+        try:
+            frame = sealer.open(now, route, payload)
+        except WireError as error:
+            if (known := self._receiver.knows(route.sender)) and topics.SESSION_MARK not in route.sender:
+                self._unopened.failed(now, route.sender, error.reason)
+            early = error.reason == UNKNOWN_KEY and (known or view_in(payload) > self._sender.outbox.view)
+            if early and self._unopened.keep(now, route, payload, self.limits.guest_bytes):
+                return None
+            raise
+        self._unopened.opened(route.sender)
+        return frame
+
     def _take(self, now: float, route: topics.Route, payload: frames.Payload) -> None:
         """WireError for a frame that must be dropped."""
         node = route.sender
-        if route.plane == "cast" and node == self.me.node and node not in self._sender.outbox.lines:
-            return  # the broker returns our own cast
         if len(payload) > 0 and payload[0] == frames.CHUNK_MAGIC:
             if self._receiver.knows(node):
                 self._receiver.on_chunk(now, route, payload)
             else:
                 self._host_guest(route, payload, None)
             return
-        message = frames.decode(payload, self.limits.max_letter_bytes + self.limits.inline_bytes + FRAME_BYTES)
+        message = frames.decode(payload, self.limits.max_letter_bytes + self.limits.inline_bytes + FRAME_BYTES, self.limits.sealed)
         if isinstance(message, Ack):
             self._sender.on_ack(now, node, message)
         elif not self._receiver.knows(node):

@@ -9,7 +9,8 @@ All frames go with QoS 0 to the inbox of the receiver, or to a cast. Reliability
 
 Who sent a frame stands in its topic, which the broker guards; no frame says where an answer is to go. Numbers are
 little-endian. The crc32 of a frame covers all bytes but the crc itself; for a chunk it covers the content first, then the
-head, so that the sender reads the content once for all receivers.
+head, so that the sender reads the content once for all receivers. A frame of a sealed job travels inside a seal
+(fog_common.sealing.sealer), whose tag replaces the crc: that is 0 there.
 """
 
 from __future__ import annotations
@@ -183,14 +184,14 @@ _rest_decoder = msgspec.msgpack.Decoder(Rest)
 _EMPTY_HEAD = bytes(_MESSAGE_HEAD.size)
 
 
-def encode(message: Message) -> bytearray:
+def encode(message: Message, sealed: bool = False) -> bytearray:
     frame = bytearray(_EMPTY_HEAD)
     _encoder.encode_into(message, frame, len(_EMPTY_HEAD))
-    _MESSAGE_HEAD.pack_into(frame, 0, MESSAGE_MAGIC, VERSION, 0, crc32(memoryview(frame)[_MESSAGE_HEAD.size :]))
+    _MESSAGE_HEAD.pack_into(frame, 0, MESSAGE_MAGIC, VERSION, 0, 0 if sealed else crc32(memoryview(frame)[_MESSAGE_HEAD.size :]))
     return frame
 
 
-def decode(payload: Payload, limit_bytes: int) -> Message:
+def decode(payload: Payload, limit_bytes: int, sealed: bool = False) -> Message:
     """The message in a frame other than a chunk. WireError: malformed, unknown_version, wrong_crc, unknown_tag, too_large."""
     if len(payload) > limit_bytes:
         raise TooLarge(len(payload), limit_bytes, "letter frame")
@@ -200,7 +201,7 @@ def decode(payload: Payload, limit_bytes: int) -> Message:
     if version != VERSION:
         raise WireError(f"frame version {version}, this program speaks {VERSION}; update the older one", "unknown_version")
     content = memoryview(payload)[_MESSAGE_HEAD.size :]
-    if crc32(content) != crc:
+    if not sealed and crc32(content) != crc:
         raise WireError("frame does not match its crc", "wrong_crc")
     try:
         return _decoder.decode(content)
@@ -284,10 +285,10 @@ def is_hash(digest: str) -> bool:
     return not digest.startswith(ONE_TIME)
 
 
-def encode_chunk(chunk: Chunk, content: memoryview, crc: int) -> bytes:
-    """The frame of one chunk, the only copy of its bytes on the way out. crc: crc32 of the content."""
+def encode_chunk(chunk: Chunk, content: memoryview, crc: int | None) -> bytes:
+    """The frame of one chunk, the only copy of its bytes on the way out. crc: crc32 of the content; None inside a seal."""
     head = _CHUNK_HEAD.pack(CHUNK_MAGIC, VERSION, *chunk)
-    return b"".join((head, _CRC.pack(crc32(head, crc)), content))
+    return b"".join((head, _CRC.pack(0 if crc is None else crc32(head, crc)), content))
 
 
 def decode_chunk(payload: Payload) -> Chunk:
@@ -300,10 +301,10 @@ def decode_chunk(payload: Payload) -> Chunk:
     return Chunk(window, incarnation, number, place, total)
 
 
-def chunk_content(payload: Payload) -> memoryview:
+def chunk_content(payload: Payload, sealed: bool = False) -> memoryview:
     """The bytes of a chunk frame. WireError if the crc does not match."""
     view = memoryview(payload)
     content = view[CHUNK_HEAD_BYTES:]
-    if crc32(view[:_CRC_AT], crc32(content)) != _CRC.unpack_from(payload, _CRC_AT)[0]:
+    if not sealed and crc32(view[:_CRC_AT], crc32(content)) != _CRC.unpack_from(payload, _CRC_AT)[0]:
         raise WireError("chunk does not match its crc", "wrong_crc")
     return content

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 
 ONE_TIME: Final = "~"
-"""First character of a blob name other than a hash: the bytes are checked by a crc per chunk, not as a whole."""
+"""First character of a blob name other than a hash: the bytes are checked by the crc or seal of each chunk, not as a whole."""
 REST: Final = "~~"
 """First characters of the name of a letter's last part (frames.Rest), which is never stored."""
 
@@ -55,6 +55,8 @@ class TransferLimits(Struct, frozen=True, kw_only=True):
     stall_max_s: float = 30.0
     idle_s: float = 600.0
     """Time after which a transfer without progress is dropped."""
+    seal_bytes: int = 0
+    """Bytes that a seal adds to each frame beyond `chunk_bytes`. Not 0: frames have no crc."""
 
     def __post_init__(self) -> None:
         if self.chunk_bytes < LEAST_CHUNK:
@@ -64,9 +66,13 @@ class TransferLimits(Struct, frozen=True, kw_only=True):
         if self.stall_s <= 0 or self.stall_max_s < self.stall_s:
             raise ConfigError(f"stall times must be 0 < stall_s <= stall_max_s, got {self.stall_s} and {self.stall_max_s}")
 
+    @property
+    def sealed(self) -> bool:
+        return self.seal_bytes > 0
+
     def within(self, payload_bytes: int) -> TransferLimits:
         """These limits for brokers that pass on messages of at most so many bytes; 0 = of any length."""
-        chunk = max(LEAST_CHUNK, payload_bytes or TransferLimits().chunk_bytes)
+        chunk = max(LEAST_CHUNK, (payload_bytes or TransferLimits().chunk_bytes) - self.seal_bytes)
         return replace(self, chunk_bytes=chunk, inline_bytes=min(TransferLimits().inline_bytes, chunk // 2))
 
 

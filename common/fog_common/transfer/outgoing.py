@@ -8,7 +8,7 @@ from typing import Final, Protocol
 
 from fog_common.transfer.crc import crc32
 from fog_common.transfer.frames import CHUNK_HEAD_BYTES, BlobPart, Chunk, encode_chunk
-from fog_common.transfer.letters import Address, Content
+from fog_common.transfer.letters import Address, Content, TransferLimits
 from fog_common.transfer.window import bits
 
 HELD: Final = 256
@@ -56,14 +56,14 @@ class Parcel:
     def part(self) -> BlobPart:
         return BlobPart(self.digest, self.size, self.number, self.chunk)
 
-    def frame(self, index: int, window: int, incarnation: int) -> bytes:
+    def frame(self, index: int, limits: TransferLimits, incarnation: int) -> bytes:
         """The frame of a chunk. The last one is kept, because several receivers of a blob are often served in turn."""
         if index != self._index:
             at = index * self.chunk
-            head = Chunk(window, incarnation, self.number, index, self.count)
+            head = Chunk(limits.window_chunks, incarnation, self.number, index, self.count)
             content = self.content[at : at + self.chunk]
             crc = self._crcs.get(index)
-            if crc is None:
+            if crc is None and not limits.sealed:
                 crc = self._crcs[index] = crc32(content)
             self._index, self._frame = index, encode_chunk(head, content, crc)
         return self._frame

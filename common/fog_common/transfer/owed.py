@@ -52,21 +52,23 @@ class OwedAcks:
         for source in due:
             self._late.pop(source.address.node, None)
             source.told = (source.told[1], max(2, min(limits.window_chunks, limits.inbox_messages // max(1, senders))))
-            acks += self._frames(source, *source.states(limits.chunk_bytes // 4), limits.chunk_bytes, False)
+            acks += self._frames(source, *source.states(limits.chunk_bytes // 4), limits, False)
         if not self._late:
             self.late_at = math.inf
         return acks
 
     def _frames(
-        self, source: Source, letters: tuple[LetterState, ...], blobs: tuple[BlobState, ...], longest: int, more: bool
+        self, source: Source, letters: tuple[LetterState, ...], blobs: tuple[BlobState, ...], limits: TransferLimits, more: bool
     ) -> Iterator[PublishFrame]:
-        """An Ack, or several of at most `longest` bytes."""
+        """An Ack, or several of at most `chunk_bytes`."""
         self._number += 1
-        frame = frames.encode(Ack(self._incarnation, source.incarnation, self._number, source.echo, source.told[1], letters, blobs, more))
+        frame = frames.encode(
+            Ack(self._incarnation, source.incarnation, self._number, source.echo, source.told[1], letters, blobs, more), limits.sealed
+        )
         count = len(letters) + len(blobs)
-        if count > 1 and (len(frame) > longest or count > MAX_STATES):
+        if count > 1 and (len(frame) > limits.chunk_bytes or count > MAX_STATES):
             half = 0 if letters and blobs else count // 2
-            yield from self._frames(source, letters[:half], blobs[: half or len(blobs)], longest, True)
-            yield from self._frames(source, letters[half:], blobs[half or len(blobs) :], longest, more)
+            yield from self._frames(source, letters[:half], blobs[: half or len(blobs)], limits, True)
+            yield from self._frames(source, letters[half:], blobs[half or len(blobs) :], limits, more)
         else:
             yield PublishFrame(source.topic, frame, source.plane)

@@ -171,7 +171,7 @@ class Receiver:
             raise WireError(f"chunk of blob {head.number} that was not offered", "unknown_blob")
         if head.total != assembly.count or head.place >= head.total or len(payload) - frames.CHUNK_HEAD_BYTES != assembly.length(head.place):
             raise WireError(f"chunk {head.place} of {head.total} with {len(payload)} B does not fit blob {assembly.digest[:12]}", "misfit")
-        content = frames.chunk_content(payload)
+        content = frames.chunk_content(payload, self.limits.sealed)
         source.heard()
         self.acks.mark(source)
         assembly.touched = now

@@ -172,7 +172,8 @@ class Sender:
         line.probe_marks = {number: flow.passing.next for number in numbers if (flow := flows[number]).passing is not None}
         bases = tuple({sending.id[0]: sending.stream.base for sending in letters}.items())
         names = tuple(sending.id for sending in letters)
-        return frames.encode(StateProbe(self._incarnation, self.outbox.view, line.probe, bases, names, numbers, self.outbox.limits.window_chunks))
+        limits = self.outbox.limits
+        return frames.encode(StateProbe(self._incarnation, self.outbox.view, line.probe, bases, names, numbers, limits.window_chunks), limits.sealed)
 
     # -- out -------------------------------------------------------------------------------
 
@@ -220,7 +221,7 @@ class Sender:
             return False
         flow, index = found
         flow.sent(index)
-        frame = flow.parcel.frame(index, self.outbox.limits.window_chunks, self._incarnation)
+        frame = flow.parcel.frame(index, self.outbox.limits, self._incarnation)
         self.outbox.outputs.append(PublishFrame(line.topic, frame, line.plane))
         return True
 
@@ -229,7 +230,7 @@ class Sender:
         index = one.following(window)
         if index is None:
             return False
-        frame = one.parcel.frame(index, window, self._incarnation)
+        frame = one.parcel.frame(index, self.outbox.limits, self._incarnation)
         self.outbox.outputs.append(PublishFrame(one.cast.topic, frame, "cast"))
         return True
 
@@ -305,4 +306,4 @@ class Sender:
             rewinds=outbox.rewinds,
             lag=outbox.lag_of(node),
         )
-        return frames.encode(offer)
+        return frames.encode(offer, outbox.limits.sealed)

@@ -21,6 +21,7 @@ from fog_common.wire.consent import RowPolicies, RowTerms
 from fog_common.wire.contents import Contents
 from fog_common.wire.devices import DeviceTable
 from fog_common.wire.findings import BlockReport, ClassSet
+from fog_common.wire.grant import KeyGrant
 from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_common.wire.logs import LogPiece, LogQuery
 from fog_common.wire.planes import Planes
@@ -292,6 +293,8 @@ class DesiredJob(Struct, frozen=True):
     """Estimate for the node's worker; 0 = unknown."""
     devices: DeviceTable | None = None
     """Set by the agent for a job that serves."""
+    grant: KeyGrant | None = None
+    """None: the job is not sealed."""
 
     @property
     def all_files(self) -> tuple[StoredFile, ...]:

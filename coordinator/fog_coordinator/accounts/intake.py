@@ -165,7 +165,7 @@ class Intake:
                 seat.fetched = True  # the task runs, so that the source of its Save may leave
                 if not state.labels:
                     docket.log(now, job, f"{seat.task} begins anew on {node.node}: {seat.fetch} has no Save of it, and neither has its buddy")
-                docket.index(job)
+                docket.index(now, job)
             if state.task == job.root and state.history:
                 self.history(now, entry, state.history)
                 if len(state.history) > HISTORY_LAG:

@@ -20,6 +20,7 @@ from fog_coordinator.placement.eligible import (
     short_of_memory,
     slot_task,
     unable,
+    uncertified,
     where_of,
 )
 from fog_coordinator.placement.free import FreeTask, free_tasks, worker_bytes
@@ -109,6 +110,7 @@ def trial(file: JobFile, method: Method, registry: Registry, slots: Sequence[str
         order=0,
         roster=list(slots),
         serving=serving,
+        sealed=registry.seals,
     )
     if method.serves:
         job.heed(file, method)
@@ -183,8 +185,13 @@ def place(job: Job, file: JobFile, method: Method, registry: Registry, taken: Ma
 
 def not_admitted(job: Job, registry: Registry) -> str:
     """Why nodes with data that the job names, seen or not, may not take part; '' if all may."""
-    found = ((name, node.shut if (node := registry.get(name)) is not None else registry.records.lack(name)) for name in job.roster)
-    return "; ".join(merged((name, why) for name, why in found if why))
+
+    def against(name: str) -> str:
+        if (node := registry.get(name)) is None:
+            return registry.records.lack(name)
+        return node.shut or (lack.text if (lack := uncertified(node, job)) else "")
+
+    return "; ".join(merged((name, why) for name in job.roster if (why := against(name))))
 
 
 def mark_heirs(seats: Sequence[Seat], file: JobFile, method: Method) -> None:

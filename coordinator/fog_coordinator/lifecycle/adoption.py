@@ -158,7 +158,7 @@ class Adoption:
             restore_rooms(entry.job, self._docket.registry)
             self._docket.log(now, entry.job, f"taken over from {listed(sorted(shown))}")
             self._docket.desk.forget_tables(entry.job)
-            self._docket.index(entry.job)
+            self._docket.index(now, entry.job)
             self._docket.write(entry.job)
 
     def unknown(self, node: Node) -> list[str]:
@@ -202,7 +202,7 @@ class Adoption:
                 note_saves(entry, other.node, None, other.workers[name])
         agree(job, docket.registry)
         docket.desk.forget_tables(job)
-        docket.index(job)
+        docket.index(now, job)
         docket.write(job)
         docket.touch(now, job)
         if asked and job.state == RUNNING:
@@ -250,6 +250,7 @@ def new_job(now: float, table: DesiredJob, file: JobFile, method: Method) -> Job
         submitted_at=table.submitted_at or now,
         order=0,
         replanned=True,
+        sealed=table.grant is not None,
     )
 
 

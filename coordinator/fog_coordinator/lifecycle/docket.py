@@ -19,6 +19,7 @@ from fog_coordinator.state.book import Book, Check
 from fog_coordinator.state.broker_users import BrokerUsers
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import EffectQueue, Erase, Tables
+from fog_coordinator.state.job_keys import JobKeys
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.records import Records
@@ -26,7 +27,7 @@ from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.revocations import Revocations
 from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.seal import Seal
-from fog_coordinator.state.troubles import cut
+from fog_coordinator.state.troubles import cut, listed
 
 KEPT_PER_S: Final = 500
 """Nodes, and workers of each job, whose sums are written in a second."""
@@ -58,7 +59,7 @@ class Docket:
         self.registry = Registry(rules.silent_s, [body for _, body in tables.get("nodes", [])], records, credentials)
         self.book = Book(check, tables)
         self.models = ModelRegistry(tables, self.out)
-        self.desk = Desk(nonce, self.registry, self.book, rules, Seal(secret))
+        self.desk = Desk(nonce, self.registry, self.book, rules, Seal(secret), JobKeys(nonce, credentials.keys))
         self.ending = Ending(rules.closing_s)
         self.admit_at: float | None = None
         """Time of the next admission; None: no change could let a waiting job start."""
@@ -137,16 +138,20 @@ class Docket:
                 self.out.write(*entry.rows())
         self.out.write(*self.registry.changed_rows(KEPT_PER_S))
 
-    def index(self, job: Job) -> None:
-        """The job's seats, state or view have changed."""
+    def index(self, now: float, job: Job) -> None:
+        """The job's seats, state or view have changed. A new key comes with a view under which no earlier key was told."""
         self.book[job.id].index()
-        self.desk.index(job)
+        before = self.desk.keys.of(job)
+        if (lost := self.desk.index(job)) and before is not None and before.wrapped:
+            job.view = max(job.view, before.told_view + 1)
+            self.log(now, job, f"the job has a new key, because {listed(lost, 20)} must not keep the old one")
+            self.write(job)
 
     def raise_view(self, now: float, job: Job, text: str) -> None:
         """Raise the view after a change of the table; text: line for the log."""
         job.view += 1
         self.log(now, job, text)
-        self.index(job)
+        self.index(now, job)
         self.write(job)
 
     def stop(self, now: float, job: Job, why: str) -> None:
@@ -180,7 +185,7 @@ class Docket:
         self.write(job)
         self._touched.pop(job.id, None)
         self._news.pop(job.id, None)
-        self.index(job)
+        self.index(now, job)
         self.admit_soon(now)
 
     def prune(self) -> None:
@@ -200,6 +205,7 @@ class Docket:
                 node.note_removed(job.id, job.submitted_at)
                 self.out.write(node.row())
                 self.desk.changed(name)
+        self.desk.keys.forget(job)
         self.out.emit(Erase(job.id))
 
     def unsent(self, now: float, name: str, size_bytes: int, limit_bytes: int) -> str | None:

@@ -28,7 +28,7 @@ def pause(now: float, job: Job, docket: Docket, user: str) -> None:
             seat.fetch, seat.fetched = "", False
     job.view += bool(job.seats)
     docket.log(now, job, job.why)
-    docket.index(job)
+    docket.index(now, job)
     docket.write(job)
     docket.admit_soon(now)
 

@@ -27,6 +27,8 @@ class Settling:
     def settle(self, now: float, job: Job, nodes: Collection[str] = ()) -> None:
         """Bring a placed job's table up to date; in PREPARING also see whether it can begin. nodes: those that have changed."""
         entry, docket = self._docket.book[job.id], self._docket
+        if job.sealed and docket.desk.has_other_members(job, job.participants() if entry.unsettled is None else nodes):
+            docket.index(now, job)
         if job.state not in PLACED or docket.desk.is_behind(job) or (job.state == PREPARING and not self._preflight(now, entry)):
             entry.unsettled = None
             return
@@ -51,7 +53,7 @@ class Settling:
             if (leaving := list(filter(self._leaves, seat.nodes))) or seat.successor or seat.fetch
         ]
         if (indexed := (job.state, job.view, places)) != entry.indexed:
-            docket.index(job)
+            docket.index(now, job)
         entry.unsettled, entry.indexed = unsettled, indexed
 
     def _leaves(self, name: str) -> bool:

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from fog_common.ids import CLOUD_SITE
+from fog_common.sealing.grants import digest_of, terms_of
 from fog_common.wire.api.states import ENDED, PLACED
 from fog_common.wire.devices import DeviceTable
 from fog_common.wire.messages import Desired, DesiredJob, Placement, WorkerState
@@ -23,6 +24,7 @@ from fog_coordinator.moves.excerpts import Excerpt, Excerpts
 from fog_coordinator.serving.deployment import deployment_of
 from fog_coordinator.state.book import Book, Entry
 from fog_coordinator.state.effects import Tell
+from fog_coordinator.state.job_keys import JobKeys, key_holder
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.registry import Registry
@@ -31,9 +33,10 @@ from fog_coordinator.state.seal import Seal
 
 
 class Desk:
-    def __init__(self, nonce: str, registry: Registry, book: Book, rules: Rules, seal: Seal) -> None:
+    def __init__(self, nonce: str, registry: Registry, book: Book, rules: Rules, seal: Seal, keys: JobKeys) -> None:
         self._nonce = nonce
         self.seal = seal
+        self.keys = keys
         self._registry = registry
         self._book = book
         self._rules = rules
@@ -51,9 +54,12 @@ class Desk:
         self._stale: set[str] = set()  # nodes whose Desired may have changed
         self._renew: set[str] = set()  # nodes that get a Desired although tables and jobs are the same
 
-    def index(self, job: Job) -> None:
-        """Note the nodes that run this job now, and mark the nodes whose Desired changes."""
-        nodes = {name for name in job.participants() if not self._released(job, name)}
+    def index(self, job: Job) -> list[str]:
+        """Note the nodes that run this job now, and mark the nodes whose Desired changes. Returns the lost members of a sealed job."""
+        nodes, lost = {name for name in job.participants() if not self._released(job, name)}, []
+        if job.sealed and job.state in PLACED:
+            members = [node for node in map(self._registry.get, nodes) if node is not None and key_holder(node) is not None]
+            nodes, lost = {node.node for node in members}, self.keys.note_members(job, members)
         for name, jobs in self._wanted.items():
             if job.id in jobs and name not in nodes:
                 jobs.remove(job.id)
@@ -76,6 +82,12 @@ class Desk:
         else:
             self._lengths.pop(job.id, None)
             self.forget_tables(job)
+        return lost
+
+    def has_other_members(self, job: Job, names: Iterable[str]) -> bool:
+        """Whether one of these nodes of a sealed job has got or lost the right to its key since `index`."""
+        runs = (name for name in names if job.involves(name) and not self._released(job, name))
+        return any(self.keys.is_outdated(job, name, self._registry.get(name)) for name in runs)
 
     def forget_tables(self, job: Job) -> None:
         """It is unknown which tables the job's nodes have: each is told the next one."""
@@ -159,7 +171,7 @@ class Desk:
         tables = self._tables.get(job.id)
         if tables is None or job.id in self._indexed:
             self._indexed.discard(job.id)
-            common = (job.told_spec, job.submitted_at, job.inputs, job.user)
+            common = (job.told_spec, job.submitted_at, job.inputs, job.user, epoch.number if (epoch := self.keys.of(job)) else 0)
             if tables is None or not job.view or (tables.whole.view, tables.common) != (job.view, common):
                 entry, whole = self._book[job.id], self.placement(job)
                 cutting = job.serving.cutting if job.serving is not None else None
@@ -200,7 +212,7 @@ class Desk:
         paused = tuple(sorted(name for name, nodes in self._paused.items() if node.node in nodes))
         excerpts = {job.id: self._excerpts(job).of(node.node) for job in jobs}
         devices = self._devices if untouched or any(job.serves for job in jobs) else None
-        views = tuple((job.id, excerpts[job.id].placement.view, deployment_of(job, node.node)) for job in jobs)
+        views = tuple((job.id, excerpts[job.id].placement.view, deployment_of(job, node.node), self._key_of(job)) for job in jobs)
         content = views, release, untouched, paused, devices.digest if devices else ""
         if content == node.told and node.node not in self._renew and (not self.lags(node) or now - node.told_at < self._rules.resend_s):
             return None
@@ -243,6 +255,11 @@ class Desk:
             deployment=deployment_of(job, node),
             memory_bytes=job.memory_on(node),
         )
+        if job.sealed:
+            grant = self.keys.grant(job, node)
+            if job.serves or not excerpt.digest:
+                excerpt.digest = digest_of(terms_of(told))
+            told = replace(told, grant=self.keys.signed(told, excerpt.digest, node, grant))
         if job.serves:  # a deployment that may change under one view
             return replace(told, seal=self.seal.of(told))
         excerpt.seal = excerpt.seal or self.seal.of(told)
@@ -250,6 +267,10 @@ class Desk:
             own = header(excerpt.placement, tables.own(node))
             told = replace(told, placement=own, delta=excerpt.delta_from(base), base=base.seal if base is not None else "")
         return replace(told, seal=excerpt.seal)
+
+    def _key_of(self, job: Job) -> tuple[int, str] | None:
+        epoch = self.keys.of(job)
+        return None if epoch is None else (epoch.number, epoch.cipher)
 
     def _released(self, job: Job, name: str) -> bool:
         """Whether a leaving node needs no worker of the job, because it has only tasks that wait for it."""

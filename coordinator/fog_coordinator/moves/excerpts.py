@@ -23,12 +23,14 @@ WITHOUT_TASK: Final = frozenset({PUBLIC})
 class Excerpt:
     """A table that one or several nodes are told; it is sealed and packed once for all of them."""
 
-    __slots__ = ("_deltas", "placement", "seal")
+    __slots__ = ("_deltas", "digest", "placement", "seal")
 
     def __init__(self, placement: Placement) -> None:
         self.placement = placement
         self.seal = ""
         """'' until it is told first."""
+        self.digest = b""
+        """Of its terms, once it is told in a sealed job."""
         self._deltas: dict[str, bytes] = {}
 
     def delta_from(self, base: Excerpt | None) -> bytes:

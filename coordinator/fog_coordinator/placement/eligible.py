@@ -131,9 +131,18 @@ def barred(node: Node, role: str, bound: Bound, job: Job) -> Refusal | None:
     """The operators' record of the node does not allow a task of this role there."""
     if node.shut:
         return Refusal("record", node.shut)
+    if (lack := uncertified(node, job)) is not None:
+        return lack
     wanted: list[Right] = [] if bound == "slot" else ["head" if bound == "tree" else "aggregate"]
     lacking = node.lacks([*wanted, *_insight(job, role)])
     return Refusal("record", f"has no right to {' and '.join(lacking)} (`fogctl node set`)") if lacking else None
+
+
+def uncertified(node: Node, job: Job) -> Refusal | None:
+    """The job is sealed, and its key cannot be wrapped for the node."""
+    if not job.sealed or node.holder is not None:
+        return None
+    return Refusal("record", "has no certificate that the coordinator accepts, and the job is sealed; `fogctl enroll NODE` gives it one")
 
 
 def unable(node: Node, role: str, job: Job) -> Refusal | None:
@@ -161,7 +170,7 @@ def _unscaled(node: Node, served: ServedVersion) -> Refusal | None:
 
 def keeps_copies(node: Node | None, role: str, job: Job) -> bool:
     """Whether the node may keep copies of the Saves of a task of this role."""
-    return node is not None and not node.shut and not node.lacks(["hold_copies", *_insight(job, role)])
+    return node is not None and not node.shut and uncertified(node, job) is None and not node.lacks(["hold_copies", *_insight(job, role)])
 
 
 def _insight(job: Job, role: str) -> list[Right]:

@@ -15,7 +15,7 @@ from fog_coordinator.core import Core
 from fog_coordinator.lifecycle.alike import misfit
 from fog_coordinator.lifecycle.preflight import Lack, preflight
 from fog_coordinator.moves.waits import Wait, waits_of
-from fog_coordinator.placement.eligible import UNHEARD, absent, occupied, worker_of
+from fog_coordinator.placement.eligible import UNHEARD, absent, barred, occupied, worker_of
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.rules import READY
@@ -191,6 +191,8 @@ def _lack_text(job: Job, node: Node | None, lack: Lack) -> str:
         return gone.text
     if lack == "unheard":
         return UNHEARD.text
+    if job.sealed and node is not None and (bar := barred(node, "", "slot", job)) is not None:
+        return bar.text
     if lack == "start" or worker is None:
         return "its worker is not started yet"
     if lack == "anew" or (node is not None and job.is_stale(node.node, worker.incarnation)):

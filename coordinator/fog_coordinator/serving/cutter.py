@@ -110,7 +110,7 @@ class Cutter:
             docket.raise_view(now, job, "; ".join(news) or "entries have other helpers")
             docket.touch(now, job)
         elif changed:
-            docket.index(job)
+            docket.index(now, job)
             docket.write(job)
 
     def _is_known(self, job: Job, seat: Seat, cutting: Cutting) -> bool:

@@ -64,7 +64,7 @@ def admit_services(now: float, docket: Docket) -> Iterator[tuple[Job, str]]:
             job.state, job.why, job.since = state, why, job.since if state == job.state else now
             if job.seats:
                 job.view += 1
-                docket.index(job)
+                docket.index(now, job)
             yield job, f"{state.replace('_', ' ')}: {why or listed(job.roster)}"
 
 

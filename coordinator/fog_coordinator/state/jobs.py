@@ -227,6 +227,8 @@ class Job(Struct, dict=True):
     """See Method.serves."""
     serving: Serving | None = None
     """None for a job that does not serve, and while it waits for its model's export."""
+    sealed: bool = False
+    """Its frames are sealed, from its submit to its end."""
 
     def heed(self, file: JobFile, method: Method) -> None:
         """Note which rows of others its nodes will see, which tasks need no torch, and which model it takes."""

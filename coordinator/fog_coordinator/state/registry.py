@@ -29,6 +29,8 @@ class Registry:
     ) -> None:
         self.silent_s = silent_s
         self._credentials = credentials
+        self.seals = credentials.seals
+        """Whether new jobs are sealed, so that their nodes need certificates."""
         self.listening_since = 0.0
         """Time of the last connection to the broker."""
         self.records = records or Records()

@@ -25,7 +25,10 @@ class Seal:
         """table: with all rows that its node knows."""
         file = msgspec.msgpack.encode(table.spec)  # it travels unchanged, and its keys need not be sortable
         model = (table.files, _as_told(table.deployment)) if table.files or table.deployment else ()
-        return str(blake3(_encoder.encode((file, table.submitted_at, table.placement, table.inputs, table.user, *model)), key=self._key).hexdigest())
+        sealed = () if table.grant is None else ("sealed",)
+        return str(
+            blake3(_encoder.encode((file, table.submitted_at, table.placement, table.inputs, table.user, *model, *sealed)), key=self._key).hexdigest()
+        )
 
     def fits(self, table: DesiredJob) -> bool:
         """Whether a coordinator with this secret made the table."""

@@ -100,6 +100,7 @@ class Scenario(Struct, frozen=True):
     rows: Mapping[str, RowPolicies] = {}
     """Node -> with whom it shares rows, if not with all."""
     max_bytes: int = MAX_HOST_BYTES
+    sealed: bool = False
 
     @property
     def sites(self) -> list[str]:
@@ -144,7 +145,7 @@ TWO_A_ROUND: Final = {"participation": {"count": 2}, "train": {"rounds": 32}}
 SAMPLED = Scenario("sampled", {**JOB, **TWO_A_ROUND}, (*uniform(4), CLOUD_2), LONG, StarBook)
 SAMPLED_TREE = replace(SIDEWAYS, name="sampled-tree", job={**SIDEWAYS.job, **TWO_A_ROUND})
 SCENARIOS: Final = (STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE)
-SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[[int, Schedule], serving.ServingRun]]]] = {
+SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[..., serving.ServingRun]]]] = {
     serving.NAME: (serving.serving_schedule, serving.ServingRun),
     split.NAME: (split.split_schedule, split.SplitRun),
 }
@@ -159,7 +160,7 @@ def play(seed: int, schedule: Schedule, scenario: Scenario = STAR, reference: by
         books.append(scenario.book(file, slots, roster_size))
         return books[-1], nominal_costs(file, 256)
 
-    world = Simulation(scenario.nodes, scenario.fleet, backend, seed=seed, rules=LARGE_FLEET if seed % 4 else Rules())
+    world = Simulation(scenario.nodes, scenario.fleet, backend, seed=seed, rules=LARGE_FLEET if seed % 4 else Rules(), sealed=scenario.sealed)
     for node, policies in scenario.rows.items():
         world.nodes[node].profile = replace(world.nodes[node].profile, rows=policies)
     name = world.submit(scenario.job)
@@ -180,18 +181,18 @@ def play(seed: int, schedule: Schedule, scenario: Scenario = STAR, reference: by
     else:
         verdict: Verdict = books[-1].verify(status, weights, range(scenario.slots))
         violations, whole = [*violations, *verdict.violations], verdict.whole
-        if scenario is LATE and not verdict.violations:
+        if scenario.name == LATE.name and not verdict.violations:
             violations += _lost(look.durable, verdict, schedule, began, world.kernel.now, status)
         settled = all(began + fault.at + fault.seconds + BACK_S < world.kernel.now for fault in schedule.faults)
-        if scenario is SHARED and settled:
+        if scenario.name == SHARED.name and settled:
             violations += books[-1].unshared(status, scenario.rows)
-        if scenario is JOINED and status["history"][-1]["absent"] and settled:
+        if scenario.name == JOINED.name and status["history"][-1]["absent"] and settled:
             violations.append(f"sources {status['history'][-1]['absent']} take no part, though all faults were over {BACK_S:g} s before the end")
         if "participation" in scenario.job:
             calm = status["history"] if look.all_live else status["history"][-1:] if settled else []
             violations += unlike_the_draw(job_from(scenario.job), scenario.slots, books[-1].trainings, calm)
             whole = look.all_live
-        if whole and scenario in (STAR, SAMPLED) and reference is not None and weights != reference:
+        if whole and scenario.name in (STAR.name, SAMPLED.name) and reference is not None and weights != reference:
             violations.append("every update was counted, and the weights differ from the undisturbed run's")
     story = look.story() if violations else ()
     outcome = Played(seed, scenario.name, tuple(schedule.faults), status["state"], status["line"], status["wall_s"], whole, tuple(violations), story)
@@ -234,13 +235,13 @@ def campaign(first: int, count: int, *, kinds: tuple[Kind, ...] = (), scenarios:
     return outcomes
 
 
-def serving_campaign(first: int, count: int, name: str = serving.NAME) -> list[Played]:
+def serving_campaign(first: int, count: int, name: str = serving.NAME, sealed: bool = False) -> list[Played]:
     """`count` seeded schedules against a job that serves."""
     outcomes, (schedule_of, run) = [], SERVICES[name]
     for seed in range(first, first + count):
         schedule = schedule_of(seed)
         try:
-            outcomes.append(run(seed, schedule).play())
+            outcomes.append(run(seed, schedule, sealed=sealed).play())
         except Exception as error:
             outcomes.append(_crashed(seed, name, schedule, error))
     return outcomes
@@ -259,11 +260,12 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--schedules", type=int, default=5000)
     parser.add_argument("--first", type=int, default=0, help="seed of the first schedule")
     parser.add_argument("--only", choices=[*(scenario.name for scenario in SCENARIOS), *SERVICES], help="one kind of job")
+    parser.add_argument("--sealed", action="store_true", help="all jobs are sealed")
     options = parser.parse_args(arguments)
     began = time.perf_counter()
-    played = tuple(scenario for scenario in SCENARIOS if options.only in (None, scenario.name))
+    played = tuple(replace(scenario, sealed=options.sealed) for scenario in SCENARIOS if options.only in (None, scenario.name))
     count = options.schedules if options.only else options.schedules // len(SCENARIOS)
-    services = {name: serving_campaign(options.first, count, name) for name in SERVICES if count and options.only in (None, name)}
+    services = {name: serving_campaign(options.first, count, name, options.sealed) for name in SERVICES if count and options.only in (None, name)}
     outcomes = [
         *(campaign(options.first, options.schedules, scenarios=played) if played else ()),
         *(each for served in services.values() for each in served),

@@ -59,10 +59,10 @@ class ServingRun:
     name = NAME
     flaws: tuple[str, ...] = FLAWS
 
-    def __init__(self, seed: int, schedule: Schedule, job: dict[str, Any] = JOB, policy: Mapping[str, float] = POLICY) -> None:
+    def __init__(self, seed: int, schedule: Schedule, job: dict[str, Any] = JOB, policy: Mapping[str, float] = POLICY, sealed: bool = False) -> None:
         """policy: of the rollouts."""
         self._random, self._faults, self._policy = random.Random(f"serving-{seed}"), schedule.faults, policy
-        world = self.world = self._new_world(seed)
+        world = self.world = self._new_world(seed, sealed)
         world.kernel.run(START_S)
         later = ["", self._random.choice(self.flaws), self._random.choice(("", "", *self.flaws))]
         self._flaws = dict(enumerate(["", *self._random.sample(later, len(later))], 1))
@@ -100,8 +100,8 @@ class ServingRun:
         requests = self.clients.asked, self.clients.answered
         return Played(world.seed, self.name, tuple(self._faults), status["state"], status["line"], self._age_s, False, violations, story, requests)
 
-    def _new_world(self, seed: int) -> Simulation:
-        return Simulation(NODES, FLEET, standin_backend, seed=seed)
+    def _new_world(self, seed: int, sealed: bool) -> Simulation:
+        return Simulation(NODES, FLEET, standin_backend, seed=seed, sealed=sealed)
 
     def _new_clients(self, sound: Mapping[int, bytes]) -> ClientBook:
         return ClientBook(self.world, self._job, [place.name for place in NODES], sound, self._faults)

@@ -141,13 +141,13 @@ class SplitRun(ServingRun):
     name = NAME
     flaws = ("broken", "damaged")
 
-    def __init__(self, seed: int, schedule: Schedule) -> None:
+    def __init__(self, seed: int, schedule: Schedule, sealed: bool = False) -> None:
         self._keys, self._draw = split_keys(seed), random.Random(f"split-{seed}")
         self._versions: list[StandinBlocks] = []
         self._due = 0
         """Events that are still to come."""
         policy = {"canary": 0.5 * self._keys["fallback"], "min_requests": 8, "min_agreement": 0.0, "load_timeout_s": 90.0}
-        super().__init__(seed, Schedule(list(schedule.faults)), {**JOB, "method": self._keys}, policy)
+        super().__init__(seed, Schedule(list(schedule.faults)), {**JOB, "method": self._keys}, policy, sealed)
         self._older = copy.deepcopy(self.world.coordinator.rows)
         self._unsure_until_s = 0.0
         """A rollout that began before this age may be forgotten with the journal."""
@@ -157,8 +157,8 @@ class SplitRun(ServingRun):
             self._later(self._draw.uniform(10.0, HORIZON_S), event)
         self._later(self._draw.uniform(0.0, 10.0), self._copy_journal)
 
-    def _new_world(self, seed: int) -> Simulation:
-        world = Simulation(NODES, FLEET, standin_backend, seed=seed)
+    def _new_world(self, seed: int, sealed: bool) -> Simulation:
+        world = Simulation(NODES, FLEET, standin_backend, seed=seed, sealed=sealed)
         world.nodes[PRIVATE].profile = replace(world.nodes[PRIVATE].profile, rows=POLICY)
         return world
 

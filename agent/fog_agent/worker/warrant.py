@@ -1,0 +1,72 @@
+"""Which tables a worker believes, and the key of a sealed job (ADR 37). Pure: the shell reads the node's keys."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from fog_agent.worker.frames import WorkerSetup
+from fog_common.errors import ConfigError, FogError, WireError
+from fog_common.identity.roles import Keys
+from fog_common.sealing.grants import WRAPPING, check_grant, digest_of, terms_of
+from fog_common.sealing.sealer import Sealer, job_key
+from fog_common.wire import topics
+from fog_common.wire.grant import KeyGrant
+from fog_common.wire.messages import DesiredJob
+
+EARLIER_S: Final = 60.0
+"""Time for which frames under the job's former key still count, because the members are not told of a new one at the same moment."""
+UNSEALED: Final = (
+    "the job is not sealed, and this node takes sealed jobs only: submit it to a coordinator that has `identity` and no `insecure: true`, "
+    "or set `broker.insecure: true` in the agent's configuration"
+)
+ReadKeys = Callable[[], Keys]
+"""Reads the node's keys. ConfigError if it cannot."""
+
+
+class Warrant:
+    def __init__(self, setup: WorkerSetup, read_keys: ReadKeys | None) -> None:
+        """read_keys: None on a node without an identity."""
+        self._setup, self._read_keys = setup, read_keys
+        self.sealer: Sealer | None = None
+        """None for a job that is not sealed."""
+        self.problems: tuple[str, ...] = ()
+        """Why the last table was not believed, for a person."""
+        self._believed: DesiredJob | None = None
+        self._keys: Keys | None = None
+        self._digested: tuple[tuple[object, ...], bytes] = ((), b"")
+
+    def believes(self, now: float, table: DesiredJob) -> bool:
+        """Whether the worker may act on the table; if so, its key is the sealer's from now on."""
+        before = self._believed
+        try:
+            if before is not None and (before.grant is None) != (table.grant is None):
+                raise WireError("a job stays sealed, or not sealed, as it began")
+            if table.grant is not None:
+                if before is not None and table.placement.view < before.placement.view:
+                    return False  # a removed member may know its key
+                self._take(now, table, table.grant)
+            elif self._read_keys is not None and not self._setup.broker.insecure:
+                raise ConfigError(UNSEALED)
+        except FogError as error:
+            self.problems = (f"a table of the job is refused: {error}" if isinstance(error, WireError) else str(error),)
+            return False
+        self._believed, self.problems = table, ()
+        return True
+
+    def _take(self, now: float, table: DesiredJob, grant: KeyGrant) -> None:
+        setup, before = self._setup, self._believed
+        if self._read_keys is None:
+            raise ConfigError(f"the job is sealed, and this node has no `identity`; `fogctl enroll {setup.node}` prints the line that makes one")
+        if table.job != setup.job or (before is not None and before.submitted_at != table.submitted_at):
+            raise WireError("it is that of another job")
+        is_new = before is None or before.grant is None or (before.grant.wrapped, before.grant.cipher) != (grant.wrapped, grant.cipher)
+        keys = self._read_keys() if is_new or self._keys is None else self._keys  # the node may have another certificate by now
+        if (terms := terms_of(table)) != self._digested[0]:
+            self._digested = (terms, digest_of(terms))
+        check_grant(keys, self._digested[1], table, grant)
+        if is_new:
+            key = job_key(keys.primitives, keys.unwrap(grant.wrapped, WRAPPING))
+            self.sealer = self.sealer or Sealer(keys.primitives, setup.node, f"{topics.BULK}~{setup.job}", setup.incarnation)
+            self.sealer.use(key, grant.cipher, now + EARLIER_S)
+        self._keys = keys

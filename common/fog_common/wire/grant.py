@@ -1,0 +1,24 @@
+"""The key of a sealed job on its way to one node (ADR 37)."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from fog_common.sealing.cipher import CipherName
+from fog_common.wire.types import CertificateBytes
+
+ShortBytes = Annotated[bytes, Meta(max_length=256)]
+
+
+class KeyGrant(Struct, frozen=True):
+    """A worker ignores a table whose grant is missing, altered, made for another node, or of an older view than it has."""
+
+    cipher: CipherName
+    wrapped: ShortBytes
+    """The job's key, for the key of the node's certificate."""
+    certificate: CertificateBytes
+    """Of the coordinator."""
+    signature: ShortBytes = b""
+    """Of fog_common.sealing.grants.statement."""

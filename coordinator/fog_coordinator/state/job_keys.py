@@ -1,0 +1,113 @@
+"""The keys of sealed jobs, and the nodes that may have them (ADR 37). Pure.
+
+No key is in the journal. Each process of the coordinator has keys of its own, so that neither a lost nor a restored journal can bring back
+a key that a removed node knows. Within a process a job gets a new key, under a new view, whenever a member is lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from fog_common.identity.roles import Holder, Keys
+from fog_common.ids import COORDINATOR
+from fog_common.sealing.cipher import CipherName, cipher_for
+from fog_common.sealing.grants import WRAPPING, statement
+from fog_common.sealing.sealer import FrameKey, Sealer, job_key, user_key
+from fog_common.wire import topics
+from fog_common.wire.grant import KeyGrant
+from fog_common.wire.messages import DesiredJob
+from fog_coordinator.state.jobs import Job
+from fog_coordinator.state.nodes import Node
+
+
+def key_holder(node: Node | None) -> Holder | None:
+    """The certificate for which a job's key may be wrapped; None: the node gets no key."""
+    return None if node is None or node.shut else node.holder
+
+
+@dataclass(slots=True)
+class Epoch:
+    """One key of a job."""
+
+    number: int
+    key: FrameKey
+    cipher: CipherName = "chacha20-poly1305"
+    members: dict[str, Holder] = field(default_factory=dict)
+    wrapped: dict[str, bytes] = field(default_factory=dict)
+    """Member -> the key for it, once it was told."""
+    told_view: int = -1
+    """Newest view of the job under which a member was told."""
+
+
+class JobKeys:
+    def __init__(self, nonce: str, keys: Keys | None) -> None:
+        """nonce: of this process. keys: without them no node has a holder, and so no job has members."""
+        self._nonce, self._keys = nonce, keys
+        self._epochs: dict[str, Epoch] = {}
+        self._sealers: dict[str, Sealer] = {}
+        self._made = 0
+
+    def of(self, job: Job) -> Epoch | None:
+        """None for a job that is not sealed, or has had no nodes in this process."""
+        return self._epochs.get(job.id)
+
+    def note_members(self, job: Job, nodes: Collection[Node]) -> list[str]:
+        """These nodes run the job from now on, and each has a `key_holder`. Returns the lost members, because of which the key is new."""
+        members = {node.node: holder for node in nodes if (holder := key_holder(node)) is not None}
+        before = self._epochs.get(job.id)
+        lost = [] if before is None else sorted(name for name, holder in before.members.items() if not _is_same(holder, members.get(name)))
+        if self._keys is None:
+            return []
+        epoch = self._epochs[job.id] = self._new(job, self._keys) if before is None or lost else before
+        epoch.members, epoch.cipher = members, cipher_for(node.profile.aes for node in nodes)
+        self._sealer(job, self._keys).use(epoch.key, epoch.cipher)
+        return lost
+
+    def is_outdated(self, job: Job, name: str, node: Node | None) -> bool:
+        """Whether a node of the job has got or lost the right to its key since the members were noted."""
+        epoch = self.of(job)
+        return not _is_same(epoch.members.get(name) if epoch is not None else None, key_holder(node))
+
+    def grant(self, job: Job, node: str) -> KeyGrant:
+        """The key for a member, unsigned."""
+        assert self._keys is not None
+        epoch = self._epochs[job.id]
+        if node not in epoch.wrapped:
+            epoch.wrapped[node] = self._keys.wrap(epoch.key.secret, epoch.members[node], WRAPPING)
+        epoch.told_view = job.view
+        return KeyGrant(epoch.cipher, epoch.wrapped[node], self._keys.certificate)
+
+    def signed(self, table: DesiredJob, digest: bytes, node: str, grant: KeyGrant) -> KeyGrant:
+        """digest: of the table's terms."""
+        assert self._keys is not None
+        return replace(grant, signature=self._keys.sign(statement(digest, table, node, grant)))
+
+    def of_user(self, job: Job, user: str) -> FrameKey:
+        """The key of an ingress user of a job that has members."""
+        assert self._keys is not None
+        return user_key(self._keys.primitives, self._epochs[job.id].key, user)
+
+    def sealer(self, job: Job) -> Sealer | None:
+        """The coordinator's own, for the job's result; None if it has no identity."""
+        return None if self._keys is None else self._sealer(job, self._keys)
+
+    def forget(self, job: Job) -> None:
+        self._epochs.pop(job.id, None)
+        self._sealers.pop(job.id, None)
+
+    def _new(self, job: Job, keys: Keys) -> Epoch:
+        self._made += 1
+        return Epoch(self._made, job_key(keys.primitives, keys.secret(f"key {self._made} of process {self._nonce}: {job.id} {job.submitted_at}")))
+
+    def _sealer(self, job: Job, keys: Keys) -> Sealer:
+        if job.id not in self._sealers:
+            self._sealers[job.id] = Sealer(keys.primitives, COORDINATOR, f"{topics.BULK}~{job.id}", 0)
+        return self._sealers[job.id]
+
+
+def _is_same(one: Holder | None, other: Holder | None) -> bool:
+    """A renewed certificate of the same key is the same."""
+    return (one and one.public_key) == (other and other.public_key)
