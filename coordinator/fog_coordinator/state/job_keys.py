@@ -29,7 +29,7 @@ def key_holder(node: Node | None) -> Holder | None:
 
 
 @dataclass(slots=True)
-class Epoch:
+class KeyEpoch:
     """One key of a job."""
 
     number: int
@@ -46,11 +46,11 @@ class JobKeys:
     def __init__(self, nonce: str, keys: Keys | None) -> None:
         """nonce: of this process. keys: without them no node has a holder, and so no job has members."""
         self._nonce, self._keys = nonce, keys
-        self._epochs: dict[str, Epoch] = {}
+        self._epochs: dict[str, KeyEpoch] = {}
         self._sealers: dict[str, Sealer] = {}
         self._made = 0
 
-    def of(self, job: Job) -> Epoch | None:
+    def of(self, job: Job) -> KeyEpoch | None:
         """None for a job that is not sealed, or has had no nodes in this process."""
         return self._epochs.get(job.id)
 
@@ -98,9 +98,9 @@ class JobKeys:
         self._epochs.pop(job.id, None)
         self._sealers.pop(job.id, None)
 
-    def _new(self, job: Job, keys: Keys) -> Epoch:
+    def _new(self, job: Job, keys: Keys) -> KeyEpoch:
         self._made += 1
-        return Epoch(self._made, job_key(keys.primitives, keys.secret(f"key {self._made} of process {self._nonce}: {job.id} {job.submitted_at}")))
+        return KeyEpoch(self._made, job_key(keys.primitives, keys.secret(f"key {self._made} of process {self._nonce}: {job.id} {job.submitted_at}")))
 
     def _sealer(self, job: Job, keys: Keys) -> Sealer:
         if job.id not in self._sealers:
