@@ -36,9 +36,8 @@ from fog_common.wire.messages import (
     Probe,
     Profile,
     WorkerState,
-    dropping,
 )
-from fog_common.wire.parts import smallest
+from fog_common.wire.parts import dropping, smallest
 from fog_common.wire.table_delta import expanded
 from fog_common.wire.text import printable
 from fog_common.wire.types import LARGEST

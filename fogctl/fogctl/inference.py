@@ -13,9 +13,11 @@ import msgspec
 from blake3 import blake3
 from msgspec.structs import replace
 
-from fog_common.errors import ConfigError, FogError, JobFailed, TimedOut, Unreachable
+from fog_common.errors import ConfigError, FogError, JobFailed, Refused, TimedOut, Unreachable
 from fog_common.ids import CLOUD_SITE
 from fog_common.runtime.sessions import HEAD, in_session
+from fog_common.sealing.grants import USER_WRAPPING
+from fog_common.sealing.sealer import UNKNOWN_KEY, FrameKey, Sealer
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.transfer.endpoint import Address, Arrived, Content, Endpoint, LetterRefused, PublishFrame, TransferLimits
 from fog_common.wire import topics
@@ -42,6 +44,7 @@ SHUN_S: Final = 10.0
 FINAL: Final[dict[str, type[FogError]]] = {"bad_input": ConfigError, "too_large": ConfigError, "failed": JobFailed}
 """Refusals that another try would meet, too."""
 LIMITS: Final = TransferLimits(peer_bytes=2 * MAX_TENSOR_BYTES, guest_bytes=0, stall_s=0.5, stall_max_s=2.0)
+OTHER_KEY: Final = InferRefusal("not_ready", "it has another key of the job than this fogctl was given")
 
 _REPLY: Final[msgspec.msgpack.Decoder[InferReply]] = msgspec.msgpack.Decoder(InferReply)
 _numbers = count(1)
@@ -57,6 +60,8 @@ class InferenceClient:
         self._question = OpenInference(f"{model}:{version}" if version else model, node)
         self._calls: dict[str, _Call] = {}
         self._failed_at: dict[str, float] = {}
+        self._keys: dict[str, FrameKey] = {}
+        """The last one that was unwrapped, by InferenceTarget.key."""
         until = client.now() + client.timeout_s
         while not (route := client.ask(self._question)).targets:
             if client.now() >= until:
@@ -94,7 +99,7 @@ class InferenceClient:
             self._refresh(until - deadline_s / 2)
         why, turns = "no node was asked", 0
         while self._clock() < until:
-            turns += 1
+            turns, route = turns + 1, self.route
             for target in self._ranked(request.id):
                 if (now := self._clock()) >= until:
                     break
@@ -102,7 +107,8 @@ class InferenceClient:
                 if call is None or call.target != target or not call.goes_on(now):
                     if call is None and sum(each.is_computed(now) for each in self._calls.values()) >= MOST_COMPUTING:
                         break
-                    call = self._calls[target.node] = _Call(self._client, target, replace(request, deadline_s=min(until - now, LARGEST)), now)
+                    asked, number = replace(request, deadline_s=min(until - now, LARGEST)), next(_numbers)
+                    call = self._calls[target.node] = _Call(self._client, target, asked, now, number, self._sealer(route, target, number))
                 call.heard_at = now
                 if answered := self._wait(call, PATIENCE_S * turns, until):
                     return answered
@@ -113,10 +119,29 @@ class InferenceClient:
                         raise FINAL[call.reply.reason](why)
                 else:
                     why = f"{target.node} is silent"
+                if target.key and call.reply in (None, OTHER_KEY):
+                    self._refresh(until)
+                    if target.key not in self.route.keys:
+                        del self._failed_at[target.node]
+                        break
             self._refresh(until)
             if answered := self._wait(None, PAUSE_S, until):
                 return answered
         raise TimedOut(f"no answer of {self._question.model} within {deadline_s:g} s ({why}); see `fogctl job status {self.route.jobs[0]}`")
+
+    def _sealer(self, route: InferenceRoute, target: InferenceTarget, call: int) -> Sealer | None:
+        """None for a job that is not sealed. Refused if this fogctl may not ask such a job."""
+        client, signer = self._client, self._client.signer
+        if signer is None or (not target.key and signer.insecure):
+            return None
+        if not target.key:
+            raise Refused(f"job {target.job} is not sealed; stop it and serve the model anew, or say `insecure: true` under `broker:` in fogctl.yaml")
+        key = route.keys[target.key]
+        if target.key not in self._keys:
+            self._keys = {target.key: FrameKey(bytes.fromhex(target.key), signer.keys.unwrap(key.wrapped, USER_WRAPPING))}
+        sealer = Sealer(signer.keys.primitives, f"{client.user}{topics.SESSION_MARK}{client.session}", client.bulk_kind, call)
+        sealer.use(self._keys[target.key], key.cipher)
+        return sealer
 
     def _ranked(self, id: str) -> list[InferenceTarget]:
         """By rendezvous hashing, with nodes that failed lately at the end."""
@@ -150,14 +175,15 @@ class InferenceClient:
 class _Call:
     """One request to one node (fog_common.runtime.sessions)."""
 
-    def __init__(self, client: Client, target: InferenceTarget, request: InferRequest, now: float) -> None:
+    def __init__(self, client: Client, target: InferenceTarget, request: InferRequest, now: float, number: int, sealer: Sealer | None) -> None:
+        """number: higher than that of any earlier call of this process."""
         self.target, self.heard_at, self._frame_at = target, now, now
         self.reply: InferReply | None = None
-        self._client, self._number, self._wanted = client, next(_numbers), (request.id, request.digest())
+        self._client, self._number, self._wanted = client, number, (request.id, request.digest())
         me = Address(client.user, CLOUD_SITE, "cloud", client.bulk_kind)
         to = Address(target.node, target.site, target.tier, f"{topics.BULK}~{target.job}")
         limits = LIMITS.within(smallest(LIMITS.chunk_bytes, client.max_payload, target.payload_bytes) - HEAD.size)
-        self._endpoint = Endpoint(me, client.settings.fleet, target.job, self._number, MemoryBlobs(), limits, {to.node: to}.get)
+        self._endpoint = Endpoint(me, client.settings.fleet, target.job, self._number, MemoryBlobs(), limits, {to.node: to}.get, sealer)
         content = Content(f"{client.user}{topics.SESSION_MARK}{client.session}", target.task, msgspec.msgpack.encode(request))
         self._endpoint.send(now, to, content, self._number)
         self._perform()
@@ -178,8 +204,10 @@ class _Call:
         self._perform()
 
     def on_frame(self, now: float, route: topics.Route, payload: bytes) -> None:
-        if not self._endpoint.on_frame(now, route, payload):
+        if not (why := self._endpoint.on_frame(now, route, payload)):
             self.heard_at = self._frame_at = now
+        elif why == UNKNOWN_KEY:
+            self.reply = self.reply or OTHER_KEY
         self._perform()
 
     def _perform(self) -> None:

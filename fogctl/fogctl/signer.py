@@ -14,7 +14,7 @@ from fog_common.wire.proofs import CoordinatorStamp
 class Signer:
     def __init__(self, keys: Keys, session: str, insecure: bool) -> None:
         """insecure: unsigned replies count."""
-        self.keys, self._session, self._insecure = keys, session, insecure
+        self.keys, self._session, self.insecure = keys, session, insecure
         self.coordinator: Holder | None = None
         """Known from its first signed reply."""
         self.stamp = CoordinatorStamp()
@@ -25,7 +25,7 @@ class Signer:
     def opened(self, reply: Reply) -> Reply | None:
         """None: the request is to be signed and sent again. Refused for an answer that may not be the coordinator's."""
         if reply.parcel is None:
-            if self._insecure:
+            if self.insecure:
                 return reply
             if reply.exit_code:
                 return replace(reply, error=f"{reply.error} (this answer is not signed)")

@@ -17,6 +17,7 @@ from fog_common.wire.messages import DesiredJob
 from fog_common.wire.serving import Deployment, Release
 
 WRAPPING: Final = b"foglearn job key"
+USER_WRAPPING: Final = b"foglearn key of an ingress user"
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
 
 

@@ -78,14 +78,6 @@ class Profile(NodeFacts, frozen=True):
     certificate: CertificateBytes = b""
 
 
-def dropping(payload_bytes: int) -> str:
-    """A node's finding about its broker, for a person. payload_bytes: as in Profile."""
-    return (
-        f"the broker silently drops messages longer than about {payload_bytes // 1024} KiB, so that tensors travel in small pieces; "
-        "raise its limit (message_size_limit in mosquitto.conf) to 262144 B or more"
-    )
-
-
 class Presence(Struct, frozen=True, tag="Presence"):
     """Retained; also the will (online=False). The nonce names the connection, so that a stale will is ignored."""
 

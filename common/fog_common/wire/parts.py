@@ -59,6 +59,14 @@ def smallest(*limits: int) -> int:
     return min((limit for limit in limits if limit), default=0)
 
 
+def dropping(payload_bytes: int) -> str:
+    """A node's finding about its broker, for a person. payload_bytes: as in Profile."""
+    return (
+        f"the broker silently drops messages longer than about {payload_bytes // 1024} KiB, so that tensors travel in small pieces; "
+        "raise its limit (message_size_limit in mosquitto.conf) to 262144 B or more"
+    )
+
+
 class ControlCodec:
     """Control messages of one connection. name: of the process, unique among its lives; the ids of messages in parts begin with it."""
 

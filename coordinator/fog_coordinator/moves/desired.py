@@ -231,7 +231,7 @@ class Desk:
         tables = tuple(self._job(now, job, node.node, confirmed.get(job.id)) for job in jobs)
         self._files.pop(node.node, None)
         if digests := {file.digest for table in tables for file in table.all_files}:
-            self._files[node.node] = FileGrant(digests, unsealed=digests)
+            self._files[node.node] = FileGrant(digests, unsealed={file.digest for table in tables if table.grant is None for file in table.all_files})
         return Tell(node.node, node.profile.site, Desired(node.number, self._nonce, tables, release, untouched, paused, node.removed, devices))
 
     def _job(self, now: float, job: Job, node: str, base: Excerpt | None) -> DesiredJob:

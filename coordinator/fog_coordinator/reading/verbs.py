@@ -195,7 +195,7 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
         case RemoveModel():
             body = models.remove(core, user, question.model)
         case OpenInference():
-            body = core.ingress.open(now, user, question)
+            body = core.ingress.open(now, user, question, core.callers.holder(user, id))
         case ListNodes():
             body = NodeList(now=now, nodes=tuple(node_summary(core, now, node) for node in core.registry))
         case ReadTop():

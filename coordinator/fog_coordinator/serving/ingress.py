@@ -7,6 +7,7 @@ from itertools import islice
 from typing import Final
 
 from fog_common.errors import ConfigError, Refused
+from fog_common.identity.roles import Holder
 from fog_common.wire.api.inference import InferenceRoute, InferenceTarget
 from fog_common.wire.api.models import split_reference
 from fog_common.wire.api.states import PAUSED
@@ -15,6 +16,7 @@ from fog_common.wire.text import printable
 from fog_common.wire.topics import SESSION_MARK
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.serving.reports import serving_state
+from fog_coordinator.state.callers import REMEDY
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.operators import Operators
 
@@ -31,13 +33,19 @@ class Ingress:
         for entry in docket.book.live:
             entry.job.ingress = self._allowed(entry.job)
 
-    def open(self, now: float, user: str, question: OpenInference) -> InferenceRoute:
-        """Let the user ask the tasks that serve a model. ConfigError if no job serves it (on that node), Refused if all are paused."""
+    def open(self, now: float, user: str, question: OpenInference, holder: Holder | None = None) -> InferenceRoute:
+        """Let the user ask the tasks that serve a model. holder: of the certificate with which the user has signed the question.
+
+        ConfigError if no job serves it (on that node), Refused if all are paused, or one is sealed and there is no holder.
+        """
         model, _ = split_reference(question.model)
         number = self._docket.models.resolve(question.model).number if ":" in question.model else 0
         jobs = self._jobs(model, number, question.node)
         if SESSION_MARK in user or len(user) > 64 or any(job.seat(user) for job in jobs):
             raise Refused(f"user {printable(user, 80)!r} cannot ask nodes; use a name of a-z, 0-9 and '-' that no task has")
+        if holder is None and (sealed := next((job for job in jobs if job.sealed), None)) is not None:
+            raise Refused(f"job {sealed.id} is sealed, and a request needs the operator's certificate: {REMEDY.format(user=printable(user))}")
+        keys = self._docket.desk.keys
         for job in jobs:
             if job.under_way and job.seats and user not in job.ingress_told:
                 self._admit(now, job, user)
@@ -48,6 +56,7 @@ class Ingress:
             signatures={each.version: each.export.signature for serving in servings for each in serving.held},
             targets=tuple(islice((each for job in jobs if user in job.ingress_told for each in self._targets(job, number, question.node)), TARGETS)),
             jobs=tuple(job.id for job in jobs),
+            keys={name: keys.of_user(job, holder) for job in jobs if holder is not None and (name := keys.name_of(job))},
         )
 
     def _jobs(self, model: str, number: int, node: str) -> list[Job]:
@@ -89,6 +98,7 @@ class Ingress:
                     tier=facts.tier,
                     incarnation=seat.incarnation,
                     payload_bytes=facts.payload_bytes,
+                    key=self._docket.desk.keys.name_of(job),
                 )
 
 

@@ -14,9 +14,10 @@ from msgspec.structs import replace
 from fog_common.identity.roles import Holder, Keys
 from fog_common.ids import COORDINATOR
 from fog_common.sealing.cipher import CipherName, cipher_for
-from fog_common.sealing.grants import WRAPPING, statement
+from fog_common.sealing.grants import USER_WRAPPING, WRAPPING, statement
 from fog_common.sealing.sealer import FrameKey, Sealer, job_key, user_key
 from fog_common.wire import topics
+from fog_common.wire.api.inference import IngressKey
 from fog_common.wire.grant import KeyGrant
 from fog_common.wire.messages import DesiredJob
 from fog_coordinator.state.jobs import Job
@@ -85,10 +86,15 @@ class JobKeys:
         assert self._keys is not None
         return replace(grant, signature=self._keys.sign(statement(digest, table, node, grant)))
 
-    def of_user(self, job: Job, user: str) -> FrameKey:
+    def name_of(self, job: Job) -> str:
+        """As in InferenceTarget.key."""
+        return self._epochs[job.id].key.name.hex() if job.id in self._epochs else ""
+
+    def of_user(self, job: Job, user: Holder) -> IngressKey:
         """The key of an ingress user of a job that has members."""
         assert self._keys is not None
-        return user_key(self._keys.primitives, self._epochs[job.id].key, user)
+        epoch = self._epochs[job.id]
+        return IngressKey(epoch.cipher, self._keys.wrap(user_key(self._keys.primitives, epoch.key, user.name).secret, user, USER_WRAPPING))
 
     def sealer(self, job: Job) -> Sealer | None:
         """The coordinator's own, for the job's result; None if it has no identity."""

@@ -19,7 +19,8 @@ from fog_common.ids import Id
 from fog_common.telemetry.speed import speed_facts
 from fog_common.wire.api.states import ONLINE, UNKNOWN
 from fog_common.wire.api.trust import NodeRecord, Right
-from fog_common.wire.messages import Profile, WorkerState, dropping
+from fog_common.wire.messages import Profile, WorkerState
+from fog_common.wire.parts import dropping
 from fog_common.wire.types import FEW, Amount, Finite
 from fog_coordinator.state.counts import Totals
 from fog_coordinator.state.effects import Row

@@ -13,7 +13,7 @@ import typer
 
 from fog_common.errors import FogError, TooLarge, Unreachable
 from fog_common.wire.api.verbs import Ping
-from fog_common.wire.messages import dropping
+from fog_common.wire.parts import dropping
 from fogctl.session import Session, command
 
 if TYPE_CHECKING:

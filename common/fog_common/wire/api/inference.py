@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from fog_common.sealing.cipher import CipherName
 from fog_common.wire.serving import Signature
 
 
@@ -19,6 +20,16 @@ class InferenceTarget(Struct, frozen=True, kw_only=True):
     """Of its worker."""
     payload_bytes: int = 0
     """As in Profile."""
+    key: str = ""
+    """Name of the job's key, in hex digits; '': the job is not sealed."""
+
+
+class IngressKey(Struct, frozen=True):
+    """The key for one user's requests to a sealed job. It opens nothing else of the job."""
+
+    cipher: CipherName
+    wrapped: bytes
+    """For the key of the user's certificate."""
 
 
 class InferenceRoute(Struct, frozen=True, kw_only=True):
@@ -30,3 +41,5 @@ class InferenceRoute(Struct, frozen=True, kw_only=True):
     targets: tuple[InferenceTarget, ...]
     """() while no node is ready, or knows the operator: ask again."""
     jobs: tuple[str, ...]
+    keys: dict[str, IngressKey] = {}
+    """By InferenceTarget.key."""
