@@ -1,4 +1,4 @@
-"""`fog-agent run | check | install`: the only place of the agent that builds objects. Uses argparse to keep the daemon small."""
+"""`fog-agent run | check | join | install`: the only place of the agent that builds objects. Uses argparse to keep the daemon small."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ from fog_agent.config import AgentConfig, datasets, load_config, state_dir
 from fog_agent.core import AgentCore
 from fog_agent.daemon import Daemon, Item
 from fog_agent.exchange import AgentExchange
+from fog_agent.identity.renewer import renewable
 from fog_agent.node import contents, probes
 from fog_agent.node.gauges import Gauges
 from fog_agent.node.state import StateDir
 from fog_agent.process.workers import Workers
 from fog_agent.supervisor import AgentLimits
 from fog_common.energy.meter import Meter
-from fog_common.errors import ConfigError
+from fog_common.errors import ConfigError, FogError
 from fog_common.program import guard, streams
 from fog_common.program.inbox import Inbox, stop_on_signals
 from fog_common.program.logs import log_to_stderr
@@ -37,6 +38,7 @@ def run(config: AgentConfig) -> int:
     inbox: Inbox[Item] = Inbox()
     stop_on_signals(inbox.put)  # before any process starts that a signal would leave behind
     state = StateDir(state_dir(config))
+    config = renewable(config, state.folder)
     sets = datasets(config)
     meter = Meter(config.energy, tier=config.tier)
 
@@ -99,11 +101,34 @@ def main(argv: Sequence[str] | None = None) -> int:
             from fog_agent.check import check
 
             return check(load_config(arguments.config), as_json=arguments.json)
+        if arguments.command == "join":
+            return _join(arguments)
         from fog_agent.install import install
 
         return install(arguments.config, prefix=arguments.prefix, start=not arguments.no_start, show=arguments.print)
     except Exception as error:
         return guard.failed(error, given, "fog-agent", "fog-agent")
+
+
+def _join(arguments: argparse.Namespace) -> int:
+    from fog_agent import install
+    from fog_agent.identity.join import join
+    from fog_common.identity.invitation import invitation_in
+    from fog_common.program.units import ETC
+
+    path, prefix = arguments.config or arguments.prefix / ETC / "agent.yaml", arguments.prefix
+    invitation = invitation_in(sys.stdin.readline() if arguments.line == "-" else arguments.line)
+    answer = join(invitation, path, arguments.keep_broker, prefix if arguments.install else None)
+    print(f"{invitation.node} has joined fleet {invitation.fleet}: tier {answer.tier}, site {answer.site}; wrote {path}", flush=True)  # noqa: T201
+    if answer.insecure:
+        print("the fleet does not seal its jobs, so the file says `insecure: true`")  # noqa: T201
+    if not arguments.install:
+        print(f"next: fog-agent run --config {path}")  # noqa: T201
+        return 0
+    try:
+        return install.install(path, prefix=prefix, start=not arguments.no_start)
+    except FogError as error:
+        raise type(error)(f"{error}; the node has joined, so go on with `fog-agent install --config {path}`") from None
 
 
 class _Parser(argparse.ArgumentParser):
@@ -114,21 +139,29 @@ class _Parser(argparse.ArgumentParser):
 def _parser() -> argparse.ArgumentParser:
     parser = _Parser(prog="fog-agent", description="The agent of a node: announces it, runs and watches its workers.")
     parser.add_argument("--version", action="version", version=f"fog-agent {version()}")
-    commands: Any = parser.add_subparsers(dest="command", required=True, metavar="run | check | install")
+    commands: Any = parser.add_subparsers(dest="command", required=True, metavar="run | check | join | install")
     described = {
         "run": "run the daemon in the foreground, until SIGTERM",
         "check": "check the configuration, the folder, the data sets, and the broker",
+        "join": "make this node's key, have it signed with a line of `fogctl enroll`, and write the configuration",
         "install": "write the systemd unit and the configuration to their places, enable and start it",
     }
     for name, text in described.items():
         command = commands.add_parser(name, help=text, description=text)
-        command.add_argument("--config", required=True, type=Path, metavar="FILE", help="YAML file, see `docs/agent.md`")
+        if name == "join":
+            command.add_argument("line", metavar="LINE", help="other users see it in the list of processes; `-` reads it from standard input")
+            command.add_argument("--config", type=Path, metavar="FILE", help="file to make or to complete (default /etc/foglearn/agent.yaml)")
+            command.add_argument("--keep-broker", action="store_true", help="ask, and stay, at the broker and as the user that the file names")
+            command.add_argument("--install", action="store_true", help="then do what `fog-agent install` does")
+        else:
+            command.add_argument("--config", required=True, type=Path, metavar="FILE", help="YAML file, see `docs/agent.md`")
         command.add_argument("--debug", action="store_true", help="show a traceback with an error")
         if name == "check":
             command.add_argument("--json", action="store_true", help="machine-readable answer on standard output")
-        if name == "install":
+        if name in ("join", "install"):
             command.add_argument("--prefix", type=Path, default=Path("/"), help="root of the file system to write to (default /)")
             command.add_argument("--no-start", action="store_true", help="write the files, do not enable or start the service")
+        if name == "install":
             command.add_argument("--print", action="store_true", help="print what would be written, change nothing")
     return parser
 

@@ -14,6 +14,7 @@ import msgspec
 
 from fog_agent.config import AgentConfig, datasets, state_dir
 from fog_agent.http.access import PortInUse, bearer_token, listen, server_context, server_url, why_off
+from fog_agent.identity.renewer import renewed
 from fog_agent.node import probes
 from fog_agent.node.contents import opened
 from fog_agent.node.state import StateDir
@@ -28,6 +29,8 @@ from fog_common.wire.contents import Contents
 from fog_common.wire.text import printable
 
 CONNECT_S: Final = 10.0
+SERVICE_STATE: Final = Path("/var/lib/foglearn-agent")
+"""State folder of the unit, whose certificate may be newer than the configured one."""
 
 
 def check(config: AgentConfig, as_json: bool = False) -> int:
@@ -150,6 +153,7 @@ def energy_source(config: AgentConfig) -> str:
 def _broker(config: AgentConfig) -> str:
     """Connect as this node and subscribe to its own inbox, which checks name, password and access list."""
     events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
+    config = renewed(renewed(config, state_dir(config)), SERVICE_STATE)
     bus = MqttBus(config.broker, f"{config.node}_check", events.put)
     bus.subscribe(*topics.inbox_filters(config.fleet, config.site, config.node, topics.CONTROL), qos=1)
     where, began = f"{config.broker.host}:{config.broker.port}", time.monotonic()

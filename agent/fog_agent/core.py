@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_agent.effects import Effect, Say, SendLog, Speak
+from fog_agent.effects import Effect, Renew, Say, SendLog, Speak
 from fog_agent.link import LinkProbe
 from fog_agent.presence import COALESCE_S, Herald, earliest
 from fog_agent.supervised import Slot
@@ -23,6 +23,7 @@ from fog_common.ids import COORDINATOR, is_id
 from fog_common.telemetry.speed import SPEED_GAUGES, speed_facts
 from fog_common.wire.contents import Contents
 from fog_common.wire.devices import DeviceTable
+from fog_common.wire.enrolment import Renewal
 from fog_common.wire.logs import LogPiece, LogQuery
 from fog_common.wire.messages import (
     Announce,
@@ -170,6 +171,8 @@ class AgentCore:
             self._herald.asked(now)
         elif isinstance(message, LogQuery):
             self._effects.append(self._log_answer(message))
+        elif isinstance(message, Renewal):
+            self._effects.append(Renew(message.certificate))
 
     def on_file_frame(self, payload: bytes, now: float) -> None:
         """A payload of the coordinator about a stored file. WireError for a malformed one."""
@@ -209,6 +212,12 @@ class AgentCore:
             contents=profile.contents or old.contents,
             payload_bytes=old.payload_bytes,
         )
+
+    def on_renewed(self, profile: Profile, now: float) -> None:
+        """Announce a profile with a new certificate."""
+        self.on_profile(profile)
+        if self.connected:
+            self._herald.announce_by(now + COALESCE_S)
 
     def on_contents(self, contents: tuple[Contents, ...], now: float) -> None:
         """The data sets of this node were opened."""

@@ -15,6 +15,7 @@ from fog_agent.config import AgentConfig
 from fog_agent.core import AgentCore
 from fog_agent.exchange import AgentExchange, Spoken
 from fog_agent.http.config import HttpConfig
+from fog_agent.identity.renewer import Renewed, Renewer
 from fog_agent.node.contents import Opened
 from fog_agent.node.gauges import Gauges
 from fog_agent.node.logfile import LogFile
@@ -36,7 +37,7 @@ FRESH_S: Final = 0.2
 """A heartbeat carries samples that are at most this old, even if many urgent ones follow each other."""
 
 
-Item = BusEvent | WorkerEvent | Opened | Unsealed | StopAsked
+Item = BusEvent | WorkerEvent | Opened | Unsealed | Renewed | StopAsked
 
 
 class Daemon:
@@ -63,6 +64,7 @@ class Daemon:
         self._pulse = Pulse()
         self._status = ""
         self._rejected = Repeats()
+        self._renewer = Renewer(config.identity, inbox.put)
 
     def run(self) -> int:
         """Until SIGTERM and the end of the drain. 0."""
@@ -116,6 +118,11 @@ class Daemon:
                 self._core.on_contents(contents, now)
             case Unsealed(digest, why):
                 self._core.on_unsealed(digest, why, now)
+            case Renewed(""):
+                log.info("certificate renewed")
+                self._core.on_renewed(self._profile(), now)
+            case Renewed(problem):
+                log.warning("a renewed certificate is not used: %s", problem)
             case StopAsked():
                 notify("STOPPING=1")
                 self._core.on_stop(now)
@@ -191,6 +198,8 @@ class Daemon:
                         unseal_later(self._config.identity, self._state.folder, digest, self._inbox.put)
                     case do.SendLog(query, running):
                         self._publish(do.Speak(LogFile(self._state.folder, query.job).piece(self._config.node, query, running)))
+                    case do.Renew(certificate):
+                        self._renewer.offer(certificate)
                     case do.Say(text, warning):
                         log.log(logging.WARNING if warning else logging.INFO, "%s", text)
                     case do.Exit():

@@ -87,6 +87,12 @@ class SendLog(Struct, frozen=True, tag=True):
     running: bool
 
 
+class Renew(Struct, frozen=True, tag=True):
+    """Check a certificate that the coordinator has sent, and use it from the next connection on."""
+
+    certificate: bytes
+
+
 class Say(Struct, frozen=True, tag=True):
     """One fact for the log."""
 
@@ -111,6 +117,7 @@ Effect = (
     | SendFileFrame
     | UnsealPieces
     | SendLog
+    | Renew
     | Say
     | Exit
 )

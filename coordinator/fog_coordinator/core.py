@@ -23,6 +23,7 @@ from fog_coordinator.accounts.intake import Intake
 from fog_coordinator.accounts.log_relay import LogRelay
 from fog_coordinator.accounts.reports import Ending
 from fog_coordinator.accounts.results import refusal, unfit
+from fog_coordinator.enrolment import Enrolments
 from fog_coordinator.files.holdings import Holdings
 from fog_coordinator.lifecycle import admission, pausing
 from fog_coordinator.lifecycle.adoption import Adoption
@@ -96,6 +97,7 @@ class Core:
         self.adoption = Adoption(self._docket)
         self.log_relay = LogRelay(nonce, self._docket.out)
         self.ingress = Ingress(self._docket, self.operators)
+        self.enrolments = Enrolments(self._docket, read, self.audit, self.operators, self.admit)
         self._story = Story()
         self._measure_at: float | None = None
 
@@ -172,6 +174,7 @@ class Core:
         if (workers := workers_of(node)) != before:
             self._story.add(now, "heartbeat", node.node, text=", ".join(workers) or "no worker")
         self.adoption.ask(now, node)
+        self.enrolments.renew(now, node)
         self._docket.tell_changed(now)
 
     def on_unsent(self, now: float, name: str, size_bytes: int, limit_bytes: int) -> str | None:
@@ -230,6 +233,7 @@ class Core:
         if self._watchdog.sweep_at is not None and now >= self._watchdog.sweep_at:
             self._watchdog.sweep(now)
             self.registrar.on_timer(now)
+            self.enrolments.sweep(now)
         for job, nodes in self._docket.due(now):
             self.adoption.gather(now, self.book[job.id])
             self._watchdog.welcome(now, self.book[job.id])

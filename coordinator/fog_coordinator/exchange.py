@@ -18,6 +18,7 @@ from fog_common.errors import TooLarge, WireError
 from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.sealing.sealer import Sealer
 from fog_common.wire import topics
+from fog_common.wire.enrolment import EnrolRequest
 from fog_common.wire.logs import LogPiece
 from fog_common.wire.messages import Announce, Goodbye, Heartbeat, Presence, Reply, Request
 from fog_common.wire.parts import MAX_MESSAGE_BYTES, ControlCodec, smallest
@@ -122,7 +123,7 @@ class Exchange:
                 text = f"the answer is {error.size_bytes} B, more than the {error.limit_bytes} B of a message: ask for less"
                 payloads = self._codec.payloads(Reply(effect.reply.id, exit_code=1, error=text))
             return [(topic, payload) for payload in payloads]
-        topic = topics.from_coordinator(self._fleet, effect.site, effect.node)
+        topic = topics.from_coordinator(self._fleet, effect.site, effect.node, effect.kind)
         node = self._core.registry.get(effect.node)
         self._codec.connected(smallest(self._max_payload, node.profile.payload_bytes if node is not None else 0))
         try:
@@ -307,5 +308,7 @@ class Exchange:
                 core.on_goodbye(now, message)
             case LogPiece() if route.kind == topics.CONTROL:
                 core.log_relay.on_piece(message)
+            case EnrolRequest() if route.kind == topics.ENROL:
+                core.enrolments.on_request(now, route.sender, message)
             case _:
                 raise WireError(f"the coordinator takes no {type(message).__name__} on this topic", "not_for_coordinator")

@@ -18,6 +18,7 @@ from fogctl.verbs import (
     broker,
     devices,
     doctor,
+    enroll,
     history,
     infer,
     jobs,
@@ -52,6 +53,7 @@ app.add_typer(devices.app, name="device")
 app.add_typer(methods.app, name="methods")
 app.add_typer(registry.app, name="model")
 app.add_typer(models.app, name="models")
+enroll.register(app)
 validate.register(app)
 predict.register(app)
 infer.register(app)

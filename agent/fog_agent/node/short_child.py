@@ -10,11 +10,11 @@ from fog_agent.supervised import exit_reason
 from fog_common.program.child import environment
 
 
-def run_module(module: str, *arguments: str) -> tuple[bytes, str]:
-    """Wait for `python -m MODULE`, which ends with this process; returns (its output, why it has failed or '')."""
+def run_module(module: str, *arguments: str, given: bytes = b"") -> tuple[bytes, str]:
+    """Wait for `python -m MODULE`, which ends with this process; returns (its output, why it has failed or ''). given: its input."""
     command = [sys.executable, "-m", "fog_common.program.tether", str(os.getpid()), sys.executable, "-m", module, *arguments]
     try:
-        ended = subprocess.run(command, capture_output=True, check=False, env=environment())
+        ended = subprocess.run(command, input=given, capture_output=True, check=False, env=environment())
     except OSError as error:
         return b"", f"cannot start a process: {error.strerror or error}"
     lines = ended.stderr.decode(errors="replace").strip().splitlines()

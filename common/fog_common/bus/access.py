@@ -35,6 +35,7 @@ def tls_context(config: BrokerConfig) -> ssl.SSLContext | None:
         context = ssl.create_default_context(cafile=str(Path(config.tls_ca).expanduser()))
     except (OSError, ssl.SSLError) as error:
         raise ConfigError(f"broker.tls_ca: cannot read {config.tls_ca} as a CA file: {error}") from None
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the file may hold the broker's own certificate
     if config.tls_cert:
         try:
             context.load_cert_chain(config.tls_cert, config.tls_key or None, password="")

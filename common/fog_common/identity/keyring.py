@@ -38,6 +38,22 @@ def holder_of(certificate: bytes, ca: x509.Certificate) -> Holder:
     return Holder(str(name.value), cast(HolderKind, kind.value), point_of(key), parsed.serial_number, parsed.not_valid_after_utc.timestamp())
 
 
+def signed_kind(certificate: bytes, ca_key: bytes) -> str:
+    """The kind of the holder of a DER certificate, if the CA with this public key has signed it; '' otherwise."""
+    try:
+        parsed = x509.load_der_x509_certificate(certificate)
+        public_key_of(ca_key).verify(parsed.signature, parsed.tbs_certificate_bytes, _SIGNATURE)
+        (kind,) = parsed.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
+    except (ValueError, InvalidSignature, WireError, x509.InvalidVersion):
+        return ""
+    return str(kind.value)
+
+
+def signature_of(key: PrivateKey, statement: bytes) -> bytes:
+    """See Keys.sign."""
+    return key.sign(statement, _SIGNATURE)
+
+
 class Keyring:
     """See fog_common.identity.roles.Keys. Wrapping is ECIES: ECDH with a key for this one secret, HKDF, ChaCha20-Poly1305."""
 
@@ -59,6 +75,11 @@ class Keyring:
         except WireError as error:
             raise ConfigError(f"identity.certificate: {config.certificate}: {error}") from None
 
+    @property
+    def ca_key(self) -> bytes:
+        """The CA's public key, as Holder.public_key."""
+        return point_of(cast(ec.EllipticCurvePublicKey, self._ca.public_key()))
+
     def holder(self, certificate: bytes) -> Holder:
         return holder_of(certificate, self._ca)
 
@@ -66,7 +87,7 @@ class Keyring:
         return derived(self._key.private_numbers().private_value.to_bytes(32), b"foglearn secret: " + purpose.encode())
 
     def sign(self, statement: bytes) -> bytes:
-        return self._key.sign(statement, _SIGNATURE)
+        return signature_of(self._key, statement)
 
     def is_signed(self, statement: bytes, signature: bytes, by: Holder) -> bool:
         try:

@@ -66,6 +66,11 @@ class Keys(Protocol):
 class Issuer(Protocol):
     """The private key of the fleet's CA."""
 
+    @property
+    def certificate(self) -> bytes:
+        """The CA's own certificate as DER."""
+        ...
+
     def issue(self, name: str, kind: HolderKind, public_key: bytes, expires_at: float) -> bytes:
         """A certificate as DER. WireError if the key is not a point of P-256."""
         ...

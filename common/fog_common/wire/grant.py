@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
-from msgspec import Meta, Struct
+from msgspec import Struct
 
 from fog_common.sealing.cipher import CipherName
-from fog_common.wire.types import CertificateBytes
-
-ShortBytes = Annotated[bytes, Meta(max_length=256)]
+from fog_common.wire.types import CertificateBytes, ShortBytes
 
 
 class KeyGrant(Struct, frozen=True):

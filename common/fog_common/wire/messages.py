@@ -7,7 +7,7 @@ What tasks say to each other travels in frames (fog_common.transfer.frames); the
 from __future__ import annotations
 
 import re
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import Meta, Struct, field
@@ -20,6 +20,7 @@ from fog_common.runtime.machine import Peer, RoundRecord, Waiting
 from fog_common.wire.consent import RowPolicies, RowTerms
 from fog_common.wire.contents import Contents
 from fog_common.wire.devices import DeviceTable
+from fog_common.wire.enrolment import Enrolling
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.grant import KeyGrant
 from fog_common.wire.inputs import ExampleSet, Inputs
@@ -365,11 +366,10 @@ class MessagePart(Struct, frozen=True, tag="Part"):
     data: Annotated[bytes, Meta(max_length=MAX_CONTROL_BYTES)]
 
 
-Control = Presence | Announce | Heartbeat | Goodbye | Desired | Identify | Probe | LogQuery | LogPiece | Request | Reply | MessagePart
+Control = Presence | Announce | Heartbeat | Goodbye | Desired | Identify | Probe | LogQuery | LogPiece | Request | Reply | MessagePart | Enrolling
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Control] = msgspec.msgpack.Decoder(Control)
-M = TypeVar("M")
 
 
 def encode(message: Control) -> bytes:

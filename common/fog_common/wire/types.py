@@ -48,6 +48,8 @@ HashOrNone = Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")]
 
 CertificateBytes = Annotated[bytes, Meta(max_length=2048)]
 """X.509 as DER, unchecked; empty for none."""
+ShortBytes = Annotated[bytes, Meta(max_length=256)]
+"""A public key, a signature, a mark or a wrapped key."""
 
 Word = Annotated[str, Meta(max_length=128)]
 """A name or a version."""

@@ -56,7 +56,8 @@ class Docket:
         self.broker_users = BrokerUsers(credentials.dynamic_security, nonce, self.out)
         self.revocations = Revocations({str(name): body for (name, *_), body in tables.get("standings", [])}, self.broker_users, self.out)
         records = Records(nodes, {str(node): body for (node, *_), body in tables.get("records", [])})
-        self.registry = Registry(rules.silent_s, [body for _, body in tables.get("nodes", [])], records, credentials)
+        keys = {str(node): body for (node, *_), body in tables.get("keys", [])}
+        self.registry = Registry(rules.silent_s, [body for _, body in tables.get("nodes", [])], records, credentials, keys)
         self.book = Book(check, tables)
         self.models = ModelRegistry(tables, self.out)
         self.desk = Desk(nonce, self.registry, self.book, rules, Seal(secret), JobKeys(nonce, credentials.keys))

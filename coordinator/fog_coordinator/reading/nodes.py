@@ -31,8 +31,12 @@ def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
         onnx=profile.onnx,
         datasets=profile.datasets,
         version=profile.version,
-        note="; ".join(filter(None, [_note(core, now, node), *node.troubles(now), core.senders.trouble(now, node.node)])),
+        note="; ".join(filter(None, [_note(core, now, node), *node_troubles(core, now, node), core.senders.trouble(now, node.node)])),
     )
+
+
+def node_troubles(core: Core, now: float, node: Node) -> list[str]:
+    return [*node.troubles(now), *core.enrolments.troubles(now, node)]
 
 
 def node_details(core: Core, now: float, node: Node) -> NodeDetails:
@@ -58,6 +62,7 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
         counters=node.counters,
         energy_j=node.energy_j,
         rights=node.record.allowed if node.record is not None else None,
+        certificate_ends_at=node.holder.expires_at if node.holder is not None else None,
     )
 
 

@@ -19,6 +19,7 @@ from fog_common.wire.api.verbs import (
     AddDevices,
     CancelJob,
     DrainNode,
+    EnrolNodes,
     FetchResult,
     ListDevices,
     ListJobs,
@@ -64,7 +65,7 @@ from fog_coordinator.models.card import card
 from fog_coordinator.reading import changes, devices, models, plans, status, topology
 from fog_coordinator.reading.headline import best_round
 from fog_coordinator.reading.logs import job_log, worker_log
-from fog_coordinator.reading.nodes import node_details, node_summary, tasks_on
+from fog_coordinator.reading.nodes import node_details, node_summary, node_troubles, tasks_on
 from fog_coordinator.reading.overview import overview
 from fog_coordinator.reading.rollouts import read_rollout, start_rollout, steer_rollout
 from fog_coordinator.reading.servers import serving_shown
@@ -101,7 +102,8 @@ def _answered(core: Core, now: float, user: str, request: Request) -> tuple[Repl
         return Reply(request.id, exit_code=error.exit_code, error=str(error)), None
     if question.needs != "read":
         subject = body.job if isinstance(body, Submitted) else _subject(request)  # a name that was used before gets a number
-        core.note(core.audit.changed(now, user, request.id, request.verb, subject))
+        id = question.token if isinstance(question, EnrolNodes) else request.id  # fogctl asks until the broker has the users
+        core.note(core.audit.changed(now, user, id, request.verb, subject))
         core.files.sweep(now)
     return Reply(request.id, body), ShareResult(body.job, body.digest, body.round) if isinstance(body, JobResult) and body.digest else None
 
@@ -210,6 +212,8 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
             if not core.audit.is_done(user, id, question.verb):
                 _remove_node(core, now, question.node)
             body = NodeRemoved(node=question.node, admitted=not core.registry.records.lack(question.node))
+        case EnrolNodes():
+            body = core.enrolments.enrol(now, core.callers.holder(user, id), question)
         case ListDevices():
             body = devices.list_devices(core)
         case AddDevices():
@@ -250,7 +254,7 @@ def _ping(core: Core, now: float) -> Pong:
             *core.broker_users.troubles(now),
             *core.files.troubles(),
             *core.models.troubles(),
-            *merged([*((node.node, text) for node in core.registry for text in node.troubles(now)), *core.senders.troubles(now)]),
+            *merged([*((node.node, text) for node in core.registry for text in node_troubles(core, now, node)), *core.senders.troubles(now)]),
         ),
     )
 
@@ -303,13 +307,14 @@ def _drain(core: Core, now: float, question: DrainNode) -> Drained:
 
 
 def _remove_node(core: Core, now: float, name: str) -> None:
-    """A node that has only a record can be removed, too."""
-    node = core.registry.get(name) if name in core.registry.records else _known(core, name)
+    """A node that has only a record, or only a line of `fogctl enroll`, can be removed, too."""
+    node = core.registry.get(name) if name in core.registry.records or name in core.enrolments else _known(core, name)
     if node is not None and node.state != OFFLINE:
         raise Refused(f"{name} {'is' if node.online else 'may still be'} online; stop its agent, and remove it once it is shown as offline")
     for job in (entry.job for entry in core.book.live if not entry.job.serves):
         if name in job.roster or any(name in (seat.node, seat.fetch) for seat in job.seats):
             raise Refused(f"{name} has a task of {job.id}, which is {job.state.replace('_', ' ')}; remove it when that job has ended")
+    core.enrolments.withdraw(name)
     core.remove_node(now, name)
 
 

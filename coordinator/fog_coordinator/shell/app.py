@@ -192,7 +192,7 @@ def _credentials(config: CoordinatorConfig) -> Credentials:
             f"identity.certificate: {config.identity.certificate} is that of the {keys.own.kind} {keys.own.name}, not of the coordinator"
         )
     issuer = Authority.read(config.identity.ca, config.ca_key) if config.ca_key else None
-    return Credentials(keys, issuer, config.broker.insecure, config.dynamic_security)
+    return Credentials(keys, issuer, config.broker.insecure, config.dynamic_security, config.password_port or config.broker.port, config.fleet)
 
 
 def _journal(config: CoordinatorConfig, folder: Path) -> Journal:

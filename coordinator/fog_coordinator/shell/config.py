@@ -48,6 +48,8 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """The broker is a mosquitto with the plugin of that name, in which the coordinator makes one-time users and bars revoked nodes."""
     password_port: Annotated[int, Meta(ge=0, le=65_535)] = 0
     """The broker's listener with TLS that asks for no certificate, at which nodes enrol; 0 = `broker.port`."""
+    certificate_days: Annotated[float, Meta(gt=0, le=36_500)] = 365.0
+    """Lifetime of a node's certificate; it is renewed when half is over, so a node may be away for the other half."""
     fleet: Id = "main"
     """First level of all topics: several fleets may share a broker."""
     state_dir: str = ""
@@ -94,6 +96,7 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
             jobs_per_node=self.jobs_per_node,
             keep_jobs=self.keep_jobs,
             keep=self.keep,
+            certificate_s=self.certificate_days * 86_400,
         )
 
 

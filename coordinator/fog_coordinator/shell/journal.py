@@ -39,10 +39,12 @@ COUNTS = _table("counts", _text("job"))
 USAGE = _table("usage", _text("job"), _integer("page"))
 RECORDS = _table("records", _text("node"))
 STANDINGS = _table("standings", _text("name"))
+TICKETS = _table("tickets", _text("node"))
+KEYS = _table("keys", _text("node"))
 AUDIT = _table("audit", _integer("number"))
 VERSIONS = _table(VERSION_ROWS, _text("model"), _integer("number"))
 CHECKS = _table("checks", _integer("number"))
-TABLES: Final = {table.name: table for table in (NODES, JOBS, ROUNDS, LOG, COUNTS, USAGE, RECORDS, STANDINGS, AUDIT, VERSIONS, CHECKS)}
+TABLES: Final = {table.name: table for table in (NODES, JOBS, ROUNDS, LOG, COUNTS, USAGE, RECORDS, STANDINGS, TICKETS, KEYS, AUDIT, VERSIONS, CHECKS)}
 _META = sql.Table("meta", _metadata, _text("name"), sql.Column("value", sql.String(128), nullable=False))
 
 

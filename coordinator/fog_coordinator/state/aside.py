@@ -15,6 +15,7 @@ from fog_coordinator.state.jobs import decode_job
 from fog_coordinator.state.nodes import decode_node
 from fog_coordinator.state.records import decode_record
 from fog_coordinator.state.revocations import decode_name
+from fog_coordinator.state.tickets import decode_ticket
 from fog_coordinator.state.usage import decode_usage
 
 READERS: Final[Mapping[str, Callable[[bytes], Any]]] = {
@@ -26,6 +27,7 @@ READERS: Final[Mapping[str, Callable[[bytes], Any]]] = {
     "usage": decode_usage,
     "records": decode_record,
     "standings": decode_name,
+    "tickets": decode_ticket,
     "audit": decode_entry,
     "checks": msgspec.json.Decoder(CheckModel).decode,
 }

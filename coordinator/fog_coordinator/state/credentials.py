@@ -18,6 +18,10 @@ class Credentials:
     """The configuration says `insecure: true`."""
     dynamic_security: bool = False
     """The broker is a mosquitto whose users the coordinator may change."""
+    password_port: int = 0
+    """Of the broker's listener for one-time users."""
+    fleet: str = "main"
+    """Whose topics those users get."""
 
     @property
     def seals(self) -> bool:

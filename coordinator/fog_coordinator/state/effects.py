@@ -9,6 +9,7 @@ from msgspec import Struct
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.messages import Control, Reply
 from fog_common.wire.serving import Export, Precision, StoredFile
+from fog_common.wire.topics import CONTROL
 
 
 class Row(Struct, frozen=True):
@@ -41,6 +42,8 @@ class Tell(Struct, frozen=True):
     node: str
     site: str
     message: Control
+    kind: str = CONTROL
+    """Of the inbox."""
 
 
 class Answer(Struct, frozen=True):

@@ -52,7 +52,9 @@ class Node(Struct):
     record: NodeRecord | None = None
     """What an operator says of the node; None: nothing."""
     holder: Holder | None = None
-    """Of the certificate that the node has announced; None unless the fleet's CA has issued it to this node."""
+    """Of the certificate that the node has announced; None unless the fleet's CA has issued it to this node, for the key that was enrolled last."""
+    renew_at: float = 0.0
+    """Time before which the node is not sent another certificate."""
     announced: tuple[str, str] = ("", "")
     """(tier, site) in the words of the agent; ('', ''): not heard since the coordinator's start."""
     shut: str = ""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import takewhile
 from typing import Final
 
@@ -25,7 +25,12 @@ class Registry:
     """Nodes by id. silent_s: seconds of silence after which a node counts as offline."""
 
     def __init__(
-        self, silent_s: float, rows: list[bytes] | None = None, records: Records | None = None, credentials: Credentials = Credentials()
+        self,
+        silent_s: float,
+        rows: list[bytes] | None = None,
+        records: Records | None = None,
+        credentials: Credentials = Credentials(),
+        keys: Mapping[str, bytes] = {},
     ) -> None:
         self.silent_s = silent_s
         self._credentials = credentials
@@ -34,6 +39,8 @@ class Registry:
         self.listening_since = 0.0
         """Time of the last connection to the broker."""
         self.records = records or Records()
+        self.keys = dict(keys)
+        """Node -> the public key that was enrolled last. It stays when the node is removed, so that older keys never count again."""
         self._nodes: dict[str, Node] = {}
         for body in rows or []:
             row = decode_node(body)
@@ -117,6 +124,14 @@ class Registry:
             self._judge(node, node.profile)
         return row
 
+    def enrol(self, name: str, public_key: bytes) -> Row:
+        """Only certificates of this key count for the node from now on. Returns the journal's row."""
+        self.keys[name] = public_key
+        if (node := self._nodes.get(name)) is not None:
+            node.holder = None
+            self._judge(node, node.profile)
+        return Row("keys", (name,), public_key)
+
     def remove(self, name: str) -> list[Row]:
         """Forget a node and its record; returns the rows that remove them from the journal."""
         self._nodes.pop(name, None)
@@ -135,7 +150,8 @@ class Registry:
                 where = f"its agent is at site {site} and hears nothing at {record.site}, where its record has it"
                 node.shut = f"{where}: correct the wrong one (agent.yaml, `fogctl node set`)"
         if node.holder is None or profile.certificate != node.profile.certificate:
-            node.holder = self._credentials.holder(profile.certificate, node.node, "node")
+            holder = self._credentials.holder(profile.certificate, node.node, "node")
+            node.holder = holder if holder is not None and self.keys.get(node.node) in (None, holder.public_key) else None
         node.profile = plausible(profile)
 
     def heartbeat(self, now: float, beat: Heartbeat) -> Node | None:

@@ -48,6 +48,8 @@ class Rules(Struct, frozen=True):
     """Number of ended jobs that are remembered."""
     keep: int = 5
     """Number of the newest versions of a model that stay."""
+    certificate_s: float = 365 * 86_400.0
+    """Lifetime of the certificate of a node."""
     witnesses: int = 2
     """Nodes of a job beside the root's that are told its whole table, for a coordinator that has lost its state."""
     inline_rows: int = 16

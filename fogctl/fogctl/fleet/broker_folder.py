@@ -13,6 +13,7 @@ from typing import Any, Final, Literal
 
 import yaml
 
+from fog_common.editing import flowing, replaced
 from fog_common.errors import ConfigError
 from fog_common.identity.roles import HolderKind
 from fog_common.ids import COORDINATOR
@@ -163,7 +164,7 @@ class _Users:
             "operator": f"user: {name}\n",
         }.get(member.kind, "")
         access = self._by_password(member, plain) if plain or member.kind == "device" else self._by_certificate(member, {})
-        text = head + fleet + roster.flowing(access)
+        text = head + fleet + flowing(access)
         write_whole(self._folder / member.file, roster.begun(text) if member.kind == "coordinator" else text, secret=True)
 
     def upgrade(self, member: Member) -> bool:
@@ -185,7 +186,7 @@ class _Users:
 
     def _change(self, member: Member, sections: dict[str, Any]) -> None:
         file = self._folder / member.file
-        write_whole(file, roster.replaced(file.read_text(encoding="utf-8"), sections), secret=True)
+        write_whole(file, replaced(file.read_text(encoding="utf-8"), sections), secret=True)
 
     def _by_password(self, member: Member, plain: bool) -> dict[str, Any]:
         secret = mosquitto.password()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -19,24 +18,6 @@ def begun(text: str) -> str:
 def word(text: str) -> str:
     """An id as YAML reads it back: `no` and `007` need quotes."""
     return text if yaml.safe_load(text) == text else f'"{text}"'
-
-
-def flowing(sections: Mapping[str, Any]) -> str:
-    """One line of YAML for each key."""
-    return "".join(
-        yaml.safe_dump([{key: value}], default_flow_style=True, sort_keys=False, width=10_000)[2:-3] + "\n" for key, value in sections.items()
-    )
-
-
-def replaced(text: str, sections: Mapping[str, Any]) -> str:
-    """The file with these keys of its top level: each in the place of the old one, a new one behind the one before it."""
-    at = len(text := text.rstrip("\n") + "\n")
-    for key, value in sections.items():
-        old = re.search(rf"^{key}:.*\n(?:[ \t}}].*\n)*", text, re.MULTILINE)
-        start, end = old.span() if old else (at, at)
-        line = flowing({key: value})
-        text, at = text[:start] + line + text[end:], start + len(line)
-    return text
 
 
 def recorded(text: str, section: str) -> dict[str, Any]:

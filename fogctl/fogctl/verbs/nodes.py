@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Sequence
 from typing import Annotated
 
@@ -110,6 +111,8 @@ def node_lines(body: NodeDetails) -> list[str]:
         lines.append("  serves models like any other node; training needs torch")
     if body.rights is not None:
         lines.append(f"  {_allowed(body.rights)}")
+    if body.certificate_ends_at is not None:
+        lines.append(f"  certificate: until {time.strftime('%Y-%m-%d %H:%M', time.gmtime(body.certificate_ends_at))} UTC")
     if body.note:
         lines.append(f"  {body.note}")
     if body.datasets:

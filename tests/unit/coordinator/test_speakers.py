@@ -11,6 +11,7 @@ from fog_common.bus.base import Received
 from fog_common.errors import WireError
 from fog_common.ids import COORDINATOR
 from fog_common.wire import messages, speakers, topics
+from fog_common.wire.enrolment import EnrolAnswer, EnrolRequest, Renewal
 from fog_common.wire.logs import LogPiece, LogQuery
 from fog_common.wire.messages import Announce, Control, Desired, Goodbye, Heartbeat, Identify, Presence, Probe, Profile, Reply, Request
 from fog_coordinator.core import Core
@@ -31,6 +32,9 @@ SAID: dict[type[Control], Control] = {
         Probe(1, b""),
         Request("r1", "ping"),
         Reply("r1"),
+        EnrolRequest("pi-1", "enrol_1", "home", b""),
+        EnrolAnswer(b""),
+        Renewal(b""),
     )
 }
 RULES = {rule.message: rule for rule in speakers.RULES}
@@ -42,7 +46,7 @@ def topic(speaker: str, message: Control) -> str:
         return topics.REQUEST.at(fleet="main", sender="ada", kind="request~s1")
     if isinstance(message, Presence):
         return topics.PRESENCE.at(fleet="main", node=speaker)
-    return topics.to_coordinator("main", speaker)
+    return topics.to_coordinator("main", speaker, topics.ENROL if isinstance(message, EnrolRequest) else topics.CONTROL)
 
 
 def test_every_message_has_one_row():
@@ -71,7 +75,7 @@ def test_the_coordinator_hears_whom_the_table_names(kind: type[Control], speaker
 
 
 @pytest.mark.parametrize("speaker", [COORDINATOR, "pi-1", "pi-2"])
-@pytest.mark.parametrize("kind", [Desired, Identify, LogQuery], ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize("kind", [Desired, Identify, LogQuery, Renewal], ids=lambda kind: kind.__name__)
 def test_an_agent_obeys_whom_the_table_names(kind: type[Control], speaker: str):
     core = fresh()
     exchange = AgentExchange("main", core)

@@ -47,6 +47,7 @@ FILES = {
 }
 UNRECORDED = {
     "demo": "starts real processes; it prints the screen of `submit --wait`",
+    "enroll": "prints random keys, in lines for a shell (tests/e2e/test_joining.py)",
     "job plot": "prints the name of its picture",
 }
 

@@ -74,6 +74,8 @@ class NodeDetails(NodeSummary, frozen=True, kw_only=True):
     energy_j: dict[str, float]
     rights: tuple[str, ...] | None = None
     """Of its record (fog_common.wire.api.trust.Right); null: it has none."""
+    certificate_ends_at: float | None = None
+    """Null: the node has announced no certificate that counts."""
 
 
 class NodeRemoved(Struct, frozen=True, kw_only=True):

@@ -7,12 +7,13 @@ arguments are refused.
 
 from __future__ import annotations
 
-from typing import Any, ClassVar, Final, Generic, Literal, TypeVar
+from typing import Annotated, Any, ClassVar, Final, Generic, Literal, TypeVar
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from fog_common.ids import Id
 from fog_common.wire.api.devices import DeviceList
+from fog_common.wire.api.enrolment import TicketList
 from fog_common.wire.api.files import UploadState
 from fog_common.wire.api.fleet import Drained, NodeDetails, NodeList, NodeRemoved, Pong, Top, TreeReply
 from fog_common.wire.api.inference import InferenceRoute
@@ -25,9 +26,10 @@ from fog_common.wire.api.trust import AuditLog, NodeSet, OperatorRole, Right
 from fog_common.wire.logs import LineCount, LogCursor
 from fog_common.wire.modules import ShippedModule
 from fog_common.wire.serving import Precision, StoredFile
-from fog_common.wire.types import Hash, Whole
+from fog_common.wire.types import FEW, Hash, IdOrNone, Tier, Whole
 
 Body = TypeVar("Body", bound=Struct)
+LONGEST_TICKET_S: Final = 30 * 86_400
 
 
 class Question(Struct, Generic[Body], frozen=True, forbid_unknown_fields=True):
@@ -290,6 +292,19 @@ class RemoveNode(Question[NodeRemoved], frozen=True):
     node: str
 
 
+class EnrolNodes(Question[TicketList], frozen=True):
+    """A one-time key for each node, in place of the one that it has. The same token gets the same keys again. Refused unless the request
+    is signed, because only then is the reply sealed."""
+
+    verb, body, needs = "node.enroll", TicketList, "admin"
+    nodes: Annotated[tuple[Id, ...], Meta(min_length=1, max_length=FEW)]
+    token: Id
+    tier: Tier | None = None
+    site: IdOrNone = ""
+    expires_s: Annotated[float, Meta(gt=0, le=LONGEST_TICKET_S)] = 3600.0
+    replace: bool = False
+
+
 class ListDevices(Question[DeviceList], frozen=True):
     verb, body = "device.list", DeviceList
 
@@ -359,6 +374,7 @@ QUESTIONS: Final[dict[str, type[Question[Any]]]] = {
         DrainNode,
         SetNode,
         RemoveNode,
+        EnrolNodes,
         ListDevices,
         AddDevices,
         RevokeDevices,

@@ -120,7 +120,7 @@ def world() -> World:
 
 
 def test_every_verb_is_asked_here() -> None:
-    assert {question.verb for question in (*ASKED, *ROLLOUTS)} == set(QUESTIONS)
+    assert {question.verb for question in (*ASKED, *ROLLOUTS)} == set(QUESTIONS) - {"node.enroll"}  # it needs a CA: test_enrolment.py
 
 
 def test_a_reply_comes_out_of_the_wire_as_it_went_in(world: World) -> None:

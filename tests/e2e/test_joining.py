@@ -1,0 +1,229 @@
+"""Nodes join a fleet with TLS by the commands that people type (docs/joining.md)."""
+
+from __future__ import annotations
+
+import json
+import os
+import queue
+import shlex
+import signal
+import stat
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from msgspec.structs import replace
+
+from e2e.conftest import ASK_S, PATIENCE_S, SecureFleet
+from fog_agent import app as agent
+from fog_agent.config import AgentConfig, load_config
+from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected, Received
+from fog_common.bus.mqtt import MqttBus
+from fog_common.identity.authority import Authority
+from fog_common.identity.invitation import Invitation, invitation_in
+from fog_common.identity.keyring import Keyring
+from fog_common.identity.keys import point_of
+from fog_common.program.ports import free_port
+from fog_common.sealing.grants import WRAPPING
+from fog_common.wire import messages, topics
+from fog_common.wire.api.verbs import ReadNode
+from fog_common.wire.enrolment import EnrolAnswer, EnrolRequest
+from fog_common.wire.grant import KeyGrant
+from fog_common.wire.messages import Announce, Desired, DesiredJob, Profile
+from fogctl.client import Client
+from fogctl.fleet import mosquitto
+from fogctl.fleet.broker import find_mosquitto
+from support import cli
+from support.broker import needs
+from support.leaks import leaks, of_files, of_processes, private_keys
+
+AGENT = [sys.executable, "-m", "fog_agent.app"]
+ENDLESS = {"rounds": 100_000}
+Capture = pytest.CaptureFixture[str]
+
+
+class Joinable(SecureFleet):
+    def enroll(self, capsys: Capture, *arguments: str) -> list[Invitation]:
+        code, out, err = cli.run(capsys, "enroll", *arguments, "--config", str(self.lan / "fogctl-operator.yaml"), "--timeout", "60")
+        assert code == 0, err
+        commands = [shlex.split(line) for line in out.splitlines()]
+        assert all(words[:3] + words[4:] == ["sudo", "fog-agent", "join", "--install"] for words in commands)
+        return [invitation_in(words[3]) for words in commands]
+
+    def machine(self, name: str, **keys: Any) -> Path:
+        """The configuration of a machine that has not joined yet."""
+        (path := self.folder / name / "agent.yaml").parent.mkdir()
+        path.write_text(yaml.safe_dump({"backend": "standin", "state_dir": str(path.parent / "state"), "heartbeat_s": 1, **keys}))
+        return path
+
+
+def join(capsys: Capture, line: Invitation, path: Path, *options: str) -> tuple[int, str]:
+    code = agent.main(["join", line.line, "--config", str(path), *options])
+    return code, capsys.readouterr().err
+
+
+def eventually(condition: Callable[[], object], what: str) -> None:
+    end = time.monotonic() + PATIENCE_S
+    while not condition():
+        assert time.monotonic() < end, f"no {what}"
+        time.sleep(ASK_S)
+
+
+def guest(fleet: Joinable, line: Invitation) -> BrokerConfig:
+    return fleet.password_access(line.key.login, line.key.password)
+
+
+def gets_in(access: BrokerConfig) -> bool:
+    events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
+    bus = MqttBus(access, "try", events.put)
+    bus.start()
+    try:
+        return not isinstance(events.get(timeout=PATIENCE_S), Disconnected)
+    finally:
+        bus.close()
+
+
+def submitted_with_key(fleet: Joinable, client: Client, node: AgentConfig) -> tuple[str, bytes]:
+    """A new job, and its key as that node unwraps it."""
+    events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
+    bus = MqttBus(node.broker, "listener", events.put)
+    bus.subscribe(topics.from_coordinator("main", node.site, node.node), qos=1)
+    bus.start()
+    try:
+        assert isinstance(events.get(timeout=PATIENCE_S), Connected) and node.identity is not None
+        job = fleet.submit(client, train=ENDLESS)
+        while True:
+            event = events.get(timeout=PATIENCE_S)
+            match isinstance(event, Received) and messages.decode(event.payload):
+                case Desired(jobs=[DesiredJob(grant=KeyGrant(wrapped=wrapped))]):
+                    return job, Keyring.read(node.identity).unwrap(wrapped, WRAPPING)
+    finally:
+        bus.close()
+
+
+@pytest.fixture(scope="module")
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Joinable, Client]]:
+    needs("mosquitto", find_mosquitto())
+    fleet = Joinable(tmp_path_factory.mktemp("joining"), 0, backend="standin", log_level="DEBUG", broker_lines="log_type all\n")
+    with fleet, fleet.client(PATIENCE_S) as client:
+        fleet.wait_for_nodes(client, 1)
+        yield fleet, client
+
+
+def test_a_node_joins_by_its_line_and_trains_and_no_secret_shows(running: tuple[Joinable, Client], capsys: Capture) -> None:
+    fleet, client = running
+    line, unused = fleet.enroll(capsys, "pi-1", "pi-2", "--tier", "thing", "--site", "hall")
+    path = fleet.machine("pi-1", log_level="DEBUG", metrics_port=(port := free_port()))
+    fleet.spawn("join", [*AGENT, "join", "-", "--config", str(path), "--debug"], stdin=subprocess.PIPE)
+    joining = fleet.processes.pop("join")
+    places = of_processes([joining.pid])
+    joining.communicate(f"{line.line}\n".encode(), PATIENCE_S)
+    assert joining.returncode == 0, fleet.log("join")
+    assert sorted(file.name for file in path.parent.iterdir()) == ["agent-ca.crt", "agent.crt", "agent.key", "agent.yaml"]
+    assert stat.S_IMODE(path.with_suffix(".key").stat().st_mode) == 0o600
+    fleet.spawn("pi-1", [*AGENT, "run", "--config", str(path)])
+    fleet.wait_for_nodes(client, 2)
+    node = client.ask(ReadNode("pi-1"))
+    assert (node.tier, node.site, node.note) == ("thing", "hall", "") and node.certificate_ends_at
+    job, job_key = submitted_with_key(fleet, client, load_config(path))
+    fleet.in_round(client, job, 3)
+
+    assert fleet.broker is not None and fleet.workers_of("pi-1")
+    secrets = private_keys(fleet.folder) | {"job key": job_key, "secret": line.secret, "unused secret": unused.secret}
+    secrets |= {"password": bytes.fromhex(line.key.password), "unused password": bytes.fromhex(unused.key.password)}
+    assert {"agent.key", "ca.key", "broker.key", "coordinator.key"} <= secrets.keys()
+    places |= of_processes([fleet.broker.pid, *(process.pid for process in fleet.processes.values())])
+    for url in (fleet.metrics_url, f"http://127.0.0.1:{port}/metrics"):
+        with urllib.request.urlopen(url, timeout=PATIENCE_S) as page:
+            places[url] = page.read()
+    fleet.cancel(client, job)
+    for verb, arguments in (("audit", {}), ("job.logs", {"job": job}), ("node.show", {"node": "pi-1"}), ("ping", {})):
+        places[verb] = json.dumps(client.request(verb, **arguments)).encode()
+    places |= of_files(fleet.folder)
+    assert b"node.join" in places["audit"] and {"broker.log", "coordinator.log", f"pi-1/state/logs/{job}.log"} <= places.keys()
+    assert leaks(secrets, places) == set()
+
+    path.with_suffix(".key").chmod(0o644)  # the positive control
+    with subprocess.Popen(["sh", "-c", "echo; read _", line.line], stdin=-1, stdout=-1, env={"P": unused.key.password}) as careless:
+        assert careless.stdout is not None and careless.stdout.readline()
+        found = leaks(secrets, of_processes([careless.pid]) | of_files(path.parent))
+    assert found == {("agent.key", "agent.key"), ("secret", f"cmdline of {careless.pid}"), ("unused password", f"environ of {careless.pid}")}
+
+
+def test_a_used_expired_tampered_or_foreign_line_fails_with_its_sentence(running: tuple[Joinable, Client], capsys: Capture) -> None:
+    fleet, _ = running
+    (expired,), (line,) = fleet.enroll(capsys, "late", "--expires", "1s"), fleet.enroll(capsys, "once")
+    path = fleet.machine("thief")
+    other_ca = point_of(Authority.new("main").key.public_key())
+    for wrong, words in (
+        (replace(line, ca_key=other_ca), "is not the broker of this line's fleet"),
+        (replace(line, secret=bytes(16)), "withdrawn or altered"),
+        (replace(line, node="other"), "the coordinator does not know this line"),
+    ):
+        code, said = join(capsys, wrong, path)
+        assert (code, said.count("\n")) == (4, 1) and words in said
+    own = fleet.machine("once")
+    assert join(capsys, line, own) == (0, "")
+    for spent, words in ((line, "was used already"), (expired, "has expired, at")):
+        eventually(lambda spent=spent: not gets_in(guest(fleet, spent)), "end of the one-time user")  # type: ignore[misc]
+        code, said = join(capsys, spent, path)
+        assert code == 4 and words in said
+    assert list(path.parent.iterdir()) == [path]
+
+    for file in ("agent.yaml", "agent.crt", "agent-ca.crt"):  # all but the key
+        path.with_name(file).write_bytes(own.with_name(file).read_bytes())
+    assert agent.main(["check", "--config", str(own)]) == 0
+    assert agent.main(["run", "--config", str(path)]) == 2 and "agent.key" in capsys.readouterr().err
+
+
+def test_a_join_that_broke_off_is_finished_by_the_same_machine_alone(running: tuple[Joinable, Client], capsys: Capture) -> None:
+    fleet, _ = running
+    (line,), path = fleet.enroll(capsys, "shaky"), fleet.machine("shaky")
+    (obstacle := path.with_name("agent.crt")).mkdir()
+    code, said = join(capsys, line, path)
+    assert code == 2 and "give the same line again" in said
+    code, said = join(capsys, line, fleet.machine("second"))
+    assert code == 4 and "used by another machine" in said
+    obstacle.rmdir()
+    assert join(capsys, line, path) == (0, "")
+
+
+def test_a_one_time_user_has_its_own_two_topics_alone(running: tuple[Joinable, Client], capsys: Capture) -> None:
+    fleet, client = running
+    line, other = fleet.enroll(capsys, "nosy", "other")
+    user, events = line.key.user, queue.SimpleQueue[BusEvent]()
+    own = topics.from_coordinator("main", "cloud", user, topics.ENROL)
+    foreign = {"#", own.replace(user, other.key.user), topics.CAST.filter(fleet="main"), topics.from_coordinator("main", "cloud", user)}
+    bus = MqttBus(guest(fleet, line), "nosy", events.put)
+    bus.subscribe(own, *foreign, qos=1)
+    bus.start()
+    try:
+        assert isinstance(event := events.get(timeout=PATIENCE_S), Connected) and set(event.refused) == foreign
+        bus.publish(topics.to_coordinator("main", "nosy"), messages.encode(Announce("nosy", "n1", Profile(tier="edge", site="home"))), qos=1)
+        bus.publish(topics.to_coordinator("main", user), b"junk", qos=1)
+        bus.publish(topics.to_coordinator("main", user, topics.ENROL), messages.encode(EnrolRequest("nosy", user, "cloud", b"k")), qos=1)
+        assert isinstance(event := events.get(timeout=PATIENCE_S), Received) and messages.decode(event.payload) == EnrolAnswer(b"k", "altered")
+    finally:
+        bus.close()
+    assert "nosy" not in json.dumps(client.request("node.list")) and user not in str(client.request("ping")["troubles"])
+
+
+def test_a_node_with_a_password_of_its_own_gets_an_identity_and_stays_at_its_broker(running: tuple[Joinable, Client], capsys: Capture) -> None:
+    fleet, _ = running
+    assert fleet.broker is not None
+    with open(fleet.lan / "passwords", "a") as passwords:
+        passwords.write(mosquitto.password_file({"hosted": mosquitto.hashed("its password")}))
+    os.kill(fleet.broker.pid, signal.SIGHUP)
+    eventually(lambda: gets_in(fleet.password_access("hosted", "its password")), "new user")
+    broker = {"port": fleet.password_port, "tls_ca": str(fleet.identities.ca), "username": "hosted", "password": "its password"}
+    (line,), path = fleet.enroll(capsys, "hosted"), fleet.machine("hosted", broker=broker)
+    assert join(capsys, replace(line, password_port=0), path) == (0, "")
+    config = load_config(path)
+    assert yaml.safe_load(path.read_text())["broker"] == broker and config.identity is not None
+    assert Keyring.read(config.identity).own.name == "hosted"

@@ -1,0 +1,107 @@
+"""The node's part of enrolment and renewal, without a broker."""
+
+from __future__ import annotations
+
+import queue
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from fog_agent import app
+from fog_agent.config import AgentConfig
+from fog_agent.identity import checker
+from fog_agent.identity.asking import checked_answer, unknown_user
+from fog_agent.identity.renewer import Renewed, Renewer, renewable
+from fog_common.bus.base import BrokerConfig
+from fog_common.errors import Refused, WireError
+from fog_common.identity.authority import Authority
+from fog_common.identity.files import certificate_in
+from fog_common.identity.keyring import Keyring
+from fog_common.identity.keys import new_key, point_of
+from fog_common.program.ports import free_port
+from fog_common.wire.messages import encode
+from fogctl.fleet.identities import Identities
+from support.enrolling import Office
+from support.identities import FAR
+
+
+def test_an_answer_counts_only_as_the_coordinator_of_the_line_has_made_it():
+    office, key = Office(), new_key()
+    line = office.line("pi-1")
+    answer = office.join(line, key)
+    assert checked_answer(line, key, encode(answer)) == answer
+    foreign = Authority.new("main")
+    for change in ({"insecure": True}, {"site": "hall"}, {"ca": foreign.certificate}, {"public_key": b"x", "refusal": "used"}):
+        with pytest.raises(WireError):
+            checked_answer(line, key, encode(replace(answer, **change)))
+    with pytest.raises(Refused, match="another CA than the line names"):
+        checked_answer(replace(line, ca_key=point_of(foreign.key.public_key())), key, encode(answer))
+
+
+def test_the_clock_chooses_the_words_for_a_key_that_the_broker_does_not_know():
+    line = Office().line("pi-1")
+    assert "clock is behind" in unknown_user(line, 0.0)
+    assert "used already" in unknown_user(line, line.made_at + 1)
+    assert "expired, at 2027-01-15 09:00 UTC" in unknown_user(line, line.expires_at)
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "code", "words"),
+    [
+        ("node: pi-2\n", [], 2, "is that of node 'pi-2', the line is for 'pi-1'"),
+        ("dutty: 0.5\n", [], 2, "did you mean 'duty'"),
+        ("state_dir: /srv\n", ["--install"], 2, "leave it out for a service"),
+        ("# nothing\n", ["--keep-broker"], 2, "has to ask as its own user"),
+        ("# nothing\n", [], 3, "the line is not spent"),
+    ],
+)
+def test_a_join_that_cannot_succeed_changes_no_file(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], text: str, options: list[str], code: int, words: str
+):
+    (path := tmp_path / "agent.yaml").write_text(text)
+    line = replace(Office().line("pi-1"), host="127.0.0.1", password_port=free_port()).line
+    assert app.main(["join", line, "--config", str(path), *options]) == code
+    assert words in capsys.readouterr().err
+    assert (list(tmp_path.iterdir()), path.read_text()) == ([path], text)
+
+
+def test_a_renewal_is_kept_in_the_state_folder_until_the_node_joins_again(tmp_path: Path):
+    identities = Identities(tmp_path / "keys", "main")
+    files = identities.of("pi-1", "node", valid_s=100)
+    config = AgentConfig("pi-1", identity=files, broker=BrokerConfig(tls_ca=files.ca, tls_cert=files.certificate, tls_key=files.key))
+    running = renewable(config, tmp_path)
+    assert running.identity is not None and running.broker.tls_cert == running.identity.certificate != files.certificate
+    new = identities.authority.issue("pi-1", "node", Keyring.read(files).own.public_key, FAR)
+    events: queue.SimpleQueue[Renewed] = queue.SimpleQueue()
+    for certificate, problem in ((b"junk", "exit code 1: the certificate is not one of this fleet's CA"), (new, "")):
+        Renewer(running.identity, events.put).offer(certificate)
+        assert events.get(timeout=60) == Renewed(problem)
+    assert certificate_in(renewable(config, tmp_path).broker.tls_cert, "") == new
+    identities.of("pi-1", "node")
+    assert certificate_in(renewable(config, tmp_path).broker.tls_cert, "") == certificate_in(files.certificate, "")
+    assert len(list(tmp_path.glob("*.crt"))) == 1
+
+
+def test_a_certificate_of_another_ca_holder_or_key_or_an_older_one_is_not_stored(tmp_path: Path):
+    identities = Identities(tmp_path, "main")
+    files, issue = identities.of("pi-1", "node"), identities.authority.issue
+    own = Keyring.read(files)
+    point = own.own.public_key
+    for certificate in (
+        Authority.new("main").issue("pi-1", "node", point, FAR),
+        issue("pi-2", "node", point, FAR),
+        issue("pi-1", "operator", point, FAR),
+        issue("pi-1", "node", point_of(new_key().public_key()), FAR),
+        issue("pi-1", "node", point, own.own.expires_at - 1),
+    ):
+        with pytest.raises(WireError):
+            checker.renew(files, certificate)
+    assert certificate_in(files.certificate, "") == own.certificate
+
+
+def test_the_daemon_does_not_import_cryptography():
+    program = "import sys, fog_agent.app, fog_common.bus.mqtt; print('fog_agent.identity.renewer' in sys.modules, 'cryptography' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60).stdout == "True False\n"
