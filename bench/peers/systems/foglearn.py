@@ -1,4 +1,4 @@
-"""foglearn as the README deploys it on real machines, but in plain text like its peers: `fogctl broker init --insecure`, and the defaults of all daemons."""
+"""foglearn as on real machines, but in plain text like its peers: `fogctl broker init --insecure`, and the defaults of all daemons."""
 
 from __future__ import annotations
 

@@ -148,7 +148,7 @@ def _text(path: Path) -> str:
 def _write(path: Path, content: str, secret: bool) -> None:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        if secret or present(path) != content:
+        if present(path) != content or (secret and path.stat().st_mode & 0o077):
             write_whole(path, content, secret)
     except PermissionError:
         raise Refused(f"may not write {path}; run it with sudo, or see what it would do with --print") from None

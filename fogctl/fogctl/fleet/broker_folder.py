@@ -54,7 +54,7 @@ def members_in(folder: Path) -> list[Member]:
     """Operators, nodes and devices of earlier runs, by their files in the folder."""
     file, members = folder / COORDINATOR_FILE, []
     roles = roster.recorded(file.read_text(encoding="utf-8"), "operators") if file.exists() else {}
-    for path in sorted(folder.glob("*.yaml")):
+    for path in sorted(folder.glob("*-*.yaml")):  # agent.yaml is that of this machine's service
         content = _content(path)
         if name := content.get("user"):
             members.append(Member(name, "operator", role=roles.get(name, "admin")))

@@ -25,7 +25,10 @@ MAY: Final = {"read": "see everything", "submit": "submit jobs and end them", "a
 def init(
     session: Session,
     listen: Annotated[str, typer.Option(metavar="ADDRESS[:PORT]", help="This machine's address on the network, or 0.0.0.0 for all of them.")],
-    out: Annotated[Path, typer.Option(metavar="DIR", help="Folder for the files; made if it is missing.")],
+    out: Annotated[Path | None, typer.Option(metavar="DIR", help="Folder for the files; made if it is missing.")] = None,
+    install: Annotated[
+        bool, typer.Option("--install", help="Write to /etc/foglearn, start broker, coordinator and cloud agent as services, set up your fogctl.")
+    ] = False,
     node: Annotated[
         list[str] | None, typer.Option(metavar="NAME[:TIER[:SITE]]", help="A node whose key is made here; repeat it. `fogctl enroll` needs none.")
     ] = None,
@@ -59,16 +62,41 @@ def init(
     checked_id(fleet, "--fleet")
     if insecure and close_plain:
         raise ConfigError("--insecure opens the listener that --close-plain removes; give one of them")
-    agents, operators, earlier = [_agent(text) for text in node or []], [_operator(text) for text in operator or []], members_in(out.expanduser())
+    out = _folder(out, install)
+    agents, operators, earlier = [_agent(text) for text in node or []], [_operator(text) for text in operator or []], members_in(out)
     if not any(agent.tier == "cloud" for agent in agents):
         agents += [member for member in earlier if member.tier == "cloud"] or [Member("cloud-1", "node", "cloud", "cloud")]
     operators = operators or [member for member in earlier if member.kind == "operator"] or [_operator("operator")]
     members = [Member("coordinator", "coordinator"), *operators, *agents, *map(_device, device or [])]
-    _enterable(out.expanduser().resolve())
+    _enterable(out)
     plain: Plain = "open" if insecure else "close" if close_plain else "keep"
     written = write(out, listen, fleet, members, plain=plain, password_port=password_port, addresses=address or ())
     written["start"] = [_program(), "-c", written.pop("conf")]
+    if install:
+        written["installed"] = _install(out, members)
     session.out.result(written, _instructions(written), wrap=False)
+
+
+def _folder(out: Path | None, install: bool) -> Path:
+    from fog_common.errors import ConfigError
+
+    if install:
+        from fogctl.fleet.services import FOLDER, check_machine
+
+        check_machine(out.expanduser().resolve() if out is not None else FOLDER)
+        return FOLDER
+    if out is None:
+        raise ConfigError("give --out DIR for the files, or --install for services on this machine")
+    return out.expanduser().resolve()
+
+
+def _install(folder: Path, members: list[Member]) -> list[str]:
+    """The first cloud node runs on this machine, and the first operator is the caller."""
+    from fogctl.fleet.services import equip_caller, start_services
+
+    cloud = next(member for member in members if member.tier == "cloud")
+    operator = next(member for member in members if member.kind == "operator")
+    return [*start_services(folder / cloud.file), equip_caller(folder / operator.file)]
 
 
 def _operator(text: str) -> Member:
@@ -130,15 +158,11 @@ def _instructions(written: dict[str, Any]) -> list[str]:
 
     files = {member["name"]: shlex.quote(member["file"]) for member in written["members"]}
     needs = {member["name"]: shlex.join(member["needs"]) for member in written["members"]}
-    again = "" if written["members"][0]["new"] else "; one that runs already needs a restart, and its clients come back by themselves"
-    lines = [f"# on this machine: the broker{again}", shlex.join(written["start"]), "", "# on this machine, in other terminals"]
+    lines = [f"# {line}" for line in written.get("installed", ())] or _starts(written, files)
     for member in written["members"]:
-        if member["kind"] == "coordinator":
-            lines.append(f"fog-coordinator run --config {files[member['name']]}")
-        elif member["tier"] == "cloud":
-            lines.append(f"fog-agent run --config {files[member['name']]}")
-    for member in written["members"]:
-        if member["kind"] == "operator":
+        if member["kind"] == "operator" and "installed" in written:
+            lines += [f"# operator {member['name']}, who may {MAY[member['role'] or 'admin']}: {files[member['name']]} {needs[member['name']]}"]
+        elif member["kind"] == "operator":
             lines += [
                 "",
                 f"# operator {member['name']}, who may {MAY[member['role'] or 'admin']}",
@@ -162,7 +186,7 @@ def _instructions(written: dict[str, Any]) -> list[str]:
         lines += ["", f"# {coordinator['file']} lacks these lines; add them, and restart the coordinator (docs/coordinator.md says what they change)"]
         for section, entries in written["unrecorded"].items():
             lines += [f"{section}:", *(f"  {line}" for line in roster.listed(entries))]
-    elif newcomers and not coordinator["new"]:
+    elif newcomers and not coordinator["new"] and "installed" not in written:
         people = any(member["kind"] == "operator" for member in newcomers)
         lines += ["", f"# a coordinator that runs already: restart it{'' if people else ', or admit the new ones at once'}"]
         if not people:
@@ -172,11 +196,22 @@ def _instructions(written: dict[str, Any]) -> list[str]:
     return [*lines, *_next_steps(written)]
 
 
+def _starts(written: dict[str, Any], files: dict[str, str]) -> list[str]:
+    again = "" if written["members"][0]["new"] else "; one that runs already needs a restart, and its clients come back by themselves"
+    lines = [f"# on this machine: the broker{again}", shlex.join(written["start"]), "", "# on this machine, in other terminals"]
+    for member in written["members"]:
+        if member["kind"] == "coordinator":
+            lines.append(f"fog-coordinator run --config {files[member['name']]}")
+        elif member["tier"] == "cloud":
+            lines.append(f"fog-agent run --config {files[member['name']]}")
+    return lines
+
+
 def _next_steps(written: dict[str, Any]) -> list[str]:
     ports, lines = written["ports"], []
     if written["missing_plugin"]:
         lines += ["", f"# {written['missing_plugin']} is missing: install mosquitto 2 with its plugin for dynamic security, and run this again"]
-    if written["upgraded"]:
+    if written["upgraded"] and "installed" not in written:
         lines += ["", f"# now with certificates: {', '.join(written['upgraded'])}; restart the broker first, then these"]
     if ports["plain"]:
         step = "when all nodes have certificates, run this again with --close-plain" if ports["certificates"] else "without --insecure it gets TLS"

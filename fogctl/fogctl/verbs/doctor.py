@@ -89,7 +89,7 @@ def machine() -> Iterator[Check]:
             "torch",
             "warning",
             "not installed: no training on this machine",
-            "only agents need it; on a CPU install it from PyTorch's CPU index (the line stands in README.md, under real machines)",
+            "only agents need it; install the package foglearn-agent-torch, or torch from PyTorch's CPU index (docs/packages.md)",
         )
     else:
         yield Check("torch", "ok", version("torch"))

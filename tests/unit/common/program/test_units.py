@@ -14,7 +14,7 @@ from fog_common.program import units
 from fog_coordinator.shell.app import main
 from fogctl.fleet.identities import Identities
 
-COORDINATOR = "identity: {ca: ca.crt, certificate: coordinator-coordinator.crt, key: coordinator-coordinator.key}\nca_key: ca.key\n"
+COORDINATOR = "identity: {ca: ca.crt, certificate: coordinator.crt, key: coordinator.key}\nca_key: ca.key\n"
 AGENT = "node: a\nidentity: {ca: ca.crt, certificate: node-a.crt, key: node-a.key}\n"
 
 
@@ -47,7 +47,7 @@ def test_each_service_gets_its_own_keys_and_only_root_reads_them(tmp_path: Path)
     folder, root = fleet(tmp_path / "fleet"), tmp_path / "root"
     assert coordinator(folder / "c.yaml", root) == 0 and agent.install(folder / "a.yaml", root) == 0
     assert loaded(root, "fog-agent") == {"ca.crt", "node-a.crt", "node-a.key"}
-    assert loaded(root, "fog-coordinator") == {"ca.crt", "ca.key", "coordinator-coordinator.crt", "coordinator-coordinator.key"}
+    assert loaded(root, "fog-coordinator") == {"ca.crt", "ca.key", "coordinator.crt", "coordinator.key"}
     assert {path.suffix for path in (root / units.ETC).iterdir() if path.stat().st_mode & 0o077} <= {".crt"}
     assert agent.install(root / units.ETC / "agent.yaml", root) == 0 and (root / units.ETC / "agent.yaml").read_text() == AGENT
 

@@ -1,0 +1,77 @@
+"""`fogctl broker init --install`: broker, coordinator and cloud agent as services on the files in /etc/foglearn, and fogctl's file for the user."""
+
+from __future__ import annotations
+
+import os
+import pwd
+from pathlib import Path
+from typing import Final
+
+from fog_agent import install as agent
+from fog_agent.config import load_config
+from fog_common.errors import ConfigError, Refused
+from fog_common.identity.files import NAMED_KEYS
+from fog_common.program.credentials import write_whole
+from fog_common.program.units import ETC, Unit, named_files, present
+from fog_coordinator.shell import install as coordinator
+from fogctl.settings import config_home
+
+ROOT: Final = Path("/")
+FOLDER: Final = ROOT / ETC
+BROKER: Final = Unit("fog-broker")
+MOSQUITTO: Final = Path("/usr/sbin/mosquitto")
+"""The program that the broker's unit names."""
+
+
+def check_machine(folder: Path) -> None:
+    """ConfigError or Refused if the services cannot be installed on the files in `folder`."""
+    if folder != FOLDER:
+        raise ConfigError(f"--out {folder}: the services read {FOLDER}; with --install leave it out")
+    if os.geteuid() != 0:
+        raise Refused(f"--install writes {FOLDER} and starts services; run it with sudo")
+    if not Path("/run/systemd/system").is_dir():
+        raise ConfigError("--install: systemd does not run on this machine; leave it out, and start the programs your own way")
+    if not MOSQUITTO.exists():
+        raise ConfigError(f"--install: {MOSQUITTO} does not exist; apt install mosquitto")
+    for unit in (coordinator.UNIT, agent.UNIT):
+        unit.itself(ROOT)
+
+
+def start_services(cloud_file: Path) -> list[str]:
+    """Install the three services and start them anew; returns lines for the user. cloud_file: the agent's, unless this machine has one."""
+    FOLDER.chmod(0o755)  # mosquitto's user enters it, whatever the umask.
+    own = FOLDER / "agent.yaml"
+    if not own.exists():
+        own.unlink(missing_ok=True)
+        own.symlink_to(cloud_file.name)  # A later run changes the file under its first name.
+    config = load_config(own)
+    plans = {BROKER: BROKER.itself(ROOT), coordinator.UNIT: coordinator.planned(FOLDER / "coordinator.yaml"), agent.UNIT: agent.planned(config, own)}
+    for unit, files in plans.items():
+        unit.write(files, ROOT)
+    return [*(unit.start() for unit in plans), f"the agent of this machine is the node {config.node}"]
+
+
+def equip_caller(operator_file: Path) -> str:
+    """Give an operator's files to the user who called sudo; returns a line. The user's configuration for another fleet stays."""
+    user = pwd.getpwuid(int(os.environ.get("SUDO_UID", os.geteuid())))
+    folder = Path(user.pw_dir, ".config/foglearn") if "SUDO_UID" in os.environ else config_home()
+    files = {name: operator_file.with_name(name).read_text(encoding="utf-8") for name in named_files(operator_file, NAMED_KEYS)}
+    config, text = folder / "fogctl.yaml", operator_file.read_text(encoding="utf-8")
+    marks = files or {config.name: text}  # Without keys only the text tells the fleet.
+    if config.exists() and any(present(folder / name) != content for name, content in marks.items()):
+        return f"{config} is that of another fleet or operator, and stays; for this fleet: sudo fogctl --config {operator_file} …"
+    root_ids = os.geteuid(), os.getegid()
+    os.setegid(user.pw_gid)
+    os.seteuid(user.pw_uid)  # Links in a user's folder must not lead root's writes elsewhere.
+    try:
+        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        if present(config) not in {None, text}:
+            config.replace(config.with_suffix(".yaml.old"))
+        for name, content in (files | {config.name: text}).items():
+            write_whole(folder / name, content, secret=True)
+    except OSError as error:
+        raise ConfigError(f"the services run, but {folder} cannot be written: {error.strerror}; correct that, and run this again") from None
+    finally:
+        os.seteuid(root_ids[0])
+        os.setegid(root_ids[1])
+    return f"fogctl is set up for {user.pw_name} in {config}"

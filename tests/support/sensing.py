@@ -1,0 +1,41 @@
+"""Stand-ins for all energy sensors, and a program that prints the names of those that it can read.
+
+The stand-ins of a Pi's vcgencmd and of NVIDIA's library open the devices that the real ones open.
+"""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from support.boards import VCGENCMD, battery_tree, jetson_tree, rapl_tree
+
+PROBE: Final = """
+import sys
+from pathlib import Path
+from fog_common.energy.model import EnergyConfig
+from fog_common.energy.sensors import SENSORS
+sensors = [kind.found(EnergyConfig(), Path("/")) or kind.found(EnergyConfig(), Path(sys.argv[1])) for kind in SENSORS.values()]
+print("sensors:", *(sensor.name for sensor in sensors if sensor and sensor.read_joules(0.0) is not None))
+"""
+"""Python; its argument is a folder in place of the root."""
+DEVICES: Final = ("/dev/vcio", "/dev/nvidiactl")
+NVML: Final = """
+#include <fcntl.h>
+int nvmlInit_v2(void) { return open("/dev/nvidiactl", O_RDWR) < 0; }
+int nvmlDeviceGetCount_v2(unsigned *count) { *count = 1; return 0; }
+int nvmlDeviceGetHandleByIndex_v2(unsigned index, void **card) { *card = 0; return 0; }
+int nvmlDeviceGetTotalEnergyConsumption(void *card, unsigned long long *millijoules) { *millijoules = 7; return 0; }
+"""
+
+
+def stand_ins(folder: Path) -> Path:
+    """Write sys/, bin/vcgencmd and lib/libnvidia-ml.so.1 into a folder. Needs cc."""
+    battery_tree(jetson_tree(rapl_tree(folder, 1)), "Discharging", energy_now="5000000")
+    for part in ("bin", "lib"):
+        (folder / part).mkdir()
+    (folder / "bin/vcgencmd").write_text(f"#!/bin/sh -e\ntest -c /dev/vcio\nexec 3<>/dev/vcio\necho '{VCGENCMD}'\n")
+    (folder / "bin/vcgencmd").chmod(0o755)
+    subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-", "-o", folder / "lib/libnvidia-ml.so.1"], input=NVML, text=True, check=True)
+    return folder
