@@ -31,6 +31,7 @@ from fog_common.wire.text import printable
 CONNECT_S: Final = 10.0
 SERVICE_STATE: Final = Path("/var/lib/foglearn-agent")
 """State folder of the unit, whose certificate may be newer than the configured one."""
+NO_INBOX: Final = "correct its access list, unless the node is revoked (`fogctl node list`)"
 
 
 def check(config: AgentConfig, as_json: bool = False) -> int:
@@ -45,6 +46,7 @@ def check(config: AgentConfig, as_json: bool = False) -> int:
         ("energy", energy_source),
         ("policy", _policy),
         ("http", _http),
+        ("identity", _identity),
         ("broker", _broker),
     ):
         try:
@@ -150,10 +152,23 @@ def energy_source(config: AgentConfig) -> str:
     return source or "unknown"
 
 
+def _current(config: AgentConfig) -> AgentConfig:
+    """With the newest certificate."""
+    return renewed(renewed(config, state_dir(config)), SERVICE_STATE)
+
+
+def _identity(config: AgentConfig) -> str:
+    from fog_common.identity.findings import checked_certificates
+
+    config = _current(config)
+    line = checked_certificates(config.node, config.broker, config.identity)
+    return f"certificate {line}" if config.identity is not None else "none: this node takes no part in sealed jobs"
+
+
 def _broker(config: AgentConfig) -> str:
     """Connect as this node and subscribe to its own inbox, which checks name, password and access list."""
     events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
-    config = renewed(renewed(config, state_dir(config)), SERVICE_STATE)
+    config = _current(config)
     bus = MqttBus(config.broker, f"{config.node}_check", events.put)
     bus.subscribe(*topics.inbox_filters(config.fleet, config.site, config.node, topics.CONTROL), qos=1)
     where, began = f"{config.broker.host}:{config.broker.port}", time.monotonic()
@@ -166,9 +181,11 @@ def _broker(config: AgentConfig) -> str:
         bus.close()
     match event:
         case Connected(_, ()):
-            return f"answers at {where} after {1000 * (time.monotonic() - began):.0f} ms"
+            return f"answers at {where} {'with' if config.broker.has_tls else 'without'} TLS after {1000 * (time.monotonic() - began):.0f} ms"
         case Connected(_, refused):
-            raise Refused(f"the broker at {where} refuses user {config.broker.username!r} its inbox ({', '.join(refused)}); correct its access list")
+            raise Refused(f"the broker at {where} refuses {config.broker.login} its inbox ({', '.join(refused)}); {NO_INBOX}")
+        case Disconnected(why, True):
+            raise Refused(why)
         case Disconnected(why):
             raise Unreachable(why if where in why else f"cannot reach the broker at {where}: {why}")
         case _:

@@ -233,12 +233,11 @@ class Client:
                 self._codec.connected(max_payload)
                 self.max_payload = max_payload
                 self._connected, self.denied, self._why = True, refused, "no answer"
-            case Disconnected(why):
+            case Disconnected(why, lasting):
                 self._connected, self._why = False, why
-                if "Not authorized" in why or "Bad user name or password" in why:
-                    raise Refused(
-                        f"the broker {self.where} refuses user {self.settings.broker.username or '(none)'!r}; give --user and --password-file, or a fogctl.yaml"
-                    )
+                if lasting:
+                    hint = ", or give --user and --password-file" if why.endswith("broker.password") else ""
+                    raise Refused(f"the broker {why}{hint}" if why.startswith(self.where) else why)
             case Received(topic, payload):
                 try:
                     route = topics.parse(topic)

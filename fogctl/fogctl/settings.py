@@ -38,7 +38,7 @@ def settings(
     base = located(config.load(file, Settings), file) if path or file.exists() else Settings()
     at = base.broker
     if broker is not None:
-        host, port = address(broker)
+        host, port = address(broker, at.has_tls)
         at = replace(at, host=host, port=port)
     name = checked_id(user, "--user") if user is not None else base.user
     if at.username and user is not None and at.username != user:

@@ -13,10 +13,10 @@ import paho.mqtt.client as paho
 import pytest
 from paho.mqtt.enums import CallbackAPIVersion
 
-from fog_common.bus.access import tls_context
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig, Connected, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
+from fog_common.bus.tls import tls_context
 from fogctl.fleet.broker import Broker, find_mosquitto
 from fogctl.fleet.identities import Identities
 from fogctl.fleet.mosquitto import NO_USERS, Listeners, configuration, find_plugin, hashed

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import signal
 import socket
 import subprocess
@@ -370,37 +369,6 @@ def test_the_password_may_be_a_credential(guarded: Broker, connect: Any, tmp_pat
 def test_a_missing_password_file_is_an_error_of_the_configuration(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"broker.password_file: cannot read .*/nowhere"):
         MqttBus(BrokerConfig(password_file=str(tmp_path / "nowhere")), "ada", Inbox())
-
-
-def test_tls_with_a_private_ca(connect: Any, tmp_path: Path) -> None:
-    needs("mosquitto", find_mosquitto())
-    needs("openssl", shutil.which("openssl"))
-    ca, key = certificate(tmp_path)
-    config = f"listener {{port}} 127.0.0.1\ncafile {ca}\ncertfile {ca}\nkeyfile {key}"
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    with Broker.start("mosquitto", port=port, listener=False, config=config.format(port=port), tls=True, log=tmp_path / "broker.log") as broker:
-        ada, inbox = connect(broker, "ada", "a", config={"tls_ca": str(ca)})
-        inbox.next(Connected)
-        for _ in range(20):
-            ada.publish("a", CHUNK, 1)
-        ada.publish("a", b"end", 1)
-        assert [len(payload) for payload in inbox.until(b"end")] == [len(CHUNK)] * 20
-        ada.close()
-        _, plain = connect(broker, "plain")
-        assert plain.next(Disconnected).why.endswith("speaks TLS: name its CA file (broker.tls_ca), or the port of its listener without TLS")
-        _, stranger = connect(broker, "stranger", config={"tls_ca": "/etc/ssl/certs/ca-certificates.crt"})
-        assert "certificate verify failed" in stranger.next(Disconnected).why
-
-
-def certificate(folder: Path) -> tuple[Path, Path]:
-    """A self-signed certificate for 127.0.0.1, and its key."""
-    cert, key = folder / "cert.pem", folder / "key.pem"
-    command = (
-        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=127.0.0.1 -addext subjectAltName=IP:127.0.0.1"
-    )
-    subprocess.run([*command.split(), "-keyout", str(key), "-out", str(cert)], check=True, capture_output=True)
-    return cert, key
 
 
 def broker_signal(broker: Broker, number: signal.Signals) -> None:

@@ -125,8 +125,7 @@ class WorkerCore:
     def problems(self) -> tuple[str, ...]:
         """Problems of the job here, each as a sentence for a person."""
         disk = (f"cannot save: {self._saving.says}; free some space, the job goes on from there",) if self._saving.says else ()
-        user = self.setup.broker.username
-        deaf = f"the broker refuses user {user!r} the subscription {', '.join(self._denied)}; correct its access list"
+        deaf = f"the broker refuses {self.setup.broker.login} the subscription {', '.join(self._denied)}; correct its access list"
         lonely = (f"no connection to the broker: {self._unreached}",) if self._unreached and self.phase == "connecting" else ()
         between = self.host.problems if self.host is not None else ()
         return (*self._warrant.problems, *self._refusals, *disk, *lonely, *((deaf,) if self._denied else ()), *between)

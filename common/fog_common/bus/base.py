@@ -23,6 +23,8 @@ class Connected:
 @dataclass(frozen=True, slots=True)
 class Disconnected:
     why: str
+    refused: bool = False
+    """A password or a certificate was not accepted, so that the next attempt will fail, too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,14 +97,29 @@ class BrokerConfig(Struct, frozen=True, forbid_unknown_fields=True):
     tls_key: str = ""
     insecure: bool = False
     """Allow plain text: a connection without TLS beyond loopback, and jobs that are not sealed."""
+    tls: bool = False
+    """Switch TLS on without `tls_ca`: the CAs of the system are trusted, as a hosted broker needs."""
     keepalive_s: int = 15
     max_payload_bytes: int = 0
     """Cap for brokers that do not announce their limit (AWS IoT 128 KB, …); 0 = the broker's limit."""
 
+    @property
+    def has_tls(self) -> bool:
+        return self.tls or bool(self.tls_ca)
+
+    @property
+    def login(self) -> str:
+        """The credential by which the broker knows this client, for a person."""
+        if self.tls_cert and not self.username:
+            return f"the certificate {self.tls_cert}"
+        return f"user {self.username or '(none)'!r}"
+
     def __repr__(self) -> str:
         """Without the password: what is printed may end in a log."""
-        return f"{type(self).__name__}({self.username or 'nobody'} at {self.host}:{self.port})"
+        return f"{type(self).__name__}({self.username or self.tls_cert or 'nobody'} at {self.host}:{self.port})"
 
     def __post_init__(self) -> None:
         if why := misplaced(self.host):
             raise ValueError(f"host: {why}")
+        if self.tls_cert and not self.has_tls:
+            raise ValueError("tls_cert: it needs TLS; name the broker's CA (tls_ca), or say `tls: true`")

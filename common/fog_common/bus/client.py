@@ -24,6 +24,8 @@ UNSENT_BYTES: Final = 256 * 1024
 READ_BYTES: Final = 64 * 1024
 """Bytes that one read takes beyond the end of the begun packet."""
 LONGEST_READ: Final = 1 << 20
+RECORD_BYTES: Final = 16 * 1024
+"""Most that one TLS record holds."""
 GATHERED: Final = 512
 """Buffers in one write; Linux takes 1 024."""
 _TCP_NOTSENT_LOWAT: Final[int | None] = getattr(socket, "TCP_NOTSENT_LOWAT", None)
@@ -52,7 +54,7 @@ class PahoClient(paho.Client):
         """Read from the socket once, and handle the complete packets. True if more bytes may wait."""
         wanted = min(self._reader.missing + READ_BYTES, LONGEST_READ)
         try:
-            data = super()._sock_recv(wanted)
+            data = _records(sock, wanted) if isinstance(sock := self.socket(), ssl.SSLSocket) else super()._sock_recv(wanted)
             packets = self._reader.feed(data)
         except BlockingIOError:
             return False
@@ -105,9 +107,38 @@ class PahoClient(paho.Client):
             return data
         raise BlockingIOError
 
+    def _sock_send(self, buf: bytes) -> int:
+        """Under TLS 1.3 a broker refuses a certificate after the handshake: its alert waits to be read when the CONNECT cannot be written."""
+        try:
+            return super()._sock_send(buf)
+        except BlockingIOError:
+            raise
+        except OSError:
+            try:
+                super()._sock_recv(1)
+            except OSError as error:
+                self.fault = error if isinstance(error, ssl.SSLError) else self.fault
+            raise
+
     def _lose(self, fault: OSError | WireError | None) -> MQTTErrorCode:
         self.fault = fault
         return self._loop_rc_handle(MQTTErrorCode.MQTT_ERR_CONN_LOST)
+
+
+def _records(sock: ssl.SSLSocket, wanted: int) -> bytes:
+    """As `recv`, but of all TLS records that have arrived: one `recv` gives one record. BlockingIOError if there is none."""
+    records: list[bytes] = []
+    try:
+        while wanted and (record := sock.read(min(wanted, RECORD_BYTES))):
+            records.append(record)
+            wanted -= len(record)
+    except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        if not records:
+            raise BlockingIOError from None
+    except OSError:
+        if not records:  # otherwise the next read meets the end
+            raise
+    return b"".join(records)
 
 
 def opened(client: paho.Client, userdata: Any, sock: Any) -> None:

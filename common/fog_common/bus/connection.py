@@ -22,7 +22,7 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 
-from fog_common.bus.access import MQTT_MAX_PAYLOAD, password, payload_limit, speaks_tls, tls_context
+from fog_common.bus.access import MQTT_MAX_PAYLOAD, password, payload_limit
 from fog_common.bus.backoff import Ending
 from fog_common.bus.base import BrokerConfig, Connected, Denied, Received, Will
 from fog_common.bus.client import PahoClient, drained_close, opened
@@ -30,6 +30,8 @@ from fog_common.bus.line import BusLine
 from fog_common.bus.seat import SoleSeat
 from fog_common.bus.sendqueue import Queued
 from fog_common.bus.subscriptions import Subscriptions
+from fog_common.bus.tls import check_plain_text, refusal, speaks_tls, tls_context
+from fog_common.errors import ConfigError
 
 log = logging.getLogger(__name__)
 
@@ -52,16 +54,17 @@ V5, V311 = MQTTProtocolVersion.MQTTv5, MQTTProtocolVersion.MQTTv311
 
 
 class ConnectionEnd(NamedTuple):
-    """The end of a connection. version: the broker probably does not speak this version of MQTT."""
+    """The end of a connection. version: the broker probably does not speak this version of MQTT. credentials: see Disconnected.refused."""
 
     ending: Ending
     why: str
     version: bool = False
+    credentials: bool = False
 
 
 @dataclass(slots=True)
 class ConnectionOptions:
-    """Options of all connections of one bus. ConfigError if a password or CA file cannot be read."""
+    """Options of all connections of one bus. ConfigError if a file cannot be read, or plain text is not allowed."""
 
     config: BrokerConfig
     name: str
@@ -72,11 +75,12 @@ class ConnectionOptions:
     """Pause after a read that needs no answer, so that a stream of small messages is read in batches. A message to send ends it."""
     client_id: str = field(init=False)
     password: str | None = field(init=False)
-    tls: ssl.SSLContext | None = field(init=False)
 
     def __post_init__(self) -> None:
         self.renew_id()
-        self.password, self.tls = password(self.config), tls_context(self.config)
+        check_plain_text(self.config)
+        self.password = password(self.config)
+        tls_context(self.config)
 
     def renew_id(self) -> None:
         """Connect under another id from now on."""
@@ -145,8 +149,6 @@ class MqttConnection:
         client.max_inflight_messages_set(0)  # the window is ours
         if config.username:
             client.username_pw_set(config.username, options.password)
-        if options.tls is not None:
-            client.tls_set_context(options.tls)
         if (will := options.will) is not None:
             client.will_set(will.topic, will.payload, will.qos, will.retain)
         client.connect_timeout = CONNECT_S
@@ -167,9 +169,18 @@ class MqttConnection:
             properties = Properties(PacketTypes.CONNECT)  # type: ignore[no-untyped-call]
             properties.MaximumPacketSize = MAX_INCOMING
         try:
+            if (context := tls_context(config)) is not None:
+                client.tls_set_context(context)
             client.connect_async(config.host, config.port, config.keepalive_s, clean_start=True, properties=properties)
             client.reconnect()
+        except ConfigError as error:
+            return ConnectionEnd("refused", str(error), credentials=True)
         except (OSError, ValueError) as error:
+            if words := refusal(error, config):
+                return ConnectionEnd("refused", f"{self._where} {words}", credentials=True)
+            if config.has_tls and isinstance(error, ssl.SSLError | ConnectionResetError):
+                why = getattr(error, "reason", None) or error.strerror
+                return ConnectionEnd("refused", f"{self._where} ends the TLS handshake ({why}); is broker.port that of a listener with TLS?")
             return ConnectionEnd("unreachable", f"cannot reach {self._where}: {getattr(error, 'strerror', None) or error}")
         try:
             return self._loop(time.monotonic() + CONNECT_S)
@@ -231,6 +242,8 @@ class MqttConnection:
 
     def _lost(self) -> ConnectionEnd:
         """The end of a connection that the broker closed without a reason (mosquitto 2.0 gives none even under MQTT 5)."""
+        if words := refusal(self._client.fault, self._options.config):
+            return ConnectionEnd("refused", f"{self._where} {words}", credentials=True)
         if not self.answered_connect:
             return self._unanswered("closed the connection instead of answering")
         if not self._client.hung_up:
@@ -239,7 +252,7 @@ class MqttConnection:
 
     def _unanswered(self, what: str) -> ConnectionEnd:
         """The end of a connection without a CONNACK."""
-        if self._options.tls is None and speaks_tls(self._options.config, CONNECT_S / 4):
+        if not self._options.config.has_tls and speaks_tls(self._options.config, CONNECT_S / 4):
             hint = "speaks TLS: name its CA file (broker.tls_ca), or the port of its listener without TLS"
             return ConnectionEnd("refused", f"{self._where} {hint}")
         return ConnectionEnd("refused", f"{self._where} {what}", True)
@@ -313,8 +326,9 @@ class MqttConnection:
             if str(reason) == "Unsupported protocol version":
                 self._ended(ConnectionEnd("refused", f"{self._where} refuses {'MQTT 5' if self.version == V5 else 'MQTT 3.1.1'}", True))
             else:
-                hint = "; check broker.username and broker.password" if str(reason) in ("Not authorized", "Bad user name or password") else ""
-                self._ended(ConnectionEnd("refused", f"{self._where} refuses {options.client_id!r}: {reason}{hint}"))
+                denied = str(reason) in ("Not authorized", "Bad user name or password")
+                hint = "; check broker.username and broker.password" if denied and not options.config.tls_cert else ""
+                self._ended(ConnectionEnd("refused", f"{self._where} refuses {options.config.login}: {reason}{hint}", credentials=denied))
             return
         self.answered_connect = True
         if options.seat is not None:
@@ -327,7 +341,7 @@ class MqttConnection:
         refusals = [str(reason) == "Not authorized" if reason.is_failure else None for reason in reasons]
         refused = self._subscriptions.answered(mid, refusals, time.monotonic())
         for name in refused:
-            log.error("the broker refuses user %r the subscription %s; check its access list", self._options.config.username, name)
+            log.error("the broker refuses %s the subscription %s; check its access list", self._options.config.login, name)
         if refused and self.up_at:  # before that, Connected carries the refused filters
             self._line.emit(Denied(tuple(refused)))
         self._renew()  # Connected precedes the retained messages of the same read

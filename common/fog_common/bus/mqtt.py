@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 
 class MqttBus:
-    """See fog_common.bus.base.Bus. ConfigError from the constructor if a password or CA file cannot be read.
+    """See fog_common.bus.base.Bus. ConfigError from the constructor, as of ConnectionOptions.
 
     name: begins the client id, for people who read the broker's log. seat: topic of a SoleSeat, for a program of which one may be connected.
     gather_s: see ConnectionOptions.
@@ -146,7 +146,7 @@ class MqttBus:
             stood_s, up = time.monotonic() - connection.up_at if up else 0.0, False
             wait_s = self._backoff.wait_s(end.ending, stood_s)
             log.warning("%s: %s; next attempt in %.1f s", f"connection lost after {stood_s:.0f} s" if stood_s else "no connection", end.why, wait_s)
-            self.line.emit(Disconnected(end.why))
+            self.line.emit(Disconnected(end.why, end.credentials))
             self.leave.asked.wait(wait_s)
         if up:
             self.line.emit(Disconnected("closed"))

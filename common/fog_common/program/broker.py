@@ -16,14 +16,14 @@ _ADDRESS: Final = re.compile(
 )
 
 
-def address(text: str) -> tuple[str, int]:
-    """'host', 'host:port', '[::1]:port', 'mqtt://host:port' -> (host, port). ConfigError for anything else."""
+def address(text: str, tls: bool = False) -> tuple[str, int]:
+    """'host', 'host:port', '[::1]:port', 'mqtt://host:port' -> (host, port). ConfigError for anything else. tls: the configuration has it."""
     found = _parts(text)
     if found is not None and found[0] in TLS:
         raise ConfigError(f"--broker {text!r}: TLS needs the broker's CA file; {_keys(*found)} belong under `broker:` in a configuration file")
     if found is None or found[0] not in PLAIN:
         raise ConfigError(f"--broker {text!r} is not an address; expected HOST or HOST:PORT, such as 192.168.1.10:1883")
-    return found[1], found[2] or 1883
+    return found[1], found[2] or (8883 if tls else 1883)
 
 
 def misplaced(host: str) -> str:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from fog_common.bus.access import password
 from fog_common.bus.mqtt import MqttBus
+from fog_common.bus.tls import check_plain_text, tls_context
 from fog_common.errors import ConfigError, Refused
 from fog_common.files.folder import FileFolder
 from fog_common.ids import COORDINATOR, checked_id
@@ -78,6 +79,8 @@ def check(config: File = None, broker: Broker = None, fleet: Fleet = None, state
         settings = _settings(config, broker, fleet, state, debug)
         METHODS.allow(settings.methods)
         _credentials(settings)
+        check_plain_text(settings.broker)
+        tls_context(settings.broker)
         folder = state_dir(settings)
         with _locked(folder):
             tables = _journal(settings, folder).load()
@@ -166,7 +169,7 @@ def _settings(config: Path | None, broker: str | None, fleet: str | None, state:
     """Options over the file over the defaults."""
     found = load_config(config) if config is not None else CoordinatorConfig()
     if broker is not None:
-        host, port = address(broker)
+        host, port = address(broker, found.broker.has_tls)
         found = replace(found, broker=replace(found.broker, host=host, port=port))
     if fleet is not None:
         found = replace(found, fleet=checked_id(fleet, "--fleet"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
+from fog_common.bus.tls import check_plain_text
 from fog_common.errors import ConfigError
 from fog_common.identity.files import NAMED_KEYS
 from fog_common.program.units import ETC, Unit, present
@@ -18,6 +19,7 @@ def planned(config_path: Path, prefix: Path = Path("/")) -> dict[Path, str]:
     """Path below the prefix -> content of each file. ConfigError for a configuration that cannot run as a service, or has another CA than the
     installed one."""
     config = load_config(config_path)
+    check_plain_text(config.broker)
     if config.state_dir:
         raise ConfigError(f"{config_path}: state_dir: leave it out for a service, systemd gives it /var/lib/foglearn-coordinator")
     if 0 < config.metrics.port < 1024:

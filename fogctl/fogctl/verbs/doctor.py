@@ -18,6 +18,7 @@ from fogctl.session import Session, command
 
 if TYPE_CHECKING:
     from fogctl.client import Client
+    from fogctl.settings import Settings
 
 MARKS: Final = {"ok": "ok  ", "warning": "warn", "failed": "FAIL", "skipped": "-   "}
 LONGEST: Final = 256 * 1024
@@ -107,22 +108,38 @@ def fleet(session: Session) -> Iterator[Check]:
     from fog_common.errors import Refused
 
     settings = session.settings()
+    yield from _protection(settings)
     try:
         with session.client() as client:
-            yield Check("broker", "ok", f"{client.where}, as {settings.broker.username or 'nobody in particular'}")
-            yield from _messages(client)
+            anonymous = not (settings.broker.username or settings.broker.tls_cert)
+            yield Check("broker", "ok", f"{client.where}, as {'nobody in particular' if anonymous else settings.user}")
+            yield from _messages(client, anonymous)
             yield from _coordinator(client)
     except Refused as error:
-        yield Check("broker", "failed", str(error), "give the user and password that `fogctl broker init` made (its fogctl-*.yaml)", error.exit_code)
+        yield Check("broker", "failed", str(error), "use the files that `fogctl broker init` made (its fogctl-*.yaml)", error.exit_code)
     except Unreachable as error:
         yield Check(
             "broker", "failed", str(error), "start it, or name it with --broker HOST:PORT; for a network: `fogctl broker init`", error.exit_code
         )
     except FogError as error:
-        yield Check("broker", "failed", str(error), "see the message")
+        yield Check("broker", "failed", str(error), "", error.exit_code)
 
 
-def _messages(client: Client) -> Iterator[Check]:
+def _protection(settings: Settings) -> Iterator[Check]:
+    """Checks of the operator's certificates, and of `insecure`."""
+    from fog_common.identity.findings import checked_certificates
+
+    try:
+        if line := checked_certificates(settings.user, settings.broker, settings.identity):
+            yield Check("certificate", "ok", line)
+    except FogError as error:
+        yield Check("certificate", "failed", str(error), "", error.exit_code)
+    if settings.broker.insecure:
+        found = "unsealed files and answers are accepted" if settings.broker.has_tls else "the network can read passwords and messages"
+        yield Check("plain text", "warning", f"`insecure: true`: {found}", "docs/tls.md says how a fleet moves to TLS")
+
+
+def _messages(client: Client, anonymous: bool) -> Iterator[Check]:
     """Checks of the round trip to our own inbox, and of the access list: the broker must drop a message in another's name."""
     if client.denied:
         yield Check(
@@ -144,10 +161,10 @@ def _messages(client: Client) -> Iterator[Check]:
     if forged not in took:
         took |= client.hear({forged}, until={forged}, at_most_s=SILENCE_S)
     if forged in took:
-        open_door = "anybody may send in anybody's name" if not client.settings.broker.username else "a message in another's name was delivered"
+        open_door = "anybody may send in anybody's name" if anonymous else "a message in another's name was delivered"
         yield Check(
             "access list",
-            "warning" if not client.settings.broker.username else "failed",
+            "warning" if anonymous else "failed",
             open_door,
             "fine for a test on one machine; for a network take the acl and the passwords of `fogctl broker init`",
         )

@@ -109,7 +109,7 @@ def test_silence_is_unreachable_and_says_whose() -> None:
 
 def test_a_wrong_password_is_refused_not_unreachable() -> None:
     desk = Desk()
-    desk.first = [Disconnected("b:1883 refuses 'x': Not authorized; check broker.username and broker.password")]
+    desk.first = [Disconnected("b:1883 refuses user 'x': Not authorized; check broker.username and broker.password", True)]
     with pytest.raises(Refused, match="refuses user"), Client(Settings(), connect=desk):
         pass
 

@@ -100,10 +100,10 @@ def command(capsys: pytest.CaptureFixture[str]) -> Callable[..., Done]:
 
 
 def test_check_says_what_it_would_use(command: Callable[..., Done], tmp_path: Path):
-    given = ("check", "--state-dir", str(tmp_path), "--fleet", "lab", "--broker", "10.0.0.5:1884")
+    given = ("check", "--state-dir", str(tmp_path), "--fleet", "lab", "--broker", "127.0.0.5:1884")
     done = command(*given)
     assert (done.exit_code, done.err) == (0, "")
-    assert "fleet lab, broker 10.0.0.5:1884" in done.out
+    assert "fleet lab, broker 127.0.0.5:1884" in done.out
     envelope = json.loads(command(*given, "--json").out)
     assert (envelope["schema_version"], envelope["status"], envelope["data"]["fleet"], envelope["data"]["jobs"]) == (1, "ok", "lab", 0)
 

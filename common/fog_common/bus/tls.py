@@ -1,0 +1,111 @@
+"""TLS of a connection to the broker: when it is required, its context, and its errors in words."""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+import ssl
+import time
+from pathlib import Path
+from typing import Final
+
+from fog_common.bus.base import BrokerConfig
+from fog_common.errors import ConfigError
+
+CLOCK_SET_AT: Final = 946_684_800.0
+"""Unix time of 2000-01-01, from which certificates are valid; an earlier clock has not been set."""
+_NO_CHECK_TIME: Final = 0x200000
+"""OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which `ssl` has no name."""
+_NOT_YET_VALID, _EXPIRED, _OTHER_NAME, _OTHER_ADDRESS = 9, 10, 62, 64
+_UNKNOWN_ISSUER: Final = (2, 7, 18, 19, 20, 21)
+"""OpenSSL's codes X509_V_ERR_…, as those above."""
+_ALERTS: Final = {
+    "ALERT_CERTIFICATE_EXPIRED": "says that the certificate {certificate} has expired; check the broker's clock, or get a new one (`fogctl enroll`)",
+    "ALERT_CERTIFICATE_REVOKED": "says that the certificate {certificate} is revoked; join again under a new name (`fogctl enroll`)",
+    "ALERT_UNKNOWN_CA": "does not know the CA of the certificate {certificate}; it is one of another fleet",
+    "ALERT_BAD_CERTIFICATE": "refuses the certificate {certificate}; check the broker's clock, and see its log",
+    "ALERT_UNSUPPORTED_CERTIFICATE": "refuses the certificate {certificate}, which is not that of a client",
+    "ALERT_CERTIFICATE_REQUIRED": "needs a client's certificate: name broker.tls_cert and tls_key, or the port of its listener for passwords",
+}
+
+
+def check_plain_text(config: BrokerConfig) -> None:
+    """ConfigError for a connection without TLS beyond loopback that the configuration does not allow."""
+    if not (config.has_tls or config.insecure or is_loopback(config.host)):
+        raise ConfigError(
+            f"broker: {config.host}:{config.port} would be reached in plain text, which the network can read and change; "
+            "use TLS (docs/tls.md), or allow it with `insecure: true` under `broker:` in the configuration file"
+        )
+
+
+def is_loopback(host: str) -> bool:
+    """No name but `localhost` counts: a name server could lead any other one away."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def tls_context(config: BrokerConfig) -> ssl.SSLContext | None:
+    """The context for one connection, by the files and the clock as they are now; None without TLS. ConfigError if a file cannot be used."""
+    if not config.has_tls:
+        return None
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the file may hold the broker's own certificate
+    if time.time() < CLOCK_SET_AT:
+        context.verify_flags |= _NO_CHECK_TIME
+    try:
+        _trust(context, config.tls_ca)
+    except OSError as error:
+        raise ConfigError(f"broker.tls_ca: cannot read {config.tls_ca} as a CA file: {error}") from None
+    if config.tls_cert:
+        try:
+            context.load_cert_chain(config.tls_cert, config.tls_key or None, password="")
+        except OSError as error:
+            raise ConfigError(f"broker.tls_cert, tls_key: cannot use {config.tls_cert} with {config.tls_key or 'the key in it'}: {error}") from None
+    return context
+
+
+def _trust(context: ssl.SSLContext, ca: str) -> None:
+    """Of the system's folder OpenSSL reads only the CA that it needs, whereas the system's bundle stays in memory whole."""
+    if ca:
+        context.load_verify_locations(Path(ca).expanduser())
+    elif (folder := ssl.get_default_verify_paths().capath) and any(Path(folder).glob("*.0")):
+        context.load_verify_locations(capath=folder)
+    else:
+        context.load_default_certs()
+
+
+def refusal(error: BaseException | None, config: BrokerConfig) -> str:
+    """Why one side does not accept the other's certificate, as a sentence without its subject, the broker; '' for all other errors."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"has a certificate that {_flaw(error, config)}"
+    reason = getattr(error, "reason", None) or ""
+    words = next((words for alert, words in _ALERTS.items() if str(reason).endswith(alert)), "")
+    return words.format(certificate=config.tls_cert)
+
+
+def _flaw(error: ssl.SSLCertVerificationError, config: BrokerConfig) -> str:
+    code, today = error.verify_code, time.strftime("%Y-%m-%d")
+    if code in _UNKNOWN_ISSUER and config.tls_ca:
+        return f"is not from the CA in {config.tls_ca}; it is the broker of another fleet, or its CA was replaced"
+    if code in _UNKNOWN_ISSUER:
+        return "no CA of this system has issued; name its CA's file (broker.tls_ca)"
+    if code in (_OTHER_NAME, _OTHER_ADDRESS):
+        return f"does not name {config.host}; use a name that it has, or add this one (`fogctl broker init --address {config.host}`)"
+    if code == _EXPIRED:
+        return f"has expired by this machine's clock ({today}); set the clock, or renew it (`fogctl broker init`)"
+    if code == _NOT_YET_VALID:
+        return f"is not valid yet by this machine's clock ({today}); set the clock"
+    return f"is not good: {error.verify_message}"
+
+
+def speaks_tls(config: BrokerConfig, patience_s: float) -> bool:
+    """Whether the broker's port answers a TLS handshake. patience_s: for each step of it."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # nothing is sent over this connection
+    try:
+        with socket.create_connection((config.host, config.port), patience_s) as plain, context.wrap_socket(plain):
+            return True
+    except OSError:
+        return False
