@@ -107,7 +107,7 @@ class PahoClient(paho.Client):
             return data
         raise BlockingIOError
 
-    def _sock_send(self, buf: bytes) -> int:
+    def _sock_send(self, buf: bytes | bytearray) -> int:
         """Under TLS 1.3 a broker refuses a certificate after the handshake: its alert waits to be read when the CONNECT cannot be written."""
         try:
             return super()._sock_send(buf)
