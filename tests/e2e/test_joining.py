@@ -26,9 +26,12 @@ from fog_agent.config import AgentConfig, load_config
 from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.identity.authority import Authority
+from fog_common.identity.config import IdentityConfig
 from fog_common.identity.invitation import Invitation, invitation_in
 from fog_common.identity.keyring import Keyring
 from fog_common.identity.keys import point_of
+from fog_common.identity.roles import HolderKind
+from fog_common.ids import COORDINATOR
 from fog_common.program.ports import free_port
 from fog_common.sealing.grants import WRAPPING
 from fog_common.wire import messages, topics
@@ -39,6 +42,7 @@ from fog_common.wire.messages import Announce, Desired, DesiredJob, Profile
 from fogctl.client import Client
 from fogctl.fleet import mosquitto
 from fogctl.fleet.broker import find_mosquitto
+from fogctl.fleet.local_fleet import CLOUD_NODE
 from support import cli
 from support.broker import needs
 from support.leaks import leaks, of_files, of_processes, private_keys
@@ -227,3 +231,38 @@ def test_a_node_with_a_password_of_its_own_gets_an_identity_and_stays_at_its_bro
     config = load_config(path)
     assert yaml.safe_load(path.read_text())["broker"] == broker and config.identity is not None
     assert Keyring.read(config.identity).own.name == "hosted"
+
+
+class Ending(Joinable):
+    """The certificate of agent-1 lasts `short_s`."""
+
+    short_s = 0.0
+
+    def _identity(self, name: str, kind: HolderKind) -> IdentityConfig:
+        return self.identities.of(name, kind, valid_s=self.short_s if name == "agent-1" else 1e8)
+
+
+def test_a_job_runs_through_a_renewal_and_a_restart_of_the_broker_after_the_old_certificate_has_ended(tmp_path: Path) -> None:
+    needs("mosquitto", find_mosquitto())
+    fleet = Ending(tmp_path, 1, backend="standin", log_level="INFO", start_agents=False, coordinator_options={"certificate_days": 1e-6})
+    began = time.monotonic()
+    with fleet, fleet.client(PATIENCE_S) as client:
+        fleet.start_agent(CLOUD_NODE)
+        fleet.wait_for_nodes(client, 1)
+        fleet.short_s = 8 + 4 * (time.monotonic() - began)  # two more starts must fit, under the machine's present load
+        job = fleet.submit(client, train=ENDLESS)
+        fleet.start_agent("agent-1", duty=0.2)
+        fleet.in_round(client, job, 2)
+        ends_at, workers = client.ask(ReadNode("agent-1")).certificate_ends_at or 0.0, fleet.workers_of("agent-1")
+        fleet.kill(COORDINATOR, signal.SIGTERM)
+        fleet.start_coordinator(certificate_days=1)  # the certificate is due for renewal only now
+        eventually(lambda: (client.ask(ReadNode("agent-1")).certificate_ends_at or 0.0) > ends_at, "renewal")
+        old = replace(fleet.broker_config, tls_cert=str(fleet.lan / "node-agent-1.crt"), tls_key=str(fleet.lan / "node-agent-1.key"))
+        eventually(lambda: time.time() > ends_at and not gets_in(old), "end of the old certificate")
+        fleet.restart_broker()
+        fleet.whole_round(client, job, 1)
+        assert fleet.workers_of("agent-1") == workers
+        assert "cryptography" not in Path(f"/proc/{fleet.processes['agent-1'].pid}/maps").read_text()
+        assert "cryptography" in Path(f"/proc/{fleet.processes[COORDINATOR].pid}/maps").read_text()
+        rounds = [record["round"] for record in fleet.cancel(client, job)["history"]]
+        assert rounds == list(range(1, len(rounds) + 1))
