@@ -109,7 +109,7 @@ class Enrolments:
 
     def on_request(self, now: float, sender: str, request: EnrolRequest) -> None:
         """WireError unless the sender is the one-time user or the node itself."""
-        if sender not in (request.user, request.node) or not request.site:
+        if sender not in (request.user, request.node):
             raise WireError(f"the enrolment of {request.node!r} came from {sender!r}", "wrong_sender")
         ticket = self._tickets.get(request.node)
         if ticket is None or self._key(ticket).user != request.user:

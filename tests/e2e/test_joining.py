@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import queue
+import re
 import shlex
 import signal
 import stat
@@ -32,6 +33,7 @@ from fog_common.identity.keyring import Keyring
 from fog_common.identity.keys import point_of
 from fog_common.identity.roles import HolderKind
 from fog_common.ids import COORDINATOR
+from fog_common.program import units
 from fog_common.program.ports import free_port
 from fog_common.sealing.grants import WRAPPING
 from fog_common.wire import messages, topics
@@ -196,6 +198,17 @@ def test_a_join_that_broke_off_is_finished_by_the_same_machine_alone(running: tu
     assert code == 4 and "used by another machine" in said
     obstacle.rmdir()
     assert join(capsys, line, path) == (0, "")
+
+
+def test_with_install_the_service_gets_the_three_files(
+    running: tuple[Joinable, Client], capsys: Capture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(units, "HIDDEN", ())  # the environment of the tests may be in a home folder
+    (line,) = running[0].enroll(capsys, "service")
+    assert agent.main(["join", line.line, "--install", "--prefix", str(tmp_path)]) == 0
+    loaded = (tmp_path / units.SYSTEMD / "fog-agent.service.d/credentials.conf").read_text()
+    assert re.findall(r":/etc/foglearn/(.*)", loaded) == ["agent-ca.crt", "agent.crt", "agent.key"]
+    assert gets_in(load_config(tmp_path / "etc/foglearn/agent.yaml").broker)
 
 
 def test_a_one_time_user_has_its_own_two_topics_alone(running: tuple[Joinable, Client], capsys: Capture) -> None:

@@ -40,7 +40,7 @@ def one_time_broker(invitation: Invitation) -> Iterator[BrokerConfig]:
     certificate = _certificate_at(invitation.host, invitation.password_port)
     if signed_kind(certificate, invitation.ca_key) != "broker":
         raise Refused(
-            f"{invitation.host}:{invitation.password_port} is not the broker of this line's fleet: its certificate is of another CA. "
+            f"{invitation.host}:{invitation.password_port} is not the broker of this line's fleet: its certificate is not one for a broker of that CA. "
             "Nothing was sent to it; check the address, or ask the operator for a new line"
         )
     _reach(invitation.host, invitation.port).close()

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 
-from fog_common.wire.types import CertificateBytes, IdOrNone, ShortBytes, Word
+from fog_common.ids import Id
+from fog_common.wire.types import CertificateBytes, IdOrNone, ShortBytes
 
 EnrolRefusal = Literal["unknown", "altered", "expired", "used", "barred"]
 
@@ -15,10 +16,10 @@ EnrolRefusal = Literal["unknown", "altered", "expired", "used", "barred"]
 class EnrolRequest(Struct, frozen=True, tag="EnrolRequest"):
     """`fog-agent join` -> coordinator, repeated until it is answered. The same public key is answered again, any other is refused."""
 
-    node: IdOrNone
-    user: Word
+    node: Id
+    user: Annotated[str, Meta(min_length=1, max_length=128)]
     """Of the one-time key, whichever user of the broker sends the request."""
-    site: IdOrNone
+    site: Id
     """Of the inbox for the answer."""
     public_key: ShortBytes
     stored: bool = False

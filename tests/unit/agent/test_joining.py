@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import queue
+import socket
+import ssl
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -13,7 +16,7 @@ from msgspec.structs import replace
 from fog_agent import app
 from fog_agent.config import AgentConfig
 from fog_agent.identity import checker
-from fog_agent.identity.asking import checked_answer, unknown_user
+from fog_agent.identity.asking import checked_answer, one_time_broker, unknown_user
 from fog_agent.identity.renewer import Renewed, Renewer, renewable
 from fog_common.bus.base import BrokerConfig
 from fog_common.errors import Refused, WireError
@@ -39,6 +42,25 @@ def test_an_answer_counts_only_as_the_coordinator_of_the_line_has_made_it():
             checked_answer(line, key, encode(replace(answer, **change)))
     with pytest.raises(Refused, match="another CA than the line names"):
         checked_answer(replace(line, ca_key=point_of(foreign.key.public_key())), key, encode(answer))
+
+
+def test_a_node_of_the_fleet_that_poses_as_its_broker_hears_nothing(tmp_path: Path):
+    identities = Identities(tmp_path, "main")
+    files, context = identities.of("pi-2", "node", ["127.0.0.1"]), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(files.certificate, files.key)
+    context.num_tickets = 0
+
+    def listen() -> bytes:
+        with context.wrap_socket(server.accept()[0], server_side=True) as connection:
+            return connection.recv(1)
+
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor() as pool:
+        server.settimeout(60)
+        heard, port = pool.submit(listen), server.getsockname()[1]
+        line = replace(Office().line("pi-1"), host="127.0.0.1", port=port, password_port=port, ca_key=Keyring.read(files).ca_key)
+        with pytest.raises(Refused, match="is not the broker of this line's fleet"), one_time_broker(line):
+            pass
+        assert heard.result() == b""
 
 
 def test_the_clock_chooses_the_words_for_a_key_that_the_broker_does_not_know():
