@@ -20,11 +20,13 @@ from fog_common import config
 from fog_common.bus.base import Bus, BusEvent, Connected, Disconnected, OnEvent, Received
 from fog_common.errors import ConfigError, FogError, JobFailed, Refused, TimedOut, TooLarge, Unreachable, WireError
 from fog_common.ids import CLOUD_SITE, COORDINATOR
+from fog_common.program.version import VERSION
 from fog_common.wire import messages, topics
 from fog_common.wire.api.shown import shown
-from fog_common.wire.api.verbs import QUESTIONS, Body, Question
+from fog_common.wire.api.verbs import QUESTIONS, Body, Ping, Question
 from fog_common.wire.messages import Reply, Request
 from fog_common.wire.parts import ControlCodec
+from fog_common.wire.text import printable
 from fogctl.settings import Settings
 from fogctl.signer import Signer
 from fogctl.silence import AnswerWait
@@ -98,7 +100,13 @@ class Client:
 
     def ask(self, question: Question[Body], timeout_s: float | None = None) -> Body:
         """The coordinator's answer. ConfigError, Refused, JobFailed … as it says; Unreachable if it says nothing in time (by default the client's)."""
-        body = self._answer(question, self.timeout_s if timeout_s is None else timeout_s)
+        try:
+            body = self._answer(question, self.timeout_s if timeout_s is None else timeout_s)
+        except ConfigError as error:
+            if isinstance(question, Ping) or not str(error).startswith("unknown request"):
+                raise
+            theirs = printable(self.ask(Ping()).version, 32) or "an unknown version"
+            raise ConfigError(f"the coordinator has foglearn {theirs}, which lacks {question.verb} of fogctl {VERSION}: upgrade it") from None
         try:
             return msgspec.convert(body, question.body)  # type: ignore[return-value]
         except msgspec.ValidationError as error:

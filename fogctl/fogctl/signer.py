@@ -9,6 +9,7 @@ from fog_common.identity.calls import opened_reply, signed_request
 from fog_common.identity.roles import Holder, Keys
 from fog_common.wire.messages import Reply, Request
 from fog_common.wire.proofs import CoordinatorStamp
+from fog_common.wire.versions import SEALS_SINCE
 
 
 class Signer:
@@ -30,7 +31,7 @@ class Signer:
             if reply.exit_code:
                 return replace(reply, error=f"{reply.error} (this answer is not signed)")
             raise Refused(
-                "the answer is not signed: the coordinator has no `identity:`, is older than 0.2.0, or another answers in its name; "
+                f"the answer is not signed: the coordinator has no `identity:`, is older than {SEALS_SINCE}, or another answers in its name; "
                 "until it has one, say `insecure: true` under `broker:` in fogctl.yaml"
             )
         try:

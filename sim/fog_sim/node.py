@@ -18,6 +18,7 @@ from fog_common.bus.base import BusEvent
 from fog_common.energy.hardware import board_of
 from fog_common.energy.model import Parts
 from fog_common.errors import WireError
+from fog_common.files.sealed import PieceOpener, open_spool
 from fog_common.identity.roles import Keys
 from fog_common.telemetry.metrics import USES, joules
 from fog_common.telemetry.speed import Speed, speed_facts
@@ -260,6 +261,8 @@ class SimNode:
                     for table in (self.disk.blobs, self.disk.records, self.disk.submitted):
                         table.pop(job, None)
                     self.disk.incarnations = dict(core.incarnations)
+                case agent_effects.UnsealPieces(digest) if self.keys is not None:
+                    core.on_unsealed(digest, open_spool(self.disk.files, digest, PieceOpener(self.keys)), self.world.kernel.now)
                 case agent_effects.SendLog(query):
                     for message in exchange.messages(agent_effects.Speak(LogPiece(self.name, query.ticket, refusal="it is simulated"))):
                         connection.publish(*message)

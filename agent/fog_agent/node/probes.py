@@ -18,6 +18,7 @@ from fog_common.program.version import version
 from fog_common.sealing.processor import has_aes
 from fog_common.telemetry.speed import Speed, speed_facts
 from fog_common.wire.messages import Profile
+from fog_common.wire.versions import OLDEST_PEER
 
 if TYPE_CHECKING:  # a worker starts sooner without it
     from fog_agent.config import AgentConfig
@@ -42,6 +43,7 @@ def profile(config: AgentConfig, folder: Path, datasets: Iterable[str], energy_s
         arch=platform.machine(),
         python=platform.python_version(),
         version=version(),
+        oldest_peer=OLDEST_PEER,
         libraries={name: found for name in LIBRARIES if (found := version(name))},
         torch=can_train(config),
         onnx=can_serve(config),

@@ -10,7 +10,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from fog_agent.node.short_child import run_module
-from fog_common.errors import ConfigError, WireError
+from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
 
 
@@ -32,20 +32,14 @@ def unseal_later(identity: IdentityConfig, state_dir: Path, digest: str, on_even
 
 def _unseal(state_dir: str, digest: str, *identity: str) -> str:
     """Returns `Unsealed.why`."""
-    from fog_common.files.fetch import REFUSED_PIECE, unwritable
     from fog_common.files.folder import FileFolder
     from fog_common.files.sealed import PieceOpener, open_spool
     from fog_common.identity.keyring import Keyring
 
     try:
-        open_spool(FileFolder.under(Path(state_dir)), digest, PieceOpener(Keyring.read(IdentityConfig(*identity))))
-    except WireError as error:
-        return REFUSED_PIECE.format(error)
+        return open_spool(FileFolder.under(Path(state_dir)), digest, PieceOpener(Keyring.read(IdentityConfig(*identity))))
     except ConfigError as error:
         return str(error)
-    except OSError as error:
-        return unwritable(error)
-    return ""
 
 
 if __name__ == "__main__":

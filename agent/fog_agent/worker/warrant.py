@@ -8,17 +8,19 @@ from typing import Final
 from fog_agent.worker.frames import WorkerSetup
 from fog_common.errors import ConfigError, FogError, WireError
 from fog_common.identity.roles import Keys
+from fog_common.program.version import VERSION
 from fog_common.sealing.grants import WRAPPING, check_grant, digest_of, terms_of
 from fog_common.sealing.sealer import Sealer, job_key
 from fog_common.wire import topics
 from fog_common.wire.grant import KeyGrant
 from fog_common.wire.messages import DesiredJob
+from fog_common.wire.versions import SEALS_SINCE
 
 EARLIER_S: Final = 60.0
 """Time for which frames under the job's former key still count, because the members are not told of a new one at the same moment."""
 UNSEALED: Final = (
     "the job is not sealed, and this node takes sealed jobs only: submit it to a coordinator that has `identity` and no `insecure: true`, "
-    "or set `broker.insecure: true` in the agent's configuration"
+    f"or set `broker.insecure: true` in the agent's configuration (it has foglearn {VERSION}; a coordinator before {SEALS_SINCE} seals nothing)"
 )
 ReadKeys = Callable[[], Keys]
 """Reads the node's keys. ConfigError if it cannot."""

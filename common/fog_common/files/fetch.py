@@ -7,14 +7,13 @@ A receiver that cannot open sealed pieces itself spools them, and its owner has 
 
 from __future__ import annotations
 
-import errno
 from typing import Final
 
 from fog_common.errors import WireError
 from fog_common.files.check import DigestCheck
 from fog_common.files.piece import IncomingPiece, WholePiece, next_serial
-from fog_common.files.sealed import SPOOL_BYTES, PieceTerms, spool, spool_name
-from fog_common.files.store import FileStore, lack_of_room, partial_name
+from fog_common.files.sealed import REFUSED_PIECE, SPOOL_BYTES, PieceTerms, spool, spool_name
+from fog_common.files.store import DISK_FULL, FileStore, lack_of_room, partial_name, unwritable
 from fog_common.wire import pieces
 from fog_common.wire.pieces import LEAST_PIECE_BYTES, MOST_PIECE_BYTES, NoPiece, PieceLack, PieceQuery
 from fog_common.wire.serving import StoredFile
@@ -33,12 +32,6 @@ LACKS: Final[dict[PieceLack, str]] = {
     "too_often": "{} has sent it too often in the last minutes",
     "sealed_only": "{} sends it only sealed, and knows no valid certificate of this machine: see `fogctl enroll`",
 }
-REFUSED_PIECE: Final = "a piece was refused: {}"
-_FULL: Final = (errno.ENOSPC, errno.EDQUOT)
-
-
-def unwritable(error: OSError) -> str:
-    return "the disk is full" if error.errno in _FULL else f"it cannot be written: {error.strerror or error}"
 
 
 class FileFetch:
@@ -209,4 +202,5 @@ class FileFetch:
             self.done, self.have_bytes = True, self.file.size_bytes
 
     def _unwritable(self, error: OSError) -> None:
-        self.disk_full, self.why = error.errno in _FULL, unwritable(error)
+        self.why = unwritable(error)
+        self.disk_full = self.why == DISK_FULL

@@ -10,7 +10,7 @@ import msgspec
 
 from fog_common.errors import WireError
 from fog_common.files.check import STEP_BYTES
-from fog_common.files.store import FileStore, partial_name
+from fog_common.files.store import FileStore, partial_name, unwritable
 from fog_common.identity.parcels import WRAP_BYTES, packed, unpacked
 from fog_common.identity.roles import Holder, HolderKind, Keys
 from fog_common.ids import COORDINATOR
@@ -20,6 +20,7 @@ PARCEL_BYTES: Final = 4096
 """By which a sealed piece is longer than its content, at most."""
 SPOOL_BYTES: Final = 32 << 20
 """Content of a spool from which it is opened."""
+REFUSED_PIECE: Final = "a piece was refused: {}"
 _HEAD: Final = struct.Struct("<QI")
 """Before each piece of a spool: its offset in the file, and its length as sealed."""
 
@@ -64,9 +65,19 @@ def spool(store: FileStore, digest: str, offset: int, piece: bytes | memoryview)
     return size_bytes
 
 
-def open_spool(store: FileStore, digest: str, opener: PieceOpener) -> None:
-    """Append the content of a spool to the partial file, also after a crash in either write. WireError at the first piece that does not
-    open; those before it stay. OSError as of the store."""
+def open_spool(store: FileStore, digest: str, opener: PieceOpener) -> str:
+    """Append the content of a spool to the partial file, also after a crash in either write. Returns why a piece is left out, with all
+    behind it; '' if none is."""
+    try:
+        _open_all(store, digest, opener)
+    except WireError as error:
+        return REFUSED_PIECE.format(error)
+    except OSError as error:
+        return unwritable(error)
+    return ""
+
+
+def _open_all(store: FileStore, digest: str, opener: PieceOpener) -> None:
     name, partial = spool_name(digest), partial_name(digest)
     position, size_bytes, end, pending = 0, store.size(name) or 0, store.size(partial) or 0, bytearray()
     try:

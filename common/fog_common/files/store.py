@@ -12,6 +12,7 @@ from fog_common.wire.serving import StoredFile
 
 SPARE_BYTES: Final = 32_000_000
 """Room on the disk that is left to journal, Saves and logs."""
+DISK_FULL: Final = "the disk is full"
 
 
 class BadFile(FogError):
@@ -50,7 +51,12 @@ class FileStore(Protocol):
 def lack_of_room(store: FileStore, size_bytes: int) -> str:
     """Why so many more bytes may not be written, for a person; '' if they leave SPARE_BYTES free."""
     needed, free = size_bytes + SPARE_BYTES, store.free_bytes()
-    return f"the disk is full: {needed / 1e6:.0f} MB must be free, {free / 1e6:.0f} MB are" if needed > free else ""
+    return f"{DISK_FULL}: {needed / 1e6:.0f} MB must be free, {free / 1e6:.0f} MB are" if needed > free else ""
+
+
+def unwritable(error: OSError) -> str:
+    """Why a write has failed, for a person."""
+    return DISK_FULL if error.errno in (errno.ENOSPC, errno.EDQUOT) else f"it cannot be written: {error.strerror or error}"
 
 
 def partial_name(digest: str) -> str:

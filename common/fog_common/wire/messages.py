@@ -69,6 +69,8 @@ class Profile(NodeFacts, frozen=True):
     libraries: Annotated[dict[Word, Word], Meta(max_length=FEW)] = field(default_factory=dict)
     """Name -> installed version of what a worker computes with."""
     version: Word = ""
+    oldest_peer: Word = ""
+    """Oldest version of a coordinator with which the agent works."""
     energy_source: Word = ""
     contents: Annotated[tuple[Contents, ...], Meta(max_length=FEW)] = ()
     """Of the data sets here, once they were opened."""

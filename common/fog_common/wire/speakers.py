@@ -66,7 +66,13 @@ RULES: Final = (
     Speech(EnrolRequest, "node", "with a one-time key, or that key's user", "coordinator", "the first public key gets the node's certificate"),
     Speech(EnrolAnswer, "coordinator", "", "node", "`fog-agent join` stores the certificate, if the one-time key has marked the answer"),
     Speech(Renewal, "coordinator", "", "node", "the node uses the certificate, if it is of the same CA, name and key, and ends later"),
-    Speech(Request, "operator", "with the right to that verb", "coordinator", "what the verb does"),
+    Speech(
+        Request,
+        "operator",
+        "with the right to that verb; in a sealed fleet, with its signature for changes and files",
+        "coordinator",
+        "what the verb does",
+    ),
     Speech(Reply, "coordinator", "", "operator", "the answer to a request of that session"),
     Speech(MessagePart, "all", "as for the whole message", "all", "none before the last part"),
     Speech(

@@ -18,6 +18,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.states import OFFLINE, ONLINE, PLACED
 from fog_common.wire.api.trust import Right
 from fog_common.wire.messages import Profile, WorkerState
+from fog_common.wire.versions import cannot_seal
 from fog_coordinator.lifecycle.alike import misfit
 from fog_coordinator.placement import planner
 from fog_coordinator.placement.free import worker_bytes
@@ -142,7 +143,8 @@ def uncertified(node: Node, job: Job) -> Refusal | None:
     """The job is sealed, and its key cannot be wrapped for the node."""
     if not job.sealed or node.holder is not None:
         return None
-    return Refusal("record", "has no certificate that the coordinator accepts, and the job is sealed; `fogctl enroll NODE` gives it one")
+    text = "has no certificate that the coordinator accepts, and the job is sealed; `fogctl enroll NODE` gives it one"
+    return Refusal("record", cannot_seal(node.profile.version) or text)
 
 
 def unable(node: Node, role: str, job: Job) -> Refusal | None:

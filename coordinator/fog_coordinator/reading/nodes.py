@@ -8,6 +8,7 @@ import msgspec
 
 from fog_common.wire.api.fleet import NodeDetails, NodeSummary, WorkerShown
 from fog_common.wire.api.states import OFFLINE
+from fog_common.wire.versions import cannot_seal
 from fog_coordinator.core import Core
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.seats import Seat
@@ -36,7 +37,8 @@ def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
 
 
 def node_troubles(core: Core, now: float, node: Node) -> list[str]:
-    return [*node.troubles(now), *core.enrolments.troubles(now, node)]
+    too_old = cannot_seal(node.profile.version) if core.credentials.seals and not node.shut else ""
+    return [*filter(None, [too_old]), *node.troubles(now), *core.enrolments.troubles(now, node)]
 
 
 def node_details(core: Core, now: float, node: Node) -> NodeDetails:

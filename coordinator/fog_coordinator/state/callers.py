@@ -12,6 +12,7 @@ from fog_common.identity.roles import Holder
 from fog_common.wire.api.verbs import QUESTIONS, OpenFile
 from fog_common.wire.messages import Reply, Request
 from fog_common.wire.proofs import CoordinatorStamp
+from fog_common.wire.versions import SEALS_SINCE
 from fog_coordinator.state.credentials import Credentials
 
 FRESH_S: Final = 300.0
@@ -56,7 +57,8 @@ class Callers:
             if keys is not None and proof is not None:
                 return _refusal(request, f"fogctl's certificate has expired, or is not that of operator {user} in this fleet", user)
             if self._credentials.seals and (changes or kind is OpenFile):
-                return _refusal(request, f"this fleet is sealed, and {request.verb} needs the operator's certificate and fogctl 0.2.0 or later", user)
+                needs = f"the operator's certificate and fogctl {SEALS_SINCE} or later"
+                return _refusal(request, f"this fleet is sealed, and {request.verb} needs {needs}", user)
             return None
         if not is_signed_by(keys, operator, session, request):
             raise WireError("the request does not match its signature", "wrong_seal")

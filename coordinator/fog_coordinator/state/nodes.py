@@ -22,6 +22,7 @@ from fog_common.wire.api.trust import NodeRecord, Right
 from fog_common.wire.messages import Profile, WorkerState
 from fog_common.wire.parts import dropping
 from fog_common.wire.types import FEW, Amount, Finite
+from fog_common.wire.versions import mismatch
 from fog_coordinator.state.counts import Totals
 from fog_coordinator.state.effects import Row
 from fog_coordinator.state.jobs import Reading
@@ -161,9 +162,8 @@ class Node(Struct):
         doubled = self.doubled_at is not None and now - self.doubled_at < DOUBLED_S
         twins = ["two machines have this id and take the connection from each other; give each its own (node: in agent.yaml)"] if doubled else []
         record, tier = self.record, self.announced[0]
-        remedy = (
-            f"; if it is yours: fogctl node set {self.node} --tier {tier or self.profile.tier} --site {self.profile.site}" if record is None else ""
-        )
+        unknown = record is None and self.shut != mismatch(self.profile.version, self.profile.oldest_peer)
+        remedy = f"; if it is yours: fogctl node set {self.node} --tier {tier or self.profile.tier} --site {self.profile.site}" if unknown else ""
         shut = [f"gets nothing to run: {self.shut}{remedy}"] if self.shut else []
         other = (
             [f"its agent says tier {tier}, its record {record.tier}, which counts: correct the wrong one (agent.yaml, `fogctl node set`)"]

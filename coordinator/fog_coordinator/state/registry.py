@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from fog_common.wire.api.states import OFFLINE, ONLINE, UNKNOWN
 from fog_common.wire.api.trust import NodeRecord
 from fog_common.wire.messages import Announce, Heartbeat, Presence, Profile
+from fog_common.wire.versions import mismatch
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Row
 from fog_coordinator.state.nodes import STOPPED, Node, decode_node
@@ -143,7 +144,7 @@ class Registry:
     def _judge(self, node: Node, profile: Profile) -> None:
         """Take over a profile as far as it counts beside the node's record."""
         record = node.record = self.records.get(node.node)
-        site, node.shut = node.announced[1], self.records.lack(node.node)
+        site, node.shut = node.announced[1], self.records.lack(node.node) or mismatch(profile.version, profile.oldest_peer)
         if record is not None:
             profile = replace(profile, tier=record.tier, site=record.site)
             if site not in ("", record.site) and not node.shut:

@@ -11,7 +11,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from fog_common.errors import WireError
 from fog_common.files import fetch as fetching
 from fog_common.files.fetch import FileFetch
 from fog_common.files.piece import OutgoingPiece
@@ -54,11 +53,7 @@ def fetched(answering: Answering, terms: PieceTerms, disk: MemoryFiles | None = 
             if seen is not None:
                 seen.append(frame)
         if fetch.awaits_opening:
-            try:
-                open_spool(disk, FILE.digest, OPENER)
-                fetch.on_opened(0.0, "")
-            except WireError as error:
-                fetch.on_opened(0.0, str(error))
+            fetch.on_opened(0.0, open_spool(disk, FILE.digest, OPENER))
         if fetch.ended:
             return fetch
     raise AssertionError("the fetch does not end")

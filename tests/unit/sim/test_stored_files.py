@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from fog_common.errors import FogError, TimedOut
+from fog_common.files.sealed import spool_name
 from fog_common.files.store import load_file, partial_name, stored_file
 from fog_common.wire import pieces, topics
 from fog_common.wire.pieces import PieceQuery
@@ -30,9 +31,9 @@ RATE = 200_000
 class Fetching:
     """A fleet whose coordinator has FILE."""
 
-    def __init__(self, loss: float = 0.0) -> None:
+    def __init__(self, loss: float = 0.0, sealed: bool = False) -> None:
         fleet = Fleet(link=LinkModel(up_bytes_s=RATE, down_bytes_s=RATE, latency_s=0.02, loss=loss))
-        self.world = Simulation(4, fleet, lambda file, slots, size: (StarBook(file, slots, size), nominal_costs(file, 256)))
+        self.world = Simulation(4, fleet, lambda file, slots, size: (StarBook(file, slots, size), nominal_costs(file, 256)), sealed=sealed)
         self.store, self.disk = self.world.coordinator.files, self.world.nodes["node-1"].disk.files
         self.store.put(CONTENT)
         self.bytes_to: dict[str, int] = {}
@@ -53,6 +54,14 @@ class Fetching:
 
     def lacks(self, job: str) -> tuple[FileState, ...]:
         return self.world.coordinator.core.registry.get("node-1").workers[job].fetching
+
+
+def test_sealed_pieces_arrive_over_a_link_that_loses_frames():
+    fleet = Fetching(loss=0.05, sealed=True)
+    fleet.submit()
+    spooled: set[str] = set()
+    fleet.world.kernel.run(600.0, lambda: spooled.update(fleet.disk.names()) or fleet.disk.names() == [FILE.digest])
+    assert load_file(fleet.disk, FILE) == CONTENT and spool_name(FILE.digest) in spooled
 
 
 def test_a_worker_starts_once_its_file_is_there_and_no_later_job_fetches_it_again():

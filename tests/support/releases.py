@@ -1,0 +1,41 @@
+"""The last version in the changelog, from its commit."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import tomllib
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import pytest
+
+ROOT: Final = Path(__file__).parents[2]
+_HEADING: Final = re.compile(r"## (\d+\.\d+\.\d+) \(\d{4}-\d\d-\d\d, commit ([0-9a-f]{12})\)")
+
+
+class PastRelease(NamedTuple):
+    version: str
+    commit: str
+
+    def unpacked(self, folder: Path) -> list[str]:
+        """Returns the words to put before a Python command, so that it runs this version. Skips without the history."""
+        if not (ROOT / ".git").exists() or _git("rev-parse", "--is-shallow-repository").strip() == b"true":
+            pytest.skip(f"version {self.version} is built from commit {self.commit}, and this is not a clone with the whole history")
+        sources = tomllib.loads(_git("show", f"{self.commit}:pyproject.toml").decode())["tool"]["hatch"]["build"]["dev-mode-dirs"]
+        metadata = folder / f"foglearn-{self.version}.dist-info" / "METADATA"
+        metadata.parent.mkdir(parents=True)
+        metadata.write_text(f"Metadata-Version: 2.1\nName: foglearn\nVersion: {self.version}\n")
+        subprocess.run(["tar", "-x", "-C", folder], input=_git("archive", self.commit, *sources), check=True)
+        return ["env", "PYTHONPATH=" + ":".join(str(folder / name) for name in (".", *sources))]
+
+
+def last_release() -> PastRelease:
+    heading = next(line for line in (ROOT / "CHANGELOG.md").read_text().splitlines() if line.startswith("## ") and line != "## Unreleased")
+    match = _HEADING.fullmatch(heading)
+    assert match is not None, f"CHANGELOG.md: expected '## X.Y.Z (DATE, commit 12 HEX DIGITS)', got {heading!r}"
+    return PastRelease(*match.groups())
+
+
+def _git(*arguments: str) -> bytes:
+    return subprocess.run(["git", "-C", ROOT, *arguments], stdout=subprocess.PIPE, check=True).stdout

@@ -1,0 +1,52 @@
+"""Agents whose version does not work with the coordinator's are refused by name."""
+
+from __future__ import annotations
+
+import pytest
+
+from fog_common.program.version import VERSION
+from fog_common.wire.messages import Announce, Profile, Request
+from fog_common.wire.versions import OLDEST_PEER, is_before
+from fog_coordinator.core import Core
+from fog_coordinator.reading import verbs
+from fog_coordinator.state.effects import Answer, Tell
+from support.releases import last_release
+
+JOB = {"name": "toy", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "nodes": {"select": {"names": ["pi-1"]}}}
+
+
+def asked(core: Core, verb: str, **arguments: object) -> str:
+    verbs.answer(core, 1.0, "ada", "s", Request(verb, verb, arguments))
+    effects = core.take()
+    assert not any(effect.message.jobs for effect in effects if isinstance(effect, Tell))
+    return str(next(effect.reply for effect in effects if isinstance(effect, Answer)))
+
+
+@pytest.mark.parametrize(
+    ("version", "oldest_peer", "text"),
+    [
+        (
+            "0.0.9\x1b[31m",
+            "",
+            f"has foglearn 0.0.9 and the coordinator has {VERSION}, which needs agents of {OLDEST_PEER} or later: upgrade the node",
+        ),
+        ("10.1.0", "10.0.0", f"has foglearn 10.1.0 and the coordinator has {VERSION}, but the agent needs 10.0.0 or later: upgrade the coordinator"),
+    ],
+)
+def test_node_and_job_name_both_versions_until_the_node_is_mended(version: str, oldest_peer: str, text: str):
+    core = Core("c1")
+    core.on_announce(0.0, Announce("cloud-1", "n", Profile("cloud", "cloud", torch=True)))
+    core.on_announce(0.0, Announce("pi-1", "n", Profile("edge", "home", torch=True, version=version, oldest_peer=oldest_peer)))
+    asked(core, "job.submit", spec=JOB)
+    for reply in (asked(core, "node.list"), asked(core, "node.show", node="pi-1"), asked(core, "job.status", job="toy")):
+        assert text in reply and "pi-1" in reply and "node set" not in reply
+    core.on_announce(1.0, Announce("pi-1", "m", Profile("edge", "home", version="10.1.0", oldest_peer=VERSION)))
+    assert not core.registry.get("pi-1").shut
+
+
+def test_versions_compare_by_their_numbers():
+    assert is_before("0.9.0", "0.10.0") and not is_before("0.2.0rc1", "0.2.0") and not is_before("", "0.2.0")
+
+
+def test_this_version_follows_the_last_one_in_the_changelog():
+    assert is_before(last_release().version, VERSION)
