@@ -8,13 +8,12 @@ Requests of people are answered above the core, by fog_coordinator.reading.verbs
 from __future__ import annotations
 
 from collections.abc import Mapping
-from itertools import chain
 from math import isfinite
 
 from fog_common.files.store import FileStore, MemoryFiles
 from fog_common.runtime.effects import Result
 from fog_common.runtime.machine import RoundRecord
-from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, PAUSED, PREPARING, WAITING
+from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, PAUSED, WAITING
 from fog_common.wire.api.trust import NodeRecord, OperatorRole
 from fog_common.wire.messages import Announce, Goodbye, Heartbeat, Identify, Placement, Presence, Reply
 from fog_common.wire.tensors import Buffer
@@ -25,7 +24,7 @@ from fog_coordinator.accounts.reports import Ending
 from fog_coordinator.accounts.results import refusal, unfit
 from fog_coordinator.enrolment import Enrolments
 from fog_coordinator.files.holdings import Holdings
-from fog_coordinator.lifecycle import admission, pausing
+from fog_coordinator.lifecycle import admission, pausing, revoking
 from fog_coordinator.lifecycle.adoption import Adoption
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.lifecycle.settling import Settling
@@ -33,7 +32,6 @@ from fog_coordinator.lifecycle.watchdog import BY_USER, Watchdog
 from fog_coordinator.models.registrar import Registrar
 from fog_coordinator.models.results import ResultFiles
 from fog_coordinator.serving.ingress import Ingress
-from fog_coordinator.serving.life import admit_services
 from fog_coordinator.state.aside import readable
 from fog_coordinator.state.audit import Audit
 from fog_coordinator.state.book import Book, Check
@@ -243,7 +241,7 @@ class Core:
             self._docket.desk.measure(self.book.placed)
         self._docket.write_due(now)
         if self._docket.admit_at is not None and now >= self._docket.admit_at:
-            self._admit(now)
+            self._settling.admit(now)
         self.ending.overdue(now)
         self.files.on_timer(now)
         self._docket.tell_changed(now)
@@ -294,7 +292,7 @@ class Core:
         self._docket.index(now, job)
         self._docket.log(now, job, f"submitted by {job.user}: {job.method}, {job.spec['model'].get('registry') or f'{job.rounds} rounds'}")
         self._docket.prune()
-        self._admit(now)
+        self._settling.admit(now)
         self._docket.write(job)
 
     def stop(self, now: float, job: Job) -> None:
@@ -320,7 +318,7 @@ class Core:
         """text: line for the log."""
         self._story.add(now, "resume", job=job.id)
         pausing.resume(now, job, self._docket, text)
-        self._admit(now)
+        self._settling.admit(now)
 
     def remove_job(self, now: float, job: Job) -> None:
         self._story.add(now, "remove", job=job.id)
@@ -345,10 +343,14 @@ class Core:
     def admit(self, now: float, name: str, record: NodeRecord) -> None:
         """An operator's word on a node."""
         self._story.add(now, "record", name, text=f"tier {record.tier}, site {record.site}, rights {', '.join(record.allowed)}")
-        self._docket.out.write(self.registry.record(name, record))
+        self._docket.record(name, record)
         if (node := self.registry.get(name)) is not None:
             self._docket.out.write(node.row())
             self._watchdog.node_came(now, node)
+
+    def revoke(self, now: float, name: str, operator: str) -> None:
+        self._story.add(now, "revoke", name)
+        revoking.revoke(now, name, operator, self._docket, self._watchdog)
 
     def note(self, row: Row | None) -> None:
         """A row of the audit log."""
@@ -387,12 +389,3 @@ class Core:
         self._docket.stop(now, job, why)
         if job.state == PAUSED:
             self.resume(now, job, "resumed to hand in its model")
-
-    def _admit(self, now: float) -> None:
-        """Start waiting jobs in the order of submission; a job that still waits keeps its claim on the nodes that it needs."""
-        self._docket.admit_at = None
-        for job, news in chain(admit_services(now, self._docket), admission.admit(now, self.book, self.registry, self.rules)):
-            self._docket.log(now, job, news)
-            self._docket.write(job)
-            if job.state == PREPARING:
-                self._settling.settle(now, job)

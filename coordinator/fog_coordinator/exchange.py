@@ -164,6 +164,8 @@ class Exchange:
                 self._core.broker_users.on_response(now, payload)
             case Received(topic, payload):
                 route = topics.parse(topic)
+                if route.sender in self._core.revocations:
+                    raise WireError(f"{route.sender!r} is revoked", "revoked")
                 try:
                     self._receive(now, route, payload)
                 except WireError as error:
@@ -187,7 +189,7 @@ class Exchange:
     def on_result(self, now: float, came: Came) -> None:
         """A result arrived; called again for one that the shell could not store."""
         result, node = came.result, came.letter.node
-        why = self._core.expects(result.job, result.task, node)
+        why = "revoked" if node in self._core.revocations else self._core.expects(result.job, result.task, node)
         if why is None and (misfit := self._misfit(now, came)):
             self._out.append(Turned(result.job, node, misfit))
             came.refuse("unfit")

@@ -33,6 +33,7 @@ from fogctl.client import Client
 from fogctl.fleet import mosquitto
 from fogctl.fleet.broker import Broker, find_mosquitto, start_process
 from fogctl.fleet.broker_folder import Member, write
+from fogctl.fleet.site_folder import SITE_FOLDER
 from fogctl.settings import Settings, settings
 
 pytestmark = pytest.mark.skipif(find_mosquitto() is None, reason="mosquitto is not installed")
@@ -247,7 +248,7 @@ def test_files_are_their_owners_alone_and_are_good_configurations(tmp_path: Path
     folder = _open_folder(tmp_path) / "lan"
     write(folder, "0.0.0.0", "lab", MEMBERS)
     for path in folder.rglob("*"):
-        assert stat.S_IMODE(path.stat().st_mode) == (0o700 if path.is_dir() else 0o644 if path.suffix == ".crt" else 0o600), path.name
+        assert stat.S_IMODE(path.stat().st_mode) == (0o700 if path.is_dir() else 0o644 if path.suffix in (".crt", ".crl") else 0o600), path.name
     agent = load_config(folder / "agent-pi-1.yaml")
     assert (agent.node, agent.tier, agent.site, agent.fleet) == ("pi-1", "edge", "home", "lab")
     assert agent.identity is not None and Keyring.read(agent.identity).own.name == "pi-1" and not agent.broker.insecure
@@ -383,6 +384,28 @@ def test_a_plain_folder_gets_tls_and_locks_nobody_out_before_its_plain_listener_
     with start(folder, tls):
         assert admitted(folder) == ["coordinator", "operator", "cloud-1", "cam-1"]
         assert admitted(old, port=ports["passwords"], tls_ca=str(folder / "ca.crt")) == ["cam-1"]
+
+
+def test_a_site_is_bridged_with_the_files_of_its_folder(tmp_path: Path) -> None:
+    folder, cloud, site = _open_folder(tmp_path) / "lan", free_port(), free_port()
+    write(folder, f"127.0.0.1:{cloud}", "main", MEMBERS, password_port=free_port(), sites={"home": f"127.0.0.3:{site}"})
+    assert write(folder, "127.0.0.1", "main", MEMBERS[:2])["sites"] == [{"site": "home", "host": "127.0.0.3", "folder": str(folder / "site-home")}]
+    there = shutil.copytree(folder / "site-home", tmp_path / "there")
+    conf = (there / "mosquitto.conf").read_text().replace(SITE_FOLDER, str(there))
+    assert "ca.key" not in os.listdir(there)
+    with (
+        start(folder, cloud),
+        Broker.start("mosquitto", site, conf, listener=False, tls=True),
+        Someone(folder, "coordinator.yaml") as coordinator,
+        Someone(folder, "agent-pi-1.yaml", host="127.0.0.3", port=site) as node,
+        Someone(folder, "device-cam-1.yaml", host="127.0.0.3", port=site + 1) as device,
+    ):
+        presence, told = topics.PRESENCE.at(fleet="main", node="pi-1"), topics.from_coordinator("main", "home", "pi-1")
+        assert coordinator.connect(presence).refused == node.connect(told).refused == device.connect().refused == ()
+        node.bus.publish(presence, b"x", qos=1, retain=True)
+        assert coordinator.heard_until(presence) == [presence]
+        coordinator.publish(told)
+        assert node.heard_until(told) == [told]
 
 
 class Manager(Someone):

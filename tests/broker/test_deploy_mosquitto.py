@@ -19,7 +19,8 @@ from fog_common.bus.mqtt import MqttBus
 from fog_common.bus.tls import tls_context
 from fogctl.fleet.broker import Broker, find_mosquitto
 from fogctl.fleet.identities import Identities
-from fogctl.fleet.mosquitto import NO_USERS, Listeners, configuration, find_plugin, hashed
+from fogctl.fleet.mosquitto import BRIDGED_QUOTAS, NO_USERS, Listeners, bridge, bridge_rights, configuration, find_plugin, hashed
+from fogctl.fleet.site_folder import SITE_FOLDER
 from support.broker import PATIENCE_S, Inbox, needs
 
 DEPLOY = Path(__file__).parents[2] / "deploy" / "mosquitto"
@@ -42,13 +43,14 @@ class Fleet:
         folder = self.folder / f"{conf}-{port}"
         (folder / "mosquitto").mkdir(parents=True)
         (folder / "mosquitto/users.json").write_text(NO_USERS)
+        (folder / "revoked.crl").write_text(self.identities.authority.revocation_list(()))
         (folder / "passwords").write_text(f"cam-1:{hashed(SECRET)}\n")
         (folder / "acl").write_text((DEPLOY / "acl").read_text() + acl)
-        own = {"broker": self.identities.of("broker", "broker", ["127.0.0.1", own_address()]), "bridge": self.identities.of("bridge-hall", "bridge")}
+        own = {"broker": self.identities.of("broker", "broker", ["127.0.0.1", own_address()]), "bridge": self.identities.of("bridge_hall", "bridge")}
         for name, files in own.items():
             for source, target in ((files.ca, "ca.crt"), (files.certificate, f"{name}.crt"), (files.key, f"{name}.key")):
                 shutil.copy(source, folder / target)
-        text = (DEPLOY / conf).read_text()
+        text = (DEPLOY / conf).read_text().replace(SITE_FOLDER, "/etc/foglearn")
         listeners = {"8883 ADDRESS": f"{port} 127.0.0.1", "8884 ADDRESS": f"{port} {own_address()}", "listener 1883 ": f"listener {port} "}
         for word, value in {**listeners, **words, "PLUGIN": find_plugin(find_mosquitto()), "/etc/foglearn": str(folder)}.items():
             text = text.replace(word, value)
@@ -111,12 +113,18 @@ def own_address() -> str:
     return "127.0.0.2"
 
 
-def test_lan_conf_is_what_broker_init_writes() -> None:
+def test_the_files_are_what_broker_init_writes() -> None:
     def settings(text: str) -> list[str]:
-        return [line for line in text.splitlines() if line and not line.startswith("#")]
+        return [line for line in text.splitlines() if line and not line.startswith(("#", "remote_clientid"))]
 
-    written = configuration(Listeners("ADDRESS", 8883, 8884), "/etc/foglearn", "PLUGIN")
-    assert settings((DEPLOY / "lan.conf").read_text()) == settings(written)
+    listeners = Listeners("ADDRESS", 8883, 8884)
+    for name, written in {
+        "lan.conf": configuration(listeners, "/etc/foglearn", "PLUGIN"),
+        "cloud.conf": configuration(listeners, "/etc/foglearn", "PLUGIN", BRIDGED_QUOTAS),
+        "site.conf": configuration(listeners, SITE_FOLDER, "") + bridge("SITE", "CLOUD", SITE_FOLDER),
+        "acl.bridge": bridge_rights("+", "SITE", ()),
+    }.items():
+        assert settings((DEPLOY / name).read_text()) == settings(written), name
 
 
 def test_lan_conf_wants_a_password(fleet: Fleet) -> None:
@@ -280,8 +288,8 @@ class Bridged:
     """The cloud's broker and that of the site `hall`, with a connection for each party that takes part."""
 
     def __init__(self, fleet: Fleet) -> None:
-        bridge = (DEPLOY / "acl.bridge").read_text().replace("SITE", "hall")
-        cloud = fleet.start("cloud.conf", acl=bridge + AUDITOR)
+        rights = (DEPLOY / "acl.bridge").read_text().replace("SITE", "hall")
+        cloud = fleet.start("cloud.conf", acl=rights + AUDITOR)
         address = f"127.0.0.1:{cloud.port}"
         site = fleet.start("site.conf", acl=AUDITOR, SITE="hall", CLOUD=address, **SOON)
         self.cloud, self.site = cloud, site

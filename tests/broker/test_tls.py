@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from fog_common.bus import tls
 from fog_common.bus.backoff import Backoff
-from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected
+from fog_common.bus.base import BrokerConfig, Connected, Disconnected
 from fog_common.bus.mqtt import MqttBus
 from fog_common.errors import ConfigError, Refused
 from fog_common.identity import authority
@@ -25,7 +25,7 @@ from fogctl.client import Client
 from fogctl.fleet.broker import Broker, find_mosquitto
 from fogctl.fleet.identities import Identities
 from fogctl.settings import Settings
-from support.broker import Inbox, needs
+from support.broker import Inbox, first_event, needs
 
 
 def started(own: IdentityConfig, lines: str = "") -> Broker:
@@ -37,15 +37,6 @@ def started(own: IdentityConfig, lines: str = "") -> Broker:
 
 def access(broker: Broker, files: IdentityConfig, **changes: Any) -> BrokerConfig:
     return replace(BrokerConfig(port=broker.port, tls_ca=files.ca, tls_cert=files.certificate, tls_key=files.key), **changes)
-
-
-def first_event(config: BrokerConfig) -> BusEvent:
-    bus = MqttBus(config, "test", inbox := Inbox(), backoff=Backoff(first_s=60.0))
-    bus.start()
-    try:
-        return inbox.next(Connected | Disconnected)
-    finally:
-        bus.close()
 
 
 @pytest.fixture(scope="module")

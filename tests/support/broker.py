@@ -12,7 +12,9 @@ from typing import TypeVar
 
 import pytest
 
-from fog_common.bus.base import BusEvent, Received
+from fog_common.bus.backoff import Backoff
+from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected, Received
+from fog_common.bus.mqtt import MqttBus
 from fogctl.fleet.broker import Broker, find_mosquitto, start_process
 
 PATIENCE_S = 20.0
@@ -95,3 +97,13 @@ class Inbox:
     def count(self, kind: type[BusEvent]) -> int:
         self.payloads()
         return sum(isinstance(event, kind) for event in self.seen)
+
+
+def first_event(config: BrokerConfig) -> BusEvent:
+    """The outcome of one attempt to connect."""
+    bus = MqttBus(config, "test", inbox := Inbox(), backoff=Backoff(first_s=60.0))
+    bus.start()
+    try:
+        return inbox.next(Connected | Disconnected)
+    finally:
+        bus.close()

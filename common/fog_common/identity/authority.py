@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Final, Self
 
@@ -57,6 +57,14 @@ class Authority:
         if hosts:
             draft = draft.add_extension(x509.SubjectAlternativeName(map(_host, hosts)), critical=False)
         return draft.sign(self.key, hashes.SHA256()).public_bytes(serialization.Encoding.DER)
+
+    def revocation_list(self, serials: Iterable[int]) -> str:
+        """See Issuer.revocation_list. A broker refuses all clients once its list has run out."""
+        entries = [x509.RevokedCertificateBuilder(serial, VALID_FROM).build() for serial in serials]
+        draft = x509.CertificateRevocationListBuilder(self.ca.subject, VALID_FROM, NO_END, [], entries)
+        draft = draft.add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False)
+        draft = draft.add_extension(x509.CRLNumber(len(entries)), critical=False)
+        return draft.sign(self.key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()
 
 
 def _name(common: str, unit: str) -> x509.Name:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Literal, Protocol
 
 from msgspec import Struct
@@ -73,4 +74,8 @@ class Issuer(Protocol):
 
     def issue(self, name: str, kind: HolderKind, public_key: bytes, expires_at: float) -> bytes:
         """A certificate as DER. WireError if the key is not a point of P-256."""
+        ...
+
+    def revocation_list(self, serials: Iterable[int]) -> str:
+        """A CRL in PEM that never runs out."""
         ...

@@ -143,9 +143,9 @@ class Table:
         return Address(peer.node, peer.site, peer.tier, self._me.kind)
 
     def address_of(self, node: str) -> Address | None:
-        """Address of that node's host, or of a session of an ingress peer; None if the table does not name it."""
+        """Address of that node's host, or of a session of an ingress peer; None if the table does not name it, or without a site."""
         if (peer := self._nodes.get(node)) is not None:
-            return self.address(peer)
+            return self.address(peer) if peer.site else None
         user, _, session = node.partition(SESSION_MARK)
         if session and user in self.placement.ingress and user in self.placement.places:
             return Address(node, *self.placement.places[user], f"{BULK}~{session}")

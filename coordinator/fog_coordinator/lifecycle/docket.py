@@ -55,8 +55,10 @@ class Docket:
         self.out = EffectQueue()
         self.broker_users = BrokerUsers(credentials.dynamic_security, nonce, self.out)
         self.revocations = Revocations({str(name): body for (name, *_), body in tables.get("standings", [])}, self.broker_users, self.out)
-        records = Records(nodes, {str(node): body for (node, *_), body in tables.get("records", [])})
+        records = Records(nodes, {str(node): body for (node, *_), body in tables.get("records", [])}, self.revocations)
         keys = {str(node): body for (node, *_), body in tables.get("keys", [])}
+        for name in records.askers():
+            self._note_device(name, records.get(name))
         self.registry = Registry(rules.silent_s, [body for _, body in tables.get("nodes", [])], records, credentials, keys)
         self.book = Book(check, tables)
         self.models = ModelRegistry(tables, self.out)
@@ -78,6 +80,16 @@ class Docket:
 
     def log(self, now: float, job: Job, text: str) -> None:
         self.out.write(self.book[job.id].log.add(now, text))
+
+    def record(self, name: str, record: NodeRecord) -> None:
+        """An operator's word on a node or a device."""
+        self.out.write(self.registry.record(name, record))
+        self._note_device(name, record)
+
+    def _note_device(self, name: str, record: NodeRecord | None) -> None:
+        """The broker bars a device for as long as it may not ask."""
+        if record is not None and record.device:
+            (self.broker_users.dismiss if "infer" in record.allowed else self.broker_users.bar)(name)
 
     def write(self, job: Job) -> None:
         """The job's row; of an ended or paused job those of its sums too."""

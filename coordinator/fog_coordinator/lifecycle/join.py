@@ -22,7 +22,7 @@ def free_slots(entry: Entry, registry: Registry, rules: Rules, now: float) -> li
     gone = [
         seat
         for seat in entry.watched
-        if seat.slot >= 0 and ((node := registry.get(seat.node)) is None or (node.state == OFFLINE and now - node.since >= rules.orphan_after_s))
+        if seat.slot >= 0 and ((node := registry.get(seat.node)) is None or (node.state == OFFLINE and now - node.lost_since >= rules.orphan_after_s))
     ]
     return sorted({seat.slot for seat in gone} - {seat.slot for seat in gone if seat.ran and entry.file.data.local})
 

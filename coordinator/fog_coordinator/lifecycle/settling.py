@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from itertools import chain
 
 from fog_common.wire.api.states import FAILED, PLACED, PREPARING, RUNNING
 from fog_common.wire.types import FEW
+from fog_coordinator.lifecycle import admission
 from fog_coordinator.lifecycle.alike import agree, lost_columns, note_scales
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.lifecycle.pausing import go_on
@@ -14,7 +16,7 @@ from fog_coordinator.lifecycle.replan import replan
 from fog_coordinator.moves.recovery import newest_label
 from fog_coordinator.moves.view import settle
 from fog_coordinator.placement.eligible import occupied
-from fog_coordinator.serving.life import begin_service
+from fog_coordinator.serving.life import admit_services, begin_service
 from fog_coordinator.state.book import Entry
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.troubles import cut
@@ -23,6 +25,16 @@ from fog_coordinator.state.troubles import cut
 class Settling:
     def __init__(self, docket: Docket) -> None:
         self._docket = docket
+
+    def admit(self, now: float) -> None:
+        """Start waiting jobs in the order of submission; a job that still waits keeps its claim on the nodes that it needs."""
+        docket = self._docket
+        docket.admit_at = None
+        for job, news in chain(admit_services(now, docket), admission.admit(now, docket.book, docket.registry, docket.rules)):
+            docket.log(now, job, news)
+            docket.write(job)
+            if job.state == PREPARING:
+                self.settle(now, job)
 
     def settle(self, now: float, job: Job, nodes: Collection[str] = ()) -> None:
         """Bring a placed job's table up to date; in PREPARING also see whether it can begin. nodes: those that have changed."""

@@ -81,6 +81,8 @@ class Watchdog:
 
     def node_came(self, now: float, node: Node) -> None:
         """The node has announced itself, or has a new record: it may take a slot."""
+        if node.holder is not None:
+            self._docket.revocations.issued(node.holder)
         self.node_changed(now, node)
         for entry in self._docket.book.placed:
             if not join.has_slot(entry.job, node.node):

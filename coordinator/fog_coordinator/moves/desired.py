@@ -161,10 +161,13 @@ class Desk:
         return smallest(*(node.profile.payload_bytes for node in self._registry if node.profile.site == CLOUD_SITE or node.node in nodes))
 
     def placement(self, job: Job) -> Placement:
-        """The job's whole table. An ingress peer that is not a node is an operator, whose inbox is in the cloud."""
+        """The job's whole table. An ingress peer that is not a node is an operator, whose inbox is in the cloud. A task that stays
+        on a revoked node has no site, and so no address."""
         named = {*job.buddies.values(), *job.ingress_told, *(seat.fetch for seat in job.seats)}
         nodes = {name: (node.profile.site, node.profile.tier) for name in named if (node := self._registry.get(name)) is not None}
-        return job.placement(dict.fromkeys(job.ingress_told, (CLOUD_SITE, "cloud")) | nodes)
+        table = job.placement(dict.fromkeys(job.ingress_told, (CLOUD_SITE, "cloud")) | nodes)
+        revoked = self._registry.records.revoked
+        return replace(table, tasks=tuple(replace(peer, site="") if peer.node in revoked else peer for peer in table.tasks))
 
     def _excerpts(self, job: Job) -> Excerpts:
         """The tables of the job's nodes, made once for a view."""

@@ -46,6 +46,9 @@ def still_live(now: float, job: Job, seat: Seat, node: Node | None, rules: Rules
     incarnation = _live_incarnation(job, seat, node)
     if node is not None and incarnation != seat.incarnation and node.is_restless(now):
         incarnation = 0
+    if node is not None and node.revoked:
+        seat.gone_since = None
+        return 0
     if node is not None and node.leaving and not seat.movable:
         seat.gone_since = None
         return incarnation if finishes(now, job, seat, node, rules) else 0

@@ -30,7 +30,9 @@ def move(now: float, job: Job, registry: Registry, rules: Rules, busy: Mapping[s
     done: list[str] = []
     for seat in seats:
         node = registry.get(seat.node)
-        if node is None or node.state == OFFLINE:
+        if node is not None and node.revoked:
+            seat.away_since = node.lost_since
+        elif node is None or node.state == OFFLINE:
             seat.away_since = seat.away_since if seat.away_since is not None else (node.since if node else now)
         else:
             seat.away_since = None

@@ -28,6 +28,8 @@ def add_devices(core: Core, now: float, user: str, question: AddDevices) -> Devi
     for name in question.devices:
         if name in (user, COORDINATOR) or name in core.operators:
             raise ConfigError(f"device {name!r} is the user of an operator or of the coordinator; a device needs a name of its own")
+        if why := core.revocations.refusal(name):
+            raise Refused(why)
         old = records.get(name)
         if (old is not None and not old.device) or (old is None and core.registry.get(name) is not None):
             raise ConfigError(f"{name!r} is a node; `fogctl node set {name} --right infer` lets it ask")

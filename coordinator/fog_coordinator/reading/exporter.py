@@ -99,7 +99,7 @@ class Exporter:
         for node in nodes:
             labels = (node.node, node.profile.site)
             up.append((labels, float(node.online and node.node in fresh)))
-            if node.stopped:
+            if node.stopped or node.revoked:
                 samples.setdefault("fog_node_stopped", []).append((labels, 1.0))
             if node.kept_at:
                 seen.append((labels, node.kept_at))

@@ -24,6 +24,7 @@ def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
         site=profile.site,
         draining=node.leaving,
         stopped=node.stopped,
+        revoked=node.revoked,
         jobs=tuple(entry.job.id for entry in core.book.live if entry.job.involves(node.node)),
         cores=profile.cores,
         memory_bytes=profile.memory_bytes,
@@ -84,6 +85,8 @@ def ago(now: float, since: float) -> str:
 
 
 def _note(core: Core, now: float, node: Node) -> str:
+    if node.revoked:
+        return f"revoked by {core.revocations.revoker(node.node)}"
     if node.state == OFFLINE:
         return f"offline{ago(now, node.since)}: {node.why}"
     if node.leaving:

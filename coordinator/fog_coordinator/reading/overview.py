@@ -43,6 +43,7 @@ def _node(live: set[str], node: Node) -> TopNode:
         since=node.since,
         draining=node.leaving,
         stopped=node.stopped,
+        revoked=node.revoked,
         jobs=tuple(sorted(node.workers.keys() & live)) if node.online else (),
         **{name: known.get(name) for name in GAUGES},
     )

@@ -13,7 +13,7 @@ from fog_common.ids import checked_id
 from fog_common.wire.api.fleet import Drained, NodeList, NodeRemoved, Pong, TreeEntry, TreeReply
 from fog_common.wire.api.jobs import JobList, JobRemoved, JobResult, Submitted
 from fog_common.wire.api.states import ENDED, FINISHED, OFFLINE
-from fog_common.wire.api.trust import RIGHTS, AuditLog, NodeRecord, NodeSet
+from fog_common.wire.api.trust import RIGHTS, AuditLog, NodeRecord, NodeRevoked, NodeSet
 from fog_common.wire.api.verbs import (
     QUESTIONS,
     AddDevices,
@@ -40,6 +40,7 @@ from fog_common.wire.api.verbs import (
     ReadModel,
     ReadNode,
     ReadPush,
+    ReadRevoked,
     ReadRollout,
     ReadTop,
     ReadTree,
@@ -50,6 +51,7 @@ from fog_common.wire.api.verbs import (
     RemoveNode,
     ResumeJob,
     RevokeDevices,
+    RevokeNode,
     SetNode,
     StartRollout,
     SteerRollout,
@@ -62,7 +64,7 @@ from fog_common.wire.serving import StoredFile
 from fog_coordinator.core import Core
 from fog_coordinator.files.uploads import FilePeer
 from fog_coordinator.models.card import card
-from fog_coordinator.reading import changes, devices, models, plans, status, topology
+from fog_coordinator.reading import changes, devices, models, plans, revoked, status, topology
 from fog_coordinator.reading.headline import best_round
 from fog_coordinator.reading.logs import job_log, worker_log
 from fog_coordinator.reading.nodes import node_details, node_summary, node_troubles, tasks_on
@@ -100,7 +102,7 @@ def _answered(core: Core, now: float, user: str, request: Request) -> tuple[Repl
             verb = request.verb if kind is not None else "unknown"  # names that a user makes up would push out the other entries
             core.note(core.audit.refused(now, user, verb, _subject(request), str(error)))
         return Reply(request.id, exit_code=error.exit_code, error=str(error)), None
-    if question.needs != "read":
+    if question.needs != "read" and not (isinstance(body, NodeRevoked) and body.repeated):
         subject = body.job if isinstance(body, Submitted) else _subject(request)  # a name that was used before gets a number
         id = question.token if isinstance(question, EnrolNodes) else request.id  # fogctl asks until the broker has the users
         core.note(core.audit.changed(now, user, id, request.verb, subject))
@@ -214,6 +216,10 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
             body = NodeRemoved(node=question.node, admitted=not core.registry.records.lack(question.node))
         case EnrolNodes():
             body = core.enrolments.enrol(now, core.callers.holder(user, id), question)
+        case RevokeNode():
+            body = revoked.revoke_node(core, now, user, question.node)
+        case ReadRevoked():
+            body = revoked.revocation_list(core)
         case ListDevices():
             body = devices.list_devices(core)
         case AddDevices():
@@ -323,6 +329,8 @@ def _set(core: Core, now: float, user: str, question: SetNode) -> NodeSet:
     name, old = checked_id(question.node, "node"), core.registry.records.get(question.node)
     if name == user or name in core.operators:
         raise ConfigError(f"node {name!r} is the user of an operator; a node needs a name of its own")
+    if why := core.revocations.refusal(name):
+        raise Refused(why)
     lacking = [key for key in ("tier", "site") if not getattr(question, key)] if old is None else []
     if lacking:
         raise ConfigError(f"node {name!r} has no record yet: say {' and '.join(f'--{key}' for key in lacking)}, too")

@@ -31,6 +31,9 @@ from fog_coordinator.state.plausible import plausible
 MOST_RETURNS: Final = 20.0
 CALM_S: Final = 10.0
 STOPPED: Final = "its agent was stopped"
+REVOKED: Final = "revoked"
+LONG_AGO_S: Final = 2 * 86_400.0
+"""Longer than every wait for a node that is gone."""
 DOUBLED_S: Final = 1500.0
 """Two agents with one id take turns; each waits for at most 600 s (fog_common.bus.backoff)."""
 
@@ -128,6 +131,15 @@ class Node(Struct):
         return self.why == STOPPED
 
     @property
+    def revoked(self) -> bool:
+        return self.why == REVOKED
+
+    @property
+    def lost_since(self) -> float:
+        """Offline: time from which waits for the node count. Nothing waits for a revoked one."""
+        return self.since - LONG_AGO_S if self.revoked else self.since
+
+    @property
     def free_bytes(self) -> int | None:
         """Memory that a new worker could have; None = unknown. The heartbeat's figure is newer than the profile's."""
         told = self.gauges.get("memory_free_bytes", 0)
@@ -159,6 +171,8 @@ class Node(Struct):
 
     def troubles(self, now: float) -> list[str]:
         """What is wrong with the node's configuration or its broker, each as a sentence for a person."""
+        if self.revoked:
+            return []
         doubled = self.doubled_at is not None and now - self.doubled_at < DOUBLED_S
         twins = ["two machines have this id and take the connection from each other; give each its own (node: in agent.yaml)"] if doubled else []
         record, tier = self.record, self.announced[0]

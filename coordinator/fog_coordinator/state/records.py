@@ -6,13 +6,14 @@ has no `nodes:` is open: a node without a record is what its agent announces, an
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 
 import msgspec
 
 from fog_common.wire.api.trust import NodeRecord
 from fog_common.wire.devices import DeviceTable
 from fog_coordinator.state.effects import Row
+from fog_coordinator.state.nodes import REVOKED
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(NodeRecord)
@@ -23,9 +24,10 @@ def decode_record(body: bytes) -> NodeRecord:
 
 
 class Records:
-    def __init__(self, given: Mapping[str, NodeRecord] | None = None, rows: Mapping[str, bytes] = {}) -> None:
+    def __init__(self, given: Mapping[str, NodeRecord] | None = None, rows: Mapping[str, bytes] = {}, revoked: Container[str] = ()) -> None:
         """given: of the configuration; None: it has no `nodes:`. rows: node -> body in the journal."""
         self.open = given is None
+        self.revoked = revoked
         self._given = set(given or ())
         self._records = {**(given or {}), **{name: decode_record(body) for name, body in rows.items()}}
         self._devices: DeviceTable | None = None
@@ -49,6 +51,8 @@ class Records:
 
     def lack(self, node: str) -> str:
         """Why a node may run nothing, seen or not; '' if it has the record of a node, or needs none."""
+        if node in self.revoked:
+            return REVOKED
         if node in self._records and self._records[node].device:
             return "its record is that of a device, which runs no agent; give the node a name of its own"
         return "" if self.open or node in self._records else "no operator has admitted it (`fogctl node set`)"

@@ -15,7 +15,7 @@ from fog_common.wire.messages import Announce, Heartbeat, Presence, Profile
 from fog_common.wire.versions import mismatch
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Row
-from fog_coordinator.state.nodes import STOPPED, Node, decode_node
+from fog_coordinator.state.nodes import REVOKED, STOPPED, Node, decode_node
 from fog_coordinator.state.plausible import plausible
 from fog_coordinator.state.records import Records
 
@@ -52,6 +52,9 @@ class Registry:
         """Nodes that are not offline, the one that was heard longest ago first."""
         self._by_name: list[Node] | None = None
         self._unkept: OrderedDict[str, Node] = OrderedDict()
+        for node in self._nodes.values():
+            if node.node in self.records.revoked:
+                self.shut_out(node.spoke_at, node)
 
     def __iter__(self) -> Iterator[Node]:
         """In order of their names."""
@@ -133,6 +136,11 @@ class Registry:
             self._judge(node, node.profile)
         return Row("keys", (name,), public_key)
 
+    def shut_out(self, now: float, node: Node) -> None:
+        """The node was revoked: it is offline for good."""
+        self._offline(now, node, REVOKED, now)
+        node.nonce, node.workers, node.drain, node.shut = "", {}, False, REVOKED
+
     def remove(self, name: str) -> list[Row]:
         """Forget a node and its record; returns the rows that remove them from the journal."""
         self._nodes.pop(name, None)
@@ -211,7 +219,7 @@ class Registry:
 
     def _offline(self, now: float, node: Node, why: str, gone_at: float) -> None:
         node.state, node.since, node.why, node.gone_at = OFFLINE, now, why, gone_at
-        del self._by_silence[node.node]
+        self._by_silence.pop(node.node, None)
         node.told = None
         node.held = True
         node.goodbye = False

@@ -44,11 +44,15 @@ class Revocations:
     def __contains__(self, name: object) -> bool:
         return name in self._revoked
 
+    def revoker(self, name: str) -> str:
+        """The operator who has revoked a revoked name."""
+        return self._standings[name].revoked_by
+
     def refusal(self, name: str) -> str:
         """Why the name cannot be used, for a person; '' if it can."""
         if name not in self._revoked:
             return ""
-        return f"{name} was revoked by {self._standings[name].revoked_by}, and its old certificate would pass for a new one; choose another name"
+        return f"{name} was revoked by {self.revoker(name)}, and its old certificate would pass for a new one; choose another name"
 
     def issued(self, holder: Holder) -> None:
         """Remember a certificate, for a later list of revoked ones."""
@@ -56,6 +60,15 @@ class Revocations:
         if serial not in standing.serials:
             serials = sorted({**standing.serials, serial: holder.expires_at}.items(), key=lambda item: item[1])
             self._put(holder.name, replace(standing, serials=dict(serials[-MOST_SERIALS:])))
+
+    def revoke(self, name: str, operator: str) -> None:
+        self._revoked.add(name)
+        self._put(name, replace(self._standings.get(name, NameRow()), revoked_by=operator))
+        self._users.bar(name)
+
+    def serials(self) -> dict[str, list[int]]:
+        """Revoked name -> serial numbers of its known certificates."""
+        return {name: [int(serial, 16) for serial in self._standings[name].serials] for name in sorted(self._revoked)}
 
     def _put(self, name: str, standing: NameRow) -> None:
         self._standings[name] = standing

@@ -6,7 +6,7 @@ A later run keeps all keys, passwords and ports. It gives a folder with plain te
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Literal
@@ -18,7 +18,8 @@ from fog_common.errors import ConfigError
 from fog_common.identity.roles import HolderKind
 from fog_common.ids import COORDINATOR
 from fog_common.program.credentials import write_whole
-from fogctl.fleet import mosquitto, roster
+from fog_common.program.ports import HOST
+from fogctl.fleet import mosquitto, roster, site_folder
 from fogctl.fleet.broker import find_mosquitto
 from fogctl.fleet.identities import CA_FILE, CA_KEY_FILE, Identities
 from fogctl.fleet.mosquitto import Listeners
@@ -66,18 +67,32 @@ def members_in(folder: Path) -> list[Member]:
 
 
 def write(
-    folder: Path, listen: str, fleet: str, members: list[Member], *, plain: Plain = "keep", password_port: int = 0, addresses: Sequence[str] = ()
+    folder: Path,
+    listen: str,
+    fleet: str,
+    members: list[Member],
+    *,
+    plain: Plain = "keep",
+    password_port: int = 0,
+    addresses: Sequence[str] = (),
+    sites: Mapping[str, str] = {},
 ) -> dict[str, Any]:
     """Write all files; returns the data of --json. ConfigError, before any file is written, for names or ports that clash.
 
-    addresses: further names of the broker's machine, for its certificate; new files name the first one.
+    addresses: further names of the broker's machine, for its certificate; new files name the first one. sites: site -> where its own
+    broker listens, as `listen`.
     """
     folder = folder.expanduser().resolve()
     conf = folder / "mosquitto.conf"
     earlier = Listeners.of(conf.read_text(encoding="utf-8")) if conf.exists() else Listeners("")
     listeners = _listeners(earlier, listen, plain, password_port)
+    if not addresses and earlier.host == listeners.host and (folder / COORDINATOR_FILE).exists():
+        addresses = [_content(folder / COORDINATOR_FILE).get("broker", {}).get("host", HOST)]
     addresses = [*(mosquitto.listen_address(address)[0] for address in addresses), mosquitto.reachable(listeners.host)]
     _check_names(folder, members)
+    bridged = site_folder.sites_in(folder) | {site: site_folder.listeners_at(text) for site, text in sites.items()}
+    if bridged and not listeners.certificates:
+        raise ConfigError("--site: a bridge needs TLS; leave --insecure out")
     folder.mkdir(parents=True, exist_ok=True)
     users = _Users(folder, fleet, addresses[0], listeners)
     new = [member for member in members if not users.has(member)]
@@ -90,13 +105,18 @@ def write(
     unrecorded = _record(folder, members)
     operators, devices = ([member.name for member in everybody if member.kind == kind] for kind in ("operator", "device"))
     _for_broker(folder / "passwords", mosquitto.password_file(users.passwords))
-    _for_broker(folder / "acl", mosquitto.access_list(fleet, operators, devices))
+    rights = mosquitto.access_list(fleet, operators, devices)
+    _for_broker(folder / "acl", rights + "".join(mosquitto.bridge_rights(fleet, site, sorted(bridged)) for site in sorted(bridged)))
     plugin = mosquitto.find_plugin(find_mosquitto())
     if listeners.certificates:
         _write_tls(Identities(folder, fleet), addresses)
-    _for_broker(conf, mosquitto.configuration(listeners, str(folder), plugin))
+    _for_broker(conf, mosquitto.configuration(listeners, str(folder), plugin, mosquitto.BRIDGED_QUOTAS if bridged else mosquitto.QUOTAS))
     address, port = f"[{addresses[0]}]" if ":" in addresses[0] else addresses[0], listeners.plain if plain == "open" else listeners.certificates
+    for site, own in bridged.items():
+        passwords = {each.name: users.passwords[each.name] for each in everybody if (each.kind, each.site) == ("device", site) and users.has(each)}
+        site_folder.write(Identities(folder, fleet), site, own, f"{addresses[0]}:{listeners.certificates}", rights, passwords)
     return {
+        "sites": [{"site": site, "host": own.host, "folder": str(site_folder.path(folder, site))} for site, own in bridged.items()],
         "folder": str(folder),
         "conf": str(conf),
         "broker": f"{address}:{port}",
@@ -216,7 +236,9 @@ def _write_tls(identities: Identities, addresses: Sequence[str]) -> None:
     hosts = dict.fromkeys([*addresses, *identities.hosts_of("broker"), "localhost", "127.0.0.1"])
     files = identities.of("broker", "broker", list(hosts))
     _give_to_broker(Path(files.key))
-    for public in (files.ca, files.certificate):
+    if not (crl := identities.folder / mosquitto.CRL_FILE).exists():
+        write_whole(crl, identities.authority.revocation_list(()), secret=False)
+    for public in (files.ca, files.certificate, crl):
         os.chmod(public, 0o644)  # whatever the umask
     if not (own / mosquitto.USERS_FILE).exists():
         _for_broker(own / mosquitto.USERS_FILE, mosquitto.NO_USERS)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, Self
 
 from fog_common.errors import ConfigError
-from fog_common.ids import COORDINATOR
+from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.wire import topics
 from fog_coordinator.state.broker_users import COMMANDS, RESPONSES
 
@@ -28,6 +28,15 @@ max_queued_bytes 268435456
 # foglearn leaves no sessions behind; those of others are removed.
 persistent_client_expiration 1h
 """
+BRIDGED_QUOTAS: Final = """\
+# A bridge is one subscriber that stands for a whole site.
+max_queued_messages 10000
+max_queued_bytes 1073741824
+# foglearn leaves no sessions behind; those of others are removed.
+persistent_client_expiration 1h
+max_inflight_messages 100
+"""
+CRL_FILE: Final = "revoked.crl"
 PLAIN_PORT: Final = 1883
 TLS_PORT: Final = 8883
 OWN_FOLDER: Final = "mosquitto"
@@ -125,14 +134,16 @@ def reachable(host: str) -> str:
             return socket.gethostname()
 
 
-def configuration(listeners: Listeners, folder: str, plugin: str) -> str:
-    """mosquitto.conf, equal to deploy/mosquitto/lan.conf. Paths must be absolute, because mosquitto resolves others against its working directory."""
+def configuration(listeners: Listeners, folder: str, plugin: str, quotas: str = QUOTAS) -> str:
+    """mosquitto.conf, as those of deploy/mosquitto. plugin: '' = none. folder: absolute, because mosquitto resolves a path against its working directory."""
     tls = f"cafile {folder}/ca.crt\ncertfile {folder}/broker.crt\nkeyfile {folder}/broker.key\n"
     with_tls = f"""\
 # Nodes, operators and the coordinator: the name in a client's certificate is its user.
 listener {listeners.certificates} {listeners.host}
 {tls}require_certificate true
 use_identity_as_username true
+# `fogctl broker crl` writes this list; the broker reads it at kill -HUP.
+crlfile {folder}/{CRL_FILE}
 # Two or more for each node. A service may open 1024 files: raise its LimitNOFILE together with this.
 max_connections 1000
 
@@ -140,6 +151,8 @@ max_connections 1000
 listener {listeners.passwords} {listeners.host}
 {tls}max_connections 1000
 
+"""
+    with_plugin = f"""\
 # The coordinator makes one-time users here, and bars revoked nodes.
 plugin {plugin}
 plugin_opt_config_file {folder}/{OWN_FOLDER}/{USERS_FILE}
@@ -148,14 +161,14 @@ plugin_opt_config_file {folder}/{OWN_FOLDER}/{USERS_FILE}
     plain = f"# Plain text: the network can read passwords and messages.\nlistener {listeners.plain} {listeners.host}\nmax_connections 1000\n\n"
     return f"""\
 # A broker for foglearn. Start: mosquitto -c <this file>. After adding operators or devices: kill -HUP <its pid>.
-{with_tls if listeners.certificates else ""}{plain if listeners.plain else ""}allow_anonymous false
+{with_tls + (with_plugin if plugin else "") if listeners.certificates else ""}{plain if listeners.plain else ""}allow_anonymous false
 password_file {folder}/passwords
 acl_file {folder}/acl
 # No state needs to survive a restart: nodes announce themselves again, and messages on their way are repaired end to end.
 persistence false
 # Chunks are at most 256 KiB and control messages 1 MB; foglearn sends no larger packets.
 max_packet_size 2000000
-{QUOTAS}set_tcp_nodelay true
+{quotas}set_tcp_nodelay true
 log_dest stderr
 log_timestamp_format %Y-%m-%dT%H:%M:%S
 log_type error
@@ -164,17 +177,18 @@ log_type notice
 """
 
 
-def bridge(site: str, cloud: str) -> str:
+def bridge(site: str, cloud: str, folder: str = "") -> str:
     """Lines that bridge a site's broker to the cloud's at `cloud` (host:port): deploy/mosquitto/site.conf without users. The id is random:
     who knew it could keep the site away.
 
-    `to` and `cast/all` cross the bridge; a site's own traffic (`d2d`, casts of the site) never does.
+    `to` and `cast/all` cross the bridge; a site's own traffic (`d2d`, casts of the site) never does. folder: of the bridge's certificate; '' = no TLS.
     """
+    tls = f"bridge_cafile {folder}/ca.crt\nbridge_certfile {folder}/bridge.crt\nbridge_keyfile {folder}/bridge.key\n" if folder else ""
     return f"""\
 connection bridge-{site}
 address {cloud}
 remote_clientid bridge-{site}-{secrets.token_hex(8)}
-topic fog/v1/+/to/# out 1
+{tls}topic fog/v1/+/to/# out 1
 topic fog/v1/+/node/# out 1
 topic fog/v1/+/ctl/# out 1
 topic fog/v1/+/to/{site}/# in 1
@@ -183,8 +197,21 @@ try_private true
 cleansession true
 notifications false
 keepalive_interval 15
-restart_timeout 1
+restart_timeout {"1 30" if folder else "1"}
 """
+
+
+def bridge_user(site: str) -> str:
+    """Not an id, so that no node can get this name."""
+    return f"bridge_{site}"
+
+
+def bridge_rights(fleet: str, site: str, sites: Sequence[str]) -> str:
+    """Lines of the cloud's access list, as deploy/mosquitto/acl.bridge. A bridge speaks for all users of its site, whose broker has checked them."""
+    root, targets = f"{topics.PREFIX}/{fleet}", [CLOUD_SITE, *(other for other in sites if other != site)]
+    rules = [rule for target in targets for rule in (f"write {root}/to/{target}/#", f"deny {root}/to/{target}/+/{COORDINATOR}/#")]
+    rules += [f"write {root}/node/#", f"write {root}/ctl/#", f"read {root}/to/{site}/#", f"readwrite {root}/cast/all/#"]
+    return f"\nuser {bridge_user(site)}\n" + "".join(f"topic {rule}\n" for rule in rules)
 
 
 def access_list(fleet: str, operators: Sequence[str], devices: Sequence[str] = ()) -> str:

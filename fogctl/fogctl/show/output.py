@@ -133,10 +133,10 @@ def moment(at: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at))
 
 
-def state_text(state: str, draining: bool, stopped: bool = False) -> str:
+def state_text(state: str, draining: bool, stopped: bool = False, revoked: bool = False) -> str:
     """A node's state in a table: 'draining' for a node that is online and leaves, 'stopped' for one that went offline in order."""
-    if stopped:
-        return "stopped"
+    if stopped or revoked:
+        return "revoked" if revoked else "stopped"
     return "draining" if draining and state == ONLINE else state
 
 

@@ -37,6 +37,9 @@ def init(
         typer.Option(metavar="NAME[:ROLE]", help="A person: read, submit (and end own jobs) or admin, the default; repeat it (default: operator)."),
     ] = None,
     device: Annotated[list[str] | None, typer.Option(metavar="NAME[:SITE]", help="A device that may ask served models; repeat it.")] = None,
+    site: Annotated[
+        list[str] | None, typer.Option(metavar="NAME:ADDRESS", help="A site with a broker of its own, bridged to this one; repeat it.")
+    ] = None,
     fleet: Annotated[str, typer.Option(help="Name of the fleet on this broker.")] = "main",
     address: Annotated[
         list[str] | None, typer.Option(metavar="HOST", help="The name by which others reach this machine, if not --listen; repeat it.")
@@ -70,11 +73,33 @@ def init(
     members = [Member("coordinator", "coordinator"), *operators, *agents, *map(_device, device or [])]
     _enterable(out)
     plain: Plain = "open" if insecure else "close" if close_plain else "keep"
-    written = write(out, listen, fleet, members, plain=plain, password_port=password_port, addresses=address or ())
+    written = write(
+        out, listen, fleet, members, plain=plain, password_port=password_port, addresses=address or (), sites=dict(map(_site, site or []))
+    )
     written["start"] = [_program(), "-c", written.pop("conf")]
     if install:
         written["installed"] = _install(out, members)
     session.out.result(written, _instructions(written), wrap=False)
+
+
+@command(app, "crl")
+def crl(session: Session, out: Annotated[Path, typer.Argument(metavar="FILE", help="Such as revoked.crl beside mosquitto.conf.")]) -> None:
+    """Write the list of the certificates of revoked nodes, for brokers whose users the coordinator cannot change."""
+    from fog_common.errors import ConfigError
+    from fog_common.program.credentials import write_whole
+    from fog_common.wire.api.verbs import ReadRevoked
+
+    with session.client() as client:
+        body = client.ask(ReadRevoked())
+    try:
+        write_whole(out, body.pem, secret=False)
+        out.chmod(0o644)
+    except OSError as error:
+        raise ConfigError(f"cannot write {out}: {error.strerror}") from None
+    lines = [
+        f"{out}: certificates of {', '.join(body.nodes) or 'no node'}; a broker that has read it (mosquitto: kill -HUP) refuses their next connection"
+    ]
+    session.out.result(body, lines + ([f"no certificate is known of {', '.join(body.unknown)}"] if body.unknown else []))
 
 
 def _folder(out: Path | None, install: bool) -> Path:
@@ -123,6 +148,17 @@ def _agent(text: str) -> Member:
     if tier not in TIERS:
         raise ConfigError(f"--node {text}: tier {tier!r} is not one of {', '.join(TIERS)}")
     return Member(name, "node", tier, checked_id(site, "site") if site else CLOUD_SITE if tier == "cloud" else "home")
+
+
+def _site(text: str) -> tuple[str, str]:
+    from fog_common.errors import ConfigError
+    from fog_common.ids import CLOUD_SITE, checked_id
+    from fog_common.wire.topics import ALL_SITES
+
+    name, _, address = text.partition(":")
+    if not address or name in (CLOUD_SITE, ALL_SITES):
+        raise ConfigError(f"--site {text}: expected a site other than {CLOUD_SITE} and {ALL_SITES}, and its broker's address, such as hall:10.1.0.5")
+    return checked_id(name, "--site"), address
 
 
 def _device(text: str) -> Member:
@@ -208,9 +244,18 @@ def _starts(written: dict[str, Any], files: dict[str, str]) -> list[str]:
 
 
 def _next_steps(written: dict[str, Any]) -> list[str]:
+    from fogctl.fleet.site_folder import SITE_FOLDER
+
     ports, lines = written["ports"], []
     if written["missing_plugin"]:
         lines += ["", f"# {written['missing_plugin']} is missing: install mosquitto 2 with its plugin for dynamic security, and run this again"]
+    for site in written["sites"]:
+        lines += ["", f"# site {site['site']}: its nodes name {site['host']} as broker.host"]
+        lines += [f"scp -r {shlex.quote(site['folder'])} {site['host']}:", f"# on {site['host']}: the site's broker"]
+        lines += [
+            f"sudo install -D -o mosquitto -m 600 -t {SITE_FOLDER} {Path(site['folder']).name}/*",
+            f"sudo mosquitto -c {SITE_FOLDER}/mosquitto.conf",
+        ]
     if written["upgraded"] and "installed" not in written:
         lines += ["", f"# now with certificates: {', '.join(written['upgraded'])}; restart the broker first, then these"]
     if ports["plain"]:

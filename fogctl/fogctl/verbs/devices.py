@@ -33,7 +33,7 @@ def add(
 
 @command(app, "revoke")
 def revoke(session: Session, names: DeviceNames) -> None:
-    """Take the right infer away. The users at the broker stay."""
+    """Take the right infer away. A broker of `fogctl broker init` also shuts the devices out, until `device add`."""
     question = RevokeDevices(_checked(names))
     with session.client() as client:
         body = client.ask(question)

@@ -5,16 +5,21 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
+from msgspec.structs import replace
 
+from fog_common.ids import checked_id
 from fog_common.wire.api.fleet import NodeDetails
 from fog_common.wire.api.trust import RIGHTS, Right
-from fog_common.wire.api.verbs import DrainNode, ListNodes, ReadNode, RemoveNode, SetNode
+from fog_common.wire.api.verbs import DrainNode, ListNodes, ReadNode, RemoveNode, RevokeNode, SetNode
 from fogctl.completion import node_names
 from fogctl.session import Session, command
 from fogctl.show.output import duration, size, state_text
+
+BARRED_S: Final = 5.0
+"""Longest wait for the broker's word on a revoked node."""
 
 app = typer.Typer(no_args_is_help=True, help="The machines of the fleet.")
 Name = Annotated[str, typer.Argument(metavar="NODE", help="Name of a node.", autocompletion=node_names)]
@@ -28,7 +33,7 @@ def list_(session: Session) -> None:
     rows = [
         (
             node.node,
-            state_text(node.state, node.draining, node.stopped),
+            state_text(node.state, node.draining, node.stopped, node.revoked),
             node.tier,
             node.site,
             str(node.cores),
@@ -78,6 +83,22 @@ def set_(
         body = client.ask(SetNode(node, tier, site, _rights("--right", right), _rights("--no-right", no_right)))
     seen = "" if body.seen else "; it has not announced itself yet"
     session.out.result(body, [f"{body.node}: tier {body.tier}, site {body.site}, {_allowed(body.rights)}{seen}"])
+
+
+@command(app, "revoke")
+def revoke(session: Session, node: Name) -> None:
+    """Shut a lost or stolen node out for good: its tasks move at once, and its name cannot be used again."""
+    with session.client() as client:
+        body, until = client.ask(RevokeNode(checked_id(node, "node"))), time.monotonic() + BARRED_S
+        while body.barred is False and time.monotonic() < until:
+            client.pump(time.monotonic() + 0.1)
+            body = replace(body, barred=client.ask(RevokeNode(node)).barred)
+    at_broker = {
+        True: "the broker has ended its connections and refuses it every topic",
+        False: "the broker has not confirmed its bar yet; the coordinator goes on asking, and `fogctl doctor` tells of trouble",
+        None: "the broker still lets it in: remove its password there, or give the broker the list of `fogctl broker crl`",
+    }
+    session.out.result(body, [f"{node}: revoked{', and out of ' + ', '.join(body.jobs) if body.jobs else ''}; {at_broker[body.barred]}"])
 
 
 @command(app, "rm")

@@ -154,7 +154,7 @@ def node_row(node: TopNode) -> tuple[str, ...]:
 
     return (
         node.node,
-        state_text(node.state, node.draining, node.stopped),
+        state_text(node.state, node.draining, node.stopped, node.revoked),
         node.site,
         node.tier,
         text(node.cpu_ratio, "{:.0f} %", 100),
@@ -229,5 +229,5 @@ def _styled(screen: Screen, trouble: str = "") -> Iterator[tuple[str, str]]:
 
 def _by_state(table: Sequence[str], items: Sequence[TopNode | TopJob]) -> Iterator[tuple[str, str]]:
     yield "", ""
-    styles = ("dim" if isinstance(item, TopNode) and item.stopped else STYLES.get(item.state, "") for item in items)
+    styles = ("dim" if isinstance(item, TopNode) and (item.stopped or item.revoked) else STYLES.get(item.state, "") for item in items)
     yield from zip(table, ("dim", *styles, "dim"), strict=False)

@@ -36,6 +36,7 @@ class NodeSummary(Struct, frozen=True, kw_only=True):
     draining: bool
     stopped: bool = False
     """Offline, because its agent was stopped in order."""
+    revoked: bool = False
     jobs: tuple[str, ...]
     cores: int
     memory_bytes: int
@@ -127,6 +128,7 @@ class TopNode(Struct, frozen=True, kw_only=True):
     draining: bool
     stopped: bool = False
     """Offline, because its agent was stopped in order."""
+    revoked: bool = False
     jobs: tuple[str, ...]
     cpu_ratio: float | None = None
     memory_used_bytes: float | None = None

@@ -58,6 +58,25 @@ class NodeSet(Struct, frozen=True, kw_only=True):
     """Whether the coordinator has heard of the node."""
 
 
+class NodeRevoked(Struct, frozen=True, kw_only=True):
+    node: str
+    jobs: tuple[str, ...]
+    """Jobs in which the node had a part."""
+    repeated: bool
+    """The node was revoked before."""
+    barred: bool | None
+    """Whether the broker has confirmed that it bars the node; None: the coordinator cannot change the broker's users."""
+
+
+class RevocationList(Struct, frozen=True, kw_only=True):
+    pem: str
+    """A certificate revocation list (CRL) of the fleet's CA."""
+    nodes: tuple[str, ...]
+    """Revoked names with a certificate in it."""
+    unknown: tuple[str, ...]
+    """Revoked names of which the coordinator knows no certificate."""
+
+
 class AuditEntry(Struct, frozen=True):
     """A request that changed something, or was refused."""
 

@@ -22,7 +22,7 @@ from fog_common.wire.api.logs import WorkerLog
 from fog_common.wire.api.models import ModelDetails, ModelList, ModelRemoved, ModelTagged, Pushed, VersionTag
 from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.rollouts import RolloutStatus
-from fog_common.wire.api.trust import AuditLog, NodeSet, OperatorRole, Right
+from fog_common.wire.api.trust import AuditLog, NodeRevoked, NodeSet, OperatorRole, RevocationList, Right
 from fog_common.wire.logs import LineCount, LogCursor
 from fog_common.wire.modules import ShippedModule
 from fog_common.wire.serving import Precision, StoredFile
@@ -305,6 +305,15 @@ class EnrolNodes(Question[TicketList], frozen=True):
     replace: bool = False
 
 
+class RevokeNode(Question[NodeRevoked], frozen=True):
+    verb, body, needs = "node.revoke", NodeRevoked, "admin"
+    node: Id
+
+
+class ReadRevoked(Question[RevocationList], frozen=True):
+    verb, body = "broker.crl", RevocationList
+
+
 class ListDevices(Question[DeviceList], frozen=True):
     verb, body = "device.list", DeviceList
 
@@ -374,6 +383,8 @@ QUESTIONS: Final[dict[str, type[Question[Any]]]] = {
         DrainNode,
         SetNode,
         RemoveNode,
+        RevokeNode,
+        ReadRevoked,
         EnrolNodes,
         ListDevices,
         AddDevices,

@@ -1,0 +1,59 @@
+"""What a revocation does to a node and its jobs (ADR 35). Pure."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from fog_common.wire.api.states import PLACED
+from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.lifecycle.settling import Settling
+from fog_coordinator.lifecycle.watchdog import Watchdog
+from fog_coordinator.serving.members import review
+from fog_coordinator.state.jobs import Job
+
+
+def revoke(now: float, name: str, operator: str, docket: Docket, watchdog: Watchdog) -> None:
+    """The node loses all rights and counts as gone for long. Its jobs have new tables on return, and nothing that it has saved is used."""
+    registry = docket.registry
+    docket.revocations.revoke(name, operator)
+    if (record := registry.records.get(name)) is not None:
+        docket.record(name, replace(record, rights=()))
+    if (node := registry.get(name)) is not None:
+        if node.holder is not None:
+            docket.revocations.issued(node.holder)
+        registry.shut_out(now, node)
+        docket.out.write(node.row())
+        watchdog.node_changed(now, node)
+    for entry in list(docket.book.live):
+        job = entry.job
+        involved, view = job.involves(name), job.view
+        if involved:
+            docket.log(now, job, f"{name} was revoked by {operator}")
+        _forget_saves(now, job, name, docket)
+        if involved and job.serves:
+            review(now, entry, registry.besides(job.roster), docket)
+        if involved:
+            entry.unsettled = None
+            Settling(docket).settle(now, job, [name])
+        if involved and job.state in PLACED and job.view == view > 0:
+            docket.raise_view(now, job, f"the other nodes refuse {name} from now on")
+        docket.write(job)
+    docket.tell_changed(now)
+
+
+def _forget_saves(now: float, job: Job, name: str, docket: Docket) -> None:
+    """A task that fetches its Save from the node asks the node with the newest other one, or begins anew."""
+    for places in job.saves.values():
+        places.pop(name, None)
+    job.buddies = {task: buddy for task, buddy in job.buddies.items() if buddy != name}
+    for seat in job.seats:
+        if seat.fetch != name:
+            continue
+        seat.fetch = ""
+        if not seat.fetched:
+            copies = [(labels[-1], node) for node, labels in job.saves.get(seat.task, {}).items() if labels]
+            source = max(copies, default=(0, ""))[1]
+            seat.fetch, seat.last = source if source != seat.node else "", ("", seat.last[1])  # a new instance: the host asks again
+            docket.log(now, job, f"{seat.task} {f'is restored from {source}' if source else 'begins anew'}: its newest Save is on {name}")
+        seat.fetched = False
+        job.seating.note(seat)
