@@ -29,6 +29,7 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
     "small_late_ratio": ("", 0.0, "by wall with late: accept, where an update waits for its Save"),
     "wire_ratio": ("at most", 1.05, "bytes that the broker received / ideal payload"),
     "daemon_rss_mb": ("at most", 40.0, "memory of an idle daemon, MB"),
+    "daemon_tls_rss_mb": ("at most", 40.0, "the same with TLS and a certificate"),
     "worker_rss_mb": ("", 0.0, "memory of a worker, MB (shared pages included)"),
     "averaging_ratio": ("at least", 0.25, "averaging / one numpy float32 add"),
     "sim_bytes": ("at most", 0.0, "simulator: bytes that differ / bytes of the live run"),

@@ -20,10 +20,13 @@ from fog_common.bus.base import BrokerConfig, BusEvent, Received
 from fog_common.bus.mqtt import MqttBus
 from fogctl.client import Client
 from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
+from fogctl.fleet.tls_fleet import TlsFleet
 
 NODES: Final = 4
 ROUNDS: Final = 40
 WARMUP: Final = 5
+SETTLED_S: Final = 10.0
+"""A new daemon has measured its link by then."""
 
 JOB: Final[dict[str, Any]] = {
     "name": "bench",
@@ -36,7 +39,7 @@ JOB: Final[dict[str, Any]] = {
 
 
 def measure(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
-    """{wire_ratio, daemon_rss_mb, worker_rss_mb}, each with `value` and its parts."""
+    """{wire_ratio, daemon_rss_mb, daemon_tls_rss_mb, worker_rss_mb}, each with `value` and its parts."""
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
         LocalFleet(Path(folder), NODES, broker="mosquitto", broker_lines="sys_interval 1") as fleet,
@@ -59,6 +62,7 @@ def measure(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
             **planes,
         },
         "daemon_rss_mb": daemon,
+        "daemon_tls_rss_mb": daemon_with_tls(),
         "worker_rss_mb": {**worker, "alone": _worker_alone()},
     }
 
@@ -89,6 +93,14 @@ class Meter:
             if isinstance(event, Received) and not event.retain:
                 counts.append(int(event.payload))
         return counts[-1]
+
+
+def daemon_with_tls() -> dict[str, Any]:
+    """Memory of idle daemons on the files of `fogctl broker init`."""
+    with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder, TlsFleet(Path(folder), NODES) as fleet, fleet.client(60.0) as client:
+        fleet.wait_for_nodes(client, NODES + 1)
+        time.sleep(SETTLED_S)
+        return _daemon_memory(fleet)
 
 
 def _worker_alone() -> float:

@@ -1,0 +1,40 @@
+<?xml version="1.0" encoding="UTF-8" standalone="yes"?>
+<!-- UNTRIED. Rights of the fleet `main` at HiveMQ, as credentials.xml of its extension for file RBAC; see docs/tls.md. A device has the role `user` alone. -->
+<file-rbac>
+  <users>
+    <user><name>coordinator</name><password>HASH</password><roles><id>user</id><id>coordinator</id></roles></user>
+    <user><name>operator</name><password>HASH</password><roles><id>user</id><id>operator</id></roles></user>
+    <user><name>pi-1</name><password>HASH</password><roles><id>user</id><id>node</id></roles></user>
+  </users>
+  <roles>
+    <role>
+      <id>user</id>
+      <permissions>
+        <permission><topic>fog/v1/main/d2d/+/+/${{username}}/+</topic><activity>PUBLISH</activity></permission>
+        <permission><topic>fog/v1/main/to/+/+/${{username}}/+</topic><activity>PUBLISH</activity></permission>
+        <permission><topic>fog/v1/main/+/+/${{username}}/+/+</topic><activity>SUBSCRIBE</activity></permission>
+      </permissions>
+    </role>
+    <role>
+      <id>node</id>
+      <permissions>
+        <permission><topic>fog/v1/main/cast/+/+/${{username}}/+</topic><activity>PUBLISH</activity></permission>
+        <permission><topic>fog/v1/main/cast/+/+/+/+</topic><activity>SUBSCRIBE</activity></permission>
+        <permission><topic>fog/v1/main/node/${{username}}/presence</topic><activity>ALL</activity></permission>
+      </permissions>
+    </role>
+    <role>
+      <id>operator</id>
+      <permissions>
+        <permission><topic>fog/v1/main/ctl/${{username}}/+</topic><activity>PUBLISH</activity></permission>
+      </permissions>
+    </role>
+    <role>
+      <id>coordinator</id>
+      <permissions>
+        <permission><topic>fog/v1/main/node/+/presence</topic><activity>SUBSCRIBE</activity></permission>
+        <permission><topic>fog/v1/main/ctl/+/+</topic><activity>SUBSCRIBE</activity></permission>
+      </permissions>
+    </role>
+  </roles>
+</file-rbac>
