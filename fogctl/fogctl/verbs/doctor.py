@@ -166,7 +166,7 @@ def _messages(client: Client, anonymous: bool) -> Iterator[Check]:
             "access list",
             "warning" if anonymous else "failed",
             open_door,
-            "fine for a test on one machine; for a network take the acl and the passwords of `fogctl broker init`",
+            "fine for a test on one machine; for a network take the files of `fogctl broker init`",
         )
     else:
         yield Check("access list", "ok", "a message in another's name was dropped")

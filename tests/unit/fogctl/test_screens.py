@@ -88,7 +88,7 @@ def ended(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     written = {"numbers": {"accuracy": 0.9722, "loss": 0.0311}, "weights": "digits.safetensors", "metrics": "digits.json"}
     monkeypatch.setattr("fogctl.result.fetch", lambda *_: written)
     terminal.client.world.nodes["pi-2"].stop()
-    terminal.type("job result digits", "job rm digits --yes", "node list", "node rm pi-2", pace_s=5.0)
+    terminal.type("job result digits", "job rm digits --yes", "node list", "node rm pi-2", "node revoke pi-1", "node list", pace_s=5.0)
 
 
 def registry(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -174,7 +174,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fogctl.verbs.broker._enterable", lambda folder: None)
     monkeypatch.setattr("fogctl.verbs.broker._program", lambda: "mosquitto")
     terminal.type("sim fog.yaml --links sites", "broker init --listen 192.0.2.1 --out broker --node pi-1 --device cam-1")
-    advice = "fine for a test on one machine; for a network take the acl and the passwords of `fogctl broker init`"
+    advice = "fine for a test on one machine; for a network take the files of `fogctl broker init`"
     monkeypatch.setattr("fogctl.verbs.doctor.machine", lambda: [Check("python", "ok", "3.12.1, 64 bit")])
     monkeypatch.setattr("fogctl.verbs.doctor.fleet", lambda _: [Check("access list", "warning", "anybody may send in anybody's name", advice)])
     answers = [{"row": f"rows.csv:{row}", "answer": "lorry", "scores": {"lorry": 0.9}} for row in (2, 3)]
