@@ -378,7 +378,9 @@ def test_a_plain_folder_gets_tls_and_locks_nobody_out_before_its_plain_listener_
     assert (config.broker.port, config.broker.keepalive_s, config.broker.insecure, config.dynamic_security) == (tls, 7, True, True)
     with start(folder, tls):
         assert admitted(old) == admitted(folder) == everybody
-    ports = write(folder, "127.0.0.1", "main", MEMBERS[:2], plain="close")["ports"]
+    closed = write(folder, "127.0.0.1", "main", MEMBERS[:2], plain="close")
+    ports = closed["ports"]
+    assert closed["unsealed"] == ["agent-cloud-1.yaml"] and load_config(folder / "agent-cloud-1.yaml").broker.insecure
     assert ports == written["ports"] | {"plain": 0}
     assert file.read_text().startswith("# a comment\n") and not coordinator_config(file).broker.insecure
     with start(folder, tls):

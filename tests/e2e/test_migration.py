@@ -105,7 +105,7 @@ def test_a_job_goes_on_through_all_steps_and_the_next_one_is_sealed(tmp_path: Pa
             assert [record.round for record in history] == list(range(1, len(history) + 1))
             assert history[before["round"] - 1].wall_s == before["wall_s"]
 
-            for node in fleet.agents:
+            for node in fleet.places():
                 fleet.file(node).write_text(fleet.file(node).read_text().replace(", insecure: true", ""))
             assert not any("insecure" in fleet.file(name).read_text() for name in (COORDINATOR, *fleet.places()))
             fleet.restart(*fleet.places())

@@ -21,7 +21,7 @@ from fog_common.program.credentials import write_whole
 from fog_common.program.ports import HOST
 from fogctl.fleet import mosquitto, roster, site_folder
 from fogctl.fleet.broker import find_mosquitto
-from fogctl.fleet.identities import CA_FILE, CA_KEY_FILE, Identities
+from fogctl.fleet.identities import CA_FILE, CA_KEY_FILE, Identities, check_clock
 from fogctl.fleet.mosquitto import Listeners
 
 COORDINATOR_FILE: Final = "coordinator.yaml"
@@ -90,6 +90,8 @@ def write(
         addresses = [_content(folder / COORDINATOR_FILE).get("broker", {}).get("host", HOST)]
     addresses = [*(mosquitto.listen_address(address)[0] for address in addresses), mosquitto.reachable(listeners.host)]
     _check_names(folder, members)
+    if listeners.certificates:
+        check_clock()
     bridged = site_folder.sites_in(folder) | {site: site_folder.listeners_at(text) for site, text in sites.items()}
     if bridged and not listeners.certificates:
         raise ConfigError("--site: a bridge needs TLS; leave --insecure out")
@@ -127,6 +129,7 @@ def write(
             | {"needs": users.needs(m)}
             for m in members
         ],
+        "unsealed": [each.file for each in everybody if not listeners.plain and users.is_insecure_node(each)],
         "upgraded": [member.name for member in upgraded],
         "unrecorded": unrecorded,
         "missing_plugin": plugin if listeners.certificates and not Path(plugin).exists() else "",
@@ -170,6 +173,10 @@ class _Users:
     def has(self, member: Member) -> bool:
         return (self._folder / member.file).exists() and (member.name in self.passwords or "identity" in _content(self._folder / member.file))
 
+    def is_insecure_node(self, member: Member) -> bool:
+        broker = _content(self._folder / member.file).get("broker", {})
+        return member.kind == "node" and "tls_cert" in broker and bool(broker.get("insecure"))
+
     def needs(self, member: Member) -> list[str]:
         """Paths of the files that the member's configuration names."""
         content = _content(self._folder / member.file)
@@ -200,7 +207,7 @@ class _Users:
             broker.pop("insecure", None)
             if member.kind == "device":
                 self._change(member, {"broker": broker | {"port": self._listeners.passwords, "tls_ca": CA_FILE}})
-            elif "tls_cert" in broker:
+            elif "tls_cert" in broker and member.kind != "node":  # a node may still run jobs that are not sealed
                 self._change(member, {"broker": broker})
         self.passwords = {each.name: self.passwords[each.name] for each in members if each.kind == "device" and each.name in self.passwords}
 

@@ -9,6 +9,8 @@ from typing import Final
 
 from cryptography import x509
 
+from fog_common.bus.tls import CLOCK_SET_AT
+from fog_common.errors import ConfigError
 from fog_common.identity.authority import Authority
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.keys import certificate_text, key_text, new_key, point_of, read_certificate, read_key
@@ -18,6 +20,12 @@ from fog_common.program.credentials import write_whole
 CA_FILE: Final = "ca.crt"
 CA_KEY_FILE: Final = "ca.key"
 VALID_S: Final = 10 * 365 * 86_400
+
+
+def check_clock() -> None:
+    """ConfigError if a new certificate would end before it begins."""
+    if time.time() < CLOCK_SET_AT:
+        raise ConfigError("this machine's clock is before 2000; set it, because the end of a certificate follows from it")
 
 
 class Identities:

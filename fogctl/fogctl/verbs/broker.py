@@ -258,6 +258,12 @@ def _next_steps(written: dict[str, Any]) -> list[str]:
         ]
     if written["upgraded"] and "installed" not in written:
         lines += ["", f"# now with certificates: {', '.join(written['upgraded'])}; restart the broker first, then these"]
+    if written["unsealed"]:
+        files = ", ".join(written["unsealed"])
+        lines += [
+            "",
+            f"# when the jobs that are not sealed have ended: remove `insecure: true` from {files} and the other nodes' files, and restart them",
+        ]
     if ports["plain"]:
         step = "when all nodes have certificates, run this again with --close-plain" if ports["certificates"] else "without --insecure it gets TLS"
         lines += ["", f"# port {ports['plain']} is plain text, and jobs are not sealed; {step}"]

@@ -46,6 +46,7 @@ FILES = {
     "typo.yaml": "name: typo\nmethod: {name: fedavg, local_step: 20}\n" + JOB,
 }
 UNRECORDED = {
+    "broker crl": "needs a coordinator with a CA (tests/e2e/test_tls.py)",
     "demo": "starts real processes; it prints the screen of `submit --wait`",
     "enroll": "prints random keys, in lines for a shell (tests/e2e/test_joining.py)",
     "job plot": "prints the name of its picture",

@@ -19,6 +19,12 @@ ALLOWED = {
     "fogctl/fogctl/show/output.py": {"time.strftime", "time.localtime"},  # formats a time of the coordinator
     "fogctl/fogctl/loggers/base.py": {"datetime"},  # the same, in the name of a run
     "sim/fog_sim/runs/store.py": {"time.time"},  # the age of files that were left behind
+    "common/fog_common/bus/tls.py": {"time.time", "time.strftime"},  # whether the clock is set; the date in an error
+    "common/fog_common/identity/authority.py": {"datetime"},  # the dates in certificates, which are given
+    "common/fog_common/identity/findings.py": {"time.time", "time.gmtime", "time.strftime"},  # the end of a certificate, in a check
+    "agent/fog_agent/identity/asking.py": {"time.time", "time.gmtime", "time.strftime"},  # the words for a line that the broker refuses
+    "fogctl/fogctl/fleet/identities.py": {"time.time"},  # the end of a new certificate
+    "fogctl/fogctl/verbs/nodes.py": {"time.gmtime", "time.strftime"},  # formats the end of a certificate
 }
 
 
