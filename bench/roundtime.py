@@ -11,7 +11,7 @@ import os
 import signal
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from statistics import mean, median
@@ -83,11 +83,17 @@ class Running:
 
     @contextmanager
     def frozen(self) -> Iterator[None]:
-        self._signal(signal.SIGSTOP)
+        self.freeze()
         try:
             yield
         finally:
-            self._signal(signal.SIGCONT)
+            self.thaw()
+
+    def freeze(self) -> None:
+        self._signal(signal.SIGSTOP)
+
+    def thaw(self) -> None:
+        self._signal(signal.SIGCONT)
 
     def _signal(self, number: int) -> None:
         for pid in (*self.pids["server"], *self.pids["trainers"]):
@@ -121,12 +127,12 @@ class Running:
 
 
 @contextmanager
-def running(nodes: int, spec: dict[str, Any], warmup: int = WARMUP) -> Iterator[Running]:
+def running(nodes: int, spec: dict[str, Any], warmup: int = WARMUP, kind: Callable[..., LocalFleet] = LocalFleet) -> Iterator[Running]:
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
         mounts = [part for part in psutil.disk_partitions(all=True) if Path(folder).resolve().is_relative_to(part.mountpoint)]
         if max(mounts, key=lambda part: len(part.mountpoint)).fstype in ("tmpfs", "ramfs"):
             raise SystemExit(f"bench: {folder} is in memory, where a Save costs too little; set TMPDIR to a folder on a disk")
-        with LocalFleet(Path(folder), nodes, broker="mosquitto") as fleet, fleet.client() as client:
+        with kind(Path(folder), nodes, broker="mosquitto") as fleet, fleet.client() as client:
             fleet.wait_for_nodes(client, nodes + 1)
             yield Running(fleet, client, spec, warmup)
 

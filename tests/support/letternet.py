@@ -11,12 +11,25 @@ from typing import Any
 
 import blake3
 
+from fog_common.sealing.cipher import KEY_BYTES, CipherName
+from fog_common.sealing.primitives import PRIMITIVES
+from fog_common.sealing.sealer import FrameKey, Sealer, job_key
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.transfer.endpoint import Acked, Address, Arrived, BlobMeta, Content, Endpoint, Letter, LetterRefused, PublishFrame, TransferLimits
 from fog_common.wire import topics
 
 JOB = "digits"
 KIND = f"bulk~{JOB}"
+
+
+def new_key() -> FrameKey:
+    return job_key(PRIMITIVES, PRIMITIVES.random(KEY_BYTES))
+
+
+def sealer(key: FrameKey, name: str, incarnation: int = 1, kind: str = KIND, cipher: CipherName = "aes-gcm") -> Sealer:
+    made = Sealer(PRIMITIVES, name, kind, incarnation)
+    made.use(key, cipher)
+    return made
 
 
 def meta(content: bytes) -> BlobMeta:
@@ -51,9 +64,12 @@ class Site:
     online: bool = True
     backlog: list[tuple[topics.Route, bytes]] = field(default_factory=list)
     address_of: Callable[[str], Address | None] = lambda node: Address(node, "hall", "edge", KIND)
+    key: FrameKey | None = None
+    """None: the job is not sealed."""
 
     def __post_init__(self) -> None:
-        self.endpoint = Endpoint(self.address, "main", JOB, self.incarnation, self.blobs, self.limits, self.address_of)
+        self.sealer = None if self.key is None else sealer(self.key, self.address.node, self.incarnation)
+        self.endpoint = Endpoint(self.address, "main", JOB, self.incarnation, self.blobs, self.limits, self.address_of, self.sealer)
 
     def add(self, content: bytes, name: str = "") -> BlobMeta:
         named = BlobMeta(name, len(content)) if name else meta(content)
@@ -62,7 +78,8 @@ class Site:
 
 
 class Net:
-    def __init__(self, seed: int = 0, weather: Weather | None = None, delay_s: float = 0.01) -> None:
+    def __init__(self, seed: int = 0, weather: Weather | None = None, delay_s: float = 0.01, key: FrameKey | None = None) -> None:
+        self.key = key
         self.now = 0.0
         self.sites: dict[str, Site] = {}
         self.weather = weather or Weather()
@@ -82,7 +99,7 @@ class Net:
         self._timers: dict[str, float] = {}
 
     def site(self, node: str, site: str = "hall", tier: str = "edge", roles: Iterable[str] = (), limits: TransferLimits | None = None) -> Site:
-        made = Site(Address(node, site, tier, KIND), limits or TransferLimits(), roles=frozenset(roles), address_of=self.address_of)
+        made = Site(Address(node, site, tier, KIND), limits or TransferLimits(), roles=frozenset(roles), address_of=self.address_of, key=self.key)
         self.sites[node] = made
         return made
 
@@ -98,7 +115,7 @@ class Net:
     def restart(self, node: str) -> Site:
         """The host dies and comes back as a new incarnation that knows nothing, but has its blobs on disk if it was a sender."""
         old = self.sites[node]
-        new = Site(old.address, old.limits, old.incarnation + 1, old.roles, address_of=self.address_of)
+        new = Site(old.address, old.limits, old.incarnation + 1, old.roles, address_of=self.address_of, key=self.key)
         self.sites[node] = new
         self._timers.pop(node, None)
         return new

@@ -17,8 +17,8 @@ def spec(name: str = "a", rounds: int = 8, **sections: Any) -> dict[str, Any]:
 
 
 class Operated(Simulation):
-    def __init__(self, nodes: int = 3, backend: OpenBackend = standin_backend) -> None:
-        super().__init__((*uniform(nodes), chaos.CLOUD_2), chaos.SLOW, backend, seed=1)
+    def __init__(self, nodes: int = 3, backend: OpenBackend = standin_backend, sealed: bool = False) -> None:
+        super().__init__((*uniform(nodes), chaos.CLOUD_2), chaos.SLOW, backend, seed=1, sealed=sealed)
 
     def do(self, verb: str, **arguments: Any) -> Any:
         reply = self.coordinator.request(verb, **arguments)

@@ -1,0 +1,93 @@
+"""Which tables a worker believes, with real certificates."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from fog_agent.worker.frames import WorkerSetup
+from fog_agent.worker.warrant import Warrant
+from fog_common.bus.base import BrokerConfig
+from fog_common.identity.authority import Authority
+from fog_common.identity.keyring import Keyring
+from fog_common.runtime.machine import Peer
+from fog_common.sealing.grants import WRAPPING, digest_of, statement, terms_of
+from fog_common.wire.grant import KeyGrant
+from fog_common.wire.messages import DesiredJob, Placement
+from fog_common.wire.serving import Deployment, Export, Release, StoredFile
+from support.identities import keyring
+from support.serving import SIGNATURE
+
+CA = Authority.new("main")
+COORDINATOR, PI, OTHER = keyring(CA, "coordinator", "coordinator"), keyring(CA, "pi"), keyring(CA, "other")
+FILE, FORGED = StoredFile("a" * 64, 1), StoredFile("b" * 64, 1)
+ROW = Peer(task="t", role="r", slot=0, node="pi", site="home", tier="edge", incarnation=1, since=1)
+RELEASE = Release(1, Export("float32", FILE, SIGNATURE, flops=5))
+TABLE = DesiredJob("j", {"name": "j"}, Placement("j", 2, "t", (ROW,)), files=(FILE,), deployment=Deployment("m", RELEASE))
+
+
+def granted(table: DesiredJob = TABLE, by: Keyring = COORDINATOR, to: Keyring = PI, secret: bytes = bytes(32)) -> DesiredJob:
+    """As it arrives."""
+    grant = KeyGrant("aes-gcm", by.wrap(secret, to.own, WRAPPING), by.certificate)
+    grant = replace(grant, signature=by.sign(statement(digest_of(terms_of(table)), table, to.own.name, grant)))
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(replace(table, grant=grant)), type=DesiredJob)
+
+
+def warrant(keys: Keyring | None = PI, insecure: bool = False) -> Warrant:
+    return Warrant(WorkerSetup("pi", "home", "edge", "main", BrokerConfig(insecure=insecure), "", "j", 1), keys and (lambda: keys))
+
+
+GOOD = granted()
+FORGERIES: dict[str, DesiredJob] = {
+    "spec": replace(GOOD, spec={"name": "j", "privacy": {"share_samples": True}}),
+    "row": replace(GOOD, placement=replace(GOOD.placement, tasks=(replace(ROW, node="other"),))),
+    "buddy": replace(GOOD, placement=replace(GOOD.placement, buddies={"t": "other"})),
+    "view": replace(GOOD, placement=replace(GOOD.placement, view=9)),
+    "file": replace(GOOD, files=(FORGED,)),
+    "model": replace(GOOD, deployment=Deployment("m", replace(RELEASE, export=replace(RELEASE.export, whole=FORGED)))),
+    "user": replace(GOOD, user="admin"),
+    "age": replace(GOOD, age_s=1e6),
+    "key": replace(GOOD, grant=replace(GOOD.grant, wrapped=OTHER.wrap(b"k" * 32, PI.own, WRAPPING))),
+    "signed by a node": granted(by=OTHER),
+    "of another fleet": granted(by=keyring(Authority.new("main"), "coordinator", "coordinator")),
+    "for another node": granted(to=OTHER),
+    "of another job": granted(replace(TABLE, job="k")),
+    "without its grant": replace(GOOD, grant=None),
+}
+
+
+@pytest.mark.parametrize("name", FORGERIES)
+def test_a_forged_table_is_refused_with_a_sentence_and_changes_nothing(name: str) -> None:
+    worker = warrant()
+    assert not worker.believes(0.0, FORGERIES[name]) and worker.sealer is None and len(worker.problems) == 1
+    assert worker.believes(0.0, GOOD) and not worker.problems
+    assert not worker.believes(0.0, FORGERIES[name]) and worker.problems
+
+
+def test_the_agents_marks_and_a_newer_versions_defaults_do_not_count() -> None:
+    assert warrant().believes(0.0, replace(GOOD, deployment=Deployment("m", RELEASE.marked(lambda file: True))))
+    newer: Any = msgspec.defstruct("Newer", [("further", int, 0)], bases=(Placement,), frozen=True)
+    digests = [digest_of(terms_of(replace(TABLE, placement=newer("j", 2, "t", (ROW,), further=value)))) for value in (0, 1)]
+    assert digests[0] == digest_of(terms_of(TABLE)) != digests[1]
+
+
+def test_a_replayed_table_does_not_bring_its_key_back() -> None:
+    def key_name(worker: Warrant) -> bytes:
+        return worker.sealer.seal("fog/v1/main/d2d/home/other/pi/bulk~j", b"", 0)[2:6]
+
+    worker = warrant()
+    assert worker.believes(0.0, granted(replace(TABLE, placement=replace(TABLE.placement, view=3)), secret=b"n" * 32))
+    newest = key_name(worker)
+    assert not worker.believes(0.0, GOOD) and key_name(worker) == newest
+
+
+def test_only_an_insecure_node_takes_a_job_that_is_not_sealed_and_it_stays_so() -> None:
+    strict, lenient, bare = warrant(), warrant(insecure=True), warrant(None)
+    assert not strict.believes(0.0, TABLE) and "`broker.insecure: true`" in strict.problems[0]
+    assert lenient.believes(0.0, TABLE) and not lenient.believes(0.0, GOOD)
+    assert not bare.believes(0.0, GOOD) and "`fogctl enroll pi`" in bare.problems[0] and bare.believes(0.0, TABLE)
+    lenient = warrant(insecure=True)
+    assert lenient.believes(0.0, GOOD) and not lenient.believes(0.0, TABLE)

@@ -1,0 +1,82 @@
+"""Letters of a sealed job, through a network that alters, repeats and records them."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from fog_common.transfer import frames, outgoing, unopened
+from fog_common.transfer.endpoint import PublishFrame, TransferLimits
+from fog_common.wire import topics
+from support.letternet import Net, Site, Weather, content, new_key
+
+BLOB = random.Random(0).randbytes(30_000)
+LIMITS = TransferLimits(chunk_bytes=4096)
+
+
+def pair(net: Net) -> tuple[Site, Site]:
+    return net.site("ada", limits=LIMITS), net.site("bob", roles=["t"], limits=LIMITS)
+
+
+def send(net: Net, ada: Site, bob: Site) -> None:
+    """A letter and a cast. The first has a blob without a hash, which only the seal protects."""
+    ada.endpoint.send(net.now, bob.address, content("s", "x", b"a secret body", ada.add(BLOB, "~ada-1-1")), 1)
+    ada.endpoint.cast(net.now, "hall", "t", [bob.address], content("s", "t", b"a secret body", ada.add(BLOB[::-1])), 2)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_altered_frames_change_nothing_and_replays_deliver_nothing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (frames, outgoing):
+        monkeypatch.delattr(module, "crc32")
+    net, seen = Net(seed, Weather(loss=0.1, repeat=0.1, corrupt=0.3, reorder=True), key=new_key()), list[PublishFrame]()
+    net.lose = lambda frame, receiver: bool(seen.append(frame))
+    ada, bob = pair(net)
+    send(net, ada, bob)
+    net.run()
+    assert len(ada.acked) == len(bob.arrived) == 2 and bob.blobs.get("~ada-1-1") == BLOB and bob.endpoint.rejected["wrong_seal"]
+    assert 4000 < max(len(frame.payload) for frame in seen) <= LIMITS.chunk_bytes
+    secrets = (b"a secret body", BLOB[100:116], ada.add(BLOB[::-1]).digest.encode())
+    assert not any(secret in frame.payload for frame in seen for secret in secrets)
+    for frame in random.Random(seed).sample(seen, len(seen)):
+        for site in (ada, bob):
+            site.endpoint.on_frame(net.now, topics.parse(frame.topic), frame.payload)
+    net.run()
+    assert len(ada.acked) == len(bob.arrived) == 2 and "internal" not in bob.endpoint.rejected
+
+
+def test_frames_that_come_before_their_key_count_when_it_comes() -> None:
+    net, second = Net(key=new_key()), new_key()
+    ada, bob = pair(net)
+    ada.sealer.use(second, "chacha20-poly1305")
+    send(net, ada, bob)
+    net.run(1.0)
+    assert not bob.arrived
+    bob.sealer.use(second, "aes-gcm")
+    bob.endpoint.renewed(net.now)
+    net.run(1.5)
+    assert len(ada.acked) == 2 and not ada.endpoint.counters and not bob.endpoint.rejected
+
+
+@pytest.mark.parametrize(
+    ("reason", "words"), [("unknown_key", "a key that this node lacks"), ("old_key", "a former key"), ("unsealed", "not sealed")]
+)
+def test_a_lasting_failure_is_a_problem_until_it_ends(reason: str, words: str) -> None:
+    net, second = Net(key=new_key()), new_key()
+    ada, bob = pair(net)
+    if reason == "unsealed":
+        net.key = None
+        ada = net.restart("ada")
+    else:
+        (ada if reason == "unknown_key" else bob).sealer.use(second, "aes-gcm")
+    send(net, ada, bob)
+    net.run(unopened.LASTING_S / 2)
+    assert bob.endpoint.problems == []
+    net.run(2 * unopened.WAIT_S)
+    (problem,) = bob.endpoint.problems
+    assert "frames of ada" in problem and words in problem and list(bob.endpoint.rejected) == [reason] and not bob.arrived
+    if reason != "unsealed":
+        for site in (ada, bob):
+            site.sealer.use(second, "aes-gcm")
+        net.run()
+        assert bob.endpoint.problems == [] and len(ada.acked) == 2
