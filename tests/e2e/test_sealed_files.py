@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
-import queue
-from collections.abc import Iterator
 from pathlib import Path
 
 from e2e.conftest import PATIENCE_S, Fleet
-from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Received
-from fog_common.bus.mqtt import MqttBus
+from fog_common.bus.base import Received
 from fog_common.files.folder import FileFolder
 from fog_common.files.store import load_file, stored_file
 from fog_common.wire.api.verbs import FetchResult
@@ -18,27 +14,14 @@ from fogctl.fleet.broker import find_mosquitto
 from support.broker import needs
 from support.dense import dense
 from support.serving import serve_live
+from support.taps import tapped
 
 
-@contextlib.contextmanager
-def tapped(broker: BrokerConfig) -> Iterator[bytearray]:
-    """All payloads that pass the broker meanwhile; complete after the block."""
-    events, heard = queue.SimpleQueue[BusEvent](), bytearray()
-    bus = MqttBus(broker, "tap", events.put)
-    with contextlib.closing(bus):
-        bus.subscribe("#", qos=0)
-        bus.start()
-        while not isinstance(events.get(timeout=PATIENCE_S), Connected):
-            pass
-        yield heard
-        bus.publish("tap/end", b"end", qos=1)
-        while not isinstance(event := events.get(timeout=PATIENCE_S), Received) or event.topic != "tap/end":
-            heard += event.payload if isinstance(event, Received) else b""
-
-
-def copies(content: bytes, heard: bytearray) -> int:
+def copies(content: bytes, heard: list[Received]) -> int:
     """Times that the most frequent of ten samples was heard."""
-    return max(heard.count(content[at : at + 32]) for at in range(len(content) // 20, len(content) - 32, len(content) // 10))
+    return max(
+        sum(each.payload.count(content[at : at + 32]) for each in heard) for at in range(len(content) // 20, len(content) - 32, len(content) // 10)
+    )
 
 
 def test_the_tap_finds_no_model_unless_members_lack_certificates(tmp_path: Path):
@@ -67,7 +50,7 @@ def test_the_tap_finds_no_model_unless_members_lack_certificates(tmp_path: Path)
         with tapped(fleet.broker_config) as heard:
             move_all("agent-1", certified=True)
             assert fogctl("model", "pull", "m", "--out", str(tmp_path), certified=False) == 4
-        assert len(heard) > 3 * len(model) and (copies(model, heard), copies(weights, heard)) == (0, 0)
+        assert sum(len(each.payload) for each in heard) > 3 * len(model) and (copies(model, heard), copies(weights, heard)) == (0, 0)
         assert "cryptography" not in Path(f"/proc/{fleet.processes['agent-1'].pid}/maps").read_text()
 
         client.request("job.cancel", job="agent-1")

@@ -95,7 +95,8 @@ def test_a_node_without_a_certificate_is_told_nothing_and_the_job_says_why() -> 
     node.profile, stolen = replace(node.profile, certificate=b""), world.key("node-1")
     world.strike("kill_agent", "node-1")
     world.until(lambda: "has no certificate" in str(world.status("a")["waits"]))
-    assert not node.workers and world.key("node-2") != stolen
+    world.until(lambda: world.key("node-2") != stolen)
+    assert not node.workers
 
 
 def test_a_strict_node_refuses_a_job_that_is_not_sealed() -> None:
