@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, Literal, Protocol
+from typing import TYPE_CHECKING, Final, Literal, Protocol
 
-from fog_common.wire.tensors import Buffer
+if TYPE_CHECKING:  # the daemon needs no tensors
+    from fog_common.wire.tensors import Buffer
 
 CipherName = Literal["aes-gcm", "chacha20-poly1305"]
 KEY_BYTES: Final = 32

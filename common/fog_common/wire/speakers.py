@@ -57,7 +57,11 @@ RULES: Final = (
     Speech(Heartbeat, "node", "about itself", "coordinator", "state of its own tasks; of the job's history only if it runs the root"),
     Speech(Goodbye, "node", "about itself", "coordinator", "its tasks move away"),
     Speech(
-        Desired, "coordinator", "", "node", "jobs that run on the node; all others stop; the files of removed jobs are deleted; which devices may ask"
+        Desired,
+        "coordinator",
+        "",
+        "node",
+        "jobs that run on the node; all others stop; the files of removed jobs are deleted; which devices may ask; the key of a sealed job, in a table that the coordinator has signed",
     ),
     Speech(Identify, "coordinator", "", "node", "the node announces itself again"),
     Speech(Probe, "node", "to itself", "node", "its link is measured"),

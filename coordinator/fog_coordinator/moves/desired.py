@@ -56,10 +56,11 @@ class Desk:
 
     def index(self, job: Job) -> list[str]:
         """Note the nodes that run this job now, and mark the nodes whose Desired changes. Returns the lost members of a sealed job."""
-        nodes, lost = {name for name in job.participants() if not self._released(job, name)}, []
-        if job.sealed and job.state in PLACED:
+        nodes, lost = job.participants(), []
+        if job.sealed and job.state in PLACED:  # a node that drains is a member while it keeps a task, so that its restart costs no key
             members = [node for node in map(self._registry.get, nodes) if node is not None and key_holder(node) is not None]
             nodes, lost = {node.node for node in members}, self.keys.note_members(job, members)
+        nodes = {name for name in nodes if not self._released(job, name)}
         for name, jobs in self._wanted.items():
             if job.id in jobs and name not in nodes:
                 jobs.remove(job.id)
@@ -86,8 +87,7 @@ class Desk:
 
     def has_other_members(self, job: Job, names: Iterable[str]) -> bool:
         """Whether one of these nodes of a sealed job has got or lost the right to its key since `index`."""
-        runs = (name for name in names if job.involves(name) and not self._released(job, name))
-        return any(self.keys.is_outdated(job, name, self._registry.get(name)) for name in runs)
+        return any(self.keys.is_outdated(job, name, self._registry.get(name)) for name in names if job.involves(name))
 
     def forget_tables(self, job: Job) -> None:
         """It is unknown which tables the job's nodes have: each is told the next one."""

@@ -88,6 +88,7 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         now=now,
         view=job.view,
         user=job.user,
+        sealed=job.sealed,
         wall_s=job.age_s(job.ended_at if job.ended_at is not None else now),
         refused=job.refused,
         problems=(*job.problems, *idle_lines(entry), *_troubles(core, job)),

@@ -56,7 +56,7 @@ class JobKeys:
         return self._epochs.get(job.id)
 
     def note_members(self, job: Job, nodes: Collection[Node]) -> list[str]:
-        """These nodes run the job from now on, and each has a `key_holder`. Returns the lost members, because of which the key is new."""
+        """These nodes belong to the job from now on, and each has a `key_holder`. Returns the lost members, because of which the key is new."""
         members = {node.node: holder for node in nodes if (holder := key_holder(node)) is not None}
         before = self._epochs.get(job.id)
         lost = [] if before is None else sorted(name for name, holder in before.members.items() if not _is_same(holder, members.get(name)))

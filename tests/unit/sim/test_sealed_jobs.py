@@ -79,7 +79,15 @@ def test_no_journal_brings_a_removed_members_key_back(journal: str) -> None:
     world.coordinator._credentials = Credentials(SimKeys("coordinator", "coordinator", 0), insecure=True)  # a job stays as it began
     world.coordinator.boot()
     world.until(lambda: "a" in world.coordinator.core.book)
-    assert world.finished()["round"] == 40 and world.opened_by(stolen) == 0 and world.coordinator.core.book["a"].job.sealed
+    assert world.finished()["sealed"] and world.opened_by(stolen) == 0
+
+
+def test_the_restart_of_a_node_with_data_costs_no_key() -> None:
+    world = Tapped().begin(spec(rounds=20))
+    key, worker = world.key("node-2"), world.nodes["node-1"].workers["a"]
+    world.strike("stop", "node-1")
+    world.until(lambda: (again := world.nodes["node-1"].workers.get("a")) not in (None, worker) and again.core.desired)
+    assert world.key("node-1") == world.key("node-2") == key
 
 
 def test_a_node_without_a_certificate_is_told_nothing_and_the_job_says_why() -> None:

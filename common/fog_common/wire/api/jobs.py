@@ -220,6 +220,7 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     """`NAME:N` of its model, as long as the registry has it."""
     module: ShippedModule | None = None
     """The shipped code that it runs."""
+    sealed: bool = False
 
 
 class Submitted(Struct, frozen=True, kw_only=True):
