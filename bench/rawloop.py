@@ -3,7 +3,7 @@
 Fixed form, so that figures stay comparable: float32 parameters, QoS 1, chunks of 256 KiB behind a header of 8 bytes, one cast
 down and one reply up per node, one process per node. No hash, no fsync, no averaging, no repair.
 
-    python -m bench.rawloop PORT NODE BYTES    (a node; the bench starts them)
+    python -m bench.rawloop PORT NODE BYTES CA    (a node; the bench starts them)
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def _chunks(size: int) -> int:
     return -(-size // CHUNK)
 
 
-def _client(port: int, name: str, topic: str) -> tuple[mqtt.Client, queue.SimpleQueue[tuple[str, bytes]]]:
+def _client(port: int, name: str, topic: str, ca: str) -> tuple[mqtt.Client, queue.SimpleQueue[tuple[str, bytes]]]:
     """A connected client and its inbox, subscribed."""
     inbox: queue.SimpleQueue[tuple[str, bytes]] = queue.SimpleQueue()
     ready: queue.SimpleQueue[None] = queue.SimpleQueue()
@@ -42,6 +42,8 @@ def _client(port: int, name: str, topic: str) -> tuple[mqtt.Client, queue.Simple
     client.on_connect = lambda c, *_: c.subscribe(topic, qos=1)
     client.on_subscribe = lambda *_: ready.put(None)
     client.on_message = lambda _c, _u, message: inbox.put((message.topic, message.payload))
+    if ca:
+        client.tls_set(ca)
     client.connect("127.0.0.1", port)
     client.loop_start()
     ready.get(timeout=10)
@@ -60,8 +62,8 @@ def _collect(buffer: bytearray, payload: bytes) -> int:
     return int(number)
 
 
-def node(port: int, name: str, size: int) -> None:
-    client, inbox = _client(port, name, "raw/down")
+def node(port: int, name: str, size: int, ca: str) -> None:
+    client, inbox = _client(port, name, "raw/down", ca)
     buffer, have, chunks = bytearray(size), 0, _chunks(size)
     client.publish("raw/up/hello", name, qos=1)
     while True:
@@ -76,12 +78,17 @@ def node(port: int, name: str, size: int) -> None:
     client.disconnect()
 
 
-def measure(port: int, nodes: int = 4, rounds: int = 20, warmup: int = 3, parameters: int = PARAMETERS, beside: Iterable[int] = ()) -> dict[str, Any]:
-    """Seconds per round: {seconds (of each), median_s, min_s, max_s, cpu_s, rounds, nodes}. beside: further processes whose CPU counts."""
+def measure(
+    port: int, nodes: int = 4, rounds: int = 20, warmup: int = 3, parameters: int = PARAMETERS, beside: Iterable[int] = (), ca: str = ""
+) -> dict[str, Any]:
+    """Seconds per round: {seconds (of each), median_s, min_s, max_s, cpu_s, rounds, nodes}. beside: further processes whose CPU counts.
+
+    ca: file of the CA of a broker with TLS.
+    """
     size = 4 * parameters
-    client, inbox = _client(port, "raw-root", "raw/up/+")
+    client, inbox = _client(port, "raw-root", "raw/up/+", ca)
     names = [f"raw-{index}" for index in range(nodes)]
-    processes = [subprocess.Popen([sys.executable, "-m", "bench.rawloop", str(port), name, str(size)]) for name in names]
+    processes = [subprocess.Popen([sys.executable, "-m", "bench.rawloop", str(port), name, str(size), ca]) for name in names]
     try:
         for _ in names:
             inbox.get(timeout=30)
@@ -122,4 +129,4 @@ def measure(port: int, nodes: int = 4, rounds: int = 20, warmup: int = 3, parame
 
 
 if __name__ == "__main__":
-    node(int(sys.argv[1]), sys.argv[2], int(sys.argv[3]))
+    node(int(sys.argv[1]), sys.argv[2], int(sys.argv[3]), sys.argv[4])

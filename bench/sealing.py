@@ -1,28 +1,36 @@
 """What TLS and sealing cost: the round of `roundtime` on four fleets that take turns, and the memory of a worker that serves.
 
-All four have the same raw loop, so the ratio of two rounds is that of their `round_ratio`.
+`secure_ratio` holds both rounds against one bare loop in plain text, so that all of TLS counts. `secure_raw_ratio` holds the round with TLS
+against a bare loop with TLS, so that only what foglearn adds counts.
 """
 
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec.structs import replace
+
+from fog_common.program.ports import HOST, free_port
+from fogctl.fleet.broker import Broker
+from fogctl.fleet.identities import Identities
 from fogctl.fleet.local_fleet import LocalFleet
 from fogctl.fleet.tls_fleet import TlsFleet
+from fogctl.settings import Settings
 
 if TYPE_CHECKING:
     from bench.roundtime import Turn
 
 BARS: Final[dict[str, tuple[str, float, str]]] = {
     "secure_ratio": ("at most", 1.25, "round_ratio with TLS and sealing / without, wall"),
-    "tls_ratio": ("", 0.0, "the same with TLS alone"),
-    "sealed_ratio": ("", 0.0, "the same with sealing alone"),
+    "secure_raw_ratio": ("at most", 1.25, "the same, if the bare loop of the first has TLS, too"),
+    "tls_ratio": ("", 0.0, "as secure_ratio, with TLS alone"),
+    "sealed_ratio": ("", 0.0, "as secure_ratio, with sealing alone"),
     "secure_rss_mb": ("", 0.0, "as serve_rss_mb, with TLS and sealing"),
 }
 TURNS: Final = 9
@@ -34,6 +42,11 @@ class UnsealedTlsFleet(TlsFleet):
 
     def _broker_section(self, *site: str) -> dict[str, Any]:
         return super()._broker_section(*site) | {"insecure": True}
+
+    @property
+    def _settings(self) -> Settings:
+        settings = super()._settings
+        return replace(settings, broker=replace(settings.broker, insecure=True))
 
 
 FLEETS: Final[dict[str, Callable[..., LocalFleet]]] = {
@@ -54,8 +67,9 @@ def rounds() -> dict[str, dict[str, Any]]:
     from bench.roundtime import running
 
     turns: dict[str, list[Turn]] = {name: [] for name in FLEETS}
+    raw_ratios: list[float] = []
     with ExitStack() as fleets:
-        jobs = {}
+        jobs, raw_s = {}, fleets.enter_context(_raw_loops())
         for name, kind in FLEETS.items():
             jobs[name] = fleets.enter_context(running(NODES, JOB, kind=kind))
             jobs[name].freeze()
@@ -65,8 +79,26 @@ def rounds() -> dict[str, dict[str, Any]]:
                 job.thaw()
                 turns[name].append(job.ours())
                 job.freeze()
+            raw_ratios.append(raw_s(True) / raw_s(False))
     plain = turns.pop("plain")
-    return {f"{name}_ratio": _against(each, plain) for name, each in turns.items()}
+    both = [secure.wall_s / theirs.wall_s / raw for secure, theirs, raw in zip(turns["secure"], plain, raw_ratios, strict=True)]
+    raw = {"value": median(both), "least": min(both), "most": max(both), "bare_tls_ratio": median(raw_ratios)}
+    return {f"{name}_ratio": _against(each, plain) for name, each in turns.items()} | {"secure_raw_ratio": raw}
+
+
+@contextmanager
+def _raw_loops() -> Iterator[Callable[[bool], float]]:
+    """With TLS or not -> wall seconds of a round of the bare loop, on a broker of its own: the fleet's has no topics for it."""
+    from bench import rawloop
+
+    with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
+        files, port = Identities(Path(folder), "bench").of("broker", "broker", [HOST]), free_port()
+        lines = f"listener {port} {HOST}\ncertfile {files.certificate}\nkeyfile {files.key}\n"
+        broker = Broker.start("mosquitto", 0, lines, Path(folder, "broker.log"))
+        try:
+            yield lambda tls: float(rawloop.measure(port if tls else broker.port, rounds=10, ca=files.ca if tls else "")["median_s"])
+        finally:
+            broker.stop()
 
 
 def _against(turns: list[Turn], plain: list[Turn]) -> dict[str, float]:

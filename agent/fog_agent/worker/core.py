@@ -367,8 +367,7 @@ class WorkerCore:
     def _report(self, now: float) -> None:
         self._report_at, self._urgent_at = now + REPORT_S, now + LEAST_S
         urgent, self._urgent = self._urgent, False
-        host, prepared = self.host, self._prepared
-        backend = prepared.backend if prepared else None
+        host, prepared, backend = self.host, self._prepared, self._prepared.backend if self._prepared else None
         classes = backend.classes if backend else None
         classes = replace(classes, notes=()) if classes is not None and self._live else classes
         counters, gauges = self._figures.report(host, self._door.counters if self._door else {})
@@ -395,5 +394,6 @@ class WorkerCore:
             weights=backend.weights if backend else "",
             layout=backend.layout if backend else "",
             advanced=self._advanced or (host is not None and host.offering.settled),
+            challenge=self._warrant.challenge,
         )
         self._effects.append(State(state, urgent))

@@ -18,6 +18,7 @@ from fog_common.wire.versions import SEALS_SINCE
 
 EARLIER_S: Final = 60.0
 """Time for which frames under the job's former key still count, because the members are not told of a new one at the same moment."""
+CHALLENGE_BYTES: Final = 12
 UNSEALED: Final = (
     "the job is not sealed, and this node takes sealed jobs only: submit it to a coordinator that has `identity` and no `insecure: true`, "
     f"or set `broker.insecure: true` in the agent's configuration (it has foglearn {VERSION}; a coordinator before {SEALS_SINCE} seals nothing)"
@@ -32,14 +33,18 @@ class Warrant:
         self._setup, self._read_keys = setup, read_keys
         self.sealer: Sealer | None = None
         """None for a job that is not sealed."""
+        self.challenge = ""
+        """See WorkerState.challenge."""
         self.problems: tuple[str, ...] = ()
         """Why the last table was not believed, for a person."""
         self._believed: DesiredJob | None = None
+        self._taken = (b"", "")
+        """(wrapped key, cipher) that the sealer has."""
         self._keys: Keys | None = None
         self._digested: tuple[tuple[object, ...], bytes] = ((), b"")
 
     def believes(self, now: float, table: DesiredJob) -> bool:
-        """Whether the worker may act on the table; if so, its key is the sealer's from now on."""
+        """Whether the worker may act on the table; if so, its key is the sealer's, unless the table may be older than this worker."""
         before = self._believed
         try:
             if before is not None and (before.grant is None) != (table.grant is None):
@@ -62,13 +67,16 @@ class Warrant:
             raise ConfigError(f"the job is sealed, and this node has no `identity`; `fogctl enroll {setup.node}` prints the line that makes one")
         if table.job != setup.job or (before is not None and before.submitted_at != table.submitted_at):
             raise WireError("it is that of another job")
-        is_new = before is None or before.grant is None or (before.grant.wrapped, before.grant.cipher) != (grant.wrapped, grant.cipher)
+        is_new = (grant.wrapped, grant.cipher) != self._taken
         keys = self._read_keys() if is_new or self._keys is None else self._keys  # the node may have another certificate by now
         if (terms := terms_of(table)) != self._digested[0]:
             self._digested = (terms, digest_of(terms))
         check_grant(keys, self._digested[1], table, grant)
-        if is_new:
-            key = job_key(keys.primitives, keys.unwrap(grant.wrapped, WRAPPING))
-            self.sealer = self.sealer or Sealer(keys.primitives, setup.node, f"{topics.BULK}~{setup.job}", setup.incarnation)
+        key = job_key(keys.primitives, keys.unwrap(grant.wrapped, WRAPPING)) if is_new else None
+        if self.sealer is None:
+            self.sealer = Sealer(keys.primitives, setup.node, f"{topics.BULK}~{setup.job}", setup.incarnation)
+            self.challenge = keys.primitives.random(CHALLENGE_BYTES).hex()
+        if key is not None and (self.sealer.has_key or grant.challenge == self.challenge):  # later tables are ordered by their views
             self.sealer.use(key, grant.cipher, now + EARLIER_S)
+            self._taken = (grant.wrapped, grant.cipher)
         self._keys = keys

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import logging
 import socket
@@ -29,6 +30,7 @@ RECORD_BYTES: Final = 16 * 1024
 GATHERED: Final = 512
 """Buffers in one write; Linux takes 1 024."""
 _TCP_NOTSENT_LOWAT: Final[int | None] = getattr(socket, "TCP_NOTSENT_LOWAT", None)
+_TCP_CORK: Final[int | None] = getattr(socket, "TCP_CORK", None)
 
 
 class PahoClient(paho.Client):
@@ -88,6 +90,17 @@ class PahoClient(paho.Client):
         return bool(self._unsent) or super().want_write()
 
     def loop_write(self) -> MQTTErrorCode:
+        """TLS writes each record by itself; corked, they leave in whole segments, which costs both ends less."""
+        sock = self.socket()
+        if _TCP_CORK is None or not isinstance(sock, ssl.SSLSocket) or not any(len(each) > RECORD_BYTES for each in self._unsent):
+            return self._write()
+        _cork(sock, _TCP_CORK, True)
+        try:
+            return self._write()
+        finally:
+            _cork(sock, _TCP_CORK, False)
+
+    def _write(self) -> MQTTErrorCode:
         unsent, sock = self._unsent, self.socket()
         while unsent and sock is not None:
             try:
@@ -123,6 +136,11 @@ class PahoClient(paho.Client):
     def _lose(self, fault: OSError | WireError | None) -> MQTTErrorCode:
         self.fault = fault
         return self._loop_rc_handle(MQTTErrorCode.MQTT_ERR_CONN_LOST)
+
+
+def _cork(sock: socket.socket, option: int, on: bool) -> None:
+    with contextlib.suppress(OSError):  # a write may have closed the socket
+        sock.setsockopt(socket.IPPROTO_TCP, option, on)
 
 
 def _records(sock: ssl.SSLSocket, wanted: int) -> bytes:

@@ -34,7 +34,9 @@ def digest_of(terms: tuple[object, ...]) -> bytes:
 
 def statement(digest: bytes, table: DesiredJob, node: str, grant: KeyGrant) -> bytes:
     """The bytes that the coordinator signs. digest: of the table's terms."""
-    return b"foglearn table of a job: " + _encoder.encode((digest, node, grant.cipher, grant.wrapped, table.history_seen, float(table.age_s)))
+    return b"foglearn table of a job: " + _encoder.encode(
+        (digest, node, grant.cipher, grant.wrapped, grant.challenge, table.history_seen, float(table.age_s))
+    )
 
 
 def check_grant(keys: Keys, digest: bytes, table: DesiredJob, grant: KeyGrant) -> None:

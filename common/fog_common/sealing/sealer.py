@@ -90,6 +90,10 @@ class Sealer:
         if len(self._heard) > KEYS:
             del self._heard[next(iter(self._heard))]
 
+    @property
+    def has_key(self) -> bool:
+        return self._sending is not None
+
     def draw_salt(self) -> None:
         self._salt, self._sealed_bytes = self._primitives.random(SALT_BYTES), 0
 

@@ -63,7 +63,7 @@ class Endpoint:
         """address_of: where a node that may send letters to this endpoint hears answers, None for any other node; see renewed().
 
         Without it nobody may. Nodes that this endpoint sends letters to can answer in any case.
-        sealer: of a sealed job; it has a key before the first letter is sent, and renewed() follows each further one.
+        sealer: of a sealed job; renewed() follows each of its keys. Until the first one no frame leaves, as if all were lost.
         """
         if sealer is not None:
             limits = replace(limits, seal_bytes=SEAL_BYTES).within(limits.chunk_bytes)
@@ -244,6 +244,8 @@ class Endpoint:
         if self._sender.outbox.outputs:
             outputs += self._sender.outbox.outputs
             self._sender.outbox.outputs = []
+        if self._sealer is not None and not self._sealer.has_key:
+            return [output for output in outputs if not isinstance(output, PublishFrame)]
         if self._sealer is not None:
             for index, output in enumerate(outputs):
                 if isinstance(output, PublishFrame):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from fog_common.sealing.cipher import CipherName
-from fog_common.wire.types import CertificateBytes, ShortBytes
+from fog_common.wire.types import CertificateBytes, ShortBytes, Word
 
 
 class KeyGrant(Struct, frozen=True):
@@ -16,5 +16,7 @@ class KeyGrant(Struct, frozen=True):
     """The job's key, for the key of the node's certificate."""
     certificate: CertificateBytes
     """Of the coordinator."""
+    challenge: Word = ""
+    """As the node's worker has reported it last."""
     signature: ShortBytes = b""
     """Of fog_common.sealing.grants.statement."""

@@ -186,6 +186,8 @@ class WorkerState(Struct, frozen=True):
     """Of its agent's table, as in Placement."""
     fetching: Annotated[tuple[FileState, ...], Meta(max_length=FEW)] = ()
     """Files of the job that the node lacks; set by the agent."""
+    challenge: Word = ""
+    """Random; the worker of a sealed job takes its first key only from a grant that repeats it, and so is not older than the worker."""
 
 
 class Heartbeat(Struct, frozen=True, tag="Heartbeat"):

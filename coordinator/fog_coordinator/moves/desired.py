@@ -215,7 +215,7 @@ class Desk:
         paused = tuple(sorted(name for name, nodes in self._paused.items() if node.node in nodes))
         excerpts = {job.id: self._excerpts(job).of(node.node) for job in jobs}
         devices = self._devices if untouched or any(job.serves for job in jobs) else None
-        views = tuple((job.id, excerpts[job.id].placement.view, deployment_of(job, node.node), self._key_of(job)) for job in jobs)
+        views = tuple((job.id, excerpts[job.id].placement.view, deployment_of(job, node.node), self._key_of(job, node.node)) for job in jobs)
         content = views, release, untouched, paused, devices.digest if devices else ""
         if content == node.told and node.node not in self._renew and (not self.lags(node) or now - node.told_at < self._rules.resend_s):
             return None
@@ -259,7 +259,7 @@ class Desk:
             memory_bytes=job.memory_on(node),
         )
         if job.sealed:
-            grant = self.keys.grant(job, node)
+            grant = self.keys.grant(job, node, self._challenge(job, node))
             if job.serves or not excerpt.digest:
                 excerpt.digest = digest_of(terms_of(told))
             told = replace(told, grant=self.keys.signed(told, excerpt.digest, node, grant))
@@ -271,9 +271,13 @@ class Desk:
             told = replace(told, placement=own, delta=excerpt.delta_from(base), base=base.seal if base is not None else "")
         return replace(told, seal=excerpt.seal)
 
-    def _key_of(self, job: Job) -> tuple[int, str] | None:
+    def _key_of(self, job: Job, node: str) -> tuple[int, str, str] | None:
         epoch = self.keys.of(job)
-        return None if epoch is None else (epoch.number, epoch.cipher)
+        return None if epoch is None else (epoch.number, epoch.cipher, self._challenge(job, node))
+
+    def _challenge(self, job: Job, name: str) -> str:
+        node = self._registry.get(name)
+        return node.workers[job.id].challenge if node is not None and job.id in node.workers else ""
 
     def _released(self, job: Job, name: str) -> bool:
         """Whether a leaving node needs no worker of the job, because it has only tasks that wait for it."""

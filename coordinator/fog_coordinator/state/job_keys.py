@@ -72,14 +72,14 @@ class JobKeys:
         epoch = self.of(job)
         return not _is_same(epoch.members.get(name) if epoch is not None else None, key_holder(node))
 
-    def grant(self, job: Job, node: str) -> KeyGrant:
+    def grant(self, job: Job, node: str, challenge: str) -> KeyGrant:
         """The key for a member, unsigned."""
         assert self._keys is not None
         epoch = self._epochs[job.id]
         if node not in epoch.wrapped:
             epoch.wrapped[node] = self._keys.wrap(epoch.key.secret, epoch.members[node], WRAPPING)
         epoch.told_view = job.view
-        return KeyGrant(epoch.cipher, epoch.wrapped[node], self._keys.certificate)
+        return KeyGrant(epoch.cipher, epoch.wrapped[node], self._keys.certificate, challenge)
 
     def signed(self, table: DesiredJob, digest: bytes, node: str, grant: KeyGrant) -> KeyGrant:
         """digest: of the table's terms."""

@@ -29,9 +29,9 @@ RELEASE = Release(1, Export("float32", FILE, SIGNATURE, flops=5))
 TABLE = DesiredJob("j", {"name": "j"}, Placement("j", 2, "t", (ROW,)), files=(FILE,), deployment=Deployment("m", RELEASE))
 
 
-def granted(table: DesiredJob = TABLE, by: Keyring = COORDINATOR, to: Keyring = PI, secret: bytes = bytes(32)) -> DesiredJob:
+def granted(table: DesiredJob = TABLE, by: Keyring = COORDINATOR, to: Keyring = PI, secret: bytes = bytes(32), challenge: str = "") -> DesiredJob:
     """As it arrives."""
-    grant = KeyGrant("aes-gcm", by.wrap(secret, to.own, WRAPPING), by.certificate)
+    grant = KeyGrant("aes-gcm", by.wrap(secret, to.own, WRAPPING), by.certificate, challenge)
     grant = replace(grant, signature=by.sign(statement(digest_of(terms_of(table)), table, to.own.name, grant)))
     return msgspec.msgpack.decode(msgspec.msgpack.encode(replace(table, grant=grant)), type=DesiredJob)
 
@@ -79,9 +79,17 @@ def test_a_replayed_table_does_not_bring_its_key_back() -> None:
         return worker.sealer.seal("fog/v1/main/d2d/home/other/pi/bulk~j", b"", 0)[2:6]
 
     worker = warrant()
+    assert worker.believes(0.0, GOOD) and worker.believes(0.0, granted(challenge=worker.challenge))
     assert worker.believes(0.0, granted(replace(TABLE, placement=replace(TABLE.placement, view=3)), secret=b"n" * 32))
     newest = key_name(worker)
     assert not worker.believes(0.0, GOOD) and key_name(worker) == newest
+
+
+def test_a_new_worker_takes_no_key_of_a_table_for_an_earlier_one() -> None:
+    earlier, worker = warrant(), warrant()
+    assert earlier.believes(0.0, GOOD) and earlier.believes(0.0, table := granted(challenge=earlier.challenge)) and earlier.sealer.has_key
+    assert worker.believes(0.0, table) and not worker.sealer.has_key
+    assert not worker.believes(0.0, replace(table, grant=replace(table.grant, challenge=worker.challenge))) and not worker.sealer.has_key
 
 
 def test_only_an_insecure_node_takes_a_job_that_is_not_sealed_and_it_stays_so() -> None:

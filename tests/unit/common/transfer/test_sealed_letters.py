@@ -6,10 +6,12 @@ import random
 
 import pytest
 
+from fog_common.sealing.primitives import PRIMITIVES
+from fog_common.sealing.sealer import Sealer
 from fog_common.transfer import frames, outgoing, unopened
-from fog_common.transfer.endpoint import PublishFrame, TransferLimits
+from fog_common.transfer.endpoint import Endpoint, PublishFrame, TransferLimits
 from fog_common.wire import topics
-from support.letternet import Net, Site, Weather, content, new_key
+from support.letternet import JOB, KIND, Net, Site, Weather, content, new_key
 
 BLOB = random.Random(0).randbytes(30_000)
 LIMITS = TransferLimits(chunk_bytes=4096)
@@ -43,6 +45,19 @@ def test_altered_frames_change_nothing_and_replays_deliver_nothing(seed: int, mo
             site.endpoint.on_frame(net.now, topics.parse(frame.topic), frame.payload)
     net.run()
     assert len(ada.acked) == len(bob.arrived) == 2 and "internal" not in bob.endpoint.rejected
+
+
+def test_no_frame_leaves_before_the_first_key() -> None:
+    net = Net(key=new_key())
+    ada, bob = pair(net)
+    keyless = Sealer(PRIMITIVES, "ada", KIND, 1)
+    ada.endpoint = Endpoint(ada.address, "main", JOB, 1, ada.blobs, LIMITS, net.address_of, keyless)
+    send(net, ada, bob)
+    net.run(5.0)
+    assert net.frames == 0
+    keyless.use(net.key, "aes-gcm")
+    net.run()
+    assert len(ada.acked) == 2
 
 
 def test_frames_that_come_before_their_key_count_when_it_comes() -> None:
