@@ -1,4 +1,4 @@
-# Targets: setup demo check test screens bench bench-scale bench-peers chaos attacks clean. All work in a fresh clone; all use .venv, which `make setup` builds.
+# Targets: setup demo check test screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean. All work in a fresh clone; all use .venv, which `make setup` builds.
 #
 #   make setup PYTHON=python3.12                 another interpreter (3.11 or newer)
 #   make setup PIP_ARGS="--extra-index-url …"    further arguments for pip, e.g. PyTorch's CPU index (see README)
@@ -17,11 +17,15 @@ TESTS ?= tests/contract tests/broker tests/e2e
 # fleets that run at the same time: they mostly wait
 FLEETS ?= 3
 ARGS ?=
+# of the machines that get the Debian packages: architecture, python3, and torch ('' = the tested one, none = no such package)
+ARCH ?= $(shell dpkg --print-architecture 2>/dev/null)
+PY ?= 3.11
+TORCH ?=
 
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test screens bench bench-scale bench-peers chaos attacks clean
+.PHONY: help setup demo lint check test screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean
 
 help:
 	@echo "make setup   build .venv with what is tested (constraints.txt)"
@@ -34,6 +38,9 @@ help:
 	@echo "make bench-scale  the coordinator with 250 to 5 000 stand-in agents, played and live (about six minutes; ARGS=\"--nodes 1000\")"
 	@echo "make chaos   the long tests: 5 000 simulated and more than 50 live schedules of faults, and serving under faults (about half an hour)"
 	@echo "make attacks mutated messages against fleets with jobs of fedavg and fog, for ten minutes (ARGS=\"--minutes 60 --jobs fog-d2d\")"
+	@echo "make packages  the wheel and the Debian packages, into dist (ARCH=arm64 PY=3.13 for other machines)"
+	@echo "make test-packages  as root: lintian, then the README's commands, upgrade and purge on four Debian machines in namespaces"
+	@echo "make arm     as root: the arm64 package on an emulated machine without torch, as the averaging server of a job"
 	@echo "make clean   remove caches and build outputs (rm -rf .venv to begin anew)"
 
 setup: $(READY)
@@ -82,6 +89,21 @@ chaos: $(READY)
 
 attacks: $(READY)
 	$(BIN)/python -m bench.attacks $(ARGS)
+
+# pip and the standard library are all that the build needs
+build/pip/bin/pip:
+	"$(or $(PYTHON),python3)" -m venv build/pip
+
+packages: build/pip/bin/pip
+	build/pip/bin/python deploy/debian/build.py --arch "$(ARCH)" --python $(PY) $(if $(TORCH),--torch $(TORCH)) --pip-args="$(PIP_ARGS)"
+
+test-packages: $(READY) packages
+	$(BIN)/python -m pytest -s tests/packages --ignore tests/packages/test_arm.py $(ARGS)
+
+arm: $(READY)
+	$(MAKE) packages PY=3.11
+	$(MAKE) packages ARCH=arm64 TORCH=none
+	BOARD_PYTHON=$(PY) $(BIN)/python -m pytest -s tests/packages/test_arm.py $(ARGS)
 
 clean:
 	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache build dist out *.egg-info

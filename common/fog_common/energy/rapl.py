@@ -11,7 +11,7 @@ from fog_common.energy.sysfs import number, text
 
 
 class Rapl:
-    """Processor packages and their DRAM, from /sys/class/powercap. Counters wrap at max_energy_range_uj. Root, or a udev rule."""
+    """Processor packages and their DRAM, from /sys/class/powercap. Counters wrap at max_energy_range_uj. Only root may read them, unless granted."""
 
     name, source, period_s, held = "rapl", "measured", 30.0, False
     covers: Covers = "board"

@@ -1,0 +1,29 @@
+"""The network of a module's machines, and words for the README's commands."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from support import machines
+from support.machines import Lan, Machine
+
+SERVER = "10.0.0.5"
+
+
+@pytest.fixture(scope="module")
+def lan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lan]:
+    with machines.lan(tmp_path_factory.mktemp("machines")) as network:
+        yield network
+
+
+def asked(server: Machine, question: str) -> Any:
+    """The data of fogctl's answer to the server's user."""
+    return json.loads(server.type(f"fogctl {question} --json"))["data"]
+
+
+def online(server: Machine) -> set[str]:
+    return {node["node"] for node in asked(server, "node list")["nodes"] if node["state"] == "online"}

@@ -1,0 +1,152 @@
+"""The README's commands on four blank machines with systemd; then sensors, upgrade, removal and purge, each on a board of its own."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from fog_common.energy.sensors import SENSORS
+from packages.conftest import SERVER, asked, online
+from support.machines import NATIVE, USER, Lan, Machine, base, debs, until
+from support.readme import typed_commands
+from support.sensing import DEVICES, PROBE, stand_ins
+
+pytestmark = pytest.mark.slow
+BAR_S = 300.0
+JOB = "fogctl submit /usr/share/foglearn/examples/digits.yaml --wait --set train.rounds=2 --name"
+
+
+@dataclass
+class Typed:
+    machines: dict[str, Machine]
+    last_board_s: float
+    """From the boot of the last board to the end of the job."""
+
+
+@pytest.fixture(scope="module")
+def fleet(lan: Lan) -> Typed:
+    files, blank = debs(), base(NATIVE, "3.11")
+    machines: dict[str, Machine] = {}
+    printed, began = "", 0.0
+    for name, line in typed_commands():
+        if name not in machines:
+            began = time.monotonic()
+            machines[name] = lan.boot("server", SERVER, blank) if name == SERVER else lan.boot(name, f"10.0.0.{10 + len(machines)}", blank)
+            assert machines[name].call("command -v python3").returncode != 0
+            machines[name].bring(files)
+        if "'LINE'" in line:
+            (key,) = re.findall(rf"'(fog1\.{name}\.[^']+)'", printed)
+            machines[name].type(line.replace("LINE", key))
+        else:
+            printed += machines[name].type(line)
+    return Typed(machines, time.monotonic() - began)
+
+
+def test_a_blank_machine_contributes_within_five_minutes(fleet: Typed) -> None:
+    sys.stdout.write(f"\nfrom the boot of a blank board, over packages and one line, to the end of its first job: {fleet.last_board_s:.0f} s\n")
+    status = asked(fleet.machines[SERVER], "job status digits")
+    assert status["state"] == "finished" and any(record["updates"] == 3 for record in status["history"])
+    assert fleet.last_board_s <= BAR_S
+
+
+def test_the_services_run_unprivileged_under_their_filters_and_keys_are_closed(fleet: Typed) -> None:
+    server = fleet.machines[SERVER]
+    for unit, user in (("fog-agent", "fog-agent"), ("fog-coordinator", "fog-coordinator"), ("fog-broker", "mosquitto")):
+        status, uid = server.run(f"cat /proc/{server.property(unit, 'MainPID')}/status"), server.run(f"id -u {user}").strip()
+        assert f"Uid:\t{uid}\t" in status and "Seccomp:\t2" in status and 0 < int(uid) < 1000
+        assert server.property(unit, "NRestarts") == "0" and server.property(unit, "UnitFileState") == "enabled"
+    assert "ca.key" in server.run("ls /run/credentials/fog-coordinator.service")
+    assert "ca.key" not in server.run("ls /run/credentials/fog-agent.service")
+    for machine in fleet.machines.values():
+        keys = machine.run("grep -rl 'PRIVATE KEY' /etc/foglearn /home --include '*.key'").split()
+        assert keys and machine.run(f"find {' '.join(keys)} -perm /077") == ""
+    server.type("fogctl doctor && fogctl job result digits --out result")
+
+
+def test_the_server_is_set_up_again_without_losing_its_fleet(fleet: Typed) -> None:
+    server = fleet.machines[SERVER]
+    server.type(f"sudo fogctl broker init --listen {SERVER} --install --operator bob:read")
+    until(lambda: len(online(server)) == 4, "return of the nodes")
+    server.type(f"{JOB} again")
+
+
+def test_each_sensor_is_read_under_the_unit(fleet: Typed, tmp_path: Path) -> None:
+    board = fleet.machines["pi-1"]
+    shutil.copytree(stand_ins(tmp_path), board.root / "srv/board")
+    (board.root / "srv/board/probe.py").write_text(PROBE)
+    (board.root / "etc/systemd/system/fog-agent.service.d/sensing.conf").write_text(
+        "[Service]\nExecStartPre=/usr/lib/foglearn/bin/python /srv/board/probe.py /\n"
+    )
+    # 10:200 is a harmless device that a closed policy refuses; the kernel lets only root read RAPL.
+    board.run(f"""
+        chmod -R a+rX /srv/board; chmod 400 /srv/board/sys/class/powercap/*/energy_uj
+        cp /srv/board/bin/* /usr/bin; cp /srv/board/lib/* /usr/lib; ldconfig
+        mount --bind /srv/board/sys/class /sys/class; mount --bind /srv/board/sys/bus /sys/bus
+        mknod -m 660 {DEVICES[0]} c 10 200; chgrp video {DEVICES[0]}; mknod -m 666 {DEVICES[1]} c 10 200
+    """)
+
+    def read_after(script: str) -> set[str]:
+        board.run(f"{script}; journalctl --sync")
+        return set(board.run("journalctl -o cat -u fog-agent | grep '^sensors:' | tail -1").split()[1:])
+
+    assert read_after("systemctl daemon-reload; systemctl restart fog-agent") == {"ina3221", "battery"}
+    config = "/etc/foglearn/agent.yaml"
+    assert read_after(f"echo 'energy: {{reader: rapl}}' >> {config}; fog-agent install --config {config}") == set(SENSORS)
+
+
+def newer(file: Path, folder: Path) -> Path:
+    """The same package under a higher version."""
+    copy, control = folder / file.name, folder / file.stem
+    shutil.copy(file, copy)
+    subprocess.run(["dpkg-deb", "--control", file, control], check=True)
+    version = file.name.split("_")[1]
+    (control / "control").write_text((control / "control").read_text().replace(f" {version}", f" {version}+1"))
+    subprocess.run(["tar", "-C", control, "-czf", folder / "control.tar.gz", "."], check=True)
+    subprocess.run(["ar", "r", copy, folder / "control.tar.gz"], check=True)
+    return copy
+
+
+def test_an_upgrade_keeps_settings_and_torch_and_restarts_the_service(fleet: Typed, tmp_path: Path) -> None:
+    board, server = fleet.machines["pi-2"], fleet.machines[SERVER]
+    board.run("echo FOGLEARN_DATA=/srv >> /etc/default/foglearn-agent")
+    before = board.property("fog-agent", "MainPID")
+    board.bring([newer(file, tmp_path) for file in debs()])
+    board.type("sudo apt install ./foglearn-agent*.deb")
+    assert board.run("dpkg-query -Wf '${Version}' foglearn-agent").endswith("+1")
+    assert (pid := board.property("fog-agent", "MainPID")) not in {"0", before}
+    assert "FOGLEARN_DATA=/srv" in board.run(f"cat /proc/{pid}/environ")
+    until(lambda: len(online(server)) == 4, "return of the board")
+    server.type(f"{JOB} upgraded")
+    assert asked(server, "job status upgraded")["history"][-1]["updates"] == 3
+
+
+def remains(machine: Machine) -> list[str]:
+    names = "-name '*foglearn*' -o -name 'fog-*'"
+    return sorted(machine.run(f"find /etc /usr /var/lib /var/cache /opt \\( {names} \\) -prune -print").split())
+
+
+def test_removal_keeps_the_node_and_a_purge_leaves_nothing(fleet: Typed) -> None:
+    board, server = fleet.machines["pi-3"], fleet.machines[SERVER]
+    board.run("apt-get remove foglearn-agent")
+    assert board.property("fog-agent", "ActiveState") == "inactive" and "/usr/lib/foglearn" not in remains(board)
+    until(lambda: "pi-3" not in online(server), "end of the board")
+    board.run(f"apt-get install /home/{USER}/foglearn-agent_*.deb")
+    until(lambda: "pi-3" in online(server), "return of the board")
+    board.run("apt-get purge 'foglearn-*'")
+    assert remains(board) == []
+
+
+def test_a_purge_of_the_server_keeps_ca_and_models_and_says_how_to_delete_them(fleet: Typed) -> None:
+    server = fleet.machines[SERVER]
+    (line,) = re.findall(r"^\s+(rm -r .*?)\s*$", server.run("apt-get purge 'foglearn-*'"), re.MULTILINE)
+    server.run('test -s /etc/foglearn/ca.key && test -n "$(ls /var/lib/foglearn-coordinator/files/)"')
+    assert server.property("fog-broker", "ActiveState") == "inactive"
+    server.run(line)
+    assert remains(server) == []

@@ -1,0 +1,14 @@
+"""The README's way to a first job is short; `make test-packages` types it."""
+
+from __future__ import annotations
+
+import re
+
+from support.readme import typed_commands
+
+
+def test_four_machines_take_ten_commands_and_none_hides_another() -> None:
+    commands = typed_commands()
+    assert len({machine for machine, _ in commands}) == 4 and len(commands) <= 10
+    assert not [line for _, line in commands if re.search(r"[;&|`]|\$\(", line)]
+    assert commands[-1][1].startswith("fogctl submit")
