@@ -164,7 +164,8 @@ class Enrolments:
         remedy = f"`fogctl enroll {node.node} --replace` makes a line for a new one"
         if node.holder is None:
             is_foreign = bool(node.profile.certificate) and self._docket.credentials.keys is not None
-            return [f"its certificate is of another fleet, or not of the key that was enrolled last; {remedy}"] if is_foreign else []
+            why = "its certificate is of another fleet, or not of the key that was enrolled last"
+            return [f"{why}; restart its agent if it has just joined, otherwise {remedy}"] if is_foreign else []
         if (left_s := node.holder.expires_at - now) <= 0:
             return [f"its certificate has ended, and is not renewed any more; {remedy}"]
         if left_s < self._docket.rules.certificate_s / 4:

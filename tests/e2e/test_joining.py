@@ -246,6 +246,16 @@ def test_a_node_with_a_password_of_its_own_gets_an_identity_and_stays_at_its_bro
     assert Keyring.read(config.identity).own.name == "hosted"
 
 
+def test_a_daemon_takes_a_renewal_without_loading_cryptography(running: tuple[Joinable, Client]) -> None:
+    fleet, client = running
+    ends_at = client.ask(ReadNode(CLOUD_NODE)).certificate_ends_at or 0.0
+    fleet.kill(COORDINATOR, signal.SIGTERM)
+    fleet.start_coordinator(certificate_days=36_500)  # less than half of that is left of every certificate
+    eventually(lambda: (client.ask(ReadNode(CLOUD_NODE)).certificate_ends_at or 0.0) > ends_at, "renewal")
+    loaded = ["cryptography" in Path(f"/proc/{fleet.processes[name].pid}/maps").read_text() for name in (CLOUD_NODE, COORDINATOR)]
+    assert loaded == [False, True]
+
+
 class Ending(Joinable):
     """The certificate of agent-1 lasts `short_s`."""
 
@@ -255,6 +265,7 @@ class Ending(Joinable):
         return self.identities.of(name, kind, valid_s=self.short_s if name == "agent-1" else 1e8)
 
 
+@pytest.mark.slow
 def test_a_job_runs_through_a_renewal_and_a_restart_of_the_broker_after_the_old_certificate_has_ended(tmp_path: Path) -> None:
     needs("mosquitto", find_mosquitto())
     fleet = Ending(tmp_path, 1, backend="standin", log_level="INFO", start_agents=False, coordinator_options={"certificate_days": 1e-6})
@@ -275,7 +286,5 @@ def test_a_job_runs_through_a_renewal_and_a_restart_of_the_broker_after_the_old_
         fleet.restart_broker()
         fleet.whole_round(client, job, 1)
         assert fleet.workers_of("agent-1") == workers
-        assert "cryptography" not in Path(f"/proc/{fleet.processes['agent-1'].pid}/maps").read_text()
-        assert "cryptography" in Path(f"/proc/{fleet.processes[COORDINATOR].pid}/maps").read_text()
         rounds = [record["round"] for record in fleet.cancel(client, job)["history"]]
         assert rounds == list(range(1, len(rounds) + 1))

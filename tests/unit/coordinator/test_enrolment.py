@@ -37,6 +37,7 @@ def test_a_line_gives_a_certificate_and_a_record_after_the_journal_has_them():
     office.restart()
     assert office.core.registry.records.get("pi-1") == NodeRecord("fog", "hall")
     assert [(entry.user, entry.verb) for entry in office.ask(ReadAudit()).body.entries] == [("ada", "node.enroll"), ("pi-1", "node.join")]
+    assert office.ask(ReadAudit()).body.entries[0].what.startswith("pi-1 tier=fog site=hall ")
 
 
 @settings(max_examples=25, deadline=None)
