@@ -160,7 +160,12 @@ class Enrolments:
             docket.out.emit(Tell(node.node, node.announced[1] or node.profile.site, Renewal(self._issued(now, node.node, holder.public_key))))
 
     def troubles(self, now: float, node: Node) -> list[str]:
-        """What is wrong with the node's certificate, as a sentence for a person."""
+        """What is wrong with the node's certificate, or lets the broker bypass it, as sentences for a person."""
+        is_open = node.profile.insecure and node.holder is not None and self._docket.credentials.seals
+        downgrade = "would take jobs that are not sealed; remove `insecure: true` from its agent.yaml once its older jobs have ended, and restart it"
+        return [*self._certificate_troubles(now, node), *([downgrade] if is_open else [])]
+
+    def _certificate_troubles(self, now: float, node: Node) -> list[str]:
         remedy = f"`fogctl enroll {node.node} --replace` makes a line for a new one"
         if node.holder is None:
             is_foreign = bool(node.profile.certificate) and self._docket.credentials.keys is not None

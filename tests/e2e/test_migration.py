@@ -101,6 +101,7 @@ def test_a_job_goes_on_through_all_steps_and_the_next_one_is_sealed(tmp_path: Pa
             fleet.whole_round(client, job, 2)
             client.request("job.stop", job=job)
             fleet.finished(client, job)
+            assert all("remove `insecure: true`" in client.ask(ReadNode(node)).note for node in fleet.agents)
             history = whole_status(client, job).history
             assert [record.round for record in history] == list(range(1, len(history) + 1))
             assert history[before["round"] - 1].wall_s == before["wall_s"]
@@ -112,3 +113,4 @@ def test_a_job_goes_on_through_all_steps_and_the_next_one_is_sealed(tmp_path: Pa
             fleet.wait_for_nodes(client, 3)
             last = fleet.finished(client, fleet.submit(client, name="sealed", train={"rounds": 2}))
             assert [record["updates"] for record in last["history"]] == [2, 2]
+            assert not any("insecure" in client.ask(ReadNode(node)).note for node in fleet.places())

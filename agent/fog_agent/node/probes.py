@@ -54,6 +54,7 @@ def profile(config: AgentConfig, folder: Path, datasets: Iterable[str], energy_s
         labels=config.labels,
         links=dict(config.links),
         rows=config.policy.rows,
+        insecure=config.broker.insecure,
         certificate=certificate_in(config.identity.certificate, "identity.certificate") if config.identity is not None else b"",
         **(msgspec.structs.asdict(known) if known else {}),
         machine=machine_id(root) if config.shares_machine else "",

@@ -79,6 +79,7 @@ class Profile(NodeFacts, frozen=True):
     rows: RowPolicies = RowPolicies()
     """With whom the node shares rows, by its agent's configuration."""
     certificate: CertificateBytes = b""
+    insecure: bool = False
 
 
 class Presence(Struct, frozen=True, tag="Presence"):

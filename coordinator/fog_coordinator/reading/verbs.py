@@ -136,7 +136,7 @@ def _subject(request: Request) -> str:
     if "discard" in said:
         said["discard"] = "model"  # its digest would fill the line
     subject = said.pop("job", "") or said.pop("node", "") or said.pop("model", "") or str(said.pop("digest", ""))[:12]
-    if isinstance(nodes := said.get("nodes"), list | tuple) and not subject:
+    if isinstance(said.get("nodes"), list | tuple) and not subject:
         subject = ",".join(map(str, said.pop("nodes")))
     if isinstance(spec := request.arguments.get("spec"), dict):
         subject = spec.get("name", "")

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from fog_common.identity.invitation import OneTimeKey
 from fog_common.identity.keys import new_key, point_of
 from fog_common.wire.api.trust import NodeRecord
-from fog_common.wire.api.verbs import ReadAudit, ReadNode, RemoveNode
+from fog_common.wire.api.verbs import ReadAudit, ReadNode, RemoveNode, RevokeNode
 from fog_common.wire.enrolment import EnrolAnswer, Renewal
 from fog_coordinator.enrolment import OFFER_S, REMEMBERED_S
 from fog_coordinator.state.effects import JournalRecord, Tell
@@ -161,6 +161,17 @@ def test_a_node_that_stays_away_is_warned_of_and_is_not_renewed_after_the_end():
     office.now += 10 * DAY
     assert not renewals(office.hear("pi-1", old))
     assert "has ended, and is not renewed any more; `fogctl enroll pi-1 --replace`" in office.ask(ReadNode("pi-1")).body.note
+
+
+def test_a_revoked_name_gets_neither_a_line_nor_a_certificate():
+    office = Office()
+    old = office.join(office.line("pi-1"), new_key()).certificate
+    office.now += 200 * DAY
+    line = office.line("pi-1", replace=True)
+    assert not office.ask(RevokeNode("pi-1")).error
+    assert office.join(line, new_key()).refusal in ("barred", "unknown")
+    assert "was revoked by ada" in office.ask(office.question("pi-1", replace=True)).error
+    assert not renewals(office.hear("pi-1", old))
 
 
 def test_a_node_that_was_removed_from_a_closed_fleet_is_not_renewed():
