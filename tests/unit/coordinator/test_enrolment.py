@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from fog_common.identity.invitation import OneTimeKey
 from fog_common.identity.keys import new_key, point_of
 from fog_common.wire.api.trust import NodeRecord
-from fog_common.wire.api.verbs import ReadAudit, ReadNode, RemoveNode, RevokeNode
+from fog_common.wire.api.verbs import ReadAudit, ReadNode, ReadRevoked, RemoveNode, RevokeNode
 from fog_common.wire.enrolment import EnrolAnswer, Renewal
 from fog_coordinator.enrolment import OFFER_S, REMEMBERED_S
 from fog_coordinator.state.effects import JournalRecord, Tell
@@ -169,6 +169,7 @@ def test_a_revoked_name_gets_neither_a_line_nor_a_certificate():
     office.now += 200 * DAY
     line = office.line("pi-1", replace=True)
     assert not office.ask(RevokeNode("pi-1")).error
+    assert office.ask(ReadRevoked()).body.nodes == ("pi-1",)
     assert office.join(line, new_key()).refusal in ("barred", "unknown")
     assert "was revoked by ada" in office.ask(office.question("pi-1", replace=True)).error
     assert not renewals(office.hear("pi-1", old))

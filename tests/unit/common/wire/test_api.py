@@ -120,7 +120,8 @@ def world() -> World:
 
 
 def test_every_verb_is_asked_here() -> None:
-    assert {question.verb for question in (*ASKED, *ROLLOUTS)} == set(QUESTIONS) - {"node.enroll"}  # it needs a CA: test_enrolment.py
+    with_a_ca = {"node.enroll", "node.revoke", "broker.crl"}  # tests/unit/coordinator/test_enrolment.py asks them over the wire
+    assert {question.verb for question in (*ASKED, *ROLLOUTS)} == set(QUESTIONS) - with_a_ca
 
 
 def test_a_reply_comes_out_of_the_wire_as_it_went_in(world: World) -> None:
