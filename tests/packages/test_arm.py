@@ -13,6 +13,17 @@ from packages.conftest import SERVER, asked, online
 from support.machines import NATIVE, USER, Lan, base, debs, need_emulation, until
 
 pytestmark = pytest.mark.slow
+CORE = """\
+processor\t: {}
+Features\t: fp asimd evtstrm crc32 cpuid
+CPU implementer\t: 0x41
+CPU architecture: 8
+CPU variant\t: 0x0
+CPU part\t: 0xd08
+CPU revision\t: 3
+
+"""
+"""A core of a Raspberry Pi 4 in /proc/cpuinfo, without AES. qemu shows the host's file, on which ONNX Runtime crashes."""
 JOB = {
     "name": "arm",
     "method": {"name": "fedavg", "local_steps": 20},
@@ -37,6 +48,8 @@ def test_an_arm64_node_without_torch_averages(lan: Lan) -> None:
 
     began = time.monotonic()
     board = lan.boot("arm-1", "10.0.0.11", blank)
+    (board.root / "srv/cpuinfo").write_text("".join(map(CORE.format, range(os.cpu_count() or 1))))
+    board.run("mount --bind /srv/cpuinfo /proc/cpuinfo")
     board.bring([package])
     board.run(f"apt-get install /home/{USER}/foglearn-agent_*.deb")
     installed_s = time.monotonic() - began
@@ -51,7 +64,7 @@ def test_an_arm64_node_without_torch_averages(lan: Lan) -> None:
     )
 
     status = asked(server, "job status arm")
-    assert status["state"] == "finished" and len(status["history"]) == 3
+    assert status["state"] == "finished" and status["sealed"] and len(status["history"]) == 3
     assert [task["node"] for task in status["tasks"] if task["role"] == "server"] == ["arm-1"]
     assert board.run("uname -m").strip() == "aarch64" and board.call("/usr/lib/foglearn/bin/python -c 'import torch'").returncode != 0
     board.run("/usr/lib/foglearn/bin/python -c 'import onnxruntime, onnx, uvicorn, PIL.Image'")

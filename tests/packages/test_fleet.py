@@ -52,7 +52,7 @@ def fleet(lan: Lan) -> Typed:
 def test_a_blank_machine_contributes_within_five_minutes(fleet: Typed) -> None:
     sys.stdout.write(f"\nfrom the boot of a blank board, over packages and one line, to the end of its first job: {fleet.last_board_s:.0f} s\n")
     status = asked(fleet.machines[SERVER], "job status digits")
-    assert status["state"] == "finished" and any(record["updates"] == 3 for record in status["history"])
+    assert status["state"] == "finished" and status["sealed"] and any(record["updates"] == 3 for record in status["history"])
     assert fleet.last_board_s <= BAR_S
 
 
