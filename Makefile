@@ -15,7 +15,7 @@ PYTHON ?= $(shell for p in python3.11 python3.12 python3.13 python3; do \
 PIP_ARGS ?=
 TESTS ?= tests/contract tests/broker tests/e2e
 # fleets that run at the same time: they mostly wait
-FLEETS ?= 3
+FLEETS ?= 4
 ARGS ?=
 # of the machines that get the Debian packages: architecture, python3, and torch ('' = the tested one, none = no such package)
 ARCH ?= $(shell dpkg --print-architecture 2>/dev/null)
