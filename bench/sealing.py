@@ -1,4 +1,4 @@
-"""What TLS and sealing cost: the round of `roundtime` on four fleets that take turns, and the memory of a worker that serves.
+"""The costs of TLS and sealing: the round of `roundtime` on four fleets that take turns, and the memory of a worker that serves.
 
 `secure_ratio` holds both rounds against one bare loop in plain text, so that all of TLS counts. `secure_raw_ratio` holds the round with TLS
 against a bare loop with TLS, so that only what foglearn adds counts.

@@ -160,7 +160,7 @@ class Enrolments:
             docket.out.emit(Tell(node.node, node.announced[1] or node.profile.site, Renewal(self._issued(now, node.node, holder.public_key))))
 
     def troubles(self, now: float, node: Node) -> list[str]:
-        """What is wrong with the node's certificate, or lets the broker bypass it, as sentences for a person."""
+        """Faults of the node's certificate, and ways for the broker to bypass it, as sentences for a person."""
         is_open = node.profile.insecure and node.holder is not None and self._docket.credentials.seals
         downgrade = "would take jobs that are not sealed; remove `insecure: true` from its agent.yaml once its older jobs have ended, and restart it"
         return [*self._certificate_troubles(now, node), *([downgrade] if is_open else [])]

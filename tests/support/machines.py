@@ -28,7 +28,7 @@ SUITES: Final = {"3.11": "bookworm", "3.13": "trixie"}
 """python3 -> the release of Debian that has it."""
 USER: Final = "ada"
 PROCESSOR: Final = "cortex-a72"
-"""What qemu emulates: that of a Raspberry Pi 4, without the later instructions."""
+"""The processor that qemu emulates: that of a Raspberry Pi 4, without the later instructions."""
 ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND": "noninteractive", "LANG": "C.UTF-8", "QEMU_CPU": PROCESSOR}
 PATIENCE_S: Final = 1800.0
 BINFMT: Final = Path("/proc/sys/fs/binfmt_misc")

@@ -1,4 +1,4 @@
-"""What deciding code knows of certificates and keys: plain values and two protocols. Pure; `keyring` and `authority` implement them."""
+"""Certificates and keys for deciding code: plain values and two protocols. Pure; `keyring` and `authority` implement them."""
 
 from __future__ import annotations
 

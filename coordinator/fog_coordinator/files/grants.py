@@ -1,4 +1,4 @@
-"""What one peer may read of the coordinator's files. Pure."""
+"""The coordinator's files that one peer may read. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a revocation does to a node and its jobs (ADR 35). Pure."""
+"""The effects of a revocation on a node and its jobs (ADR 35). Pure."""
 
 from __future__ import annotations
 
