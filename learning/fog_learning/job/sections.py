@@ -18,6 +18,7 @@ from fog_common.wire.consent import Sharing
 from fog_learning.costs.objectives import DEFAULT_OBJECTIVE, OBJECTIVES, Prices
 from fog_learning.job.aggregation import Aggregation, Rule
 from fog_learning.job.arrivals import Arrivals
+from fog_learning.job.compression import Compression
 from fog_learning.job.participation import Participation
 from fog_learning.job.shared import SharedData
 from fog_learning.job.views import WHOLE, Transform, View
@@ -284,6 +285,8 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     stragglers: Stragglers = Stragglers()
     aggregation: Rule | Aggregation = "mean"
     """How a round's updates become one model; a rule alone leaves the other keys at their defaults."""
+    compression: Compression | None = None
+    """None: whole models travel as they are."""
     evaluation: Evaluation = Evaluation()
     topology: Topology = Topology()
     resources: Resources = Resources()
@@ -308,6 +311,10 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
         return {"input_shape"} | (set() if self.regression else {"classes"}) <= set(self.model)
 
 
+NEWER_SECTIONS: Final = ("compression",)
+"""Sections that agents of 0.1.0 refuse; a spec has them only if the job does."""
+
+
 def job_spec(job: JobFile) -> dict[str, Any]:
     """The job as builtins with all defaults, as fog_learning.job.reading.job_from reads and the coordinator stores it."""
-    return msgspec.to_builtins(job)  # type: ignore[no-any-return]
+    return {key: value for key, value in msgspec.to_builtins(job).items() if value is not None or key not in NEWER_SECTIONS}

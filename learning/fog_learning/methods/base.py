@@ -26,7 +26,7 @@ AUTO: Final = "auto"
 
 EXPORTS: Final = "exports"
 """See Method.gives_exports."""
-Section = Literal["data", "train", "participation", "stragglers", "aggregation", "evaluation", "topology"]
+Section = Literal["data", "train", "participation", "stragglers", "aggregation", "compression", "evaluation", "topology"]
 """A section of the job file that only some methods read."""
 
 
