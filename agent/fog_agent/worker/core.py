@@ -89,7 +89,7 @@ class WorkerCore:
         """Largest payload that the broker announces, in bytes; 0 = unknown."""
         self._denied: tuple[str, ...] = ()
         """Filters that the broker refuses on this connection."""
-        self._figures = WorkerFigures(setup.metrics)
+        self.figures = WorkerFigures(setup.metrics)
         self._rows: dict[str, Op] = {}
         """Ops of the job's method."""
         self._advanced = False
@@ -138,7 +138,7 @@ class WorkerCore:
             self.phase, self._urgent = PHASES.get((self.phase, "doubted"), self.phase), True
             return
         self.desired = desired
-        self._figures.roles |= {peer.task: peer.role for peer in desired.placement.tasks if peer.node == self.setup.node}
+        self.figures.roles |= {peer.task: peer.role for peer in desired.placement.tasks if peer.node == self.setup.node}
         self._live = any(peer.node == self.setup.node and peer.incarnation == self.setup.incarnation for peer in desired.placement.tasks)
         if self.host is not None:
             self._place(now, self.host)
@@ -178,7 +178,7 @@ class WorkerCore:
 
     def on_congested(self) -> None:
         """The shell has dropped a PublishReply."""
-        self._figures.add("rejected_congested_total", 1)
+        self.figures.add("rejected_congested_total", 1)
 
     def on_refused(self, now: float, problems: tuple[str, ...]) -> None:
         """This node cannot run the job. problems: reasons, each as a sentence for a person."""
@@ -187,30 +187,29 @@ class WorkerCore:
 
     def on_ran(self, now: float, compute: Compute, outputs: dict[str, Any], numbers: Numbers, seconds: float) -> None:
         """The op is done. outputs: its values by name; those of `compute.into` are in the host's refs already. seconds: its duration."""
-        self._figures.ops -= 1
+        self.figures.ops -= 1
         if not self._advanced:
             number = self._hosted.rounds().get(compute.task, 0)
             if self._worked.setdefault(compute.task, number) != number:
                 self._advanced = self._urgent = True
         row = self._rows.get(compute.op)
-        self._figures.ran(compute, row, seconds)
+        self.figures.ran(compute, row, seconds)
         self._hosted.on_ran(now, compute, outputs, {} if row is not None and row.tells in self.setup.withhold else numbers, seconds)
 
     def on_failed(self, now: float, compute: Compute, why: str) -> None:
         """The op raised an error. why: its text, for a person."""
-        self._figures.ops -= 1
+        self.figures.ops -= 1
         self._hosted.on_failed(now, compute, why)
 
     def on_withdrawn(self, compute: Compute) -> None:
         """The op had not begun, and will not run."""
-        self._figures.ops -= 1
+        self.figures.ops -= 1
         self._hosted.on_withdrawn(compute)
 
     def on_saved(self, now: float, persist: Persist, seconds: float) -> None:
         """The Save is durable. seconds: the time of its write."""
         self._saving.ended()
-        self._figures.add("save_seconds", seconds)
-        self._figures.add("saves", 1)
+        self.figures.saved(persist.record, seconds)
         if not (persist.replica or persist.again or self._advanced):
             self._advanced = self._urgent = True
         self._hosted.on_persisted(now, persist.record, persist.replica)
@@ -266,11 +265,11 @@ class WorkerCore:
         try:
             route = topics.parse(topic)
         except WireError as error:
-            self._figures.add(f"rejected_{error.reason}_total", 1)
+            self.figures.add(f"rejected_{error.reason}_total", 1)
             return
         plane = hosting.plane_of(route, self._hosted, self.setup.tier)
         self.received[plane] += len(payload)
-        self._figures.add(f"received_messages_{plane}", 1)
+        self.figures.add(f"received_messages_{plane}", 1)
         try:
             if self._door is not None and route.kind == self._door.kind:
                 self._door.on_request(now, route.sender, payload, retained)
@@ -337,16 +336,16 @@ class WorkerCore:
         if isinstance(effect, PublishFrame):
             self.sent[effect.plane] += len(effect.payload)
             self._odometer.on_sent(len(effect.payload))
-            self._figures.add(f"sent_messages_{effect.plane}", 1)
+            self.figures.sent(effect)
         elif isinstance(effect, Compute):
-            self._figures.ops += 1
+            self.figures.ops += 1
             self._odometer.on_op()
         self._effects.append(effect)
 
     def _fault(self, where: str, error: Exception) -> None:
         """An error of this program cost no more than `where`. The log has the 1st, 2nd, 4th, 8th …"""
         self._faults += 1
-        self._figures.add("rejected_fault_total", 1)
+        self.figures.add("rejected_fault_total", 1)
         if self._faults & (self._faults - 1) == 0:
             self._effects.append(Trace(f"error {self._faults} of this worker, in {where}", error))
 
@@ -370,7 +369,7 @@ class WorkerCore:
         host, prepared, backend = self.host, self._prepared, self._prepared.backend if self._prepared else None
         classes = backend.classes if backend else None
         classes = replace(classes, notes=()) if classes is not None and self._live else classes
-        counters, gauges = self._figures.report(host, self._door.counters if self._door else {})
+        counters, gauges = self.figures.report(host, self._door.counters if self._door else {})
         waited_s, retry_s = self._saving.waits(now)
         state = WorkerState(
             job=self.setup.job,

@@ -8,6 +8,9 @@ from sys import intern
 
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.host import Host
+from fog_common.runtime.saves import Record
+from fog_common.transfer.letters import PublishFrame
+from fog_common.wire.planes import SAVED, SENT_AS, ByteUse
 from fog_learning.ops import Op
 
 
@@ -22,10 +25,28 @@ class WorkerFigures:
         self._counters: dict[str, float] = {}
         self._step_s: float | None = None
         """Seconds of one training step, by the last op that trained."""
+        self.sent_bytes = dict.fromkeys(SENT_AS, 0)
+        """By use."""
+        self._on_disk: dict[str, set[str]] = {}
+        """Task -> blobs of its last Save, which the next one does not write again."""
 
     def add(self, name: str, by: float) -> None:
         if self._wanted:
             self._counters[intern(name)] = self._counters.get(name, 0) + by
+
+    def sent(self, frame: PublishFrame) -> None:
+        self.add(f"sent_messages_{frame.plane}", 1)
+        rest: ByteUse = "headers" if frame.use in ("payload", "joiners") else frame.use
+        self.sent_bytes[frame.use] += frame.blob_bytes
+        self.sent_bytes[rest] += len(frame.payload) - frame.blob_bytes
+
+    def saved(self, record: Record, seconds: float) -> None:
+        """A Save, or the copy of one, is on the disk."""
+        before = self._on_disk.get(record.task, ())
+        self._on_disk[record.task] = record.digests()
+        self.add(SAVED, len(record.machine) + sum(blob.size for blob in record.blobs if blob.digest not in before))
+        self.add("save_seconds", seconds)
+        self.add("saves", 1)
 
     def ran(self, compute: Compute, row: Op | None, seconds: float) -> None:
         """An op is done. row: None if the method does not name it."""
@@ -47,6 +68,7 @@ class WorkerFigures:
             gauges["step_seconds"] = self._step_s
         counters = {
             **self._counters,
+            **{SENT_AS[use]: float(count) for use, count in self.sent_bytes.items() if count},
             **host.counters,
             **host.mail.acks.counters,
             **{f"rejected_{reason}_total": float(n) for reason, n in host.endpoint.rejected.items()},

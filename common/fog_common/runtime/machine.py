@@ -204,6 +204,14 @@ class Frequent(Struct, frozen=True, gc=False):
     """Base of messages that come with each request. Their acknowledgement waits a little, so that several share one (ADR 33)."""
 
 
+class Catching(Struct, frozen=True):
+    """Base of messages that may bring a full model to a task that has joined or fallen behind. Such bytes are counted apart."""
+
+    @property
+    def catches_up(self) -> bool:
+        return True
+
+
 class Fading(Struct, frozen=True):
     """Base of messages of which a spool need not keep all as they are."""
 

@@ -11,7 +11,7 @@ import msgspec
 from fog_common.errors import FogError
 from fog_common.runtime.acks import Acks
 from fog_common.runtime.effects import HOST, HostMessage, Replica
-from fog_common.runtime.machine import Blob, Cast, Frequent, Send
+from fog_common.runtime.machine import Blob, Cast, Catching, Frequent, Send
 from fog_common.runtime.saves import Codebook
 from fog_common.runtime.walk import refs_in
 from fog_common.transfer.endpoint import Address, BlobMeta, Content, Endpoint
@@ -88,7 +88,7 @@ class Mail:
             self._sent[key] = (sender, about)
         metas = tuple(BlobMeta(blob.digest, blob.size) for blob in blobs)
         self.acks.sent(now, key, sum(meta.size for meta in metas))
-        content = Content(sender=sender, to=to, body=body, blobs=metas)
+        content = Content(sender=sender, to=to, body=body, blobs=metas, use="copies" if to == HOST else "result")
         what = f"{'its result' if about else 'its state'} to {address.node}"
         return key if self._hand_over(key, task or sender, what, partial(self._endpoint.send, now, address, content)) else None
 
@@ -118,7 +118,8 @@ class Mail:
         if not isinstance(message, Frequent):  # the time of its acknowledgement is not that of the link
             self.acks.sent(now, key, size)
         metas = tuple(BlobMeta(blob.digest, blob.size) for blob in blobs.values())
-        return Content(sender=sender, to=to, body=self._codebook.encode_message(message), blobs=metas)
+        whole = isinstance(message, Catching) and message.catches_up
+        return Content(sender, to, self._codebook.encode_message(message), metas, "joiners" if whole else "payload")
 
     # -- obsolete --------------------------------------------------------------------------
 

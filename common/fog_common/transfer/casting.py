@@ -9,6 +9,7 @@ from typing import Final
 from fog_common.transfer.outgoing import Flow, LetterId, Parcel, Sending, Stream
 from fog_common.transfer.pace import CastPace
 from fog_common.transfer.window import bits
+from fog_common.wire.planes import ByteUse
 
 GATHER: Final = 0.125
 """Fraction of the stall time for which reports of losses are gathered before chunks go out again."""
@@ -140,10 +141,11 @@ class Casting:
         "stream",
         "topic",
         "undecided",
+        "use",
     )
 
-    def __init__(self, id_: LetterId, stream: Stream, topic: str, key: Hashable, parcels: tuple[Parcel, ...]) -> None:
-        self.id, self.stream, self.topic, self.key, self.parcels = id_, stream, topic, key, parcels
+    def __init__(self, id_: LetterId, stream: Stream, topic: str, key: Hashable, parcels: tuple[Parcel, ...], use: ByteUse) -> None:
+        self.id, self.stream, self.topic, self.key, self.parcels, self.use = id_, stream, topic, key, parcels, use
         self.members: dict[str, Sending] = {}
         self.missing: dict[str, None] = {}
         """Peers that need the letter's frame again."""

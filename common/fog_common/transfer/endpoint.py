@@ -249,9 +249,7 @@ class Endpoint:
         if self._sealer is not None:
             for index, output in enumerate(outputs):
                 if isinstance(output, PublishFrame):
-                    outputs[index] = PublishFrame(
-                        output.topic, self._sealer.seal(output.topic, output.payload, self._sender.outbox.view), output.plane
-                    )
+                    outputs[index] = replace(output, payload=self._sealer.seal(output.topic, output.payload, self._sender.outbox.view))
         return outputs
 
     # -- inside ----------------------------------------------------------------------------

@@ -9,6 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
+from fog_common.wire.planes import ByteUse
 
 ONE_TIME: Final = "~"
 """First character of a blob name other than a hash: the bytes are checked by the crc or seal of each chunk, not as a whole."""
@@ -91,6 +92,8 @@ class Content(Struct, frozen=True):
     to: str
     body: bytes
     blobs: tuple[BlobMeta, ...] = ()
+    use: ByteUse = "payload"
+    """The use for which the blobs are counted."""
 
 
 class Letter(Struct, frozen=True):
@@ -118,6 +121,9 @@ class PublishFrame(Struct, frozen=True):
     topic: str
     payload: bytes | bytearray
     plane: str
+    use: ByteUse = "acks"
+    blob_bytes: int = 0
+    """Bytes of blobs in the frame, which count for `use`; so does the rest, unless the frame carries a task's message."""
 
 
 class Arrived(Struct, frozen=True):

@@ -299,5 +299,6 @@ class Outbox:
     def _carry(self, sending: Sending, parcel: Parcel) -> None:
         if parcel.size:
             flow = sending.line.flow(parcel)
+            flow.use = flow.use if flow.users else sending.content.use
             flow.users += 1
             sending.flows.append(flow)

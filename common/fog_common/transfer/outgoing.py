@@ -10,6 +10,7 @@ from fog_common.transfer.crc import crc32
 from fog_common.transfer.frames import CHUNK_HEAD_BYTES, BlobPart, Chunk, encode_chunk
 from fog_common.transfer.letters import Address, Content, TransferLimits
 from fog_common.transfer.window import bits
+from fog_common.wire.planes import ByteUse
 
 HELD: Final = 256
 """Names of blobs remembered per peer as held there."""
@@ -103,10 +104,12 @@ class CastLetter(Protocol):
 class Flow:
     """A parcel on its way to one peer: chunks received, chunks on the way, chunks to send again."""
 
-    __slots__ = ("heard", "hint", "line", "lost", "next", "outstanding", "parcel", "passing", "queued", "received", "resend", "until", "users")
+    __slots__ = ("heard", "hint", "line", "lost", "next", "outstanding", "parcel", "passing", "queued", "received", "resend", "until", "use", "users")
 
     def __init__(self, line: PeerLine, parcel: Parcel) -> None:
         self.line, self.parcel, self.users = line, parcel, 0
+        self.use: ByteUse = "payload"
+        """That of the first letter that needs the flow."""
         self.outstanding: dict[int, int] = {}  # chunk -> serial, in the order of sending
         self.passing: Passing | None = None
         self.queued = False

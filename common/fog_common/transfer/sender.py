@@ -10,7 +10,7 @@ from fog_common.errors import WireError
 from fog_common.transfer import answers, frames
 from fog_common.transfer.blobs import Blobs
 from fog_common.transfer.casting import GATHER, Casting, Pass
-from fog_common.transfer.frames import MAX_STATES, Ack, BlobPart, Offer, StateProbe
+from fog_common.transfer.frames import CHUNK_HEAD_BYTES, MAX_STATES, Ack, BlobPart, Offer, StateProbe
 from fog_common.transfer.letters import Address, Content, PublishFrame, TransferLimits
 from fog_common.transfer.outbox import Outbox
 from fog_common.transfer.outgoing import Parcel, PeerLine, Sending
@@ -49,7 +49,7 @@ class Sender:
         outbox = self.outbox
         parcels, long = outbox.pack(content)
         stream = outbox.stream(stream_name)
-        cast = Casting((stream_name, stream.number()), stream, topic, key, parcels)
+        cast = Casting((stream_name, stream.number()), stream, topic, key, parcels, content.use)
         cast.long, cast.inline = long, outbox.inline(content, parcels, long)
         passes = {parcel.digest: Pass(cast, parcel) for parcel in parcels if parcel.size and not cast.inline}
         for to in members:
@@ -222,7 +222,7 @@ class Sender:
         flow, index = found
         flow.sent(index)
         frame = flow.parcel.frame(index, self.outbox.limits, self._incarnation)
-        self.outbox.outputs.append(PublishFrame(line.topic, frame, line.plane))
+        self.outbox.outputs.append(PublishFrame(line.topic, frame, line.plane, flow.use, len(frame) - CHUNK_HEAD_BYTES))
         return True
 
     def _pass_chunk(self, one: Pass) -> bool:
@@ -231,7 +231,7 @@ class Sender:
         if index is None:
             return False
         frame = one.parcel.frame(index, self.outbox.limits, self._incarnation)
-        self.outbox.outputs.append(PublishFrame(one.cast.topic, frame, "cast"))
+        self.outbox.outputs.append(PublishFrame(one.cast.topic, frame, "cast", one.cast.use, len(frame) - CHUNK_HEAD_BYTES))
         return True
 
     def _gather(self, now: float, cast: Casting) -> None:
@@ -258,7 +258,7 @@ class Sender:
         self._offered(now, sending)
         ask = any(flow.hint for flow in sending.flows)
         frame = self._frame(sending.content, sending.id, sending.stream.base, sending.parcels, sending.inline, sending.long, ask, line.to.node)
-        self.outbox.outputs.append(PublishFrame(line.topic, frame, line.plane))
+        self.outbox.outputs.append(PublishFrame(line.topic, frame, line.plane, sending.content.use, _inside(sending)))
 
     def _offered(self, now: float, sending: Sending) -> None:
         sending.refused_view, sending.offered_view = None, self.outbox.view
@@ -281,7 +281,7 @@ class Sender:
         first = next(iter(cast.members.values()))
         ask = any(flow.hint for sending in cast.members.values() for flow in sending.flows)
         frame = self._frame(first.content, cast.id, cast.stream.base, cast.parcels, cast.inline, cast.long, ask)
-        self.outbox.outputs.append(PublishFrame(cast.topic, frame, "cast"))
+        self.outbox.outputs.append(PublishFrame(cast.topic, frame, "cast", cast.use, _inside(first)))
 
     def _frame(
         self, content: Content, name: tuple[str, int], base: int, parcels: tuple[Parcel, ...], inline: bool, long: bool, ask: bool, node: str = ""
@@ -307,3 +307,8 @@ class Sender:
             lag=outbox.lag_of(node),
         )
         return frames.encode(offer, outbox.limits.sealed)
+
+
+def _inside(sending: Sending) -> int:
+    """Bytes of the blobs that travel inside the letter's offer."""
+    return sum(parcel.size for parcel in sending.parcels) if sending.inline else 0

@@ -1,11 +1,20 @@
-"""Bytes by the plane on which they travel."""
+"""Bytes by the plane on which they travel, and by their use."""
 
 from __future__ import annotations
+
+from typing import Final, Literal, get_args
 
 import msgspec
 from msgspec import Struct
 
 from fog_common.wire.types import LARGEST, Whole
+
+ByteUse = Literal["payload", "joiners", "headers", "acks", "copies", "result"]
+"""Each byte that a worker sends has one use; `fog_common.wire.api.jobs.ByteParts` explains them."""
+SENT_AS: Final[dict[ByteUse, str]] = {use: f"sent_{use}" for use in get_args(ByteUse)}
+"""Use -> the worker's counter of its bytes."""
+SAVED: Final = "saved_bytes"
+"""The worker's counter of the bytes of its Saves, and of the copies that it keeps."""
 
 
 class Planes(Struct, frozen=True):

@@ -29,6 +29,7 @@ from fog_coordinator.state.history import History
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.troubles import merged
+from fog_learning.costs.traffic import Count
 from fog_learning.data.known import known_value_bytes
 from fog_learning.job.sections import JobFile, Placing
 from fog_learning.methods import resolve_method
@@ -169,17 +170,7 @@ def step_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> StepB
 
     error: (measured - formula) / formula; tensors: of what was measured, the tensors alone.
     """
-    if not records or is_own(file.model):
-        return None
-    fixed = replace(file, method={**file.method, **job.settled})
-    method, plan = resolve_method(fixed)
-    if method.traffic is None:
-        return None
-    try:
-        count = method.traffic(fixed, plan, planner.model_of(fixed), records, known_value_bytes(file.data.name))
-    except ConfigError:
-        return None
-    if count is None:
+    if (count := _by_formula(job, file, records)) is None:
         return None
     body = StepBytes(steps=count.steps, formula=count.formula / count.steps, paper=count.paper / count.steps)
     if job.state != FINISHED:
@@ -187,3 +178,22 @@ def step_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> StepB
     measured = job.sent().payload
     error = (measured - count.formula) / count.formula if count.formula else None
     return replace(body, measured=measured / count.steps, tensors=job.ideal_bytes() / count.steps, error=error)
+
+
+def dense_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> float | None:
+    """As ByteParts.dense."""
+    count = _by_formula(job, replace(file, compression=None), records) if file.compression is not None and job.state == FINISHED else None
+    return None if count is None else count.formula
+
+
+def _by_formula(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> Count | None:
+    if not records or is_own(file.model):
+        return None
+    fixed = replace(file, method={**file.method, **job.settled})
+    method, plan = resolve_method(fixed)
+    if method.traffic is None:
+        return None
+    try:
+        return method.traffic(fixed, plan, planner.model_of(fixed), records, known_value_bytes(file.data.name))
+    except ConfigError:
+        return None

@@ -9,10 +9,11 @@ import msgspec
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.slots import Slots
-from fog_common.wire.api.jobs import Figure, JobStatus, JobSummary, RoundShown, SentBytes, TaskShown, WaitShown
+from fog_common.wire.api.jobs import ByteParts, Figure, JobStatus, JobSummary, RoundShown, SentBytes, TaskShown, WaitShown
 from fog_common.wire.api.plans import StepBytes
 from fog_common.wire.api.states import ENDED, FAILED, PAUSED, PLACED, QUEUED, RUNNING, WAITING
 from fog_common.wire.messages import WorkerState
+from fog_common.wire.planes import SAVED, SENT_AS
 from fog_coordinator.accounts import budgets
 from fog_coordinator.accounts.idle import idle_lines
 from fog_coordinator.core import Core
@@ -98,6 +99,7 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         history=tuple(_round(item, sums[item.record.round], short.headline, slots) for item in entry.history.after(after)[:MAX_ROUNDS]),
         metrics=_metrics(core, job),
         bytes=SentBytes(up=sent.up, down=sent.down, d2d=sent.d2d, cast=sent.cast, ctl=sent.ctl, total=sent.payload, ideal=job.ideal_bytes()),
+        byte_parts=_byte_parts(core, job),
         energy_j=energy(job),
         step_bytes=_step_bytes(core, job),
         plan=plans.report(job, entry.history, sums),
@@ -113,6 +115,16 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         rows_stay=rows_stay(job, core.registry) if job.state in PLACED else (),
         rows_moved=rows_moved(job, [item.record for item in entry.history.after(0)]),
     )
+
+
+def _byte_parts(core: Core, job: Job) -> ByteParts:
+    entry = core.book[job.id]
+    parts: dict[str, int] = {use: int(entry.tally.sums.get(name, 0.0)) for use, name in SENT_AS.items()}
+    try:
+        dense = plans.dense_bytes(job, entry.file, [item.record for item in entry.history.after(0)])
+    except ConfigError:
+        dense = None
+    return ByteParts(**parts, unknown=max(0, job.sent().payload - sum(parts.values())), saved=int(entry.tally.sums.get(SAVED, 0.0)), dense=dense)
 
 
 def _step_bytes(core: Core, job: Job) -> StepBytes | None:

@@ -1,8 +1,8 @@
-"""Bytes of a round and joules of a job, for a person."""
+"""Bytes of a round, bytes and joules of a job, for a person."""
 
 from __future__ import annotations
 
-from fog_common.wire.api.jobs import Energy, RoundShown
+from fog_common.wire.api.jobs import ByteParts, Energy, RoundShown
 from fogctl.show.output import size
 
 
@@ -14,6 +14,25 @@ def marked(entry: RoundShown, text: str) -> str:
 def bytes_so_far(entry: RoundShown) -> str:
     """Bytes up to and with a round."""
     return marked(entry, size(entry.bytes))
+
+
+def part_rows(parts: ByteParts, total: int) -> list[tuple[str, str]]:
+    """Rows of a job's summary below its bytes in all: their uses, the Saves, the saving."""
+    uses = {
+        "payload": parts.payload,
+        "full models": parts.joiners,
+        "headers": parts.headers,
+        "acknowledgements": parts.acks,
+        "copies of Saves": parts.copies,
+        "result": parts.result,
+        "use not told": parts.unknown,
+    }
+    rows = [(f"  {use}", size(count)) for use, count in uses.items() if count] if parts.unknown < total else []
+    rows += [("Saves on disks", size(parts.saved))] if parts.saved else []
+    if parts.dense and parts.payload and not parts.unknown:
+        ratios = f"{parts.dense / (parts.payload + parts.joiners):.1f} times in tensors, {parts.dense / total:.1f} times in all"
+        rows.append(("saving", f"{ratios} (dense: {size(parts.dense)} by formula)"))
+    return rows
 
 
 def joules_text(joules: float | None) -> str:

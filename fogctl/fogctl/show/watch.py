@@ -21,7 +21,7 @@ from fogctl.show.rows import moved_rows
 from fogctl.show.servers import server_lines
 from fogctl.show.slots import participation_rows
 from fogctl.show.sources import source_rows
-from fogctl.show.usage import bytes_so_far, energy_rows, joules_text
+from fogctl.show.usage import bytes_so_far, energy_rows, joules_text, part_rows
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -170,6 +170,8 @@ def summary(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
     rows += [(f"bytes {plane}", size(count)) for plane, count in by_plane.items() if count]
     ratio = f" ({sent.total / sent.ideal:.3f} times the tensors alone)" if sent.ideal and details else ""
     rows.append(("bytes in all", size(sent.total) + ratio))
+    if details or status.byte_parts.dense:
+        rows += part_rows(status.byte_parts, sent.total)
     if details:
         rows += _step_bytes(status.step_bytes)
     for use in status.budgets:

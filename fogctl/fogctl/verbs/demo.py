@@ -179,6 +179,7 @@ def summary(status: JobStatus, broker: str, nodes: int) -> dict[str, Any]:
         "nodes": nodes,
         "wall_s": status.wall_s,
         "bytes": {plane: body["bytes"][plane] for plane in ("up", "down", "cast", "d2d", "ideal")},
+        "byte_parts": body["byte_parts"],
         "step_bytes": body["step_bytes"],
         "energy_j": body["energy_j"],
         "sources": body["sources"],

@@ -17,6 +17,7 @@ from fog_common.ids import COORDINATOR
 from fog_common.runtime.machine import Peer, RoundRecord
 from fog_common.runtime.saves import Record
 from fog_common.wire.messages import DesiredJob, Placement, Profile, TaskState
+from fog_common.wire.planes import SENT_AS, ByteUse
 from fog_learning.job.reading import job_from
 from fog_learning.methods import resolve_method, rounds_of
 from fog_sim.cell import Terminal
@@ -83,6 +84,8 @@ class Finished(Struct, frozen=True):
     """Bytes of tensors alone, each counted once per message or cast."""
     ideal_cast_bytes: int
     """Part of `ideal_bytes` that casts carried."""
+    parts: dict[ByteUse, int] = {}
+    """The bytes of `sent` by use."""
 
     def accuracy(self) -> float:
         return float(self.history[-1].numbers["accuracy"])
@@ -90,7 +93,8 @@ class Finished(Struct, frozen=True):
 
 class Stage:
     """A job on a given placement. links: (far, near or None) of a task's node, far also as a terminal of a cell; model: of its node;
-    redraw_s: seconds between two draws of the nodes' speeds from [1 - spread, 1 + spread]; 0: the model's speeds."""
+    redraw_s: seconds between two draws of the nodes' speeds from [1 - spread, 1 + spread]; 0: the model's speeds. buddy: the task
+    whose node keeps copies of the root's Saves; '': none."""
 
     fleet = "stage"
 
@@ -105,6 +109,7 @@ class Stage:
         seed: int = 0,
         redraw_s: float = 0.0,
         spread: float = 0.0,
+        buddy: str = "",
     ) -> None:
         import random
 
@@ -119,6 +124,10 @@ class Stage:
         self._random, self._redraw_s, self._spread = random.Random(f"stage-{seed}"), redraw_s, spread
         method, _ = resolve_method(self.job)
         self.root = next(task.name for task in tasks if task.role == method.root)
+        self.on_round: Callable[[int], None] = lambda number: None
+        """Called when the root's Save of a round is on its disk, before the next round's first byte leaves."""
+        self._buddies = {self.root: buddy} if buddy else {}
+        self._began = 0.0
         self._prepared: SharedBackend | None = None
         self._closed: list[RoundRecord] = []
         self.nodes: dict[str, SimNode] = {}
@@ -139,7 +148,8 @@ class Stage:
         return self._prepared
 
     def saved(self, node: str, record: Record, replica: bool) -> None:
-        return None
+        if record.task == self.root and not replica:
+            self.on_round(record.label)
 
     def trace(self, what: str, node: str, text: str) -> None:
         if what == "op failed":
@@ -154,7 +164,7 @@ class Stage:
         self._until(60.0, lambda: all(worker.core.phase in ("ready", "refused") for worker in self.workers.values()))
         if problems := sorted({problem for worker in self.workers.values() for problem in worker.core.problems}):
             raise ConfigError("; ".join(problems))
-        began = self.kernel.now
+        self._began = self.kernel.now
         if self._redraw_s:
             self._redraw()
         self._place(2, live=True)
@@ -170,14 +180,19 @@ class Stage:
             raise TimedOut(f"{self.job.name} is in round {state.round} after {limit_s:g} simulated seconds; it waits for {state.waiting}")
         if state.why:
             raise JobFailed(state.why)
+        return self.so_far()
+
+    def so_far(self) -> Finished:
+        """The results up to now; the history may lack the newest rounds."""
         workers = self.workers.values()
         return Finished(
             history=tuple(self._closed),
-            virtual_s=self.kernel.now - began,
+            virtual_s=self.kernel.now - self._began,
             far={name: _moved(node.port, self.kernel.now) for name, node in self.nodes.items()},
             near={name: _moved(node.port.local, self.kernel.now) for name, node in self.nodes.items()},
             op_joules={name: node.op_joules for name, node in self.nodes.items()},
             sent={plane: sum(worker.core.sent[plane] for worker in workers) for plane in ("up", "down", "d2d", "cast")},
+            parts={use: sum(worker.core.figures.sent_bytes[use] for worker in workers) for use in SENT_AS},
             ideal_bytes=sum(worker.core.host.mail.ideal_bytes for worker in workers if worker.core.host is not None),
             ideal_cast_bytes=sum(worker.core.host.mail.ideal_cast_bytes for worker in workers if worker.core.host is not None),
         )
@@ -205,7 +220,7 @@ class Stage:
     def _place(self, view: int, live: bool) -> None:
         peers = tuple(Peer(task.name, task.role, task.slot, task.name, task.site, task.tier, int(live), view, task.parent) for task in self._tasks)
         slots = len({peer.slot for peer in peers if peer.slot >= 0})
-        desired = DesiredJob(self.job.name, self.spec, Placement(self.job.name, view, self.root, peers, slots=slots))
+        desired = DesiredJob(self.job.name, self.spec, Placement(self.job.name, view, self.root, peers, buddies=self._buddies, slots=slots))
         for worker in self.workers.values():
             worker.assign(desired)
 

@@ -13,7 +13,9 @@ from fog_agent.config import AgentConfig
 from fog_agent.node.probes import profile
 from fog_common.energy.hardware import BOARDS, LTE
 from fog_common.energy.model import EnergyConfig
-from fog_common.wire.api.jobs import JobStatus
+from fog_common.runtime.effects import HOST, RESULT
+from fog_common.transfer import frames
+from fog_common.wire.api.jobs import ByteParts, JobStatus
 from fog_common.wire.api.verbs import ReadJob
 from fog_learning.job.reading import job_from
 from fog_sim import worker
@@ -144,3 +146,29 @@ def test_an_agent_and_a_simulated_node_have_the_same_watts(node: str, tier: str,
     live = profile(AgentConfig(node=node, tier=tier, energy=EnergyConfig(link=link)), tmp_path, {}, "modelled")
     simulated = world.nodes[node].core.profile
     assert (live.idle_w, live.core_w, live.byte_j) == (simulated.idle_w, simulated.core_w, simulated.byte_j)
+
+
+@pytest.mark.parametrize("chunk_bytes", [1024, 256 * 1024], ids=["chunks", "inside letters"])
+def test_each_byte_has_the_use_that_its_frame_shows(chunk_bytes: int):
+    world = Simulation(3, MOBILE, standin_backend, chunk_bytes=chunk_bytes)
+    name, seen, publish = world.submit({**chaos.JOB, "train": {"rounds": 4}}), Counter[str](), world.broker.publish
+    blobs: dict[tuple[Any, int], str] = {}
+
+    def tapped(sender: Any, topic: str, payload: bytes, *more: Any) -> None:
+        if any(each.connection is sender for node in world.nodes.values() for each in node.workers.values()):
+            if payload[0] == frames.CHUNK_MAGIC:
+                use, inside = blobs[sender, frames.decode_chunk(payload).number], len(payload) - frames.CHUNK_HEAD_BYTES
+            elif isinstance(offer := frames.decode(payload, len(payload)), frames.Offer):
+                use, inside = {HOST: "copies", RESULT: "result"}.get(offer.to, "payload"), sum(map(len, offer.inline))
+                blobs.update({(sender, part.number): use for part in offer.parts})
+            else:
+                use, inside = "acks", 0
+            seen[use] += inside
+            seen["headers" if use == "payload" else use] += len(payload) - inside
+        publish(sender, topic, payload, *more)
+
+    world.broker.publish = tapped
+    status = ended(world, name)
+    assert set(seen) == {"payload", "headers", "acks", "copies", "result"}
+    assert status.byte_parts == ByteParts(**seen, saved=status.byte_parts.saved)
+    assert status.bytes.ideal <= status.byte_parts.payload < status.byte_parts.saved

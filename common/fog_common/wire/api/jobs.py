@@ -44,6 +44,29 @@ class SentBytes(Struct, frozen=True, kw_only=True):
     ideal: int = 0
 
 
+class ByteParts(Struct, frozen=True, kw_only=True):
+    """The bytes of `SentBytes.total` by use. A cast counts once, a frame that is sent again counts again."""
+
+    payload: int = 0
+    """Tensors that tasks send each other, as they are coded."""
+    joiners: int = 0
+    """Full models for tasks of a compressed job that have joined or fallen behind."""
+    headers: int = 0
+    """Messages without their tensors, heads of frames, seals."""
+    acks: int = 0
+    """Acknowledgements, and probes for them."""
+    copies: int = 0
+    """Saves on their way to a buddy, or to a task's next node."""
+    result: int = 0
+    """The final model and history on their way to the coordinator."""
+    unknown: int = 0
+    """Bytes of nodes that do not tell the use: an older version, or metrics switched off."""
+    saved: int = 0
+    """Saves and their copies as written to disks; not a part of the total."""
+    dense: float | None = None
+    """Payload of the same rounds without the job's `compression`, by formula; null without either, and until the job is finished."""
+
+
 class Energy(Struct, frozen=True, kw_only=True):
     """Joules of the job's nodes by use (docs/energy.md). Numbers are null, and source '', while nothing is known."""
 
@@ -196,6 +219,7 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     metrics: dict[str, float]
     """The last value of every number in the history; after the end also the result's."""
     bytes: SentBytes
+    byte_parts: ByteParts = ByteParts()
     energy_j: Energy
     step_bytes: StepBytes | None
     """Of a training step; null where the method has no formula, or a fact of the model or the data is not known to the coordinator."""
