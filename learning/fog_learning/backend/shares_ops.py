@@ -30,7 +30,11 @@ def examples(slot: int) -> int:
 def _train(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:
     slot = int(numbers["slot"])
     after = 0.5 * inputs["weights"][0] + gain(slot)
-    return {"weights": [after, *(1.0 if slot == other else 0.0 for other in range(SLOTS))]}, {"examples": examples(slot), "loss": 1.0}
+    measured = {"examples": examples(slot), "loss": 1.0}
+    if "gain" in numbers:
+        way = after - inputs["weights"][0]
+        after, measured["norm"] = inputs["weights"][0] + numbers["gain"] * way, abs(way)
+    return {"weights": [after, *(1.0 if slot == other else 0.0 for other in range(SLOTS))]}, measured
 
 
 def _accumulate(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:

@@ -72,7 +72,16 @@ class Calling(Struct):
         """The Call for one member."""
         assert self.weights is not None
         return Call(
-            self.number, self.root, self.weights, self.me, self.line, self.d2d, whole=self.whole, lost=self.lost, chosen=self.cohort.below.get(name)
+            self.number,
+            self.root,
+            self.weights,
+            self.me,
+            self.line,
+            self.d2d,
+            whole=self.whole,
+            lost=self.lost,
+            chosen=self.cohort.below.get(name),
+            gains=self.cohort.gains_of(name),
         )
 
     def held_by(self, name: str) -> None:

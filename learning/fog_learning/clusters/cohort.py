@@ -6,7 +6,7 @@ import math
 import random
 from collections.abc import Iterable, Mapping
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from fog_common.runtime.slots import Slots
 from fog_learning.clusters.messages import Child
@@ -20,10 +20,23 @@ class Cohort(Struct, frozen=True):
     """Slots that take part; None: all."""
     below: dict[str, Slots] = {}
     """Member that heads a cluster -> its part of `chosen`."""
+    gains: dict[str, dict[int, float]] | UnsetType = UNSET
+    """Member -> the gains of its chosen slots, if the round has gains."""
 
     @classmethod
     def of(cls, fraction: float, chosen: Slots | None, places: Places) -> Cohort:
         return cls(fraction, chosen, {} if chosen is None else places.by_member(chosen))
+
+    def weighed(self, gains: Mapping[int, float] | UnsetType, children: Mapping[str, Child]) -> Cohort:
+        """With these gains of slots divided among the members. children: the live members."""
+        if gains is UNSET or not gains:
+            return self
+        slots = {name: self.below.get(name, (child.slot,)) for name, child in children.items()}
+        own = {name: {slot: gains[slot] for slot in each if slot in gains} for name, each in slots.items()}
+        return Cohort(self.fraction, self.chosen, self.below, {name: each for name, each in own.items() if each})
+
+    def gains_of(self, name: str) -> dict[int, float] | UnsetType:
+        return UNSET if self.gains is UNSET else self.gains.get(name, UNSET)
 
     def allowed(self, names: Iterable[str], children: Mapping[str, Child]) -> tuple[str, ...]:
         """Those of the members that have a chosen slot, or have one below them. children: the live members."""

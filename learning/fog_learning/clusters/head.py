@@ -271,7 +271,7 @@ class ClusterHead(Struct):
         self.closing.arrived(now)
         self.troubled.pop(sender, None)
         self.empty = tuple(name for name in self.empty if name != sender)
-        self.intake.hear(message)
+        self.intake.hear(message, now - self.closing.opened_at)
         self.answers[sender] = Input(message.slots, message.examples, message.numbers, message.counts)
         if self.phase == "agreeing":  # the member is back in time: the consensus begins again with it
             return self._agree(now)

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from msgspec import Struct, field
+from msgspec import UNSET, Struct, UnsetType, field
 
 from fog_common.runtime.machine import Handle, Ref, Run, Tag
+from fog_common.runtime.slots import Slots
 from fog_learning.clusters.messages import Child, Contribution, Input, Ready
 from fog_learning.clusters.places import Places
 from fog_learning.job.aggregation import Aggregation
@@ -15,6 +16,7 @@ from fog_learning.movement.eras import Eras
 from fog_learning.movement.messages import Lost
 from fog_learning.rounds.conduct import Conduct
 from fog_learning.rounds.merging import few, merge, take
+from fog_learning.rounds.sampling import Showing
 
 FOREIGN: Final = "it speaks for slots of other clusters"
 TWICE: Final = "another member has one of its slots in this round"
@@ -41,6 +43,8 @@ class Vetted(Struct):
     """The last dispute about slots, for a person."""
     eras: Eras | None = None
     """With moving rows, of members with data."""
+    showings: dict[int, Showing] | UnsetType = UNSET
+    """Slot -> its last answer, if the rule of `participation` listens."""
 
     def open(self) -> None:
         """Begin a round."""
@@ -70,10 +74,19 @@ class Vetted(Struct):
             return ""
         return None
 
-    def hear(self, said: Ready | Contribution) -> None:
-        """The input counts."""
+    def hear(self, said: Ready | Contribution, seconds: float) -> None:
+        """The input counts. seconds: since the round opened. The times that a head tells are moved so that its slowest slot took as long."""
+        if self.showings is not UNSET:
+            below = {} if said.showings is UNSET else said.showings
+            told = {slot: below.get(slot) or Showing.of(0.0, said.numbers) for slot in said.slots}
+            slowest = max((each.seconds for each in told.values()), default=0.0)
+            self.showings |= {slot: Showing(max(0.0, seconds - slowest + each.seconds), each.norm) for slot, each in told.items()}
         if self.eras is not None and len(said.slots) == 1:
             self.eras.hear(said.slots.members[0], said.number, said.used)
+
+    def shown(self, slots: Slots) -> dict[int, Showing] | UnsetType:
+        """The showings of a result's slots."""
+        return UNSET if self.showings is UNSET else {slot: self.showings[slot] for slot in slots}
 
     def is_outdated(self, said: Ready | Contribution) -> bool:
         """Whether a member made its input before it was given up."""

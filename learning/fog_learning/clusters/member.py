@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final, Literal
 
 import msgspec
-from msgspec import Struct, field
+from msgspec import UNSET, Struct, UnsetType, field
 
 from fog_common.runtime.machine import Blob, Command, Failed, Numbers, Peer, Ran, Ref, Run, Send, Waiting
 from fog_common.runtime.slots import Slots
@@ -28,6 +28,7 @@ from fog_learning.clusters.messages import (
 )
 from fog_learning.clusters.mixing import Epoch, Mixing, Share
 from fog_learning.movement.messages import Portions
+from fog_learning.rounds.sampling import Showings
 
 Heard = Passed | PassOn | Neighbours | More | Pull | Share
 BROUGHT: Final = 4
@@ -65,6 +66,8 @@ class ClusterMember(Struct):
     counts: tuple[int, ...] = ()
     era: int = 0
     used: Portions = ()
+    showings: Showings | UnsetType = UNSET
+    """Of the input, as in Contribution; the owner sets them."""
     mixing: Mixing = field(default_factory=Mixing)
     reported: tuple[Epoch, int] = ((), 0)
     """(epoch, turn) whose sketch was begun."""
@@ -151,12 +154,21 @@ class ClusterMember(Struct):
             return [
                 Send(
                     call.head,
-                    Ready(call.number, call.line, self.examples, self.slots, self.numbers, self.counts, self.era, self.used),
+                    Ready(call.number, call.line, self.examples, self.slots, self.numbers, self.counts, self.era, self.used, self.showings),
                     keep=call.root,
                 )
             ]
         update = Contribution(
-            call.number, call.line, self.weights, self.examples, self.slots, self.numbers, counts=self.counts, era=self.era, used=self.used
+            call.number,
+            call.line,
+            self.weights,
+            self.examples,
+            self.slots,
+            self.numbers,
+            counts=self.counts,
+            era=self.era,
+            used=self.used,
+            showings=self.showings,
         )
         return [Send(call.head, update, keep=call.root)]
 

@@ -12,7 +12,7 @@ import math
 from collections.abc import Sequence
 from typing import Annotated
 
-from msgspec import Meta, Struct, field
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.facts import NodeLink
 from fog_common.runtime.machine import Fading, Numbers, Peer, Ref
@@ -23,6 +23,7 @@ from fog_learning.clusters.mixing import Epoch
 from fog_learning.job.sections import Count, NotNegative, Positive
 from fog_learning.movement.messages import Lost, Portions
 from fog_learning.rounds.rating import credible
+from fog_learning.rounds.sampling import Gains, Showings
 
 # -- the section `consensus` ---------------------------------------------------------------
 
@@ -81,6 +82,8 @@ class Call(Struct, frozen=True, tag="Call"):
     """With moving rows: members that the head gave up at some time."""
     chosen: Slots | None = None
     """To a member that heads a cluster: the slots below it that take part (client sampling); None: all."""
+    gains: Gains | UnsetType = UNSET
+    """With `participation.by: importance`: of the member's slot, or of those below it."""
 
 
 class PassOn(Struct, frozen=True, tag="Pass"):
@@ -123,6 +126,7 @@ class Ready(Fading, frozen=True, tag="Ready"):
     era: Whole = 0
     """With moving rows, as in Contribution: era of the sender, and rows of others in its input."""
     used: Portions = ()
+    showings: Showings | UnsetType = UNSET
 
 
 class Contribution(Fading, frozen=True, tag="Update"):
@@ -143,6 +147,8 @@ class Contribution(Fading, frozen=True, tag="Update"):
     counts: Wholes = ()
     era: Whole = 0
     used: Portions = ()
+    showings: Showings | UnsetType = UNSET
+    """From a member that heads a cluster, if the rule of `participation` listens."""
 
 
 class NoContribution(Struct, frozen=True, tag="Trouble"):

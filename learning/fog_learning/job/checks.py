@@ -66,6 +66,8 @@ def _check_participation(job: JobFile) -> None:
         return
     if nodes and part.count is not None and part.count > nodes:
         raise ConfigError(f"participation.count: {part.count} nodes in a round, but the job has {nodes}; lower it")
+    if part.rule.weighs and not say.streams:
+        raise ConfigError(f"participation.by: {part.by} scales updates, which {say.rule} compares; say another rule, or aggregation: mean")
     if (chosen := part.count or part.among(nodes)) and chosen < say.least:
         raise ConfigError(f"participation: {say.rule} with byzantine: {say.byzantine} needs {say.least} nodes in a round, not {chosen}; choose more")
 

@@ -9,15 +9,39 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from fog_common.runtime.machine import Peer
+EXPLORE_EVERY: Final = 5
+"""fast: every such round goes to the slots that have waited longest."""
 
-Rank = Callable[[Peer, float], float]
-"""(a live task with data, its lot of the round) -> its rank. The lowest ranks are chosen."""
 
-SAMPLING_RULES: Final[dict[str, Rank]] = {
-    "random": lambda peer, lot: lot,
+class SlotStanding(Struct, omit_defaults=True):
+    """What a root knows of a slot."""
+
+    called: int = 0
+    """The last round that chose it, or in which it first joined."""
+    seconds: float = 0.0
+    """From call to answer, the last time; 0: not measured yet."""
+    norm: float | None = None
+    """Euclidean length of its last update, as it claims."""
+
+
+class SamplingRule(Struct, frozen=True):
+    rank: Callable[[SlotStanding, int], float] = lambda standing, round_: 0.0
+    """(a live slot, the round) -> its rank. The lowest ranks are chosen, and of equal ones the lowest lots."""
+    remembers: bool = True
+    """False: the root keeps no SlotStanding."""
+    listens: bool = False
+    """The rule needs the seconds or the norms of answers."""
+    weighs: bool = False
+    """Slots are drawn with unequal chances and get gains (fog_learning.rounds.importance); the rank only orders substitutes."""
+
+
+SAMPLING_RULES: Final[dict[str, SamplingRule]] = {
+    "random": SamplingRule(remembers=False),
+    "importance": SamplingRule(listens=True, weighs=True),
+    "fast": SamplingRule(lambda standing, round_: standing.seconds if round_ % EXPLORE_EVERY else standing.called, listens=True),
+    "fair": SamplingRule(lambda standing, round_: standing.called),
 }
-"""The values of `participation.by`."""
+"""The values of `participation.by`; docs/participation.md says which are unbiased."""
 
 
 def lot(seed: int, round_: int, slot: int) -> float:
@@ -38,6 +62,10 @@ class Participation(Struct, frozen=True, forbid_unknown_fields=True):
             raise ValueError("say either fraction or count, e.g. {fraction: 0.25}")
         if self.by not in SAMPLING_RULES:
             raise ValueError(f"by: expected one of {', '.join(SAMPLING_RULES)}, got {self.by!r}")
+
+    @property
+    def rule(self) -> SamplingRule:
+        return SAMPLING_RULES[self.by]
 
     def among(self, nodes: int) -> int:
         """Number of nodes that a round chooses from so many."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from math import isfinite, prod
+from math import isfinite, prod, sqrt
 from typing import Any
 
 import torch
@@ -30,6 +30,7 @@ def train(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
     Batches are those of steps first_step … of the slot; first_step defaults to (round - 1) * steps. prox_mu: FedProx adds
     prox_mu/2 |w - weights|². layers: `weights` holds only these blocks, `own` the others (absent: the first weights), and so do
     the outputs. without: the outputs' `weights` lacks these blocks, they are in `own`; inputs: what `weights` lacks comes from `own`.
+    gain: the way from `weights` is multiplied by it, and `norm` is its Euclidean length before that.
     shared: rows of others, on which the node trains as on its own. correction: added to every gradient. tracking = 1: `weights` holds, beside the model, `z/NAME` = (before - after) / (steps lr). Gives the slot's number of training rows, and the mean loss of the batches.
     """
     slot, steps = backend.slot_of(task, numbers), int(numbers["steps"])
@@ -43,7 +44,9 @@ def train(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
     with torch.inference_mode(_dense(backend, module) is not None):
         loss = descend(backend, module, batches, lr, prox_mu=float(numbers.get("prox_mu", 0.0)), correction=correction)
     weights = backend.models.weights_of(module)
-    arrays, trained = on_grid(as_arrays(weights)), backend.models.tensors(module).trained
+    trained = backend.models.tensors(module).trained
+    measured = {"norm": _stretch(weights, inputs["weights"], trained, float(numbers["gain"]))} if "gain" in numbers else {}
+    arrays = on_grid(as_arrays(weights))
     if bad := next((name for name in trained if not is_finite(arrays[name])), None):
         raise OpError(f"training diverged: {bad} is not finite after {steps} steps; lower train.lr ({backend.job.train.lr:g})")
     if int(numbers.get("tracking", 0)):
@@ -52,7 +55,18 @@ def train(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
     if layers or without:
         apart, inside = layers or without, bool(layers)
         outputs = {"weights": only(weights, apart, inside), "own": only(weights, apart, not inside)}
-    return outputs, {"examples": float(len(backend.rows.train(slot))), "loss": loss, "steps": float(steps)}
+    return outputs, {"examples": float(len(backend.rows.train(slot))), "loss": loss, "steps": float(steps), **measured}
+
+
+def _stretch(weights: Weights, start: Mapping[str, Tensor], trained: Iterable[str], gain: float) -> float:
+    """weights = start + gain (weights - start), in place, for the trained tensors that `start` has; returns the length of the way before."""
+    squares = 0.0
+    for name in trained:
+        if name in start:
+            way = weights[name].sub_(start[name])
+            squares += float(torch.linalg.vector_norm(way, dtype=torch.float64)) ** 2
+            way.mul_(gain).add_(start[name])
+    return sqrt(squares)
 
 
 def try_train(backend: TensorBackend, slot: int) -> None:

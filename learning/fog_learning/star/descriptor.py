@@ -9,7 +9,7 @@ Ops (run by fog_learning.ops; `weights` is a mapping of tensors):
 | op             | inputs                        | numbers in                                   | outputs             | numbers out             |
 |----------------|-------------------------------|----------------------------------------------|---------------------|-------------------------|
 | init           |                               | layers                                       | weights             | bytes                   |
-| train          | weights, own?                 | round, slot, steps, prox_mu, layers          | weights, own?       | examples, loss, steps   |
+| train          | weights, own?                 | round, slot, steps, prox_mu, layers, gain?   | weights, own?       | examples, loss, norm? … |
 | evaluate_local | weights, own?                 | slot, layers                                 |                     | metrics, loss, examples |
 | server_opt     | weights, mean, m?, v?         | kind, lr, beta1, beta2, eps, round           | weights, m?, v?     |                         |
 | evaluate       | weights                       | round                                        |                     | metrics, loss, examples |

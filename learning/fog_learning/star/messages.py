@@ -6,12 +6,13 @@ import hashlib
 from collections.abc import Iterable
 from typing import Annotated
 
-from msgspec import Meta, Struct, field
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.runtime.machine import WHOLE, Fading, Numbers, Ref
 from fog_common.runtime.slots import Slots
 from fog_common.wire.types import MANY, Round, SlotNumber, Text, Whole, Word
 from fog_learning.movement.messages import Lost, Portions
+from fog_learning.rounds.sampling import Gain
 
 Branch = Word
 """Name of the updates that made some weights. A round that is closed again after a fall-back may get others. '' = the first weights."""
@@ -36,6 +37,8 @@ class RoundCall(Struct, frozen=True, tag="Round"):
     """Branch of these weights."""
     lost: Annotated[dict[SlotNumber, Lost], Meta(max_length=MANY)] = {}
     """With moving rows: trainers that the server gave up at some time."""
+    gain: Gain | UnsetType = UNSET
+    """With `participation.by: importance`."""
 
 
 class Update(Fading, frozen=True, tag="Update"):

@@ -116,7 +116,7 @@ class Server(Machine):
                     return self._open(now)
                 if self.phase == "open" and peer.task in self.trainers.called and peer.slot not in self.heard[self.round]:
                     self.troubled.pop(peer.slot, None)
-                    return [Send(peer.task, self._call(), latest=True)]
+                    return [Send(peer.task, self.trainers.call_for(peer.slot, self._call()), latest=True)]
                 return [] if peer.task in self.trainers.called else self._close_if_ready(now)  # the round may need a substitute
             case Left(peer, False) if peer.role == "trainer":  # in order: Joined comes with its new instance
                 self._give_up(peer.slot)
@@ -209,8 +209,7 @@ class Server(Machine):
             return []
         self.phase = "open"
         self.ledger.open()
-        self.answers, self.troubled, self.refused, self.stale = [], {}, [], 0
-        self.mixed = []
+        self.answers, self.troubled, self.refused, self.mixed, self.stale = [], {}, [], [], 0
         self.heard[self.round] = {}
         kept = self.stragglers.late_rounds if self.stragglers.late == "accept" else 1
         self.heard = {number: slots for number, slots in self.heard.items() if number >= self.round - kept}
@@ -261,11 +260,13 @@ class Server(Machine):
                 self.late.append(update)
             return [Measure("updates", 1, "late")]
         self.closing.arrived(now)
+        self.trainers.arrived(update, now - self.closing.opened_at)
         self.troubled.pop(slot, None)
         if self.eras is not None:
             self.eras.hear(slot, number, update.used)
-        kept = None if self.rules.streams else update.weights
-        self.answers.append(Counted(update.slots, update.examples, update.numbers, update.rating, weights=kept))
+        self.answers.append(
+            Counted(update.slots, update.examples, update.numbers, update.rating, weights=None if self.rules.streams else update.weights)
+        )
         adding: list[Command] = []
         if update.weights is not None and trains:
             adding = [*self._add_late(), *self.batches.add(self._add(update, update.examples, len(self.answers) - 1), len(self.trainers.called))]
@@ -355,6 +356,7 @@ class Server(Machine):
         self.weights = refs["weights"]
         self.moments = {name: refs[name] for name in ("m", "v") if name in refs}
         self.sum, good = None, self._good()
+        self.trainers.note(answer.slots.members[0] for answer in good)
         for answer in good:
             answer.weights = None
         self.branch = branch_of(self.branch, [*self.mixed, *((self.round, answer.slots.members, self.branch) for answer in good)])

@@ -16,6 +16,7 @@ from fog_common.runtime.machine import (
     Machine,
     Measure,
     Numbers,
+    OpNumbers,
     Ran,
     Ref,
     Rewound,
@@ -27,6 +28,7 @@ from fog_common.runtime.machine import (
 )
 from fog_common.runtime.slots import Slots
 from fog_learning.movement.stock import Stock
+from fog_learning.rounds.sampling import gained, reported
 from fog_learning.sharing.sharer import SampleSharer
 from fog_learning.star.messages import Branch, NoUpdate, RoundCall, Update
 from fog_learning.star.settings import StarSettings
@@ -127,7 +129,7 @@ class Trainer(Machine):
         if call.round.train:
             if self.stock is not None:
                 return [*commands, *self.stock.train(number, call.round.weights, call.round.lost, ("trained", number))]
-            numbers = {**common, "round": number, "steps": self.plan.local_steps, "prox_mu": self.plan.prox_mu}
+            numbers: OpNumbers = {**common, "round": number, "steps": self.plan.local_steps, "prox_mu": self.plan.prox_mu, **gained(call.round.gain)}
             weights = weights if self.sharer is None else weights | self.sharer.refs()
             commands.append(Run("train", weights, ("trained", number), numbers))
         return commands
@@ -147,7 +149,7 @@ class Trainer(Machine):
         self.own, self.grown, self.at = self.using, refs.get("own"), number
         examples = int(numbers["examples"])
         era, portions, told = (0, (), []) if self.stock is None else (self.stock.era, *self.stock.trained(examples))
-        measured = {"loss": numbers["loss"], **({} if self.stock is None else self.stock.spent)}
+        measured = {**reported(numbers), **({} if self.stock is None else self.stock.spent)}
         update = Update(number, refs["weights"] if examples else None, examples, Slots.of(self.slot), measured, branch, self.scores, era, portions)
         after = self._go_on(now)
         if self.late == "drop" and after and (self.newest, self.branch) != (number, branch):

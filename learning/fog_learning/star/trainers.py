@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from msgspec import Struct, field
+from collections.abc import Iterable
+
+from msgspec import UNSET, Struct, UnsetType, field
+from msgspec.structs import replace
 
 from fog_common.runtime.machine import Cast, Command, Peer, Send
 from fog_common.runtime.slots import Slots
-from fog_learning.rounds.sampling import ClientSampler
-from fog_learning.star.messages import RoundCall
+from fog_learning.rounds.sampling import ClientSampler, Showing
+from fog_learning.star.messages import RoundCall, Update
 
 
 class Trainers(Struct):
@@ -21,6 +24,8 @@ class Trainers(Struct):
     """round -> Slots.bits of its chosen slots, while its updates may come. A round of all trainers has no entry."""
     sample: dict[str, int] | None = None
     """The part of `live` that the open round has chosen; None: all."""
+    showings: dict[int, Showing] | UnsetType = UNSET
+    """Of the open round, if the sampler's rule listens."""
 
     @property
     def called(self) -> dict[str, int]:
@@ -56,7 +61,7 @@ class Trainers(Struct):
         if self.sampler is None or not call.train:
             self.sample = None
             return [Cast("trainer", call, latest=True)]
-        self.sample = {}
+        self.sample, self.showings = {}, {} if self.sampler.rules.rule.listens else UNSET
         self.sampler.open(call.number)
         return self._call(self.sampler.chosen, call)
 
@@ -65,6 +70,21 @@ class Trainers(Struct):
         if self.sampler is None or self.sample is None or not self.sampler.widen():
             return []
         return self._call(self.sampler.chosen, call)
+
+    def call_for(self, slot: int, call: RoundCall) -> RoundCall:
+        """The open round's call for one trainer."""
+        gain = self.sampler.gains.get(slot) if self.sampler is not None and call.train else None
+        return call if gain is None else replace(call, gain=gain)
+
+    def arrived(self, update: Update, seconds: float) -> None:
+        """An update of the open round came so long after its opening."""
+        if self.showings is not UNSET:
+            self.showings[update.slots.members[0]] = Showing.of(seconds, update.numbers)
+
+    def note(self, counted: Iterable[int]) -> None:
+        """The open round closes with the updates of these slots."""
+        if self.sampler is not None:
+            self.sampler.note(UNSET if self.showings is UNSET else {slot: self.showings[slot] for slot in counted})
 
     def unchosen(self, counted: Slots) -> bytes:
         """As RoundRecord.unchosen, of the open round. counted: slots in its model, among them those of late updates."""
@@ -79,4 +99,4 @@ class Trainers(Struct):
         else:
             self.chosen[call.number] = chosen.bits()
             self.sample = {task: slot for task, slot in self.live.items() if self.is_chosen(slot, call.number)}
-        return [Send(task, call, latest=True) for task in self.called if task not in before]
+        return [Send(task, self.call_for(slot, call), latest=True) for task, slot in self.called.items() if task not in before]

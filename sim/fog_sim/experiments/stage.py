@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from fog_agent.supervisor import AgentLimits
 from fog_common.errors import ConfigError, JobFailed, TimedOut
+from fog_common.facts import NodeLink
 from fog_common.ids import COORDINATOR
 from fog_common.runtime.machine import Peer, RoundRecord
 from fog_common.runtime.saves import Record
@@ -42,6 +43,10 @@ class StageTask(Struct, frozen=True):
     parent: str = ""
     tier: str = "edge"
     site: str = "home"
+    rows: int = 0
+    """Training rows that the table tells of its slot; 0: unknown."""
+    link: NodeLink = NodeLink()
+    """The link that the table tells of its node."""
 
 
 class Moved(Struct, frozen=True):
@@ -218,7 +223,10 @@ class Stage:
             host.on_history_seen(state.history[-1].round)
 
     def _place(self, view: int, live: bool) -> None:
-        peers = tuple(Peer(task.name, task.role, task.slot, task.name, task.site, task.tier, int(live), view, task.parent) for task in self._tasks)
+        peers = tuple(
+            Peer(task.name, task.role, task.slot, task.name, task.site, task.tier, int(live), view, task.parent, 0, task.link, task.rows)
+            for task in self._tasks
+        )
         slots = len({peer.slot for peer in peers if peer.slot >= 0})
         desired = DesiredJob(self.job.name, self.spec, Placement(self.job.name, view, self.root, peers, buddies=self._buddies, slots=slots))
         for worker in self.workers.values():

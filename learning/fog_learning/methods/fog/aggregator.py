@@ -141,7 +141,7 @@ class Aggregator(Alarm, kw_only=True):
         assert call is not None
         number = (call.number - 1) * self.period + self.block + 1
         whole = self.blocks.is_whole(root) if self.block else call.whole
-        cohort = Cohort.of(self.plan.clusters, call.chosen, self.head.intake.places)
+        cohort = Cohort.of(self.plan.clusters, call.chosen, self.head.intake.places).weighed(call.gains, self.head.children)
         return self.head.open(number, root, call.line, weights, now, cohort, whole, self.base, self.blocks.without(root))
 
     def _after(self, commands: list[Command], now: float) -> list[Command]:
@@ -169,5 +169,6 @@ class Aggregator(Alarm, kw_only=True):
         examples, slots = agreed.examples, agreed.slots
         if self.plan.has_blocks:  # the weight counts all in-block rounds, not the last alone
             counts, examples, slots = tuple(self.counts.values()), sum(self.counts.values()), Slots.of(*self.counts)
+        self.member.showings = self.head.intake.shown(slots)
         given = self.member.give(call, agreed.weights, examples, slots, agreed.numbers, counts)
         return [*commands, Save(self.saved), *given]

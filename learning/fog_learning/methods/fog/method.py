@@ -103,6 +103,8 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     )
     if plan.rows is not None:
         head.intake.eras, head.intake.conduct.may_have = Eras(), may_have(job)
+    if job.participation is not None and job.participation.rule.listens:
+        head.intake.showings = {}
     if peer.role == "aggregator":
         return Aggregator(plan=plan, blocks=blocks, me=peer.task, head=head, member=member, period=plan.in_block(max(1, peer.layer)))
     if job.participation is not None:
@@ -132,6 +134,11 @@ def check(job: JobFile, plan: Struct) -> None:
     if job.participation is not None:
         refuse_idle(plan, "method", ("clusters",), "participation chooses the nodes of a round, and with them its clusters")
         refuse_idle(plan, "method", ("movement",), "rows that move need all nodes in every round, but participation chooses some")
+        if job.participation.rule.weighs and (plan.has_blocks or plan.deep):
+            key = "period" if plan.has_blocks else "deep"
+            raise ConfigError(
+                f"method.{key}: by: {job.participation.by} scales one update from the root's weights; remove the key, or say another rule"
+            )
     layers = job.topology.layers
     if isinstance(plan.period, list) and layers is not None and len(plan.period) > len(layers):
         raise ConfigError(

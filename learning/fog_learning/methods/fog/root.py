@@ -135,6 +135,7 @@ class Root(Alarm, kw_only=True):
         assert self.weights is not None
         number = self.ledger.round
         cohort = Cohort.of(self.plan.clusters, None if self.sampler is None else self.sampler.chosen, self.head.intake.places)
+        cohort = cohort if self.sampler is None else cohort.weighed(self.sampler.gains, self.head.children)
         whole = self.blocks.newest_whole(number) == number - 1
         calls = self.head.open(number, number, (), self.weights, now, cohort, whole, self.base, self.blocks.without(number))
         return self._after(calls, now)  # no chosen trainer may have a live head
@@ -153,6 +154,8 @@ class Root(Alarm, kw_only=True):
         self.weights, number = agreed.weights, self.ledger.round
         if self.blocks.deep and self.blocks.is_whole(number):
             self.base = self.weights
+        if self.sampler is not None:
+            self.sampler.note(self.head.intake.shown(agreed.slots))
         slots = agreed.slots.bits() if self.plan.clusters == 1.0 else b""
         unchosen = b"" if self.sampler is None else self.sampler.unchosen().bits()
         record = RoundRecord(number, now, agreed.members, agreed.examples, {**agreed.numbers, "slots": float(len(agreed.slots))}, slots, unchosen)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec import UNSET
+
 from fog_common.runtime.machine import Command, Delivered, Event, Failed, Measure, Numbers, Ran, Ref, Rewound, Run, Save, Send, Started, Waiting, Woke
 from fog_common.runtime.slots import Slots
 from fog_learning.clusters.member import ClusterMember
@@ -10,6 +12,7 @@ from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.movement.messages import Flows, RowParcel, Used
 from fog_learning.movement.stock import Stock
 from fog_learning.rounds.alarm import Alarm
+from fog_learning.rounds.sampling import gained, reported
 from fog_learning.sharing.messages import SharedSet
 from fog_learning.sharing.sharer import SampleSharer
 
@@ -128,6 +131,7 @@ class Leaf(Alarm, kw_only=True):
             "steps": self.plan.local_steps,
             "prox_mu": self.plan.prox_mu,
             "without": self.blocks.without(call.root),
+            **gained(UNSET if call.gains is UNSET else call.gains.get(self.slot, UNSET)),
         }
         return [Run("train", refs, ("trained", call.number, self.begun), numbers)]
 
@@ -151,7 +155,7 @@ class Leaf(Alarm, kw_only=True):
         self.saved = max(self.saved + 1, call.number)
         if not examples:
             return [Save(self.saved), Send(call.head, NoContribution(call.number, call.line, "no rows to process", empty=True), latest=True), *told]
-        given = self.member.give(call, weights, examples, Slots.of(self.slot), {"loss": numbers["loss"]}, (), era, used)
+        given = self.member.give(call, weights, examples, Slots.of(self.slot), reported(numbers), (), era, used)
         return [Save(self.saved), *given, *told, Measure("loss", numbers["loss"])]
 
     def _go_on(self, now: float) -> list[Command]:

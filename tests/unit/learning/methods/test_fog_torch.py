@@ -13,6 +13,7 @@ import torch
 from fog_learning.backend.base import OpResult
 from fog_learning.backend.torch import TorchBackend
 from fog_learning.clusters.graphs import metropolis, ring
+from fog_learning.job.reading import job_from
 from fog_learning.job.sections import JobFile
 from fog_learning.ops.values import Weights
 from fog_sim.costs import Costs, model_costs
@@ -149,3 +150,13 @@ def test_the_reported_error_is_the_true_one_and_with_the_ops_of_a_live_worker_a_
             assert error == pytest.approx(true, rel=1e-4)  # what travels is rounded to float32
         else:
             assert true <= error <= 2 * true
+
+
+def test_a_gain_scales_the_way_of_a_training_and_not_its_norm():
+    backend = TorchBackend(job_from(spec({"name": "fedavg"})), {}, 2, device="cpu", threads=1)
+    start = backend.run("init", "", {}, {})[0]["weights"]
+    plain, _ = backend.run("train", "", {"weights": start}, {"slot": 0, "steps": 2})
+    scaled, measured = backend.run("train", "", {"weights": start}, {"slot": 0, "steps": 2, "gain": 2.5})
+    way = flat(plain["weights"]) - flat(start)
+    assert np.abs(flat(scaled["weights"]) - flat(start) - 2.5 * way).max() < 1e-6
+    assert measured["norm"] == pytest.approx(np.linalg.norm(way), rel=1e-5)

@@ -13,7 +13,7 @@ from fog_common.runtime.machine import Cast, Command, Delivered, Event, Handle, 
 from fog_common.runtime.slots import Slots
 from fog_learning.backend.shares_ops import OPS
 from fog_learning.clusters.messages import Call
-from fog_learning.job.participation import SAMPLING_RULES, Participation
+from fog_learning.job.participation import Participation
 from fog_learning.job.reading import job_from
 from fog_learning.job.sections import JobFile, Stragglers
 from fog_learning.methods import METHODS, resolve_method
@@ -35,8 +35,8 @@ SHAPES = {
 }
 
 
-def drawn(number: int, count: int, peers: list[Peer] = PEERS, seed: int = 0, by: str = "random") -> list[int]:
-    sampler = ClientSampler(Participation(count=count, by=by), seed)
+def drawn(number: int, count: int, peers: list[Peer] = PEERS, seed: int = 0) -> list[int]:
+    sampler = ClientSampler(Participation(count=count), seed)
     sampler.meet(peers)
     sampler.open(number)
     return list(sampler.chosen or ())
@@ -52,11 +52,13 @@ def read(participation: dict[str, Any], **sections: Any) -> JobFile:
         ({}, {}, "participation.*either fraction or count"),
         ({"fraction": 0.5, "count": 2}, {}, "participation.*either fraction or count"),
         ({"fraction": 0}, {}, "participation.fraction"),
-        ({"count": 2, "by": "loss"}, {}, "by: expected one of random, got 'loss'"),
+        ({"count": 2, "by": "loss"}, {}, "by: expected one of random, importance, fast, fair, got 'loss'"),
         ({"count": 5}, {"nodes": {"count": 4}}, "5 nodes in a round, but the job has 4"),
         ({"count": 4}, {"aggregation": {"rule": "krum", "byzantine": 1}}, "needs 5 nodes in a round, not 4"),
         ({"count": 2}, {"method": {"name": "fog", "clusters": 0.5}}, "method.clusters: participation"),
         ({"count": 2}, {"method": {"name": "fog", "movement": "none"}, "data": {"arrive": {"intervals": 300}}}, "method.movement: rows that move"),
+        ({"count": 2, "by": "importance"}, {"aggregation": "median"}, "participation.by: importance scales updates, which median compares"),
+        ({"count": 2, "by": "importance"}, {"method": {"name": "fog", "period": 2}}, "method.period: by: importance"),
         ({"count": 2}, {"method": {"name": "gossip"}}, "participation: method gossip does not read"),
     ],
 )
@@ -84,12 +86,6 @@ def test_the_draw_follows_from_seed_and_round_and_an_absent_node_frees_only_its_
     assert drawn(1, 3) == drawn(1, 3, PEERS[::-1]) != drawn(1, 3, seed=1)
     gone = drawn(1, 3)[0]
     assert drawn(1, 3, [each for each in PEERS if each.slot != gone]) == [slot for slot in drawn(1, 4) if slot != gone]
-
-
-def test_another_rule_is_one_row(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setitem(SAMPLING_RULES, "largest", lambda peer, lot: -peer.examples)
-    assert read({"count": 2, "by": "largest"})
-    assert drawn(1, 2, [replace(each, examples=each.slot) for each in PEERS], by="largest") == [6, 7]
 
 
 def opened(count: int, stragglers: Stragglers = Stragglers()) -> Any:
