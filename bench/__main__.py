@@ -1,6 +1,6 @@
 """All figures, side by side in one run: a table here, bench/results/latest.json for machines.
 
-python -m bench [--rounds N] [--only rounds|sealing|fleet|workers|averaging|split|simulation|observability|movement|serving|cut]
+python -m bench [--rounds N] [--only rounds|sealing|fleet|workers|averaging|codecs|split|simulation|observability|movement|serving|cut]
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from bench import observability, sealing, sim_scale, workers
+from bench import compressing, observability, sealing, sim_scale, workers
 from bench.movement import scale
 from bench.serving import bars
 from fog_common.errors import FogError
@@ -37,6 +37,7 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
     "split_ratio": ("at least", 0.85, "steps/s of live fcddt, 4 nodes / one process, union batch"),
     "split_cpu_ratio": ("at most", 1.25, "CPU of such a step, all processes and the broker / that process"),
     "split_one_node": ("", 0.0, "steps/s of live fcddt, 1 node / one process"),
+    **compressing.BARS,
     **sealing.BARS,
     **sim_scale.BARS,
     **workers.BARS,
@@ -51,9 +52,22 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=40)
     parser.add_argument(
         "--only",
-        choices=("rounds", "sealing", "fleet", "workers", "averaging", "split", "simulation", "observability", "movement", "serving", "cut"),
+        choices=(
+            "rounds",
+            "sealing",
+            "fleet",
+            "workers",
+            "averaging",
+            "codecs",
+            "split",
+            "simulation",
+            "observability",
+            "movement",
+            "serving",
+            "cut",
+        ),
         default=None,
-        help="a part: round time, the same with TLS and sealing, bytes and memory, workers, the op, split training, the simulator, what it costs to be seen, planning of data movement, serving, serving with a cut",
+        help="a part: round time, the same with TLS and sealing, bytes and memory, workers, the op, the codecs, split training, the simulator, what it costs to be seen, planning of data movement, serving, serving with a cut",
     )
     options = parser.parse_args()
     results: dict[str, Any] = {}
@@ -73,6 +87,8 @@ def main() -> int:
         from bench import averaging
 
         results["averaging_ratio"] = averaging.measure()
+    if options.only in (None, "codecs"):
+        results |= compressing.measure()
     if options.only in (None, "split"):
         results |= _split()
     if options.only in (None, "simulation"):

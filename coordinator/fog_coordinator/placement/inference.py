@@ -68,7 +68,7 @@ class ChainPrices:
         self._reach = [*(max(0.0, 1.0 - share) for share in ended), 0.0]
         """Share of the rows that get to each block."""
         codings: list[Coding] = [*(coding_before(export, block, plan.activations, byte_inputs) for block in range(self._blocks)), "plain"]
-        self._sizes = [ENVELOPE_BYTES + row_bytes(tensor_before(export, block), coding) for block, coding in enumerate(codings)]
+        self._sizes = [ENVELOPE_BYTES + row_bytes(tensor_before(export, block), coding, plan.activations) for block, coding in enumerate(codings)]
         self._until = {each.task: list(accumulate(self._block_s(each), initial=0.0)) for each in tasks}
         """Task -> seconds of all blocks before each."""
 

@@ -46,7 +46,7 @@ def serve(
         list[str] | None, typer.Option("--via", metavar="KEY=VALUE", help="The nodes behind a cut, as for --on (default: those of higher tiers).")
     ] = None,
     objective: Annotated[str | None, typer.Option(help="What a cut is chosen for: latency (default), energy or bytes.")] = None,
-    activations: Annotated[str | None, typer.Option(help="How they travel: float32 (default), float16 or int8.")] = None,
+    activations: Annotated[str | None, typer.Option(help="How they travel: float32 (default), float16, int8, or a codec, as quantize=4.")] = None,
     exits: Annotated[str | None, typer.Option(metavar="BLOCKS", help="all, none (default), or the blocks whose side heads may answer early.")] = None,
     exit_loss: Annotated[float | None, typer.Option(metavar="POINTS", help="Accuracy that the exits may cost (default: 0.5).")] = None,
     name: Annotated[str | None, typer.Option("--name", metavar="NAME", help=f"Name of the job (default: {VERB}-NAME).")] = None,
@@ -84,6 +84,9 @@ def serving_spec(
     for key, value in keys.items():
         if value is not None:
             document = document.overridden(f"--{key.replace('_', '-')}", f"method.{key}", value)
+    if "=" in (codec := keys.get("activations") or ""):
+        name_of_codec, amount = config.assignment(codec, "--activations")
+        document = document.overridden("--activations", "method.activations", {name_of_codec: amount})
     if objective is not None:
         document = document.overridden("--objective", "placement.objective", objective)
     return job_spec(changed_job(with_selection(with_selection(document, on), via, "--via", "placement"), name=name, sets=sets))

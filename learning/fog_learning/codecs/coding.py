@@ -14,7 +14,7 @@ from numpy.typing import DTypeLike
 from fog_common.errors import OpError, WireError
 from fog_common.wire.tensors import Buffer
 from fog_learning.codecs import sparse
-from fog_learning.codecs.fields import LARGEST_VALUE, FieldReader, halves, varint
+from fog_learning.codecs.fields import FieldReader, codable, halves, varint
 from fog_learning.codecs.lowrank import read_lowrank, write_lowrank
 from fog_learning.codecs.quantize import read_quantized, write_quantized
 from fog_learning.codecs.scheme import CodecName, Scheme
@@ -30,15 +30,15 @@ MOST_RANK: Final = 256
 
 
 def encode(values: Array, shapes: Shapes, scheme: Scheme, seed: int = 0, known: Array | None = None) -> bytes:
-    """values: 1-d floats, the tensors of `shapes` one after the other. Raises OpError if one is not finite or beyond 2**60.
+    """values: 1-d floats, the tensors of `shapes` one after the other. Raises OpError if one is not finite or beyond 2**50.
 
     seed: of stochastic rounding, of the signs of zeros and of lowrank's first factor; give each sender and round its own.
     known: for tcs, a vector like `values` that the receiver has too, bit for bit, such as the last change of the global model.
     """
     if values.shape != (size_of(shapes),):
         raise OpError(f"{values.shape} values cannot be coded as tensors with {size_of(shapes)}")
-    if not -LARGEST_VALUE <= float(values.min(initial=0)) <= float(values.max(initial=0)) <= LARGEST_VALUE:
-        raise OpError("training diverged: a value to send is not finite or beyond 1e18; lower train.lr")
+    if not codable(values):
+        raise OpError("training diverged: a value to send is not finite or beyond 1e15; lower train.lr")
     if scheme.codec not in LOSSLESS:
         values = values.astype(np.float32, copy=False)
     parameter = values.itemsize if scheme.codec in LOSSLESS else _parameter(scheme, len(values))

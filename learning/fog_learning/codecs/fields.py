@@ -14,9 +14,13 @@ from fog_learning.ops.arrays import Array
 SMALLEST_SCALE: Final = 2.0**-100
 """A smaller scale travels as 0, so no decoded value is subnormal: processors differ in whether they flush those."""
 LARGEST_SCALE: Final = 2.0**120
-LARGEST_VALUE: Final = 2.0**60
-"""Of a value that a lossy codec takes; a bucket of such values has a sum that float32 holds."""
+LARGEST_VALUE: Final = 2.0**50
+"""Of a value that a codec takes; float32 holds the sum of the squares of a row of such values."""
 HALF_EXPONENTS: Final = range(-100, 100)
+
+
+def codable(values: Array) -> bool:
+    return -LARGEST_VALUE <= float(values.min(initial=0)) <= float(values.max(initial=0)) <= LARGEST_VALUE
 
 
 def varint(number: int) -> bytes:
@@ -62,9 +66,18 @@ def magnitude(value: float) -> bytes:
     return np.array(value if value >= SMALLEST_SCALE else 0, "<f4").tobytes()
 
 
-def checked_scales(scales: Array) -> Array:
-    """Raises WireError unless each scale is 0 or between the smallest and the largest."""
-    if not ((scales == 0) & ~np.signbit(scales) | (scales >= SMALLEST_SCALE) & (scales <= LARGEST_SCALE)).all():
+def widened_scales(fields: Array) -> Array:
+    """The inverse of `scale_fields`, from uint16."""
+    return (fields.astype(np.uint32) << 16).view(np.float32)
+
+
+def valid_scales(scales: Array) -> Array:
+    with np.errstate(invalid="ignore"):
+        return np.asarray((scales == 0) & ~np.signbit(scales) | (scales >= SMALLEST_SCALE) & (scales <= LARGEST_SCALE))
+
+
+def _checked(scales: Array) -> Array:
+    if not valid_scales(scales).all():
         raise WireError("coded values: a scale is negative, too small, too large or not a number")
     return scales
 
@@ -74,6 +87,10 @@ class FieldReader:
 
     def __init__(self, content: Buffer) -> None:
         self._rest = memoryview(content).cast("B")
+
+    @property
+    def bits_left(self) -> int:
+        return 8 * len(self._rest)
 
     def take(self, size_bytes: int) -> memoryview:
         if size_bytes > len(self._rest):
@@ -134,7 +151,7 @@ class FieldReader:
         return self.floats("<f2", count).astype(np.float32) * np.float32(2.0**exponent)
 
     def scales(self, count: int) -> Array:
-        return checked_scales((self.array("<u2", count).astype(np.uint32) << 16).view(np.float32))
+        return _checked(widened_scales(self.array("<u2", count)))
 
     def magnitude(self) -> np.float32:
-        return np.float32(checked_scales(self.floats("<f4", 1))[0])
+        return np.float32(_checked(self.floats("<f4", 1))[0])

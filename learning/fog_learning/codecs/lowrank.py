@@ -1,6 +1,6 @@
 """Each matrix as the product of two thin factors, found by power iteration (PowerSGD, Vogels et al. 2019, algorithm 1); other tensors as float16.
 
-PowerSGD makes one step from the last round's factor. A codec has no state, so this one makes several from a random factor.
+PowerSGD makes one step from the last round's factor. A codec has no state, so this one makes two from a random factor.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ from fog_learning.codecs.fields import SMALLEST_SCALE, FieldReader, halves
 from fog_learning.codecs.sizes import Shapes, factored, size_of
 from fog_learning.ops.arrays import Array
 
-POWER_STEPS: Final = 3
+POWER_STEPS: Final = 2
+SPARE_DIRECTIONS: Final = 4
+"""Searched beyond the rank, so that an unlucky first factor misses no strong direction (Halko et al. 2011, section 4.2)."""
 
 
 def write_lowrank(values: Array, shapes: Shapes, rank: int, random: np.random.Generator) -> bytes:
@@ -28,11 +30,13 @@ def write_lowrank(values: Array, shapes: Shapes, rank: int, random: np.random.Ge
 
 def _factors(matrix: Array, rank: int, random: np.random.Generator) -> tuple[Array, Array]:
     """left (rank, rows), orthonormal, and right (rank, columns): their product is a projection of the matrix."""
-    right = random.standard_normal((rank, matrix.shape[1]), np.float32)
+    right = random.standard_normal((rank + SPARE_DIRECTIONS, matrix.shape[1]), np.float32)
     for _ in range(POWER_STEPS):
         left = np.linalg.qr(matrix @ (right / max(np.abs(right).max(), SMALLEST_SCALE)).T)[0].T
         right = left @ matrix
-    return left, right
+    wide = right.astype(np.float64)
+    strongest = np.linalg.eigh(wide @ wide.T)[1][:, -rank:].T
+    return strongest @ left, strongest @ wide
 
 
 def read_lowrank(reader: FieldReader, shapes: Shapes, rank: int) -> Array:

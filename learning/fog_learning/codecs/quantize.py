@@ -40,11 +40,11 @@ def quantized(rows: Array, bits: int, random: np.random.Generator | None = None)
     elif bits == 1:
         return (rows < 0).view(np.uint8), short_scales(magnitudes.mean(1, keepdims=True))
     else:
-        high, scales = _two_magnitudes(magnitudes)
+        high, scales = two_magnitudes(magnitudes)
     return high.view(np.uint8) * np.uint8(2) | (rows < 0).view(np.uint8), scales
 
 
-def _two_magnitudes(magnitudes: Array) -> tuple[Array, Array]:
+def two_magnitudes(magnitudes: Array) -> tuple[Array, Array]:
     """Which values are the high ones, and the mean of the low and of the high ones; the split is at the root mean square."""
     size = magnitudes.shape[1]
     high = magnitudes > np.sqrt(np.einsum("rn,rn->r", magnitudes, magnitudes) / size)[:, None]

@@ -43,6 +43,11 @@ def scattered(positions: Array, values: Array, size: int) -> Array:
     return vector
 
 
+def _valued_positions(reader: FieldReader, size: int, most: int) -> Array:
+    """Each position has a value of at least one bit behind it, so a short content cannot announce many."""
+    return read_positions(reader, size, min(most, reader.bits_left))
+
+
 def write_signs(negative: Array, size: float) -> bytes:
     return magnitude(size) + bit_fields(negative, 1)
 
@@ -58,7 +63,7 @@ def write_topk(values: Array, count: int) -> bytes:
 
 
 def read_topk(reader: FieldReader, size: int, count: int) -> Array:
-    positions = read_positions(reader, size, count)
+    positions = _valued_positions(reader, size, count)
     return scattered(positions, reader.halves(len(positions)), size)
 
 
@@ -69,7 +74,7 @@ def write_ternary(values: Array, count: int) -> bytes:
 
 
 def read_ternary(reader: FieldReader, size: int, count: int) -> Array:
-    positions = read_positions(reader, size, count)
+    positions = _valued_positions(reader, size, count)
     return scattered(positions, read_signs(reader, len(positions)), size)
 
 
@@ -79,5 +84,5 @@ def write_union(values: Array) -> bytes:
 
 
 def read_union(reader: FieldReader, size: int, value_bytes: int) -> Array:
-    positions = read_positions(reader, size, size)
+    positions = _valued_positions(reader, size, size)
     return scattered(positions, reader.floats(f"<f{value_bytes}", len(positions)), size)

@@ -5,11 +5,9 @@ Only payload of tensors counts, without headers and repairs.
 
 from __future__ import annotations
 
-from typing import Final
-
 from msgspec import Struct
 
-WIRE_BYTES: Final = {"float16": 2, "int8": 1}
+from fog_learning.codecs.cuts import ROUNDED_BYTES, SCALE_BYTES, CutCodec, coded_row_bytes
 
 
 class Traffic(Struct, frozen=True):
@@ -24,9 +22,11 @@ class Traffic(Struct, frozen=True):
         return self.up + self.down + self.cast
 
 
-def row_bytes(values: int, wire: str, value_bytes: int) -> float:
-    """Bytes on the wire of one row of `values` values; float16 and int8 carry a scale of 4 bytes."""
-    return values * WIRE_BYTES.get(wire, value_bytes) + (4 if wire in WIRE_BYTES and values else 0)
+def row_bytes(values: int, wire: CutCodec, value_bytes: int) -> float:
+    """Bytes on the wire of one row of `values` values, with its scales. value_bytes: of the job's dtype."""
+    if wire == "float32" or not values:
+        return values * value_bytes
+    return values * ROUNDED_BYTES[wire] + SCALE_BYTES if isinstance(wire, str) else coded_row_bytes(wire.scheme, values)
 
 
 def target_bytes(outputs: int, number_bytes: int = 0) -> int:

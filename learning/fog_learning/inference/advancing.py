@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 
@@ -13,7 +13,6 @@ from fog_common.wire.serving import Export, Release, StoredFile
 from fog_learning.backend.base import OpResult
 from fog_learning.backend.sessions import SessionBackend
 from fog_learning.inference.computing import load_failure
-from fog_learning.inference.cutting import Activations
 from fog_learning.inference.joining import joined_blocks
 from fog_learning.inference.ops import Advance
 from fog_learning.inference.passing import FAILED, NOT_FINITE, OPEN, RowEnds
@@ -61,10 +60,11 @@ def time_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], n
 def advance(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
     """Compute all rows as one batch; if that fails, each request or flight alone. numbers: batch, its number; activations; look, 1 or 0."""
     session: SegmentSession = inputs["session"]
-    groups = [[unpacked(rows, session.takes) for rows in group] for group in inputs["argument"]]
+    codec = str(numbers["activations"])
+    groups = [[unpacked(rows, session.takes, codec) for rows in group] for group in inputs["argument"]]
     parts = [rows for group in groups for rows in group]
     advanced = _together(session, parts, session.begin(int(numbers["batch"])))
-    activations = cast(Activations, numbers["activations"]) if session.blocks.stop else None
+    activations = codec if session.blocks.stop else None
     byte_inputs = as_bytes(parts[0]) is not None if numbers.get("look") else None
     results, row, ended = [], 0, 0
     for group in groups:

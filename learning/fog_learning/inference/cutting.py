@@ -12,6 +12,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.serving import Export, TensorSpec
 from fog_common.wire.split import MOST_HOPS
 from fog_common.wire.types import Ratio, Word, Words
+from fog_learning.codecs.cuts import ROUNDED_BYTES, SCALE_BYTES, CutCodec, check_cut_codec, coded_row_bytes
 from fog_learning.inference.checks import ITEM_BYTES, has_free_axes
 
 NONE: Final = "none"
@@ -22,10 +23,9 @@ INPUT: Final = "input"
 SESSION_COPIES: Final = 4
 """Memory of a session while it opens, in sizes of its file."""
 
-Activations = Literal["float32", "float16", "int8"]
-Coding = Literal["plain", "float16", "int8", "bytes"]
+Coding = Literal["plain", "float16", "int8", "bytes", "coded"]
 """How rows travel. plain: in their own type. int8: for each row its lowest value and a step as float32, then a byte a value.
-bytes: whole numbers from 0 to 255, without loss."""
+bytes: whole numbers from 0 to 255, without loss. coded: in the codec that `activations` names, as fog_learning.codecs.rows writes it."""
 
 
 class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -33,8 +33,8 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     cut: Word | Words = NONE
     """none; auto; or up to three blocks behind which the next node goes on. `input` is the cut before the first block."""
-    activations: Activations = "float32"
-    """Type in which activations travel. Inputs always travel without loss."""
+    activations: CutCodec = "float32"
+    """Codec of activations: float32, float16, int8, or e.g. {quantize: 4}, {topk: 0.1}. Inputs always travel without loss."""
     helpers: Annotated[int, Meta(ge=1, le=8)] = 3
     """Nodes that are kept ready to compute segments for one entry."""
     fallback: bool = True
@@ -69,6 +69,7 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     def check(self) -> None:
         """ConfigError for keys that fit no model."""
+        check_cut_codec(self.activations, "method.activations")
         if len(self.cuts) > MOST_HOPS:
             raise ConfigError(f"method.cut: at most {MOST_HOPS} cuts, got {len(self.cuts)}")
         if len(self.cuts) > self.helpers:
@@ -108,18 +109,23 @@ def tensor_before(export: Export, block: int) -> TensorSpec:
     return list(export.borders.values())[block - 1].tensor if block else export.signature.inputs[0]
 
 
-def coding_before(export: Export, block: int, activations: Activations, byte_inputs: bool) -> Coding:
+def coding_before(export: Export, block: int, activations: CutCodec, byte_inputs: bool) -> Coding:
     """How the input of a block usually travels."""
     if tensor_before(export, block).datatype != "FP32":
         return "plain"
     if block == 0:
         return "bytes" if byte_inputs else "plain"
-    return "plain" if activations == "float32" else activations
+    return "plain" if activations == "float32" else activations if isinstance(activations, str) else "coded"
 
 
-def row_bytes(tensor: TensorSpec, coding: Coding = "plain") -> int:
+def row_bytes(tensor: TensorSpec, coding: Coding = "plain", activations: CutCodec = "float32") -> int:
+    """activations: the job's, for `coded`; 0 if the job has no such codec."""
     values = prod(tensor.shape[1:])
-    return values * ITEM_BYTES[tensor.datatype] if coding == "plain" else 2 * values if coding == "float16" else values + 8 * (coding == "int8")
+    if coding == "plain":
+        return values * ITEM_BYTES[tensor.datatype]
+    if coding == "coded":
+        return 0 if isinstance(activations, str) or not values else coded_row_bytes(activations.scheme, values)
+    return values * ROUNDED_BYTES.get(coding, 1) + 2 * SCALE_BYTES * (coding == "int8")
 
 
 def block_flops(export: Export) -> list[float]:

@@ -17,6 +17,7 @@ from fog_common.runtime.machine import Frequent
 from fog_common.wire.serving import TensorSpec
 from fog_common.wire.split import ChainKeys
 from fog_common.wire.types import Text, Whole
+from fog_learning.codecs.cuts import CutCodec
 from fog_learning.inference.cutting import Coding, row_bytes
 from fog_learning.inference.messages import MAX_TENSOR_BYTES
 
@@ -35,9 +36,10 @@ class PackedRows(Struct, frozen=True, array_like=True, gc=False):
     coding: Coding
     data: RowValues
 
-    def fits(self, tensor: TensorSpec) -> bool:
+    def fits(self, tensor: TensorSpec, activations: CutCodec = "float32") -> bool:
         decodable = self.coding == "plain" or tensor.datatype == "FP32"
-        return decodable and 0 < self.count * row_bytes(tensor) <= MAX_TENSOR_BYTES and len(self.data) == self.count * row_bytes(tensor, self.coding)
+        size_bytes = self.count * row_bytes(tensor, self.coding, activations)
+        return decodable and 0 < self.count * row_bytes(tensor) <= MAX_TENSOR_BYTES and 0 < len(self.data) == size_bytes
 
     def __repr__(self) -> str:
         """Without the values, which no log may contain."""

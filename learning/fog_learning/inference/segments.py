@@ -12,14 +12,15 @@ from numpy.typing import NDArray
 
 from fog_common.errors import OpError
 from fog_common.wire.serving import Export, Release, Signature, StoredFile, TensorSpec
+from fog_learning.codecs.rows import decode_rows, encode_rows, half_rows, ranged_rows, unranged_rows
+from fog_learning.codecs.scheme import Scheme
 from fog_learning.exits.confidence import confidence
 from fog_learning.inference.checks import DTYPES
-from fog_learning.inference.cutting import Activations, tensor_before
+from fog_learning.inference.cutting import tensor_before
 from fog_learning.inference.passing import EARLY, FAILED, OPEN, WHOLE, PackedRows
 from fog_learning.inference.session import BadRun, Feed, ModelSession, Runnable, Terminable
 
 Rows = NDArray[Any]
-LARGEST_HALF: Final = 65504.0
 JOINED_BYTES: Final = 1 << 20
 """Blocks of this size together run as one graph, because each further run costs as much as a small block. Larger ones stay apart, to be shared."""
 WHOLE_BYTES: Final = 16 << 20
@@ -188,43 +189,31 @@ def as_bytes(rows: Rows) -> Rows | None:
     return small if np.array_equal(small, rows) else None
 
 
-def packed(rows: Rows, activations: Activations | None) -> PackedRows:
-    """activations: None for a model's inputs. Values that the smaller type cannot hold travel as they are."""
+def packed(rows: Rows, activations: str | None) -> PackedRows:
+    """activations: the `cut_name` of the job's codec; None for a model's inputs. Values that the codec cannot hold travel as they are."""
     count = len(rows)
     if rows.dtype == np.float32 and count and activations != "float32":
         if activations is None:
             if (small := as_bytes(rows)) is not None:
                 return PackedRows(count, "bytes", small.tobytes())
         elif activations == "float16":
-            if rows.min() >= -LARGEST_HALF and rows.max() <= LARGEST_HALF:
-                return PackedRows(count, "float16", rows.astype("<f2").tobytes())
-        elif (rounded := _rounded(rows.reshape(count, -1))) is not None:
-            return PackedRows(count, "int8", rounded)
+            if (halves := half_rows(rows)) is not None:
+                return PackedRows(count, "float16", halves)
+        elif activations == "int8":
+            if (ranged := ranged_rows(rows.reshape(count, -1))) is not None:
+                return PackedRows(count, "int8", ranged)
+        elif (coded := encode_rows(rows.reshape(count, -1), Scheme.parse(activations))) is not None:
+            return PackedRows(count, "coded", coded.tobytes())
     return PackedRows(count, "plain", rows.tobytes())
 
 
-def _rounded(rows: Rows) -> bytes | None:
-    """Each row has a range of its own, so that no answer depends on the other requests of its batch."""
-    with np.errstate(all="ignore"):
-        low = rows.min(axis=1, keepdims=True)
-        step = np.maximum((rows.max(axis=1, keepdims=True) - low) / 255, np.finfo(np.float32).tiny)
-    if not np.isfinite(step).all():
-        return None
-    steps = rows - low
-    steps /= step
-    return b"".join([low.tobytes(), step.tobytes(), np.rint(steps, out=steps).astype(np.uint8).tobytes()])
-
-
-def unpacked(rows: PackedRows, tensor: TensorSpec) -> Rows:
-    """rows: fit the tensor."""
+def unpacked(rows: PackedRows, tensor: TensorSpec, activations: str = "float32") -> Rows:
+    """rows: fit the tensor and the job's codec."""
     shape = (rows.count, *tensor.shape[1:])
     if rows.coding == "plain":
         return np.ndarray(shape, DTYPES[tensor.datatype], rows.data)
-    if rows.coding != "int8":
-        return np.ndarray(shape, "<f2" if rows.coding == "float16" else np.uint8, rows.data).astype(np.float32)
-    low, step = np.ndarray((2, rows.count, 1), "<f4", rows.data)
-    values = np.frombuffer(rows.data, np.uint8, offset=8 * rows.count).reshape(rows.count, -1).astype(np.float32)
-    with np.errstate(all="ignore"):
-        values *= step
-        values += low
-    return values.reshape(shape)
+    if rows.coding == "int8":
+        return unranged_rows(rows.data, rows.count).reshape(shape)
+    if rows.coding == "coded":
+        return decode_rows(np.frombuffer(rows.data, np.uint8).reshape(rows.count, -1), prod(shape[1:]), Scheme.parse(activations)).reshape(shape)
+    return np.ndarray(shape, "<f2" if rows.coding == "float16" else np.uint8, rows.data).astype(np.float32)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal, Self
+from typing import Any, Self
 
 from msgspec import Struct, to_builtins
 
 from fog_common.config import suggest
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
+from fog_learning.codecs.cuts import CutCodec, check_cut_codec
 from fog_learning.job.sections import BlockName, Count, JobFile, Positive
 from fog_learning.job.views import unequal
 from fog_learning.joint.junction import JunctionTask
@@ -48,8 +49,8 @@ class JointSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     labels: str = ""
     """Source whose labels count (a key of data.views, or source-SLOT); junction: those of the data set on the junction's node; '': those of all
     sources, which must agree."""
-    wire: Literal["float32", "float16", "int8"] = "float32"
-    """Encoding of features and their gradients on the wire. float32 stands for the job's own dtype; the others are not exact."""
+    wire: CutCodec = "float32"
+    """Codec of features and their gradients: float32 (the job's own dtype, exact), float16, int8, or e.g. {quantize: 4}, {topk: 0.1}."""
 
     @property
     def start(self) -> int | str:
@@ -142,6 +143,7 @@ def name_of(job: JobFile, slot: int) -> str:
 
 def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, JointSettings)
+    check_cut_codec(plan.wire, "method.wire")
     if plan.save_every and plan.save_every % plan.round_steps:
         raise ConfigError(f"method.save_every: expected a multiple of method.round_steps ({plan.round_steps}), got {plan.save_every}")
     entry = MODELS.get(str(job.model.get("name")))

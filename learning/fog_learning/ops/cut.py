@@ -6,7 +6,7 @@ B rows, Z values at the cut (an example's shape there).
 from __future__ import annotations
 
 from collections.abc import Collection
-from math import isfinite
+from math import isfinite, prod
 from typing import Final
 
 import torch
@@ -14,33 +14,51 @@ from torch import Tensor, nn
 
 from fog_common.errors import OpError
 from fog_learning.backend.tensors import TensorBackend
+from fog_learning.codecs.cuts import CutCodec, coded_row_bytes, cut_name
+from fog_learning.codecs.rows import decode_rows, encode_rows, scaled_rows
 from fog_learning.ops.optimise import STEPS, state_of, update
 from fog_learning.ops.values import Weights
 
-STEPS_OF: Final = {"float16": 1, "int8": 127}
-"""The number that stands for the largest value of a row."""
+MOST_CODED_VALUES: Final = 1 << 28
+"""Of the coded rows of one message: half of what the largest message could hold as float32."""
 
 
-def packed(name: str, values: Tensor, wire: str) -> dict[str, Tensor]:
-    """values (B, Z) as they travel: `name`, and with float16 and int8 `name.scale` (B,): one scale per row, values = sent x scale.
+def packed(name: str, values: Tensor, wire: CutCodec) -> dict[str, Tensor]:
+    """values (B, Z) as they travel: `name`; with float16 and int8 also `name.scale` (B,), values = sent x scale.
 
-    Without the scale a float16 holds nothing below 6e-8, and dl/dz of a mean over many rows is smaller.
+    With another codec the rows are `name.coded` (B, bytes of a row), and `name` (0, Z) tells their shape.
     """
     values = values.detach()
-    if wire not in STEPS_OF:
+    if wire == "float32":
         return {name: values}
-    scale = values.flatten(1).abs().amax(1).div(STEPS_OF[wire]).clamp_min(torch.finfo(torch.float32).tiny)
-    scaled = values.div(_rowwise(scale, values))
-    return {name: scaled.round().to(torch.int8) if wire == "int8" else scaled.half(), f"{name}.scale": scale.float()}
+    rows = values.flatten(1).numpy(force=True)
+    if isinstance(wire, str):
+        scaled, scale = map(torch.from_numpy, scaled_rows(rows, whole=wire == "int8"))
+        # torch converts to float16 several times faster than numpy.
+        return {name: (scaled if wire == "int8" else scaled.half()).reshape(values.shape), f"{name}.scale": scale}
+    coded = encode_rows(rows, wire.scheme)
+    return {name: values} if coded is None else {name: torch.empty(0, *values.shape[1:]), f"{name}.coded": torch.from_numpy(coded)}
 
 
-def unpacked(name: str, value: dict[str, Tensor], backend: TensorBackend, aligned: bool = True) -> Tensor:
-    """The inverse of `packed`, in the job's dtype, on the device. aligned False: for a caller that copies it anyway."""
-    tensor = value[name].to(backend.device, backend.dtype)
+def unpacked(name: str, value: dict[str, Tensor], backend: TensorBackend, wire: CutCodec, aligned: bool = True) -> Tensor:
+    """The inverse of `packed`, in the job's dtype, on the device. aligned False: for a caller that copies it anyway.
+
+    Raises OpError for coded rows that do not fit the codec or their shape.
+    """
+    coded = value.get(f"{name}.coded")
+    tensor = (value[name] if coded is None else _decoded(coded, value[name].shape[1:], wire)).to(backend.device, backend.dtype)
     scale = value.get(f"{name}.scale")
     if scale is None:
         return _aligned(tensor) if aligned else tensor
     return tensor * _rowwise(scale.to(backend.device, backend.dtype), tensor)
+
+
+def _decoded(coded: Tensor, shape: tuple[int, ...], wire: CutCodec) -> Tensor:
+    size = prod(shape)
+    bounded = coded.dim() == 2 and 0 < len(coded) * size <= MOST_CODED_VALUES
+    if isinstance(wire, str) or not bounded or coded.dtype != torch.uint8 or coded.shape[1] != coded_row_bytes(wire.scheme, size):
+        raise OpError(f"coded rows {tuple(coded.shape)} came for the shape {tuple(shape)}, which do not fit method.wire: {cut_name(wire)}")
+    return torch.from_numpy(decode_rows(coded.numpy(), size, wire.scheme)).reshape(len(coded), *shape)
 
 
 def _aligned(tensor: Tensor) -> Tensor:

@@ -2,7 +2,7 @@
 
 The first blocks stand once per source (`branch`), their features are joined, and the other blocks stand once, in one or several segments.
 A step is one step of this network as a whole on the batch of the step: each node does its part of the forward and of the backward pass, and
-one optimiser step on its own parameters. Only wire: float16 or int8 rounds.
+one optimiser step on its own parameters. Only a codec in `wire` rounds.
 
 B rows of a batch, Z values of a row at a cut.
 """
@@ -24,6 +24,7 @@ from fog_common.errors import ConfigError, OpError
 from fog_learning.backend.base import OpResult
 from fog_learning.backend.rows import as_sent
 from fog_learning.backend.tensors import TensorBackend
+from fog_learning.codecs.cuts import CutCodec
 from fog_learning.data.streams import stream
 from fog_learning.methods import resolve_method
 from fog_learning.models.build import build
@@ -51,14 +52,14 @@ class JointPlan(Protocol):
         ...
 
     @property
-    def wire(self) -> str: ...
+    def wire(self) -> CutCodec: ...
 
 
 @dataclass(slots=True)
 class Joint:
     """The job's model over the sources of its roster."""
 
-    wire: str
+    wire: CutCodec
     bounds: tuple[int, ...]
     """First block of each segment behind the branches, and the number of blocks."""
     init: str
@@ -257,7 +258,7 @@ def segment_loss(backend: TensorBackend, task: str, inputs: dict[str, Any], numb
 def segment_step(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """The backward pass of `graph` from `gradient` = dl/dz of what it gave, and one optimiser step: as segment_loss. Of a branch, too."""
     graph: Graph = inputs["graph"]
-    gradient = unpacked("z", inputs["gradient"], backend)
+    gradient = unpacked("z", inputs["gradient"], backend, joint_of(backend).wire)
     if gradient.shape != graph.output.shape:
         raise OpError(f"the gradient of the cut has shape {tuple(gradient.shape)}, the features had {tuple(graph.output.shape)}")
     return _step(backend, graph, graph.output, gradient, inputs, numbers), {}
@@ -287,7 +288,7 @@ def resize_junction(backend: TensorBackend, task: str, inputs: dict[str, Any], n
 def _forward(backend: TensorBackend, inputs: dict[str, Any], numbers: Arguments) -> Graph:
     number = int(numbers["segment"])
     module, slots = segment_of(backend, number), slots_of(inputs, "features")
-    z = {slot: unpacked("z", inputs[f"features{slot}"], backend).requires_grad_() for slot in slots}
+    z = {slot: unpacked("z", inputs[f"features{slot}"], backend, joint_of(backend).wire).requires_grad_() for slot in slots}
     if len({len(part) for part in z.values()}) > 1:
         raise OpError(f"the sources sent batches of {sorted({len(part) for part in z.values()})} rows for one step")
     dropped = [name for name, _ in module.named_parameters() if name.startswith(COLUMNS) and name not in inputs["weights"]]

@@ -65,7 +65,7 @@ def _seen_parts(backend: TensorBackend, inputs: dict[str, Any], slots: list[int]
 def _sent_parts(backend: TensorBackend, inputs: dict[str, Any], slots: list[int]) -> _Parts:
     """Examples whose features the sources sent. OpError unless there are as many as labels."""
     labels = inputs["rows"]["labels"].to(backend.device, torch.int64)
-    held = {slot: unpacked("z", inputs[f"held{slot}"], backend) for slot in slots}
+    held = {slot: unpacked("z", inputs[f"held{slot}"], backend, joint_of(backend).wire) for slot in slots}
     if wrong := [slot for slot, z in held.items() if len(z) != len(labels)]:
         raise OpError(f"slot {wrong[0]} sent features of {len(held[wrong[0]])} examples, the model is rated by {len(labels)}")
     features = zip(*(z.split(BATCH) for z in held.values()), strict=True)

@@ -1,7 +1,7 @@
 """Ops of a model that is cut in front, trunk and perhaps tail, for decomposed training (rows: fog_learning.ops).
 
 A step of the split model is a step of the whole one on the union batch: the trunk takes all rows in the order of their slots as
-one batch or a few micro-batches, fronts finish the backward with dl/dz, gradients are summed before the optimiser. Only wire: float16 or int8 rounds.
+one batch or a few micro-batches, fronts finish the backward with dl/dz, gradients are summed before the optimiser. Only a codec in `wire` rounds.
 
 B rows of a front, N of all, Z values at the cut (an example's shape there).
 """
@@ -19,6 +19,7 @@ from fog_common.errors import OpError
 from fog_learning.backend.base import OpResult
 from fog_learning.backend.rows import as_sent
 from fog_learning.backend.tensors import TensorBackend
+from fog_learning.codecs.cuts import CutCodec
 from fog_learning.methods import resolve_method
 from fog_learning.ops.cut import finite, keep_untrained, leaves, packed, stepped, trained, unpacked
 from fog_learning.ops.passes import Graph, WeightGradients, backward, forward
@@ -40,17 +41,17 @@ class CutPlan(Protocol):
         ...
 
     @property
-    def wire(self) -> str:
-        """Number format of activations and their gradients in transit."""
+    def wire(self) -> CutCodec:
+        """Codec of activations and their gradients in transit."""
         ...
 
 
 @dataclass(slots=True)
 class Split:
-    """The job's model, cut. wire: dtype that activations and their gradients travel as; frozen: the fronts are not trained; u_shaped:
+    """The job's model, cut. wire: codec of activations and their gradients; frozen: the fronts are not trained; u_shaped:
     labels and the last blocks (tail) are on the nodes."""
 
-    wire: str
+    wire: CutCodec
     frozen: bool
     u_shaped: bool
     front: nn.Module
@@ -124,7 +125,7 @@ def front_head(backend: TensorBackend, task: str, inputs: dict[str, Any], number
     slot, step = backend.slot_of(task, numbers), int(numbers["step"])
     _, y = backend.batches.at(slot, step - 1)
     backend.models.seed_draws("tail", slot, step)
-    features = unpacked("z", inputs["features"], backend).requires_grad_()
+    features = unpacked("z", inputs["features"], backend, split.wire).requires_grad_()
     if len(features) != len(y):
         raise OpError(f"features of {len(features)} rows came back for a batch of {len(y)}")
     graph = forward(backend, split.tail, leaves(backend, split.tail, inputs["local"]), features)
@@ -150,7 +151,7 @@ def front_step(backend: TensorBackend, task: str, inputs: dict[str, Any], number
 
 def _local_gradient(backend: TensorBackend, inputs: dict[str, Any]) -> Weights:
     graph: Graph = inputs["graph"]
-    cut = unpacked("z", inputs["cut"], backend)
+    cut = unpacked("z", inputs["cut"], backend, split_of(backend).wire)
     if cut.shape != graph.output.shape:
         raise OpError(f"the gradient of the cut has shape {tuple(cut.shape)}, the activations had {tuple(graph.output.shape)}")
     gradient = backward(graph, graph.output, cut)[1].take()
@@ -196,7 +197,7 @@ def trunk_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], num
 def trunk_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """u_shaped: cut{slot} and the trunk's grads, as of trunk_step, from heads{slot} = dl/dfeatures."""
     graph: Graph = inputs["graph"]
-    heads = torch.cat([unpacked("z", inputs[f"heads{slot}"], backend) for slot in graph.inlets])
+    heads = torch.cat([unpacked("z", inputs[f"heads{slot}"], backend, split_of(backend).wire) for slot in graph.inlets])
     if heads.shape != graph.output.shape:
         raise OpError(f"head gradients have shape {tuple(heads.shape)}, the features had {tuple(graph.output.shape)}")
     cuts, grads = backward(graph, graph.output, heads)
@@ -258,7 +259,7 @@ def _union(backend: TensorBackend, inputs: dict[str, Any], numbers: Arguments) -
     split = split_of(backend)
     slots = sorted(int(name.removeprefix("rows")) for name in inputs if name.startswith("rows"))
     rows = {slot: inputs[f"rows{slot}"] for slot in slots}
-    parts = {slot: unpacked("z", value, backend, aligned=False).detach().requires_grad_(not split.frozen) for slot, value in rows.items()}
+    parts = {slot: unpacked("z", value, backend, split.wire, aligned=False).detach().requires_grad_(not split.frozen) for slot, value in rows.items()}
     labels = [] if split.u_shaped else [_labels(backend, slot, value, len(parts[slot])) for slot, value in rows.items()]
     backend.models.seed_draws("trunk", int(numbers["step"]), *(slots[:1] if "total" in numbers else ()))
     graph = forward(backend, split.trunk, leaves(backend, split.trunk, inputs["trunk"]), torch.cat(list(parts.values())))

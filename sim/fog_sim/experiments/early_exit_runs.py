@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from typing import Any, Final, Literal, cast
+from typing import Any, Final, Literal
 
 import numpy as np
 from msgspec import Struct, field
@@ -20,7 +20,7 @@ from fog_learning.exits.confidence import confidence
 from fog_learning.exits.table import endings
 from fog_learning.export.files import BATCH_ROWS, ExportFiles
 from fog_learning.export.trial import TrialSession
-from fog_learning.inference.cutting import Activations, Coding, row_bytes
+from fog_learning.inference.cutting import Coding, row_bytes
 from fog_learning.inference.segments import packed, unpacked
 from fog_learning.ops.arrays import Array
 from fog_sim.costs import torch_backend
@@ -130,8 +130,8 @@ def served(scores: Sequence[Array], labels: Array, tiers: Sequence[int], thresho
 
 def as_received(values: Array, payload: Carried) -> Array:
     """(rows, …) activations as the next tier computes with them; with a picture it has computed them itself."""
-    activations = cast(Activations, payload.removeprefix("activations ") if payload.startswith("activations") else "float32")
-    return unpacked(packed(values, activations), TensorSpec("border", "FP32", values.shape))
+    activations = payload.removeprefix("activations ") if payload.startswith("activations") else "float32"
+    return unpacked(packed(values, activations), TensorSpec("border", "FP32", values.shape), activations)
 
 
 def _scores(files: ExportFiles, cuts: Sequence[str], rows: Array, payload: Carried) -> list[Array]:

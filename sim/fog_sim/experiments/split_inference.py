@@ -8,7 +8,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_learning.inference.cutting import AUTO, INPUT, NONE, Activations
+from fog_learning.codecs.cuts import CutType
+from fog_learning.inference.cutting import AUTO, INPUT, NONE
 from fog_sim.experiments.base import ExperimentSettings, Outcome, ResultTable, TableRow, held
 from fog_sim.experiments.split_runs import PERIOD_S, TOLERANCE, FollowFigures, WayFigures, followed, in_simulator, in_turns, simulated
 from fog_sim.experiments.split_setting import CLOUD, DEVICE, EDGE, LINKS, PRIVATE, SHAPES, SPEEDS, WAN, OpenTestbed, ServedWay, export_of
@@ -30,7 +31,7 @@ SIMULATED_COLUMNS: Final = ("B with probes and heartbeats", "mJ device", "mJ all
 class SplitGrid(Struct, frozen=True, kw_only=True):
     models: tuple[str, ...] = tuple(SHAPES)
     links: tuple[str, ...] = tuple(LINKS)
-    activations: tuple[Activations, ...] = ("float32", "int8")
+    activations: tuple[CutType, ...] = ("float32", "int8")
     requests: int = 60
     """Of each way in the simulator."""
     turns: int = 25
@@ -76,7 +77,7 @@ def run(settings: ExperimentSettings, grid: SplitGrid | None = None) -> Outcome:
     return outcome
 
 
-def ways_of(model: str, activations: Activations, helpers: Sequence[str]) -> list[ServedWay]:
+def ways_of(model: str, activations: CutType, helpers: Sequence[str]) -> list[ServedWay]:
     """Device, edge and cloud only, each cut before each of these nodes, and `auto` on both devices."""
     whole = [ServedWay(NONE), ServedWay(INPUT, EDGE), ServedWay(INPUT, CLOUD)]
     cuts = [ServedWay(block, helper, activations) for helper in helpers for block in list(export_of(model).export.borders)[:-1]]

@@ -15,9 +15,10 @@ from fog_common.wire.api.jobs import CARD, ModelCard
 from fog_common.wire.api.serving import CutShown
 from fog_common.wire.consent import Circle, RowPolicies
 from fog_common.wire.inputs import Inputs
+from fog_learning.codecs.cuts import CutType
 from fog_learning.export.files import ExportFiles
 from fog_learning.export.source import export_source
-from fog_learning.inference.cutting import AUTO, INPUT, NONE, Activations
+from fog_learning.inference.cutting import AUTO, INPUT, NONE
 from fog_learning.models import resolve_model
 from fog_learning.models.drawn import first_weights
 from fog_learning.ops.arrays import Array, Arrays
@@ -47,7 +48,7 @@ class ServedWay(Struct, frozen=True):
 
     cut: str
     helper: str = ""
-    activations: Activations = "float32"
+    activations: CutType = "float32"
     objective: str = "latency"
     entry: str = DEVICE
 

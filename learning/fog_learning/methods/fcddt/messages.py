@@ -10,6 +10,7 @@ from msgspec import Meta, Struct
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Ref
 from fog_common.wire.types import AnyFloat, Round, Text, Whole, Word
+from fog_learning.codecs.cuts import CutCodec
 from fog_learning.job.sections import Count
 
 MICRO_BATCH_BYTES: Final = 512 * 1024
@@ -31,8 +32,8 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
     tail: Count = 1
     straggler_rate: Annotated[float, Meta(ge=0, lt=1)] = 0.0
     """Fraction of the live fronts without which a step may go on."""
-    wire: Literal["float32", "float16", "int8"] = "float32"
-    """Encoding of activations and their gradients on the wire. float32 stands for the job's own dtype; the others are not exact."""
+    wire: CutCodec = "float32"
+    """Codec of activations and their gradients: float32 (the job's own dtype, exact), float16, int8, or e.g. {quantize: 4}, {topk: 0.1}."""
 
     @property
     def frozen(self) -> bool:

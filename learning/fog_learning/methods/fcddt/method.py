@@ -57,6 +57,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
+from fog_learning.codecs.cuts import check_cut_codec
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import AUTO, LOSS, RATING, Method, ModelFacts, Role, Segments, ledger_of
 from fog_learning.methods.fcddt.demands import demands
@@ -77,6 +78,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
 
 def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, Plan)
+    check_cut_codec(plan.wire, "method.wire")
     if plan.round_steps % plan.sync_every:
         raise ConfigError(f"method.sync_every must divide method.round_steps ({plan.round_steps}), got {plan.sync_every}")
     if plan.frozen and plan.sync_every > 1:

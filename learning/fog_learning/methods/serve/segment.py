@@ -12,6 +12,7 @@ from fog_common.runtime.machine import Command, Delivered, Event, Failed, Joined
 from fog_common.runtime.requests import Deployed, Offering, Requested, Respond
 from fog_common.wire.serving import Deployment, ServingState
 from fog_common.wire.split import SplitState
+from fog_learning.codecs.cuts import cut_name
 from fog_learning.inference.cutting import row_bytes, tensor_before
 from fog_learning.inference.messages import MAX_TENSOR_BYTES
 from fog_learning.inference.ops import Advance
@@ -109,7 +110,7 @@ class HelperTask(Machine, kw_only=True):
         export, rows, ended = self.parts.releases[leg.part.version].export, onward.rows, onward.ended
         score_bytes = row_bytes(export.signature.outputs[0])
         counted = not ended.ends if sender == leg.entry else ended.open == rows.count
-        if not (counted and rows.fits(tensor_before(export, leg.part.first)) and ended.fits(score_bytes)):
+        if not (counted and rows.fits(tensor_before(export, leg.part.first), self.plan.activations) and ended.fits(score_bytes)):
             return [_decline(leg.entry, onward, f"has got rows from {sender} that do not fit")]
         if max(rows.count * row_bytes(tensor_before(export, leg.part.end)), max(rows.count, len(ended.ends)) * score_bytes) > MAX_TENSOR_BYTES:
             return [_decline(leg.entry, onward, "cannot send the outputs of so many rows")]
@@ -132,7 +133,7 @@ class HelperTask(Machine, kw_only=True):
             else:
                 self.queue.append(each)
         self.batches += 1
-        numbers: OpNumbers = {"flops": first.loaded.flops * rows, "batch": self.batches, "activations": self.plan.activations}
+        numbers: OpNumbers = {"flops": first.loaded.flops * rows, "batch": self.batches, "activations": cut_name(self.plan.activations)}
         return RunOn("advance", {"session": first.loaded.session}, ("advance",), numbers, argument=[[each.onward.rows] for each in self.batch])
 
     def _pass_on(self, arrival: Arrival, advance: Advance) -> Send:

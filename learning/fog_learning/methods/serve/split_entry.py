@@ -16,6 +16,7 @@ from fog_common.telemetry.requests import ROWS
 from fog_common.wire.serving import ServingState
 from fog_common.wire.split import SplitState
 from fog_common.wire.text import printable
+from fog_learning.codecs.cuts import cut_name
 from fog_learning.inference.messages import MAX_TENSOR_BYTES, InferRefusal, InferRequest, InferTensor, InferTensors, RefusalReason
 from fog_learning.inference.ops import Advance
 from fog_learning.inference.passing import EARLY, FAILED, FLIGHTS, NOT_FINITE, Declined, LinkPing, LinkPong, Onward, PackedRows, RowEnds, Scores
@@ -157,7 +158,12 @@ class SplitEntry(EntryTask, kw_only=True):
         if not (look or way.chain.hops or self.parts.releases[version].exits):  # alone it costs no more than an entry without a cut
             return [self._infer(), *timing]
         inputs = [PackedRows(each.rows, "plain", each.request.inputs[0].data) for each in self.batch]
-        numbers: OpNumbers = {"flops": max(1.0, way.flops) * rows, "batch": self.batches, "activations": self.plan.activations, "look": look}
+        numbers: OpNumbers = {
+            "flops": max(1.0, way.flops) * rows,
+            "batch": self.batches,
+            "activations": cut_name(self.plan.activations),
+            "look": look,
+        }
         return [RunOn("advance", {"session": way.session}, ("advance",), numbers, argument=[inputs]), *timing]
 
     def _end_here(self, results: list[InferTensors | InferRefusal], now: float) -> list[Command]:

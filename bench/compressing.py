@@ -1,0 +1,71 @@
+"""What the codecs cost: the length of positions against their entropy, and the CPU of encoding and decoding a million values."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from math import lgamma, log
+from statistics import median
+from typing import Any, Final
+
+import numpy as np
+
+from fog_learning.codecs.coding import decode, encode
+from fog_learning.codecs.positions import write_positions
+from fog_learning.codecs.scheme import Scheme
+from fog_learning.codecs.sizes import size_of
+from fog_learning.ops.arrays import Array
+
+BARS: Final[dict[str, tuple[str, float, str]]] = {
+    "rice_ratio": ("at most", 1.05, "bits of random positions / their entropy, at the worst fraction"),
+    "quantize_ratio": ("at least", 0.04, "rate of encoding and decoding / of numpy's copy, at the worst width"),
+    "topk_ms": ("at most", 12.0, "CPU of encoding and decoding a million values, at the worst fraction, ms"),
+    "other_codecs_ms": ("", 0.0, "the same for the slowest other codec"),
+}
+SHAPES: Final = ((963, 64), (963,), (963, 963), (963,), (10, 963), (10,))
+"""The model of the round bench."""
+FRACTIONS: Final = (0.001, 0.0025, 0.01, 0.05, 0.1)
+OTHERS: Final = ("float16", "quantize 4 stochastic", "ternary 0.01", "sign", "lowrank 4", "tcs 0.011")
+REPEATS: Final = 25
+
+
+def measure() -> dict[str, dict[str, Any]]:
+    values = (1e-3 * np.random.default_rng(0).standard_t(4, size_of(SHAPES))).astype(np.float32)
+    widths = {f"bits_{bits}": _seconds(values, Scheme("quantize", bits)) for bits in (8, 4, 2, 1)}
+    ratios = {name: copy_s / ours_s for name, (ours_s, copy_s) in widths.items()}
+    return {
+        "rice_ratio": _most({f"at_{fraction}": _over_entropy(fraction, len(values)) for fraction in (*FRACTIONS, 0.2, 0.38, 0.5)}),
+        "quantize_ratio": {"value": min(ratios.values()), **ratios, "copy_ms": 1e3 * median(copy_s for _, copy_s in widths.values())},
+        "topk_ms": _most({f"at_{fraction}": _ms(values, Scheme("topk", fraction)) for fraction in FRACTIONS}),
+        "other_codecs_ms": _most({name.replace(" ", "_"): _ms(values, Scheme.parse(name)) for name in OTHERS}),
+    }
+
+
+def _most(parts: dict[str, float]) -> dict[str, float]:
+    return {"value": max(parts.values()), **parts}
+
+
+def _over_entropy(fraction: float, size: int) -> float:
+    positions = np.flatnonzero(np.random.default_rng(0).random(size) < fraction)
+    bound = (lgamma(size + 1) - lgamma(len(positions) + 1) - lgamma(size - len(positions) + 1)) / log(2)
+    return 8 * len(write_positions(positions, size)) / bound
+
+
+def _ms(values: Array, scheme: Scheme) -> float:
+    return 1e9 * _seconds(values, scheme)[0] / len(values)
+
+
+def _seconds(values: Array, scheme: Scheme) -> tuple[float, float]:
+    """Medians of interleaved runs: encoding and decoding, and a copy into memory that is already there."""
+    target, known = np.empty_like(values), values[::-1].copy()
+    pairs = [
+        (_cpu(lambda: decode(encode(values, SHAPES, scheme, known=known), SHAPES, known=known)), _cpu(lambda: np.copyto(target, values)))
+        for _ in range(REPEATS)
+    ]
+    return median(ours for ours, _ in pairs), median(copy for _, copy in pairs)
+
+
+def _cpu(action: Callable[[], object]) -> float:
+    began = time.thread_time()
+    action()
+    return time.thread_time() - began
