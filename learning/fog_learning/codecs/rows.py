@@ -143,8 +143,22 @@ def _sparse(rows: Array, scheme: Scheme) -> list[Array]:
 
 def _largest(magnitudes: Array, count: int) -> Array:
     """(R, count) ascending positions of the largest magnitudes; a row with too few that are not 0 is filled up with N."""
-    positions = np.argpartition(magnitudes, -count, axis=1)[:, -count:]
-    return np.sort(np.where(np.take_along_axis(magnitudes, positions, 1) > 0, positions, magnitudes.shape[1]), axis=1)
+    # numpy sorts faster than it partitions where many values are equal, as zeros behind a ReLU are.
+    least = np.maximum(np.sort(magnitudes, axis=1)[:, -count, None], TINY)
+    chosen = magnitudes >= least
+    if (spare := chosen.sum(1, keepdims=True) - count).max() > 0:
+        tied = magnitudes == least
+        chosen &= ~tied | (tied.cumsum(1) > spare)
+    row, rank, position = _set_bits(chosen)
+    positions = np.full((len(chosen), count), chosen.shape[1])
+    positions[row, rank] = position
+    return positions
+
+
+def _set_bits(bits: Array) -> tuple[Array, Array, Array]:
+    """For each true value of (R, N): its row, how many precede it in the row, and its position."""
+    row, position = np.divmod(np.flatnonzero(bits), bits.shape[1])
+    return row, np.arange(len(row)) - np.searchsorted(row, np.arange(len(bits)))[row], position
 
 
 def _position_fields(positions: Array, size: int) -> Array:
@@ -166,11 +180,8 @@ def _dense(head: Array, body: Array, size: int, scheme: Scheme) -> tuple[Array, 
     low_bits, length = position_form(count, size)
     bits, fields = np.unpackbits(body, axis=1, count=length, bitorder="little"), body[:, -(-length // 8) :]
     ones = bits[:, count * (low_bits or 0) :]
-    used = ones.sum(1, dtype=np.int64)
-    valid = used <= count
-    ones[~valid], used[~valid] = 0, 0
-    row, positions = np.divmod(np.flatnonzero(ones != 0), ones.shape[1])
-    rank = np.arange(len(row)) - (np.cumsum(used) - used)[row]
+    valid = ones.sum(1) <= count
+    row, rank, positions = _set_bits((ones != 0) & valid[:, None])
     if low_bits is not None:
         positions = positions - rank << low_bits
         for place in range(low_bits):

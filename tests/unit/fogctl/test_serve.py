@@ -32,6 +32,7 @@ def test_the_example_is_what_the_command_submits():
         ({"cut": "a,b,c,d"}, "at most 3 cuts"),
         ({"activations": "int8"}, "without a cut none travel"),
         ({"cut": "auto", "activations": "int4"}, "method.activations"),
+        ({"cut": "auto", "activations": "lowrank=4"}, "method.activations: lowrank codes the updates"),
         ({"cut": "auto", "objective": "speed"}, "latency, energy, bytes"),
         ({"via": ["tier=cloud"]}, "the job has none"),
         ({"cut": "c1", "via": ["cloud"]}, "--via"),

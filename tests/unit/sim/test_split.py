@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from math import prod
 from typing import Any
 
+import numpy as np
 import pytest
 from msgspec.structs import replace
 
 from fog_common.wire.api.verbs import OpenInference
 from fog_common.wire.consent import Circle, RowPolicies
-from fog_learning.inference.messages import InferRefusal
+from fog_learning.inference.messages import InferAnswer, InferRefusal
 from fog_sim.shape import NodePlace
 from support.split import FAST, FLEET, PLACES, SLOW, SplitWorld, cnn, is_right, picture
 
@@ -21,6 +23,18 @@ ALONE = "all blocks on pi-1"
 
 def answers(world: SplitWorld, node: str = "pi-1") -> bool:
     return is_right(request := picture(7, 2), world.infer(node, request))
+
+
+def test_activations_travel_in_the_jobs_codec_and_the_plan_counts_its_bytes() -> None:
+    request, scores, row_bytes = picture(7, 2), [], []
+    for codec in ("float32", {"quantize": 4}):
+        world = SplitWorld().split("c1", CLOUD, activations=codec, fallback=False)
+        reply = world.infer("pi-1", request)
+        assert isinstance(reply, InferAnswer)
+        scores.append(np.frombuffer(reply.outputs[0].data, np.float32))
+        row_bytes.append(world.cut().row_bytes or 0.0)
+    assert 0 < np.abs(scores[0] - scores[1]).max() < 0.1 * np.abs(scores[0]).max()
+    assert row_bytes[0] - row_bytes[1] == 3.5 * prod(cnn().export.borders["c1"].tensor.shape[1:]) - 4
 
 
 @pytest.mark.parametrize(

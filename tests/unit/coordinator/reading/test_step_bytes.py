@@ -98,6 +98,7 @@ def status_of(method: dict[str, Any], train: dict[str, Any], data: str = "digits
     [
         ({"name": "fcddt", "cut": 1, "round_steps": 10}, 3, {}),
         ({"name": "fcddt", "cut": 1, "round_steps": 10, "u_shaped": True, "wire": "float16"}, 3, {}),
+        ({"name": "fcddt", "cut": 1, "round_steps": 10, "wire": {"ternary": 0.25}}, 3, {}),
         ({"name": "fcddt", "cut": 1, "round_steps": 20, "backward": "frozen_front"}, 3, {}),
         ({"name": "fedavg", "local_steps": 2}, 10, {}),
         ({"name": "fedavg", "local_steps": 2}, 10, {"participation": {"count": 2}}),

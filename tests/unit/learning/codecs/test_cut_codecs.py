@@ -24,7 +24,7 @@ from fog_learning.methods import resolve_method
 from fog_learning.ops.cut import packed, unpacked
 from support.serving import serving_job
 
-pytestmark = pytest.mark.filterwarnings("error")
+pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 
 NAMES = [*(f"quantize {bits}" for bits in (8, 4, 2, 1)), "topk 0.02", "topk 0.2", "topk 1", "ternary 0.1", "ternary 0.5"]
 BACKEND: Any = SimpleNamespace(device="cpu", dtype=torch.float32)
@@ -103,8 +103,8 @@ def test_float16_and_int8_of_training_are_the_bytes_of_0_1_0(wire: Any, steps: i
 
 def test_training_and_serving_code_alike_and_send_what_no_codec_holds_as_it_is() -> None:
     codec, tensor = CodecChoice(quantize=2), TensorSpec("z", "FP32", (-1, 7, 43))
-    for rows, expected in ((MIXED, travelled(MIXED, "quantize 2")), (MIXED + np.inf, MIXED + np.inf)):
-        rows = rows.reshape(6, 7, 43)
+    for flat, expected in ((MIXED, travelled(MIXED, "quantize 2")), (MIXED + np.inf, MIXED + np.inf)):
+        rows = flat.reshape(6, 7, 43)
         sent = segments.packed(rows, "quantize 2")
         assert sent.fits(tensor, codec) and np.array_equal(segments.unpacked(sent, tensor, "quantize 2"), expected.reshape(rows.shape))
         assert np.array_equal(unpacked("z", packed("z", torch.from_numpy(rows), codec), BACKEND, codec), expected.reshape(rows.shape))

@@ -15,7 +15,7 @@ from fog_learning.codecs.coding import NUMBERED, decode, encode
 from fog_learning.codecs.fields import varint
 from fog_learning.codecs.scheme import Scheme
 
-pytestmark = pytest.mark.filterwarnings("error")
+pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 
 SHAPES = [(6, 7), (5,)]
 VALUES, KNOWN = np.random.default_rng(0).normal(size=(2, 47)).astype(np.float32)

@@ -86,8 +86,8 @@ def test_one_source_is_enough(toy: Path) -> None:
     assert len(inline.measured["loss"]) == 10
 
 
-@pytest.mark.parametrize("wire", ["float16", "int8"])
-def test_features_may_be_rounded_on_the_wire(toy: Path, wire: str) -> None:
+@pytest.mark.parametrize("wire", ["float16", "int8", {"quantize": 4}])
+def test_features_may_be_rounded_on_the_wire(toy: Path, wire: Any) -> None:
     losses = []
     for each in ("float32", wire):
         job = job_for("mlp", "sgd", 2, steps=20, wire=each)

@@ -170,7 +170,7 @@ ENDS = st.builds(lambda ends, scores: RowEnds(bytes(ends), bytes(12 * scores)), 
 ROWS = st.builds(
     lambda count, coding, each: PackedRows(count, coding, b"\xff" * count * each),
     SMALL,
-    st.sampled_from(["plain", "float16", "int8", "bytes"]),
+    st.sampled_from(["plain", "float16", "int8", "bytes", "coded"]),
     st.sampled_from([16, 24, 32, 64, 96, 104, 192, 384]),
 )
 MESSAGES = st.one_of(

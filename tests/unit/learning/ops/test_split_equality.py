@@ -234,7 +234,14 @@ def test_the_result_is_the_whole_model_and_was_evaluated(toy: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("method", "bound"), [({"wire": "float16"}, 2e-2), ({"wire": "int8"}, 0.2), ({"sync_every": 5}, 0.5), ({"sync_every": 5, "u_shaped": True}, 0.5)]
+    ("method", "bound"),
+    [
+        ({"wire": "float16"}, 2e-2),
+        ({"wire": "int8"}, 0.2),
+        ({"wire": {"quantize": 4}}, 0.2),
+        ({"sync_every": 5}, 0.5),
+        ({"sync_every": 5, "u_shaped": True}, 0.5),
+    ],
 )
 def test_variants_that_give_up_exactness_stay_near(toy: Path, method: dict[str, Any], bound: float) -> None:
     job = job_for("cnn", "sgd", 3, "float64", steps=50, cut=1, **method)
@@ -302,7 +309,17 @@ def test_labels_that_the_trunk_cannot_use_are_refused_by_the_slots_name(toy: Pat
 # -- bytes -------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("method", [{}, {"sync_every": 5}, {"u_shaped": True}, {"backward": "frozen_front"}, {"wire": "float16"}, {"wire": "int8"}])
+@pytest.mark.parametrize(
+    "method",
+    [
+        {},
+        {"sync_every": 5},
+        {"u_shaped": True},
+        {"backward": "frozen_front"},
+        *({"wire": wire} for wire in ("float16", "int8", {"quantize": 4})),
+        {"wire": {"topk": 0.25}, "u_shaped": True},
+    ],
+)
 def test_bytes_sent_are_those_of_the_formula(toy: Path, method: dict[str, Any]) -> None:
     nodes, steps = 4, 20
     job = job_for("cnn", "sgd", nodes, steps=steps, cut=1, **method)
