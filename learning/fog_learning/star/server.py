@@ -208,9 +208,8 @@ class Server(Machine):
             self.phase = "idle"
             return []
         self.phase = "open"
-        self.ledger.open()
+        self.heard[self.ledger.open()] = {}
         self.answers, self.troubled, self.refused, self.mixed, self.stale = [], {}, [], [], 0
-        self.heard[self.round] = {}
         kept = self.stragglers.late_rounds if self.stragglers.late == "accept" else 1
         self.heard = {number: slots for number, slots in self.heard.items() if number >= self.round - kept}
         calls = self.trainers.open(self._call(), self.round - kept)
@@ -264,9 +263,8 @@ class Server(Machine):
         self.troubled.pop(slot, None)
         if self.eras is not None:
             self.eras.hear(slot, number, update.used)
-        self.answers.append(
-            Counted(update.slots, update.examples, update.numbers, update.rating, weights=None if self.rules.streams else update.weights)
-        )
+        kept = None if self.rules.streams else update.weights
+        self.answers.append(Counted(update.slots, update.examples, update.numbers, update.rating, weights=kept))
         adding: list[Command] = []
         if update.weights is not None and trains:
             adding = [*self._add_late(), *self.batches.add(self._add(update, update.examples, len(self.answers) - 1), len(self.trainers.called))]
