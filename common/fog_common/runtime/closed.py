@@ -24,7 +24,7 @@ from msgspec import Meta, Struct
 from fog_common.errors import WireError
 from fog_common.runtime.machine import Blob, RoundRecord
 from fog_common.transfer.blobs import Blobs
-from fog_common.wire.types import FEW, MANY, Amount, AnyFloat, Whole, Word
+from fog_common.wire.types import FEW, MANY, Amount, AnyFloat, Order, Whole, Word
 
 PAGE: Final = 64
 """Rounds of the smallest page."""
@@ -51,9 +51,11 @@ class _Row(Struct, frozen=True, array_like=True):
     unchosen: Annotated[bytes, Meta(max_length=MANY)] = b""
 
 
-class _Rows(Struct, frozen=True, array_like=True):
+class _Rows(Struct, frozen=True, array_like=True, omit_defaults=True):
     names: Annotated[tuple[tuple[Word, ...], ...], Meta(max_length=MANY)]
     rows: Annotated[tuple[_Row, ...], Meta(max_length=1 << 20)]
+    orders: Annotated[tuple[Order, ...], Meta(max_length=1 << 20)] = ()
+    """One for each row, or none."""
 
 
 class _Page(Struct, frozen=True, array_like=True):
@@ -172,7 +174,7 @@ class ClosedRounds:
 
 
 def _size(record: RoundRecord) -> int:
-    return 24 + len(record.slots) + len(record.unchosen) + sum(9 + len(name) for name in record.numbers)
+    return 24 + len(record.slots) + len(record.unchosen) + 10 * len(record.order) + sum(9 + len(name) for name in record.numbers)
 
 
 def _packed(records: list[RoundRecord]) -> bytes:
@@ -191,7 +193,8 @@ def _packed(records: list[RoundRecord]) -> bytes:
         )
         for each in records
     )
-    return _encoder.encode(_Rows(tuple(names), rows))
+    orders = tuple(each.order for each in records)
+    return _encoder.encode(_Rows(tuple(names), rows, orders if any(orders) else ()))
 
 
 def _unpacked(content: bytes) -> list[RoundRecord]:
@@ -207,8 +210,9 @@ def _unpacked(content: bytes) -> list[RoundRecord]:
                 dict(zip(table.names[row.names], row.values, strict=True)),
                 row.slots,
                 row.unchosen,
+                order,
             )
-            for row in table.rows
+            for row, order in zip(table.rows, table.orders or [()] * len(table.rows), strict=True)
         ]
     except (msgspec.MsgspecError, ValueError, IndexError) as error:
         raise WireError(f"closed rounds: {error}") from None

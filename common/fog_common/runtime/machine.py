@@ -41,6 +41,7 @@ from fog_common.wire.types import (
     Integer,
     Label,
     Names,
+    Order,
     Text,
     Whole,
     Word,
@@ -337,7 +338,8 @@ class RoundRecord(Struct, frozen=True, omit_defaults=True):
     slots: Annotated[bytes, Meta(max_length=MANY)] = b""
     """Slots.bits of the slots whose data is in the round's model; b"" if the method waits for all of them, or does not tell."""
     unchosen: Annotated[bytes, Meta(max_length=MANY)] = b""
-    """Slots.bits of the live slots that client sampling left out of the round."""
+    """Slots.bits of the live slots that client sampling left out of the round, or whose updates an asynchronous round leaves for later ones."""
+    order: Order = ()
 
 
 class Machine(Struct, kw_only=True):

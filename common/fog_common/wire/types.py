@@ -66,6 +66,8 @@ Names = Annotated[tuple[Text, ...], Meta(max_length=MANY)]
 """Columns or classes, as people wrote them."""
 Dims = Annotated[tuple[Whole, ...], Meta(max_length=32)]
 Wholes = Annotated[tuple[Whole, ...], Meta(max_length=MANY)]
+Order = Annotated[tuple[tuple[SlotNumber, Round, Round], ...], Meta(max_length=FEW)]
+"""The updates of an asynchronous round as they arrived: (slot, its turn, round whose model the training began with; 0: the first weights)."""
 SaveLabels = Annotated[tuple[Label, ...], Meta(max_length=FEW)]
 """Of Saves."""
 GaugeValues = Annotated[dict[Word, Finite], Meta(max_length=FEW)]

@@ -97,6 +97,16 @@ def _handling_s(hub: Place, others: Sequence[Place], active: float, cast: bool =
     )
 
 
+def buffer_period(times: Sequence[float], size: int) -> float:
+    """Seconds between two full buffers of so many updates. A task that needs one of these times begins anew with a cycle, and so is in every
+    ceil(time / period)-th buffer."""
+    short, enough = 0.0, max(times)
+    for _ in range(20 if enough else 0):
+        period = (short + enough) / 2
+        short, enough = (short, period) if sum(1 / max(1, ceil(time / period)) for time in times) >= size - 1e-9 else (period, enough)
+    return enough
+
+
 class _Walk:
     """Adds up joules and bytes of a step while the phases are timed."""
 
@@ -152,6 +162,8 @@ class _Walk:
         if not times:
             return 0.0
         chosen = min(len(times), self.demands.chosen or len(times))
+        if self.demands.buffered:
+            return buffer_period(times, chosen)
         last = max(1, ceil(self.demands.waits_for * chosen - 1e-9))
         return sorted(times)[round(last * (len(times) + 1) / (chosen + 1)) - 1]
 

@@ -256,6 +256,7 @@ def _round(item: ClosedRound, sums: RoundSums, figures: tuple[Figure, ...], slot
         examples=record.examples,
         **msgspec.structs.asdict(sums),
         absent=() if record.updates == len(slots) else tuple(islice(absent, MAX_ABSENT)),
+        order=record.order,
         numbers={**dict.fromkeys((figure.name for figure in figures), None), **without_parts(record.numbers)},
     )
 

@@ -83,6 +83,8 @@ class Demands(Struct, frozen=True, kw_only=True):
     """Data tasks that take part in a cycle, drawn at random; None: all."""
     waits_for: float = 1.0
     """Fraction of the data tasks that take part, the fastest, for which a phase waits."""
+    buffered: bool = False
+    """All data tasks work all the time, and a cycle ends whenever `chosen` of them are done."""
     round: tuple[Phase, ...] = ()
     """Additional phases, once per round."""
     beside: tuple[Phase, ...] = ()

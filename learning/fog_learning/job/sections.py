@@ -18,6 +18,7 @@ from fog_common.wire.consent import Sharing
 from fog_learning.costs.objectives import DEFAULT_OBJECTIVE, OBJECTIVES, Prices
 from fog_learning.job.aggregation import Aggregation, Rule
 from fog_learning.job.arrivals import Arrivals
+from fog_learning.job.asynchrony import Asynchrony
 from fog_learning.job.compression import Compression
 from fog_learning.job.participation import Participation
 from fog_learning.job.shared import SharedData
@@ -282,6 +283,8 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     nodes: Nodes = Nodes()
     participation: Participation | None = None
     """None: all nodes with data train in every round."""
+    rounds: Asynchrony | None = None
+    """None: a round waits for the nodes that take part in it. The number of rounds is `train.rounds`."""
     stragglers: Stragglers = Stragglers()
     aggregation: Rule | Aggregation = "mean"
     """How a round's updates become one model; a rule alone leaves the other keys at their defaults."""
@@ -311,7 +314,7 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
         return {"input_shape"} | (set() if self.regression else {"classes"}) <= set(self.model)
 
 
-NEWER_SECTIONS: Final = ("compression",)
+NEWER_SECTIONS: Final = ("compression", "rounds")
 """Sections that agents of 0.1.0 refuse; a spec has them only if the job does."""
 
 

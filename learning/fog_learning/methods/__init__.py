@@ -96,13 +96,13 @@ METHODS: Final = Methods(module.name for module in iter_modules(__path__) if mod
 
 
 def method_of(job: JobFile) -> Method:
-    """The descriptor of the job's method. ConfigError names the found value and the allowed ones."""
+    """The descriptor of the job's method, in its variant for this job. ConfigError names the found value and the allowed ones."""
     name = job.method.get("name")
     if not isinstance(name, str):
         raise ConfigError(f"method.name: expected one of {', '.join(METHODS)}, got {'nothing' if name is None else repr(name)}")
     if name not in METHODS:
         raise ConfigError(f"method.name: {METHODS.refusal(name)}")
-    return METHODS[name]
+    return METHODS[name].variant(job) or METHODS[name]
 
 
 def plan_of(job: JobFile) -> tuple[Method, Struct]:

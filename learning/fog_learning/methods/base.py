@@ -26,7 +26,7 @@ AUTO: Final = "auto"
 
 EXPORTS: Final = "exports"
 """See Method.gives_exports."""
-Section = Literal["data", "train", "participation", "stragglers", "aggregation", "compression", "evaluation", "topology"]
+Section = Literal["data", "train", "participation", "rounds", "stragglers", "aggregation", "compression", "evaluation", "topology"]
 """A section of the job file that only some methods read."""
 
 
@@ -152,6 +152,10 @@ def all_blocks(plan: Struct) -> Sequence[str]:
     return ()
 
 
+def no_variant(job: JobFile) -> Method | None:
+    return None
+
+
 def no_rounds(job: JobFile, plan: Struct) -> int:
     return 0
 
@@ -214,6 +218,8 @@ class Method(Struct, frozen=True):
     """Its jobs answer requests with a model of the registry until they are stopped: no rounds, no result, and no task that the others need."""
     registered: bool = False
     """Its jobs work on a model of the registry, whose file their nodes are given. A method that serves need not say so."""
+    variant: Callable[[JobFile], Method | None] = no_variant
+    """job -> the descriptor that holds in place of this one, with other roles, messages or ops, and the same name and plan; None: this one."""
 
     def judged_by(self, *losses: str) -> tuple[Headline, ...]:
         """The headline of jobs with one of these losses; without any: of all jobs."""

@@ -55,6 +55,17 @@ _ROWS: Final = (
         flops=lambda work, numbers: combined(work.parameters, float(numbers["updates"]), str(numbers["rule"])),
     ),
     Op(name="server_opt", function="fog_learning.ops.average:server_opt", family="average", engine="plain"),
+    Op(name="difference", function="fog_learning.ops.buffered:difference", family="train", engine="plain"),
+    Op(
+        name="advance",
+        function="fog_learning.ops.buffered:advance",
+        family="average",
+        engine="plain",
+        flops=lambda work, numbers: (
+            touch(work, numbers) * (1.0 + float(numbers["updates"]))
+            + (0.0 if numbers["rule"] == "mean" else combined(work.parameters, float(numbers["updates"]), str(numbers["rule"])))
+        ),
+    ),
     Op(name="pair", function="fog_learning.ops.consensus:pair", family="consensus", engine="plain"),
     Op(name="mix", function="fog_learning.ops.consensus:mix", family="consensus", engine="plain"),
     Op(name="settle", function="fog_learning.ops.consensus:settle", family="consensus", engine="plain"),

@@ -18,11 +18,12 @@ FREE: Final = (
     "fog_sim.experiments",
     "fog_learning.joint",
     "fog_learning.star",
+    "fog_learning.buffered",
     "fog_learning.movement",
     "fog_learning.sharing",
     "fog_learning.rater",
 )
-"""Experiments of a paper are about its method; `joint`, `star`, `movement`, `sharing` and `rater` are the common parts of several methods, whose roles they name."""
+"""Experiments of a paper are about its method; `joint`, `star`, `buffered`, `movement`, `sharing` and `rater` are the common parts of several methods, whose roles they name."""
 TIERS: Final[dict[str, int]] = {
     "common/fog_common/ids.py": 1,
     "common/fog_common/wire/topics.py": 3,

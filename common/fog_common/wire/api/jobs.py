@@ -172,6 +172,8 @@ class RoundShown(Struct, frozen=True, kw_only=True):
     counted: Completeness = "exact"
     absent: tuple[int, ...] = ()
     """Slots whose data is missing in the round's model, the first 30 of them, without those that were not chosen; () also if the method does not tell."""
+    order: tuple[tuple[int, int, int], ...] = ()
+    """Of an asynchronous round, as fog_common.wire.types.Order."""
     numbers: dict[str, float | None] = {}
 
 

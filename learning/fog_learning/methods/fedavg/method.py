@@ -1,10 +1,12 @@
-"""Federated averaging. The protocol and its ops are those of `fog_learning.star`; nodes may share rows, see `fog_learning.sharing`."""
+"""Federated averaging. The protocol and its ops are those of `fog_learning.star`; nodes may share rows, see `fog_learning.sharing`.
+With the section `rounds` they are those of `fog_learning.buffered`."""
 
 from __future__ import annotations
 
 from msgspec import Struct
 
 from fog_common.runtime.machine import Machine, Peer
+from fog_learning.buffered.descriptor import asynchronous
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import LOSS, RATING, Method, Role
 from fog_learning.rater import descriptor as rater
@@ -31,6 +33,10 @@ def check(job: JobFile, plan: Struct) -> None:
     sharing.check_sharing(job)
 
 
+def variant(job: JobFile) -> Method | None:
+    return None if job.rounds is None else ASYNCHRONOUS
+
+
 METHOD = Method(
     name="fedavg",
     title="Federated averaging (FedSGD, FedProx, FedOpt)",
@@ -41,7 +47,7 @@ METHOD = Method(
     ops=(*star.OPS, *sharing.OPS),
     root="server",
     build=build,
-    sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation"),
+    sections=("data", "train", "participation", "rounds", "stragglers", "aggregation", "evaluation"),
     rows=("shared",),
     headline=(RATING, LOSS),
     check=check,
@@ -50,4 +56,6 @@ METHOD = Method(
     demands=demands,
     traffic=traffic,
     side_heads=True,
+    variant=variant,
 )
+ASYNCHRONOUS = asynchronous(METHOD)
