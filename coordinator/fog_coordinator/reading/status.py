@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Sequence
-from itertools import islice
+from itertools import accumulate, islice
 
 import msgspec
 
@@ -38,6 +39,8 @@ from fog_learning.rounds.worth import without_parts
 
 MAX_ROUNDS = 2000
 """Rounds of the history in one reply; ask again with `after` for more."""
+MAX_ORDER = 50_000
+"""Updates of asynchronous rounds in one reply."""
 MAX_ABSENT = 30
 """Slots that a round names in a reply."""
 LINGER_S = 300.0
@@ -96,7 +99,7 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         waits=tuple(_wait(said, now) for said in waits(core, now, job)),
         watching=tuple(name for name in job.watching if (node := core.registry.get(name)) and node.online) if job.state in PLACED else (),
         tasks=_tasks(core, job),
-        history=tuple(_round(item, sums[item.record.round], short.headline, slots) for item in entry.history.after(after)[:MAX_ROUNDS]),
+        history=tuple(_round(item, sums[item.record.round], short.headline, slots) for item in _page(entry.history.after(after))),
         metrics=_metrics(core, job),
         bytes=SentBytes(up=sent.up, down=sent.down, d2d=sent.d2d, cast=sent.cast, ctl=sent.ctl, total=sent.payload, ideal=job.ideal_bytes()),
         byte_parts=_byte_parts(core, job),
@@ -243,6 +246,12 @@ def _task(core: Core, job: Job, seat: Seat, last_round: int) -> TaskShown:
         phase=worker.phase if worker is not None else "",
         rss_bytes=worker.gauges.get("rss_bytes") if worker is not None else None,
     )
+
+
+def _page(rounds: list[ClosedRound]) -> list[ClosedRound]:
+    """The first of these rounds that fit into one reply."""
+    first = rounds[:MAX_ROUNDS]
+    return first[: bisect_right(list(accumulate(len(item.record.order) for item in first)), MAX_ORDER)]
 
 
 def _round(item: ClosedRound, sums: RoundSums, figures: tuple[Figure, ...], slots: Sequence[int]) -> RoundShown:

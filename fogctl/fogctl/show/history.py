@@ -41,6 +41,19 @@ def csv_lines(status: JobStatus) -> list[str]:
     return text.getvalue().splitlines()
 
 
+def order_lines(status: JobStatus) -> list[str]:
+    """The updates of asynchronous rounds as they arrived. node: the one that has the slot now."""
+    nodes = {slot.slot: slot.node for slot in status.slots}
+    rows = [
+        tuple(map(str, (entry.round, slot, nodes.get(slot, "-"), turn, base, entry.round - 1 - base)))
+        for entry in status.history
+        for slot, turn, base in entry.order
+    ]
+    if not rows:
+        return [f"{status.job} has closed no asynchronous round; only a job with `rounds: {{mode: async}}` keeps the order of its updates"]
+    return listing(("round", "slot", "node", "turn", "from round", "staleness"), rows, ("node",))
+
+
 def history_lines(status: JobStatus) -> list[str]:
     if not status.history:
         return [f"{status.job} has closed no round: {status.line}"]

@@ -29,17 +29,20 @@ def history(
     session: Session,
     job: Name,
     csv: Annotated[bool, typer.Option("--csv", help="Print CSV, with all numbers and digits.")] = False,
+    order: Annotated[bool, typer.Option("--order", help="List the updates of asynchronous rounds as they arrived.")] = False,
     tensorboard: Annotated[Path | None, typer.Option(metavar="DIR", help="Log to this folder (needs the extra `tensorboard`).")] = None,
     mlflow: Annotated[str | None, typer.Option(metavar="URI", help="Log to this server, or sqlite:///FILE (needs the extra `mlflow`).")] = None,
     follow: Annotated[bool, typer.Option("--follow", help="Go on logging until the job ends.")] = False,
 ) -> None:
     """The closed rounds of a job: as a table, as CSV, or logged to TensorBoard or MLflow."""
     from fogctl.following import with_rounds
-    from fogctl.show.history import csv_lines, history_lines
+    from fogctl.show.history import csv_lines, history_lines, order_lines
 
     logs = tensorboard is not None or mlflow is not None
     if csv and (logs or session.out.json):
         raise ConfigError("--csv cannot be combined with --json, --tensorboard or --mlflow; use a command for each")
+    if order and (csv or logs):
+        raise ConfigError("--order cannot be combined with --csv, --tensorboard or --mlflow; --json prints the order as data")
     if logs:
         _log(session, job, tensorboard, mlflow, follow)
         return
@@ -52,7 +55,8 @@ def history(
             write(line)
     else:
         rounds = [shown_round(entry) for entry in status.history]
-        session.out.result({"job": job, "energy_source": status.energy_j.source, "history": rounds}, history_lines(status))
+        lines = order_lines(status) if order else history_lines(status)
+        session.out.result({"job": job, "energy_source": status.energy_j.source, "history": rounds}, lines)
 
 
 def _log(session: Session, job: str, logdir: Path | None, uri: str | None, follows: bool) -> None:

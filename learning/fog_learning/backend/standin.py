@@ -145,6 +145,11 @@ class StandinBackend:
             case "spread":
                 means = [inputs[f"sketch{i}"].numbers[0] / (FINE * float(numbers[f"m{i}"])) for i in range(len(inputs))]
                 return {}, {"error": max(means) - min(means)}
+            case "difference":
+                pairs = zip(inputs["trained"].numbers, inputs["base"].numbers, strict=True)
+                return {"change": Value(array("q", [after - before for after, before in pairs]))}, {}
+            case "advance":
+                return {"weights": self._advance(inputs, numbers)}, {}
             case "server_opt":
                 return {"weights": self._weights(inputs, "mean")}, {}
             case "evaluate" | "evaluate_local":
@@ -196,6 +201,15 @@ class StandinBackend:
             mixed = [y + round(w * (theirs - mine)) for y, theirs, mine in zip(mixed, other, sent, strict=True)]
         value = Value(array("q", mixed))
         return {"value": value, "sent": value}, {"change": 0.0}
+
+    def _advance(self, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> Value:
+        """Every rule is the mean."""
+        updates, total = range(int(numbers["updates"])), None
+        for i in updates:
+            total = self._accumulate({"sum": total, "add": inputs[f"add{i}"]}, {"n": numbers[f"n{i}"] * numbers[f"factor{i}"]})
+        assert total is not None
+        n = SCALE * sum(int(numbers[f"n{i}"]) for i in updates)
+        return Value(array("q", [old + added // n for old, added in zip(inputs["weights"].numbers, total.numbers, strict=True)]))
 
     def _accumulate(self, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> Value:
         total, add = inputs.get("sum"), inputs["add"]

@@ -123,7 +123,9 @@ class BufferServer(Machine):
         return Waiting("updates", min(have, need), need, who, self.opened_at, None if self._is_overdue(now) else self._ends_at)
 
     def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
-        return [*(self.ledger.skip_ratings() if self.remote else ()), *super().stop(why, roster, now)]
+        """Rounds that wait for their rating close without it, so that the history has the order of all updates in the result."""
+        finish = super().stop(why, roster, now)
+        return [*self.ledger.skip_ratings(), *finish]
 
     def note(self) -> str:
         live, size = len(self.turns.live), self.settings.buffer

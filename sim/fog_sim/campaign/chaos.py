@@ -11,11 +11,12 @@ Ops are exact numbers (fog_sim.campaign.books), so that what is counted can be c
 - a source of one model that has been back for a minute takes part again;
 - a trainer that has been back for a minute has the shared rows of all owners that consent to it, and of no others;
 - with client sampling exactly the slots that the seed chooses train, while no task is given up, and again a minute after the last fault;
+- asynchronous rounds count an update once or refuse it as too stale, and the order in the history gives the final weights, bit for bit;
 - the states of the hosts and of the coordinator break none of their invariants, looked at every second.
 
 Scenarios take turns: a star that drops late updates, one with a quorum that takes them and with a second cloud node, trees over sites with
 brokers of their own, once averaged upwards and once from neighbour to neighbour; peers on a ring without a server; sources of one model; rows that move; rows that are shared;
-a star and a tree that sample their clients. A job that serves gets as many schedules as each of these, on top (fog_sim.campaign.serving),
+a star and a tree that sample their clients; asynchronous rounds. A job that serves gets as many schedules as each of these, on top (fog_sim.campaign.serving),
 and so does one whose model is split (fog_sim.campaign.split).
 """
 
@@ -41,6 +42,7 @@ from fog_learning.job.reading import job_from
 from fog_learning.job.sections import JobFile
 from fog_sim.campaign import serving, split
 from fog_sim.campaign.books import JointBook, RingBook, StarBook, TreeBook, Verdict
+from fog_sim.campaign.buffered import BufferBook
 from fog_sim.campaign.inspector import Inspector, Played
 from fog_sim.campaign.rows import RowBook
 from fog_sim.campaign.sampled import unlike_the_draw
@@ -144,7 +146,9 @@ SHARED = Scenario("shared", SHARED_JOB, (*uniform(4), CLOUD_2), LONG, SharedBook
 TWO_A_ROUND: Final = {"participation": {"count": 2}, "train": {"rounds": 32}}
 SAMPLED = Scenario("sampled", {**JOB, **TWO_A_ROUND}, (*uniform(4), CLOUD_2), LONG, StarBook)
 SAMPLED_TREE = replace(SIDEWAYS, name="sampled-tree", job={**SIDEWAYS.job, **TWO_A_ROUND})
-SCENARIOS: Final = (STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE)
+UNEQUAL = Fleet(link=SLOW.link, node=NodeModel(op_overhead_s=1.0), cloud=NodeModel(op_overhead_s=0.1), spread=0.5)
+BUFFERED = Scenario("buffered", read(JOBS / "buffered.yaml").root, (*uniform(4), CLOUD_2), UNEQUAL, BufferBook)
+SCENARIOS: Final = (STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE, BUFFERED)
 SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[..., serving.ServingRun]]]] = {
     serving.NAME: (serving.serving_schedule, serving.ServingRun),
     split.NAME: (split.split_schedule, split.SplitRun),
@@ -183,11 +187,13 @@ def play(seed: int, schedule: Schedule, scenario: Scenario = STAR, reference: by
         violations, whole = [*violations, *verdict.violations], verdict.whole
         if scenario.name == LATE.name and not verdict.violations:
             violations += _lost(look.durable, verdict, schedule, began, world.kernel.now, status)
-        settled = all(began + fault.at + fault.seconds + BACK_S < world.kernel.now for fault in schedule.faults)
+        settled = _over(schedule, began, world.kernel.now - BACK_S)
         if scenario.name == SHARED.name and settled:
             violations += books[-1].unshared(status, scenario.rows)
         if scenario.name == JOINED.name and status["history"][-1]["absent"] and settled:
             violations.append(f"sources {status['history'][-1]['absent']} take no part, though all faults were over {BACK_S:g} s before the end")
+        if "rounds" in scenario.job and (absent := status["history"][-1]["absent"]) and _over(schedule, began, world.kernel.now - ON_ITS_WAY_S):
+            violations.append(f"slots {absent} take no part, though all faults were over {ON_ITS_WAY_S:g} s before the end")
         if "participation" in scenario.job:
             calm = status["history"] if look.all_live else status["history"][-1:] if settled else []
             violations += unlike_the_draw(job_from(scenario.job), scenario.slots, books[-1].trainings, calm)
@@ -197,6 +203,11 @@ def play(seed: int, schedule: Schedule, scenario: Scenario = STAR, reference: by
     story = look.story() if violations else ()
     outcome = Played(seed, scenario.name, tuple(schedule.faults), status["state"], status["line"], status["wall_s"], whole, tuple(violations), story)
     return outcome, weights
+
+
+def _over(schedule: Schedule, began: float, by: float) -> bool:
+    """Whether all faults have ended by that time."""
+    return all(began + fault.at + fault.seconds < by for fault in schedule.faults)
 
 
 def _one_at_a_time(schedule: Schedule) -> bool:

@@ -66,6 +66,7 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
         ),
         Experiment("hostile-nodes", "accuracy with 4 hostile nodes of 20, by aggregation rule", "Yin et al. 2018; Blanchard et al. 2017", "hostile"),
         Experiment("participation", "rounds and seconds to an accuracy, by the rule that chooses the nodes", "Chen et al. 2021", "participation"),
+        Experiment("fedbuff", "time to an accuracy on unequal nodes: asynchronous and synchronous", "Nguyen et al. 2022", "fedbuff", (("mnist",),)),
         Experiment(
             "early-exit",
             "accuracy and bytes if requests end early",

@@ -92,6 +92,14 @@ def ended(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.type("job result digits", "job rm digits --yes", "node list", "node rm pi-2", "node revoke pi-1", "node list", pace_s=5.0)
 
 
+def asynchronous(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rounds that close with the updates of any two nodes."""
+    keys = "--set rounds.mode=async --set rounds.buffer=2 --set rounds.max_staleness=1 --set train.rounds=6"
+    terminal.client.world.nodes["pi-2"].slowness *= 3
+    terminal.type(f"plan digits.yaml {keys}", f"submit digits.yaml {keys} --wait", pace_s=1.0)
+    terminal.type("job status digits", "job history digits --order", "job nodes digits")
+
+
 def registry(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """The versions of a job and of a pushed file."""
     world = terminal.client.world
@@ -194,7 +202,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("width", [80, 120])
-@pytest.mark.parametrize("scene", [running, ended, serving, registry, modules, asking, rollouts, catalogue, local])
+@pytest.mark.parametrize("scene", [running, ended, asynchronous, serving, registry, modules, asking, rollouts, catalogue, local])
 def test_screens(scene: Callable[[Terminal, pytest.MonkeyPatch], None], width: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))

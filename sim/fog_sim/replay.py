@@ -1,0 +1,39 @@
+"""The model of an asynchronous job, made again in one process from the order that its history keeps (docs/async.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from fog_common.runtime.machine import Handle, Ref
+from fog_learning.backend.base import Backend
+from fog_learning.buffered.messages import Base, Contribution
+from fog_learning.buffered.stepping import Arrival, advance
+from fog_learning.job.sections import JobFile
+from fog_learning.methods import plan_of
+from fog_learning.star.settings import StarSettings
+
+
+def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[int]]]) -> Any:
+    """The weights after these rounds. orders: RoundRecord.order of round 1, 2 …; backend: one that has the rows of all slots.
+
+    The bits are the job's if each training gives the same bits here as on its node: the same torch, kind of processor and number of threads.
+    """
+    plan = plan_of(job)[1]
+    assert isinstance(plan, StarSettings)
+    assert job.rounds is not None
+    needed_until = {base: version for version, order in enumerate(orders) for _, _, base in order}
+    models = {0: backend.run("init", "", {}, {})[0]["weights"]}
+    for version, order in enumerate(orders):
+        values: dict[Ref, Any] = {Handle("weights"): models[version]}
+        arrivals = []
+        for slot, turn, base in order:
+            numbers = {"slot": slot, "round": turn, "steps": plan.local_steps, "prox_mu": plan.prox_mu}
+            trained, measured = backend.run("train", "", {"weights": models[base]}, numbers)
+            change = Handle(f"change{slot}")
+            values[change] = backend.run("difference", "", {"trained": trained["weights"], "base": models[base]}, {})[0]["change"]
+            arrivals.append(Arrival(slot, Contribution(turn, Base(base, ""), change, int(measured["examples"]), measured["loss"])))
+        run = advance(job.averaging, job.rounds.server_lr, version, Handle("weights"), arrivals)
+        models = {base: model for base, model in models.items() if needed_until.get(base, 0) > version}
+        models[version + 1] = backend.run(run.op, "", {name: values[ref] for name, ref in run.refs.items()}, run.numbers)[0]["weights"]
+    return models[len(orders)]

@@ -1,0 +1,35 @@
+"""Asynchronous rounds on real processes, whose server is killed."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+from e2e.conftest import Fleet
+from fog_learning.backend.standin import StandinBackend
+from fog_learning.job.reading import job_from
+from fog_sim.campaign.buffered import miscounted
+from fog_sim.replay import replay
+from fogctl.client import Client
+from fogctl.fleet.local_fleet import CLOUD_NODE
+from fogctl.following import whole_status
+from fogctl.result import fetch
+
+
+def test_the_order_of_the_history_gives_the_model_after_the_server_was_killed(fleet: Fleet, client: Client, tmp_path: Path):
+    name = fleet.submit(client, train={"rounds": 100_000}, rounds={"mode": "async", "buffer": 2})
+    fleet.in_round(client, name, 10)
+    for worker in fleet.workers_of(CLOUD_NODE):
+        os.kill(worker, signal.SIGKILL)
+    restored = fleet.until(
+        client, name, lambda status: any(task["incarnation"] > 1 and task["role"] == "server" for task in status["tasks"]), "restart"
+    )
+    fleet.in_round(client, name, restored["round"] + 30)
+    client.request("job.stop", job=name)
+    fleet.finished(client, name)
+    status = whole_status(client, name)
+    job, orders = job_from(status.spec), [entry.order for entry in status.history]
+    assert job.rounds is not None and list(miscounted(job.rounds, orders)) == []
+    backend = StandinBackend(job, {}, 3)
+    assert Path(fetch(client, name, tmp_path / "out")["weights"]).read_bytes() == backend.encode(replay(job, backend, orders))

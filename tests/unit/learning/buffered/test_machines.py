@@ -1,0 +1,223 @@
+"""Server and trainer of asynchronous rounds, by plain calls."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from fog_common.runtime.machine import (
+    Cancel,
+    Close,
+    Command,
+    Delivered,
+    Event,
+    Failed,
+    Finish,
+    Handle,
+    Joined,
+    Left,
+    Measure,
+    Peer,
+    Ran,
+    Rewound,
+    RoundRecord,
+    Run,
+    Save,
+    Send,
+    Started,
+    WakeAt,
+    Woke,
+)
+from fog_common.runtime.slots import Slots
+from fog_learning.buffered.messages import MOST_BASES, Apology, Base, Contribution, Invitation
+from fog_learning.buffered.server import PATIENCE_S, BufferServer
+from fog_learning.buffered.trainer import BufferTrainer
+from fog_learning.job.reading import job_from
+from fog_learning.methods import resolve_method
+
+ROOT = Peer("server", "server", -1, "cloud", "cloud", "cloud", 1, 1)
+PEERS = tuple(Peer(f"trainer-{slot}", "trainer", slot, f"n{slot}", "home", "edge", 1, 1, examples=10) for slot in range(4))
+MODEL = Handle("model")
+
+
+class Desk:
+    """A server whose ops end at once, unless they are `held`."""
+
+    def __init__(self, buffer: int = 2, max_staleness: int | None = None, **sections: Any) -> None:
+        rounds = {"mode": "async", "buffer": buffer, "max_staleness": max_staleness}
+        spec = {"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": 999}, "evaluation": {"where": "none"}}
+        job = job_from({**spec, "rounds": rounds, **sections})
+        method, plan = resolve_method(job)
+        server = method.build(job, plan, ROOT)
+        assert isinstance(server, BufferServer)
+        self.server, self.now, self.saved = server, 0.0, b""
+        self.invited: dict[int, Invitation] = {}
+        self.closed: dict[int, RoundRecord] = {}
+        self.held: set[str] = set()
+        self.give(Started((ROOT, *PEERS)))
+
+    def give(self, event: Event) -> list[Command]:
+        commands = self.server.step(event, self.now)
+        for command in commands:
+            match command:
+                case Send(to, invitation):
+                    self.invited[int(to[-1])] = invitation
+                case Close(record):
+                    self.closed[record.round] = record
+                case Save():
+                    self.saved = msgspec.msgpack.encode(self.server)
+        runs = [command for command in commands if isinstance(command, Run) and command.op not in self.held]
+        return [*commands, *(later for run in runs for later in self.give(Ran(run.tag, {"weights": MODEL})))]
+
+    def update(self, slot: int, **changes: Any) -> Delivered:
+        invitation = self.invited[slot]
+        return Delivered(f"trainer-{slot}", replace(Contribution(invitation.turn, invitation.bases[0], Handle("change"), 10, 1.0), **changes))
+
+    def answer(self, *slots: int) -> list[Command]:
+        return [command for slot in slots for command in self.give(self.update(slot))]
+
+    def restore(self) -> list[Command]:
+        self.server = msgspec.msgpack.decode(self.saved, type=BufferServer)
+        return self.give(Rewound(self.server.base.version, (ROOT, *PEERS)))
+
+
+def reasons(commands: list[Command]) -> list[str]:
+    return [command.reason for command in commands if isinstance(command, Measure) and command.reason]
+
+
+def test_a_round_takes_the_first_updates_and_invites_their_trainers_behind_its_save():
+    desk = Desk()
+    commands = desk.answer(3, 1)
+    kinds = [type(command) for command in commands if isinstance(command, Save | Send)]
+    assert kinds == [Save, Send, Send] and [desk.invited[slot].turn for slot in range(4)] == [1, 2, 1, 2]
+    run = next(command for command in desk.answer(1, 0) if isinstance(command, Run) and command.op == "advance")
+    assert (run.numbers["factor0"], run.numbers["factor1"]) == (pytest.approx(0.5**0.5), 1.0)
+    assert [record.order for record in desk.closed.values()] == [((3, 1, 0), (1, 1, 0)), ((1, 2, 1), (0, 1, 0))]
+    assert desk.closed[2].numbers == {"loss": 1.0, "mean_staleness": 0.5, "most_staleness": 1.0}
+    assert Slots.from_bits(desk.closed[2].unchosen) == Slots.of(2, 3), "they are not absent"
+
+
+def test_a_flood_takes_one_place_in_a_round_and_a_false_version_none():
+    desk = Desk()
+    desk.answer(0, 1)
+    assert reasons(desk.give(desk.update(2, base=desk.server.base))) == ["late"], "this model was not given to it"
+    assert reasons(desk.give(desk.update(2, base=Base(1 << 40, "")))) == ["late"]
+    first = desk.update(0)
+    desk.give(first)
+    for turn in range(50):
+        assert [type(command) for command in desk.give(desk.update(0, turn=turn))] == [Measure]
+    assert reasons(desk.give(first)) == ["repeated"] and reasons(desk.give(Delivered("rater", first.message))) == ["bad"]
+    assert list(desk.server.buffer) == [0] and len(desk.closed) == 1
+
+
+def test_an_update_that_is_or_becomes_too_stale_is_refused_and_its_trainer_begins_anew():
+    desk = Desk(max_staleness=0)
+    desk.held = {"advance"}
+    desk.answer(0, 1, 2)
+    desk.held = set()
+    desk.give(Ran(("advanced", 1), {"weights": MODEL}))
+    assert reasons(desk.answer(3, 0)) == ["late", "late"]
+    assert [(desk.invited[slot].turn, desk.invited[slot].bases) for slot in (2, 3)] == [(2, (desk.server.base,))] * 2
+    desk.answer(3)
+    assert desk.closed[2].order == ((0, 2, 1), (3, 2, 1)) and "refused as too stale (rounds.max_staleness: 0): 2" in desk.server.note()
+
+
+def test_bad_updates_put_a_node_out_of_the_job():
+    desk = Desk(aggregation={"strikes": 2})
+    assert reasons(desk.give(desk.update(0, examples=11))) == ["bad"] and desk.invited[0].turn == 2
+    desk.held = {"vet"}
+    desk.answer(0)
+    assert [type(command) for command in desk.give(Failed(("checked", 0, 2), "NaN"))] == [Measure]
+    assert desk.give(Joined(PEERS[0])) == [] and not desk.server.buffer and "n0 is out of the job: NaN" in desk.server.note()
+
+
+def test_with_fewer_live_nodes_than_the_buffer_a_round_closes_with_those():
+    desk = Desk(buffer=3)
+    desk.answer(0)
+    assert (waiting := desk.server.waiting(1.0)) and (waiting.have, waiting.need, waiting.who) == (1, 3, ())
+    assert (waiting := desk.server.waiting(PATIENCE_S)) and len(waiting.who) == 3
+    desk.give(Left(PEERS[2]))
+    desk.give(Left(PEERS[3]))
+    assert (waiting := desk.server.waiting(1.0)) and (waiting.have, waiting.need, waiting.who) == (1, 2, ("trainer-1",))
+    desk.give(Left(PEERS[1]))
+    assert desk.closed[1].updates == 1 and "rounds close with 1 of 3 updates" in desk.server.note()
+    desk.give(Left(PEERS[0]))
+    assert (waiting := desk.server.waiting(1.0)) and waiting.what == "trainers"
+    desk.give(Joined(PEERS[3]))
+    desk.answer(3)
+    assert desk.closed[2].order == ((3, 1, 0),), "its training from before still counts"
+
+
+def test_a_deadline_closes_a_round_that_silent_nodes_hold_up():
+    desk = Desk(buffer=4, stragglers={"deadline_s": 5})
+    desk.answer(0)
+    desk.now = 5.0
+    assert WakeAt(10.0) in desk.give(Woke()) and desk.closed[1].updates == 1
+
+
+def test_a_failed_training_is_tried_again_in_the_next_round_and_the_job_fails_if_all_do():
+    desk = Desk(buffer=4)
+    desk.give(Delivered("trainer-0", Apology(1, "no memory")))
+    desk.answer(1, 2, 3)
+    assert desk.closed[1].updates == 3 and (desk.invited[0].turn, desk.invited[0].bases[-1].version) == (1, 1)
+    said = [command for slot in range(4) for command in desk.give(Delivered(f"trainer-{slot}", Apology(desk.invited[slot].turn, "diverged")))]
+    assert said[-1] == Finish(why="no trainer can go on in round 2: slot 0: diverged")
+
+
+def test_a_save_holds_the_buffer_in_its_order_and_counts_no_update_twice():
+    desk = Desk(buffer=3)
+    counted, waiting = desk.update(0), desk.update(3)
+    desk.held = {"advance"}
+    desk.answer(0, 1, 2, 3)
+    desk.held = set()
+    desk.give(Ran(("advanced", 1), {"weights": MODEL}))
+    lost = desk.update(1)
+    desk.give(lost)
+    assert [command.to for command in desk.restore() if isinstance(command, Send)] == ["trainer-0", "trainer-1", "trainer-2"]
+    assert reasons([*desk.give(counted), *desk.give(waiting)]) == ["repeated"] * 2
+    desk.answer(2)
+    desk.give(lost)
+    assert desk.closed[2].order == ((3, 1, 0), (2, 2, 1), (1, 2, 1))
+
+
+def test_a_job_that_is_stopped_closes_the_round_of_its_model():
+    desk = Desk(evaluation={"where": "central"})
+    desk.held = {"evaluate"}
+    desk.answer(0, 1)
+    close, finish = desk.server.stop("by its user", (), 1.0)
+    assert not desk.closed and isinstance(close, Close) and len(close.record.order) == 2 and finish == Finish({"weights": MODEL})
+
+
+def test_the_state_grows_neither_with_rounds_nor_with_restarts():
+    desk, sizes = Desk(), []
+    for _ in range(400):
+        desk.answer(0, 1)
+        desk.give(Joined(PEERS[2]))
+        sizes.append(len(desk.saved))
+    assert sizes[-1] == sizes[299] and len(desk.invited[2].bases) == MOST_BASES
+
+
+def test_a_trainer_answers_an_invitation_again_and_ignores_an_older_one():
+    trainer, first, second = BufferTrainer(2, 5), Base(0, ""), Base(3, "b")
+
+    def invite(turn: int, *bases: Base) -> list[Any]:
+        return trainer.step(Delivered("server", Invitation(turn, bases, MODEL)), 0.0)
+
+    trainer.step(Started((ROOT,)), 0.0)
+    (train,) = invite(1, first)
+    assert invite(1, first, second) == [], "the running training still counts"
+    (difference,) = trainer.step(Ran(train.tag, {"weights": Handle("trained")}, {"examples": 10.0, "loss": 0.5}), 1.0)
+    assert isinstance(difference, Run)
+    sent = trainer.step(Ran(difference.tag, {"change": Handle("change")}), 1.0)[0]
+    assert sent == Send("server", Contribution(1, first, Handle("change"), 10, 0.5), latest=True) and invite(1, first, second) == [sent]
+    (train,) = invite(2, second)
+    trainer.step(Joined(ROOT), 2.0)
+    assert train.numbers["round"] == 2 and invite(1, first) == []
+    trainer.step(Joined(replace(ROOT, incarnation=2)), 2.0)
+    *obsolete, again = invite(2, Base(3, "another branch"))
+    assert Cancel(train.tag) in obsolete and again.op == "train" and trainer.step(Failed(train.tag, "late"), 3.0) == []
+    assert trainer.step(Failed(again.tag, "why"), 3.0) == [Send("server", Apology(2, "training failed: why"), latest=True)]
+    assert invite(1, first) == [] and len(invite(2, Base(3, "another branch"))) == 1
