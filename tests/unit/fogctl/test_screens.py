@@ -94,9 +94,9 @@ def ended(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def asynchronous(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Rounds that close with the updates of any two nodes."""
-    keys = "--set rounds.mode=async --set rounds.buffer=2 --set rounds.max_staleness=1 --set train.rounds=6"
-    terminal.client.world.nodes["pi-2"].slowness *= 3
-    terminal.type(f"plan digits.yaml {keys}", f"submit digits.yaml {keys} --wait", pace_s=1.0)
+    keys = "--set rounds.mode=async --set rounds.buffer=2 --set rounds.max_staleness=4 --set train.rounds=6"
+    terminal.type(f"plan digits.yaml {keys}", f"submit digits.yaml {keys}")
+    terminal.client.world.run("digits", 600.0)
     terminal.type("job status digits", "job history digits --order", "job nodes digits")
 
 

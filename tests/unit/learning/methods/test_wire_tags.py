@@ -6,7 +6,8 @@ import pytest
 
 from fog_common.runtime import machine
 from fog_common.wire import messages
-from fog_learning.methods import METHODS
+from fog_learning.job.reading import job_from
+from fog_learning.methods import METHODS, method_of
 
 TAGS = {
     "fedavg": "Round Update Trouble RateModel ModelRated Given Shared",
@@ -23,6 +24,11 @@ TAGS = {
 @pytest.mark.parametrize("name", sorted(TAGS))
 def test_the_messages_of_a_method_keep_their_tags(name: str) -> None:
     assert [kind.__struct_config__.tag for kind in METHODS[name].messages] == TAGS[name].split()
+
+
+def test_the_messages_of_asynchronous_rounds_keep_their_tags() -> None:
+    job = job_from({"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "rounds": {"mode": "async", "buffer": 2}})
+    assert [kind.__struct_config__.tag for kind in method_of(job).messages][:3] == ["Invitation", "Contribution", "Apology"]
 
 
 def test_control_messages_and_commands_keep_their_tags() -> None:
