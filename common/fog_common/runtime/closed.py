@@ -51,11 +51,15 @@ class _Row(Struct, frozen=True, array_like=True):
     unchosen: Annotated[bytes, Meta(max_length=MANY)] = b""
 
 
-class _Rows(Struct, frozen=True, array_like=True, omit_defaults=True):
+class _Rows(Struct, frozen=True, array_like=True):
     names: Annotated[tuple[tuple[Word, ...], ...], Meta(max_length=MANY)]
     rows: Annotated[tuple[_Row, ...], Meta(max_length=1 << 20)]
+
+
+class _OrderedRows(_Rows, frozen=True):
+    """With the order of each row. Pages of synchronous rounds have no bytes for it."""
+
     orders: Annotated[tuple[Order, ...], Meta(max_length=1 << 20)] = ()
-    """One for each row, or none."""
 
 
 class _Page(Struct, frozen=True, array_like=True):
@@ -74,7 +78,7 @@ class _Kept(Struct, frozen=True, array_like=True):
 
 
 _encoder = msgspec.msgpack.Encoder()
-_rows_decoder = msgspec.msgpack.Decoder(_Rows)
+_rows_decoder = msgspec.msgpack.Decoder(_OrderedRows)
 _kept_decoder = msgspec.msgpack.Decoder(_Kept)
 
 
@@ -194,7 +198,7 @@ def _packed(records: list[RoundRecord]) -> bytes:
         for each in records
     )
     orders = tuple(each.order for each in records)
-    return _encoder.encode(_Rows(tuple(names), rows, orders if any(orders) else ()))
+    return _encoder.encode(_OrderedRows(tuple(names), rows, orders) if any(orders) else _Rows(tuple(names), rows))
 
 
 def _unpacked(content: bytes) -> list[RoundRecord]:

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.buffered import costs
-from fog_learning.buffered.messages import Apology, Contribution, Invitation
+from fog_learning.buffered.messages import Apology, Contribution, TurnCall
 from fog_learning.buffered.server import BufferServer
 from fog_learning.buffered.trainer import SERVER, BufferTrainer
 from fog_learning.job.checks import refuse_idle
@@ -48,7 +48,7 @@ def asynchronous(method: Method) -> Method:
             Role("trainer", BufferTrainer, bound="slot", talks_to=(SERVER,)),
             rater.role(SERVER),
         ),
-        messages=(Invitation, Contribution, Apology, *rater.MESSAGES),
+        messages=(TurnCall, Contribution, Apology, *rater.MESSAGES),
         ops=rows("init", "train", "evaluate", "difference", "vet", "advance"),
         build=build,
         check=check,
@@ -74,7 +74,9 @@ def check(job: JobFile, plan: Struct) -> None:
     _refuse_synchronous(job, plan)
     size, rules, nodes = job.rounds.buffer, job.averaging, job.nodes.count or len(job.nodes.select.names)
     if size == 1 and job.rounds.server_lr >= 1:
-        raise ConfigError("rounds.server_lr: with buffer: 1 full steps of stale updates diverge; say server_lr: 0.2, or a larger buffer")
+        raise ConfigError(
+            "rounds.server_lr: with buffer: 1 full steps of stale updates do not converge; say server_lr: 0.5 or less, or a larger buffer"
+        )
     if nodes and size > nodes:
         raise ConfigError(f"rounds.buffer: {size} updates of different nodes in a round, but the job has {nodes} nodes; lower it")
     if size < (least := rules.least if rules.streams or rules.clip else max(3, rules.least)):

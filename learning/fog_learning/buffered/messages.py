@@ -19,7 +19,7 @@ class Base(Struct, frozen=True, array_like=True):
     branch: Word
 
 
-class Invitation(Struct, frozen=True, tag="Invitation"):
+class TurnCall(Struct, frozen=True, tag="TurnCall"):
     """Server -> trainer: the update of this turn is wanted. A trainer ignores an older one, and answers one that comes again once more.
 
     bases: models from which the update may be made, the oldest first; weights: the last of them.

@@ -24,7 +24,7 @@ from fog_common.runtime.machine import (
     Tag,
     Waiting,
 )
-from fog_learning.buffered.messages import Apology, Base, Contribution, Invitation
+from fog_learning.buffered.messages import Apology, Base, Contribution, TurnCall
 
 SERVER = "server"
 
@@ -57,7 +57,7 @@ class BufferTrainer(Machine):
                     self._meet(peer)
             case Joined(peer):
                 self._meet(peer)
-            case Delivered(sender, Invitation(turn, bases) as invitation) if sender == SERVER and (turn, bases[-1].version) >= self.newest:
+            case Delivered(sender, TurnCall(turn, bases) as invitation) if sender == SERVER and (turn, bases[-1].version) >= self.newest:
                 return self._invited(invitation)
             case Ran(tag, refs, numbers) if self.weights is not None and tag == self._tag("trained"):
                 self.measured = numbers
@@ -84,7 +84,7 @@ class BufferTrainer(Machine):
     def _tag(self, what: str) -> Tag:
         return (what, self.turn, self.base.branch)
 
-    def _invited(self, invitation: Invitation) -> list[Command]:
+    def _invited(self, invitation: TurnCall) -> list[Command]:
         self.newest = (invitation.turn, invitation.bases[-1].version)
         if invitation.turn == self.turn and self.base in invitation.bases:
             if self.update is not None:

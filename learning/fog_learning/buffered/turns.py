@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct, field
 
 from fog_common.runtime.machine import Peer, Ref, Send
-from fog_learning.buffered.messages import MOST_BASES, Base, Contribution, Invitation
+from fog_learning.buffered.messages import MOST_BASES, Base, Contribution, TurnCall
 
 
 class Turn(Struct, array_like=True):
@@ -47,7 +47,7 @@ class Turns(Struct):
             turn.bases = (*turn.bases[: MOST_BASES - 1], base)
         self.training[slot] = True
         self.troubled.pop(slot, None)
-        return [Send(turn.task, Invitation(turn.number, turn.bases, weights), latest=True)]
+        return [Send(turn.task, TurnCall(turn.number, turn.bases, weights), latest=True)]
 
     def expects(self, slot: int, update: Contribution) -> bool:
         turn = self.of[slot]

@@ -13,8 +13,9 @@ from fog_sim.experiments.fedbuff_runs import DROPPING, Race, UnequalFleet
 TARGETS: Final = {"iid": 0.95, "shards": 0.90}
 BARS: Final = {"iid": 0.5, "shards": 1.0}
 """Largest geometric mean of: asynchronous time / synchronous time."""
-LIMIT_S: Final = 150.0
-SINGLE_LIMIT_S: Final = 15.0
+RATINGS: Final = 80
+"""A run that has not reached its target ends after so many."""
+SINGLE_RATINGS: Final = 24
 SYNC, LONG_STEP, BUFFERED, SINGLE = "synchronous", "synchronous, server step 2", "buffer 4", "buffer 1, server step 0.99"
 JOBS: Final[dict[str, dict[str, Any]]] = {
     SYNC: DROPPING,
@@ -28,8 +29,8 @@ FULL_STEPS: Final = {"rounds": {"mode": "async", "buffer": 1, "server_lr": 0.99}
 def run(settings: ExperimentSettings, fleet: UnequalFleet | None = None, targets: Mapping[str, float] = TARGETS) -> Outcome:
     """fleet, targets: for tests."""
     fleet, seeds = fleet or UnequalFleet(), settings.repeat(full=5, quick=1)
-    cases = {(part, name): partial(fleet.race, keys, part, targets[part], LIMIT_S) for part in targets for name, keys in JOBS.items()}
-    cases["iid", SINGLE] = partial(fleet.race, FULL_STEPS, "iid", targets["iid"], SINGLE_LIMIT_S)
+    cases = {(part, name): partial(fleet.race, keys, part, targets[part], RATINGS) for part in targets for name, keys in JOBS.items()}
+    cases["iid", SINGLE] = partial(fleet.race, FULL_STEPS, "iid", targets["iid"], SINGLE_RATINGS)
     races = settings.by_seed(cases, seeds)
     return Outcome(
         rows=[_row(f"{part} to {targets[part]:g}", name, each) for (part, name), each in races.items()],
@@ -41,7 +42,7 @@ def run(settings: ExperimentSettings, fleet: UnequalFleet | None = None, targets
             "A synchronous round closes as soon as 80 % of the nodes have answered, and drops the other updates.",
             "All jobs have the same learning rate of the nodes, and are rated after about as many updates.",
             "Buffer and server step were chosen on the seeds 100 and 101.",
-            f"A run ends after {LIMIT_S:g} simulated seconds; with buffer 1 after {SINGLE_LIMIT_S:g}.",
+            f"A run ends after {RATINGS} ratings; with buffer 1 after {SINGLE_RATINGS}.",
         ],
         simulated=[
             "Training is real (torch, CPU), by the same state machines, transfer and messages as on a fleet.",
@@ -70,9 +71,9 @@ def _plot(partition: str, races: Mapping[str, Race]) -> Plot:
 
 
 def _verdict(partition: str, target: float, buffered: Sequence[Race], synchronous: Sequence[Race]) -> str:
-    """A synchronous run that misses the target counts with the limit, which is less than its time."""
+    """A synchronous run that misses the target counts with its last rating, which is too early."""
     claim = f"{partition}: asynchronous rounds reach {target:g} in at most {BARS[partition]:g} of the synchronous time"
-    ratios = [ours.seconds / (other.seconds or LIMIT_S) for ours, other in zip(buffered, synchronous, strict=True) if ours.seconds is not None]
+    ratios = [ours.seconds / other.curve[-1][0] for ours, other in zip(buffered, synchronous, strict=True) if ours.seconds is not None]
     if len(ratios) < len(buffered):
         return held(claim, False, f"{len(buffered) - len(ratios)} seeds miss the target")
     mean = geometric_mean(ratios)

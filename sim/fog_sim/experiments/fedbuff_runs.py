@@ -19,7 +19,7 @@ DROPPING: Final = {"stragglers": {"quorum": QUORUM, "mad_factor": 0.0, "grace_s"
 
 
 class Race(Struct, frozen=True):
-    """seconds: simulated, until the first rating at the target; None if there was none within the limit. curve: (seconds, accuracy)."""
+    """seconds: simulated, until the first rating at the target; None if there was none. curve: (seconds, accuracy)."""
 
     seconds: float | None
     updates: int
@@ -48,23 +48,23 @@ class UnequalFleet(Struct, frozen=True, kw_only=True):
         draw.shuffle(factors)
         return factors
 
-    def spec(self, keys: dict[str, Any], partition: str, seed: int) -> dict[str, Any]:
+    def spec(self, keys: dict[str, Any], partition: str, ratings: int, seed: int) -> dict[str, Any]:
         """The job file. Every job is rated after about as many updates, so that none has more chances to touch the target."""
-        every = round(QUORUM * self.nodes / keys["rounds"]["buffer"]) if "rounds" in keys else 1
+        every = max(1, round(QUORUM * self.nodes / keys["rounds"]["buffer"])) if "rounds" in keys else 1
         return {
             **keys,
             "name": "fedbuff",
             "method": {"name": "fedavg", "local_steps": self.steps, **keys.get("method", {})},
             "model": {"name": "mlp", "hidden": [self.hidden]},
             "data": {"name": self.data, "partition": {"kind": partition}},
-            "train": {"rounds": 100_000, "batch_size": self.batch, "lr": self.lr},
-            "evaluation": {"every": max(1, every)},
+            "train": {"rounds": every * ratings, "batch_size": self.batch, "lr": self.lr},
+            "evaluation": {"every": every},
             "seed": seed,
         }
 
-    def race(self, keys: dict[str, Any], partition: str, target: float, limit_s: float, seed: int) -> Race:
-        """keys: sections of the job beside the common ones."""
-        spec, slowness = self.spec(keys, partition, seed), self.slowness(seed)
+    def race(self, keys: dict[str, Any], partition: str, target: float, ratings: int, seed: int) -> Race:
+        """keys: sections of the job beside the common ones; ratings: the run ends after so many."""
+        spec, slowness = self.spec(keys, partition, ratings, seed), self.slowness(seed)
         stage = Stage(
             spec,
             star(spec, self.nodes),
@@ -74,13 +74,13 @@ class UnequalFleet(Struct, frozen=True, kw_only=True):
         )
 
         def until(history: Sequence[RoundRecord]) -> RoundRecord | None:
-            return next((record for record in history if record.numbers.get("accuracy", 0.0) >= target or record.closed_at > limit_s), None)
+            return next((record for record in history if record.numbers.get("accuracy", 0.0) >= target), None)
 
         history = stage.run(done=lambda history: until(history) is not None).history
-        last = until(history) or history[-1]
-        counted = history[: last.round]
+        reached = until(history)
+        counted = history[: (reached or history[-1]).round]
         return Race(
-            last.closed_at if last.closed_at <= limit_s else None,
+            None if reached is None else reached.closed_at,
             sum(record.updates for record in counted),
             fmean(record.numbers.get("mean_staleness", 0.0) for record in counted),
             [(record.closed_at, record.numbers["accuracy"]) for record in counted if "accuracy" in record.numbers],

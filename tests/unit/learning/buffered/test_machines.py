@@ -32,7 +32,7 @@ from fog_common.runtime.machine import (
     Woke,
 )
 from fog_common.runtime.slots import Slots
-from fog_learning.buffered.messages import MOST_BASES, Apology, Base, Contribution, Invitation
+from fog_learning.buffered.messages import MOST_BASES, Apology, Base, Contribution, TurnCall
 from fog_learning.buffered.server import PATIENCE_S, BufferServer
 from fog_learning.buffered.trainer import BufferTrainer
 from fog_learning.job.reading import job_from
@@ -54,7 +54,7 @@ class Desk:
         server = method.build(job, plan, ROOT)
         assert isinstance(server, BufferServer)
         self.server, self.now, self.saved = server, 0.0, b""
-        self.invited: dict[int, Invitation] = {}
+        self.invited: dict[int, TurnCall] = {}
         self.closed: dict[int, RoundRecord] = {}
         self.held: set[str] = set()
         self.give(Started((ROOT, *PEERS)))
@@ -204,7 +204,7 @@ def test_a_trainer_answers_an_invitation_again_and_ignores_an_older_one():
     trainer, first, second = BufferTrainer(2, 5), Base(0, ""), Base(3, "b")
 
     def invite(turn: int, *bases: Base) -> list[Any]:
-        return trainer.step(Delivered("server", Invitation(turn, bases, MODEL)), 0.0)
+        return trainer.step(Delivered("server", TurnCall(turn, bases, MODEL)), 0.0)
 
     trainer.step(Started((ROOT,)), 0.0)
     (train,) = invite(1, first)
