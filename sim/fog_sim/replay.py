@@ -7,8 +7,8 @@ from typing import Any
 
 from fog_common.runtime.machine import Handle, Ref
 from fog_learning.backend.base import Backend
-from fog_learning.buffered.messages import Base, Contribution
-from fog_learning.buffered.stepping import Arrival, advance
+from fog_learning.buffered.messages import Base, TurnUpdate
+from fog_learning.buffered.stepping import SlotUpdate, advance
 from fog_learning.job.sections import JobFile
 from fog_learning.methods import plan_of
 from fog_learning.star.settings import StarSettings
@@ -32,7 +32,7 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
             trained, measured = backend.run("train", "", {"weights": models[base]}, numbers)
             change = Handle(f"change{slot}")
             values[change] = backend.run("difference", "", {"trained": trained["weights"], "base": models[base]}, {})[0]["change"]
-            arrivals.append(Arrival(slot, Contribution(turn, Base(base, ""), change, int(measured["examples"]), measured["loss"])))
+            arrivals.append(SlotUpdate(slot, TurnUpdate(turn, Base(base, ""), change, int(measured["examples"]), measured["loss"])))
         run = advance(job.averaging, job.rounds.server_lr, version, Handle("weights"), arrivals)
         models = {base: model for base, model in models.items() if needed_until.get(base, 0) > version}
         models[version + 1] = backend.run(run.op, "", {name: values[ref] for name, ref in run.refs.items()}, run.numbers)[0]["weights"]

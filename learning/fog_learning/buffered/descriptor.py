@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.buffered import costs
-from fog_learning.buffered.messages import Apology, Contribution, TurnCall
+from fog_learning.buffered.messages import TurnCall, TurnTrouble, TurnUpdate
 from fog_learning.buffered.server import BufferServer
 from fog_learning.buffered.trainer import SERVER, BufferTrainer
 from fog_learning.job.checks import refuse_idle
@@ -48,7 +48,7 @@ def asynchronous(method: Method) -> Method:
             Role("trainer", BufferTrainer, bound="slot", talks_to=(SERVER,)),
             rater.role(SERVER),
         ),
-        messages=(TurnCall, Contribution, Apology, *rater.MESSAGES),
+        messages=(TurnCall, TurnUpdate, TurnTrouble, *rater.MESSAGES),
         ops=rows("init", "train", "evaluate", "difference", "vet", "advance"),
         build=build,
         check=check,

@@ -30,7 +30,7 @@ class TurnCall(Struct, frozen=True, tag="TurnCall"):
     weights: Ref
 
 
-class Contribution(Struct, frozen=True, tag="Contribution"):
+class TurnUpdate(Struct, frozen=True, tag="TurnUpdate"):
     """Trainer -> server: the update of a turn, as the change of its base. Only the first one of an open turn counts."""
 
     turn: Round
@@ -40,7 +40,7 @@ class Contribution(Struct, frozen=True, tag="Contribution"):
     loss: AnyFloat
 
 
-class Apology(Struct, frozen=True, tag="Apology"):
+class TurnTrouble(Struct, frozen=True, tag="TurnTrouble"):
     """Trainer -> server: the training of an open turn failed. why: the reason, for a person."""
 
     turn: Round

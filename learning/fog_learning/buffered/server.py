@@ -29,8 +29,8 @@ from fog_common.runtime.machine import (
 )
 from fog_common.runtime.slots import Slots
 from fog_common.wire.text import printable
-from fog_learning.buffered.messages import Apology, Base, Contribution
-from fog_learning.buffered.stepping import Arrival, advance, record_of
+from fog_learning.buffered.messages import Base, TurnTrouble, TurnUpdate
+from fog_learning.buffered.stepping import SlotUpdate, advance, record_of
 from fog_learning.buffered.turns import Turns
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.asynchrony import Asynchrony
@@ -57,9 +57,9 @@ class BufferServer(Machine):
     weights: Ref | None = None
     base: Base = Base(0, "")
     """Name of the weights."""
-    unchecked: dict[int, Arrival] = field(default_factory=dict)
+    unchecked: dict[int, SlotUpdate] = field(default_factory=dict)
     """Updates whose check runs, by slot."""
-    buffer: dict[int, Arrival] = field(default_factory=dict)
+    buffer: dict[int, SlotUpdate] = field(default_factory=dict)
     """Checked updates, by slot, in the order of their arrival."""
     taken: int = 0
     """So many first ones of the buffer are in the running op."""
@@ -88,11 +88,11 @@ class BufferServer(Machine):
                 return self._invite([peer.slot])
             case Left(peer, False) if peer.role == "trainer":  # in order: Joined comes with its new instance
                 self.turns.lose(peer.slot)
-            case Delivered(sender, Contribution() | Apology()) if sender not in self.turns.slots or self.conduct.is_out(sender):
+            case Delivered(sender, TurnUpdate() | TurnTrouble()) if sender not in self.turns.slots or self.conduct.is_out(sender):
                 return [Measure("updates", 1, "bad")]
-            case Delivered(sender, Contribution() as update) if self._is_open:
-                return self._hear(Arrival(self.turns.slots[sender], update))
-            case Delivered(sender, Apology(turn, why)) if self.turns.excuse(self.turns.slots[sender], turn, printable(why, 300)):
+            case Delivered(sender, TurnUpdate() as update) if self._is_open:
+                return self._hear(SlotUpdate(self.turns.slots[sender], update))
+            case Delivered(sender, TurnTrouble(turn, why)) if self.turns.excuse(self.turns.slots[sender], turn, printable(why, 300)):
                 return [Measure("updates", 1, "troubled")]
             case Ran(("init",), refs):
                 self.weights = refs["weights"]
@@ -168,7 +168,7 @@ class BufferServer(Machine):
 
     # -- updates ---------------------------------------------------------------------------
 
-    def _hear(self, arrival: Arrival) -> list[Command]:
+    def _hear(self, arrival: SlotUpdate) -> list[Command]:
         slot, update = arrival.slot, arrival.update
         if not self.turns.expects(slot, update):
             return [Measure("updates", 1, "repeated" if update.turn < self.turns.of[slot].number else "late")]
@@ -180,7 +180,7 @@ class BufferServer(Machine):
         self.unchecked[slot] = arrival
         return [self._check(arrival)]
 
-    def _check(self, arrival: Arrival) -> Run:
+    def _check(self, arrival: SlotUpdate) -> Run:
         assert self.weights is not None
         return Run("vet", {"add": arrival.update.change, "like": self.weights}, ("checked", arrival.slot, arrival.update.turn))
 
@@ -242,7 +242,7 @@ class BufferServer(Machine):
         return bool(self.buffer or self.turns.troubled) and not (self.turns.training or self.unchecked)
 
     @property
-    def _taken(self) -> list[Arrival]:
+    def _taken(self) -> list[SlotUpdate]:
         return list(self.buffer.values())[: self.taken]
 
     def _closed(self, weights: Ref, now: float) -> list[Command]:

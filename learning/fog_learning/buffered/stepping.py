@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from fog_common.runtime.machine import OpNumbers, Ref, RoundRecord, Run
 from fog_common.runtime.slots import Slots
-from fog_learning.buffered.messages import Contribution
+from fog_learning.buffered.messages import TurnUpdate
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.rounds.closing import stale_weight
 from fog_learning.rounds.rating import weighted_mean
@@ -18,18 +18,18 @@ DAMPING: Final = 0.5
 """An update that is s rounds stale counts with (1 + s) ** -DAMPING (Nguyen et al. 2022, section 5)."""
 
 
-class Arrival(Struct, frozen=True, array_like=True):
+class SlotUpdate(Struct, frozen=True, array_like=True):
     """An update that the server has taken, and its slot."""
 
     slot: int
-    update: Contribution
+    update: TurnUpdate
 
     def staleness(self, version: int) -> int:
         """Rounds by which its base is older than this version."""
         return version - self.update.base.version
 
 
-def advance(rules: Aggregation, server_lr: float, version: int, weights: Ref, arrivals: Sequence[Arrival]) -> Run:
+def advance(rules: Aggregation, server_lr: float, version: int, weights: Ref, arrivals: Sequence[SlotUpdate]) -> Run:
     """The op that makes the next version, with the tag ("advanced", that version). The order of the arrivals has no effect."""
     refs: dict[str, Ref] = {"weights": weights}
     numbers: OpNumbers = {"rule": rules.rule, "byzantine": rules.byzantine or 0, "clip": rules.clip or 0.0, "updates": len(arrivals)}
@@ -40,7 +40,7 @@ def advance(rules: Aggregation, server_lr: float, version: int, weights: Ref, ar
     return Run("advance", refs, ("advanced", version + 1), numbers)
 
 
-def record_of(version: int, arrivals: Sequence[Arrival], busy: Slots, now: float) -> RoundRecord:
+def record_of(version: int, arrivals: Sequence[SlotUpdate], busy: Slots, now: float) -> RoundRecord:
     """The record of the round after this version. busy: slots whose updates are left for later rounds."""
     stale = [arrival.staleness(version) for arrival in arrivals]
     loss = weighted_mean((arrival.update.examples, arrival.update.loss) for arrival in arrivals)

@@ -24,7 +24,7 @@ from fog_common.runtime.machine import (
     Tag,
     Waiting,
 )
-from fog_learning.buffered.messages import Apology, Base, Contribution, TurnCall
+from fog_learning.buffered.messages import Base, TurnCall, TurnTrouble, TurnUpdate
 
 SERVER = "server"
 
@@ -45,7 +45,7 @@ class BufferTrainer(Machine):
     """The model from which the running training began; None: nothing runs."""
     measured: Numbers = field(default_factory=dict)
     """Numbers of the last training."""
-    update: Contribution | None = None
+    update: TurnUpdate | None = None
     """The finished update of `turn`, for a server that asks again."""
     since: float = 0.0
 
@@ -64,11 +64,11 @@ class BufferTrainer(Machine):
                 return [Run("difference", {"trained": refs["weights"], "base": self.weights}, self._tag("changed"))]
             case Ran(tag, refs) if self.weights is not None and tag == self._tag("changed"):
                 self.weights, self.since = None, now
-                self.update = Contribution(self.turn, self.base, refs["change"], int(self.measured["examples"]), self.measured["loss"])
+                self.update = TurnUpdate(self.turn, self.base, refs["change"], int(self.measured["examples"]), self.measured["loss"])
                 return [Send(SERVER, self.update, latest=True), Measure("loss", self.update.loss)]
             case Failed(tag, why) if self.weights is not None and tag[1:] == self._tag("")[1:]:
                 self.weights, self.since = None, now
-                return [Send(SERVER, Apology(self.turn, f"training failed: {why}"), latest=True)]
+                return [Send(SERVER, TurnTrouble(self.turn, f"training failed: {why}"), latest=True)]
         return []
 
     def waiting(self, now: float) -> Waiting | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct, field
 
 from fog_common.runtime.machine import Peer, Ref, Send
-from fog_learning.buffered.messages import MOST_BASES, Base, Contribution, TurnCall
+from fog_learning.buffered.messages import MOST_BASES, Base, TurnCall, TurnUpdate
 
 
 class Turn(Struct, array_like=True):
@@ -49,7 +49,7 @@ class Turns(Struct):
         self.troubled.pop(slot, None)
         return [Send(turn.task, TurnCall(turn.number, turn.bases, weights), latest=True)]
 
-    def expects(self, slot: int, update: Contribution) -> bool:
+    def expects(self, slot: int, update: TurnUpdate) -> bool:
         turn = self.of[slot]
         return update.turn == turn.number and update.base in turn.bases
 

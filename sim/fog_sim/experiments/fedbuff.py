@@ -8,7 +8,7 @@ from statistics import fmean, geometric_mean
 from typing import Any, Final
 
 from fog_sim.experiments.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, held, mean_std
-from fog_sim.experiments.fedbuff_runs import DROPPING, Race, UnequalFleet
+from fog_sim.experiments.fedbuff_runs import DROPPING, Race, RaceFleet
 
 TARGETS: Final = {"iid": 0.95, "shards": 0.90}
 BARS: Final = {"iid": 0.5, "shards": 1.0}
@@ -26,9 +26,9 @@ FULL_STEPS: Final = {"rounds": {"mode": "async", "buffer": 1, "server_lr": 0.99}
 """The job's reader refuses 1."""
 
 
-def run(settings: ExperimentSettings, fleet: UnequalFleet | None = None, targets: Mapping[str, float] = TARGETS) -> Outcome:
+def run(settings: ExperimentSettings, fleet: RaceFleet | None = None, targets: Mapping[str, float] = TARGETS) -> Outcome:
     """fleet, targets: for tests."""
-    fleet, seeds = fleet or UnequalFleet(), settings.repeat(full=5, quick=1)
+    fleet, seeds = fleet or RaceFleet(), settings.repeat(full=5, quick=1)
     cases = {(part, name): partial(fleet.race, keys, part, targets[part], RATINGS) for part in targets for name, keys in JOBS.items()}
     cases["iid", SINGLE] = partial(fleet.race, FULL_STEPS, "iid", targets["iid"], SINGLE_RATINGS)
     races = settings.by_seed(cases, seeds)

@@ -28,7 +28,7 @@ class Race(Struct, frozen=True):
     curve: list[tuple[float, float]]
 
 
-class UnequalFleet(Struct, frozen=True, kw_only=True):
+class RaceFleet(Struct, frozen=True, kw_only=True):
     data: str = "mnist"
     hidden: int = 128
     nodes: int = 20

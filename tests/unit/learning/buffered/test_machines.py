@@ -32,7 +32,7 @@ from fog_common.runtime.machine import (
     Woke,
 )
 from fog_common.runtime.slots import Slots
-from fog_learning.buffered.messages import MOST_BASES, Apology, Base, Contribution, TurnCall
+from fog_learning.buffered.messages import MOST_BASES, Base, TurnCall, TurnTrouble, TurnUpdate
 from fog_learning.buffered.server import PATIENCE_S, BufferServer
 from fog_learning.buffered.trainer import BufferTrainer
 from fog_learning.job.reading import job_from
@@ -74,7 +74,7 @@ class Desk:
 
     def update(self, slot: int, **changes: Any) -> Delivered:
         invitation = self.invited[slot]
-        return Delivered(f"trainer-{slot}", replace(Contribution(invitation.turn, invitation.bases[0], Handle("change"), 10, 1.0), **changes))
+        return Delivered(f"trainer-{slot}", replace(TurnUpdate(invitation.turn, invitation.bases[0], Handle("change"), 10, 1.0), **changes))
 
     def answer(self, *slots: int) -> list[Command]:
         return [command for slot in slots for command in self.give(self.update(slot))]
@@ -160,10 +160,10 @@ def test_a_deadline_closes_a_round_that_silent_nodes_hold_up():
 
 def test_a_failed_training_is_tried_again_in_the_next_round_and_the_job_fails_if_all_do():
     desk = Desk(buffer=4)
-    desk.give(Delivered("trainer-0", Apology(1, "no memory")))
+    desk.give(Delivered("trainer-0", TurnTrouble(1, "no memory")))
     desk.answer(1, 2, 3)
     assert desk.closed[1].updates == 3 and (desk.invited[0].turn, desk.invited[0].bases[-1].version) == (1, 1)
-    said = [command for slot in range(4) for command in desk.give(Delivered(f"trainer-{slot}", Apology(desk.invited[slot].turn, "diverged")))]
+    said = [command for slot in range(4) for command in desk.give(Delivered(f"trainer-{slot}", TurnTrouble(desk.invited[slot].turn, "diverged")))]
     assert said[-1] == Finish(why="no trainer can go on in round 2: slot 0: diverged")
 
 
@@ -212,12 +212,12 @@ def test_a_trainer_answers_an_invitation_again_and_ignores_an_older_one():
     (difference,) = trainer.step(Ran(train.tag, {"weights": Handle("trained")}, {"examples": 10.0, "loss": 0.5}), 1.0)
     assert isinstance(difference, Run)
     sent = trainer.step(Ran(difference.tag, {"change": Handle("change")}), 1.0)[0]
-    assert sent == Send("server", Contribution(1, first, Handle("change"), 10, 0.5), latest=True) and invite(1, first, second) == [sent]
+    assert sent == Send("server", TurnUpdate(1, first, Handle("change"), 10, 0.5), latest=True) and invite(1, first, second) == [sent]
     (train,) = invite(2, second)
     trainer.step(Joined(ROOT), 2.0)
     assert train.numbers["round"] == 2 and invite(1, first) == []
     trainer.step(Joined(replace(ROOT, incarnation=2)), 2.0)
     *obsolete, again = invite(2, Base(3, "another branch"))
     assert Cancel(train.tag) in obsolete and again.op == "train" and trainer.step(Failed(train.tag, "late"), 3.0) == []
-    assert trainer.step(Failed(again.tag, "why"), 3.0) == [Send("server", Apology(2, "training failed: why"), latest=True)]
+    assert trainer.step(Failed(again.tag, "why"), 3.0) == [Send("server", TurnTrouble(2, "training failed: why"), latest=True)]
     assert invite(1, first) == [] and len(invite(2, Base(3, "another branch"))) == 1

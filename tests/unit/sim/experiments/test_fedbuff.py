@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from fog_sim.experiments import fedbuff
 from fog_sim.experiments.base import ExperimentSettings
-from fog_sim.experiments.fedbuff_runs import UnequalFleet
+from fog_sim.experiments.fedbuff_runs import RaceFleet
 
 
 def test_a_buffer_does_not_wait_for_the_stragglers_that_a_quorum_needs() -> None:
-    fleet = UnequalFleet(data="digits", hidden=16, nodes=8, stragglers=3, flops=1e7, steps=5, lr=0.3)
+    fleet = RaceFleet(data="digits", hidden=16, nodes=8, stragglers=3, flops=1e7, steps=5, lr=0.3)
     outcome = fedbuff.run(ExperimentSettings(seeds=1), fleet, {"iid": 0.7})
     seconds = {row.column: row.ours for row in outcome.rows}
     assert (ours := seconds[fedbuff.BUFFERED]) and (other := seconds[fedbuff.SYNC]) and ours < other / 2
