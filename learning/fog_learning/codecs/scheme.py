@@ -6,6 +6,8 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
+from fog_common.wire.types import Amount
+
 CodecName = Literal["none", "float16", "quantize", "topk", "ternary", "sign", "lowrank", "tcs", "union"]
 
 DENSE: Final = ("none", "float16", "quantize")
@@ -16,7 +18,7 @@ class Scheme(Struct, frozen=True, array_like=True, omit_defaults=True):
     """A codec and its parameter."""
 
     codec: CodecName = "none"
-    amount: float = 0.0
+    amount: Amount = 0.0
     """quantize: bits; topk, ternary, tcs: fraction of the values; lowrank: rank; 0 for the others."""
     stochastic: bool = False
     """quantize: unbiased stochastic rounding (QSGD) in place of the nearest value."""

@@ -47,6 +47,8 @@ class Compression(Struct, frozen=True, forbid_unknown_fields=True):
     """Of models. union: exactly the values that the round's updates have changed. None: as `up`."""
     feedback: bool = True
     """Error feedback: a sender adds to its next update what the codec has left out of this one."""
+    step: Annotated[float, Meta(gt=0, le=1e6)] = 0.001
+    """up: sign: by so much each weight moves in a round."""
 
     @property
     def up_scheme(self) -> Scheme | None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from fog_learning.ops.row import Op, combined, counted_steps, one_step, share, touch
+from fog_learning.ops.row import Op, coding, combined, counted_steps, one_step, share, touch
 
 __all__ = ["OPS", "Op", "rows"]
 
@@ -66,6 +66,13 @@ _ROWS: Final = (
             + (0.0 if numbers["rule"] == "mean" else combined(work.parameters, float(numbers["updates"]), str(numbers["rule"])))
         ),
     ),
+    Op(name="first_reference", function="fog_learning.ops.compress:first_reference", family="train", engine="plain"),
+    Op(name="code_change", function="fog_learning.ops.compress:code_change", family="average", engine="plain", flops=coding),
+    Op(name="follow_changes", function="fog_learning.ops.compress:follow_changes", family="average", engine="plain"),
+    Op(name="code_update", function="fog_learning.ops.compress:code_update", family="average", engine="plain", flops=coding),
+    Op(name="accumulate_coded", function="fog_learning.ops.compress:accumulate_coded", family="average", engine="plain"),
+    Op(name="apply_sum", function="fog_learning.ops.compress:apply_sum", family="average", engine="plain"),
+    Op(name="expand_update", function="fog_learning.ops.compress:expand_update", family="average", engine="plain"),
     Op(name="pair", function="fog_learning.ops.consensus:pair", family="consensus", engine="plain"),
     Op(name="mix", function="fog_learning.ops.consensus:mix", family="consensus", engine="plain"),
     Op(name="settle", function="fog_learning.ops.consensus:settle", family="consensus", engine="plain"),

@@ -26,6 +26,9 @@ TOUCH_FLOPS: Final = 8.0
 SORT_FLOPS: Final = 48.0
 """Per value of an update that is sorted among the others: it takes six times as long as adding."""
 
+CODE_FLOPS: Final = 80.0
+"""Per parameter, for an op that codes a model's change and decodes it again."""
+
 
 class Work(Struct, frozen=True):
     """Facts of one job that the FLOPs of its ops depend on."""
@@ -53,6 +56,10 @@ class Work(Struct, frozen=True):
 def touch(work: Work, numbers: Arguments) -> float:
     """FLOPs of an op that touches every weight once."""
     return TOUCH_FLOPS * work.parameters
+
+
+def coding(work: Work, numbers: Arguments) -> float:
+    return CODE_FLOPS * work.parameters
 
 
 def combined(parameters: int, updates: float, rule: str) -> float:

@@ -2,21 +2,35 @@
 
 from __future__ import annotations
 
-from fog_common.runtime.machine import Command, Handle, OpNumbers, Ref, Run
+from fog_common.runtime.machine import Command, Handle, OpNumbers, Ref, Run, Tag
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.rounds.merging import merge
 from fog_learning.star.counted import Counted
+from fog_learning.star.server_coding import ServerCoding
 from fog_learning.star.settings import StarSettings
 
 
 def averaging(
-    plan: StarSettings, rules: Aggregation, number: int, answers: list[Counted], total: Handle | None, weights: Ref, moments: dict[str, Ref]
+    plan: StarSettings,
+    rules: Aggregation,
+    number: int,
+    answers: list[Counted],
+    total: Handle | None,
+    weights: Ref,
+    moments: dict[str, Ref],
+    coding: ServerCoding | None,
 ) -> list[Command]:
     """Runs of which the last has the tag ("weights", number). total: sum of the updates, if the rule adds them as they come; moments: of the
     server's optimiser."""
     updates: list[tuple[Ref, float]] = [(answer.weights, answer.examples) for answer in answers if answer.weights is not None]
+
+    def merged(tag: Tag, into: dict[str, Handle]) -> Run:
+        if coding is not None and rules.streams:
+            return coding.mean(weights, total, number, tag, into)
+        return merge(rules, updates, weights, total, tag, into)
+
     if plan.server_optimizer == "none":
-        return [merge(rules, updates, weights, total, ("weights", number))]
+        return [merged(("weights", number), {})]
     mean = Handle(f"mean{number}")
     numbers: OpNumbers = {
         "kind": plan.server_optimizer,
@@ -27,6 +41,6 @@ def averaging(
         "round": number,
     }
     return [
-        merge(rules, updates, weights, total, ("mean", number), {"weights": mean}),
+        merged(("mean", number), {"weights": mean}),
         Run("server_opt", {"weights": weights, "mean": mean, **moments}, ("weights", number), numbers),
     ]

@@ -37,6 +37,7 @@ from msgspec import Struct
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.job.checks import refuse_idle
+from fog_learning.job.compression import Compression
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import ModelFacts, Role, ledger_of
 from fog_learning.ops import rows
@@ -47,13 +48,17 @@ from fog_learning.rater.task import Rater
 from fog_learning.rounds.closing import Closing
 from fog_learning.rounds.conduct import Conduct
 from fog_learning.rounds.sampling import ClientSampler
+from fog_learning.star.coded_messages import Behind, CatchUp, CodedCall, CodedUpdate
 from fog_learning.star.messages import NoUpdate, RoundCall, Update
 from fog_learning.star.server import Server
+from fog_learning.star.server_coding import ServerCoding
 from fog_learning.star.settings import StarSettings
 from fog_learning.star.trainer import Trainer
+from fog_learning.star.trainer_coding import TrainerCoding
 from fog_learning.star.trainers import Trainers
 
 MESSAGES: Final = (RoundCall, Update, NoUpdate, *rater.MESSAGES)
+CODED_MESSAGES: Final = (CodedCall, CodedUpdate, Behind, CatchUp)
 SERVER: Final = Role("server", Server, bound="free", light=True, stateful=True, talks_to=("trainer", RATER), casts_to=("trainer",))
 OPS: Final = rows("init", "train", "evaluate", "evaluate_local", "accumulate", "accumulate_all", "vet", "mean", "combine", "server_opt")
 
@@ -74,18 +79,30 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
             conduct=Conduct(rules.strikes),
             trainers=trainers,
             remote=RemoteRating.of(job, peer),
+            coding=ServerCoding.of(job),
         )
-    return Trainer(plan=plan, slot=peer.slot, late=job.stragglers.late, late_rounds=job.stragglers.late_rounds)
+    return Trainer(
+        plan=plan, slot=peer.slot, late=job.stragglers.late, late_rounds=job.stragglers.late_rounds, coding=TrainerCoding.of(job, peer.slot)
+    )
 
 
 def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, StarSettings)
     if plan.layers and job.evaluation.where == "central":
         raise ConfigError("method.layers leaves each node its own model: evaluation.where must be federated or none, got central")
+    if job.compression is not None and plan.server_optimizer != "none":
+        _check_optimizer(job.compression)
     if plan.server_optimizer == "none":
         refuse_idle(plan, "method", ("server_lr", "beta1", "beta2", "eps"), "only server_optimizer: momentum or adam reads it")
     if plan.server_optimizer == "momentum":
         refuse_idle(plan, "method", ("beta2", "eps"), "only server_optimizer: adam reads it")
+
+
+def _check_optimizer(section: Compression) -> None:
+    if section.up == "sign":
+        raise ConfigError("method.server_optimizer: compression.up: sign moves each weight by compression.step; remove one of the two")
+    if section.down == "union":
+        raise ConfigError("compression.down: a server_optimizer keeps moving weights that no update names, so union saves little; name another codec")
 
 
 def preflight(model: ModelFacts, plan: Struct) -> list[str]:

@@ -17,6 +17,7 @@ from fog_common.runtime.machine import (
     Measure,
     Numbers,
     OpNumbers,
+    Peer,
     Ran,
     Ref,
     Rewound,
@@ -27,18 +28,21 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_common.runtime.slots import Slots
+from fog_learning.compression.held import HeldModel, first
 from fog_learning.movement.stock import Stock
 from fog_learning.rounds.sampling import gained, reported
 from fog_learning.sharing.sharer import SampleSharer
+from fog_learning.star.coded_messages import CatchUp, CodedCall
 from fog_learning.star.messages import Branch, NoUpdate, RoundCall, Update
 from fog_learning.star.settings import StarSettings
+from fog_learning.star.trainer_coding import TrainerCoding
 
 
 class Called(Struct, frozen=True):
     """A RoundCall and its sender, which gets the answer."""
 
     sender: str
-    round: RoundCall
+    round: RoundCall | CodedCall
 
 
 class Trainer(Machine):
@@ -69,11 +73,13 @@ class Trainer(Machine):
     """Rows that nodes share; None: each trains on its own."""
     stock: Stock | None = None
     """Rows that arrive during the job and may move; None: the slot's rows are all here, and stay."""
+    coding: TrainerCoding | None = None
+    """With `compression`."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         moved = [] if self.stock is None else self.stock.step(event, 2 * self.newest - 1)
         shared = [] if self.sharer is None else self.sharer.step(event)
-        return [*moved, *shared, *self._step(event, now)]
+        return [*moved, *shared, *self._step(event, now), *([] if self.coding is None else self._step_coded(self.coding, event, now))]
 
     def _step(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -83,17 +89,19 @@ class Trainer(Machine):
                 self.since, self.renewed = now, True  # the server may have fallen back together with us
             case Joined(peer) if peer.role == "server":
                 self.renewed = True
-            case Delivered(sender, RoundCall() as call):
+            case Delivered(sender, RoundCall() as call) if self.coding is None:
                 return self._called(Called(sender, call))
             case Ran(("scored", number), _, numbers) if self._does(number):
                 return self._scored(numbers, now)
             case Ran(("trained", number), refs, numbers) if self._does(number):
                 return self._trained(refs, numbers, now)
-            case Failed((what, number, *_), why) if self._does(number):
+            case Failed((what, number, *_), why) if self._does(number) and what != "followed":
                 return self._failed(str(what), why, now)
         return []
 
     def waiting(self, now: float) -> Waiting | None:
+        if self.coding is not None and self.coding.blocked:
+            return Waiting("the model", since=self.since)
         return None if self.doing else Waiting("the next round", since=self.since)
 
     def progress(self) -> int:
@@ -105,7 +113,7 @@ class Trainer(Machine):
     def _called(self, call: Called) -> list[Command]:
         number = call.round.number
         anew = number == self.newest and call.round.branch != self.branch  # the server fell back and closed the previous round again
-        anew = anew or (self.stock is not None and self.stock.was_lost(call.round.lost))
+        anew = anew or (self.stock is not None and isinstance(call.round, RoundCall) and self.stock.was_lost(call.round.lost))
         fresh = number > self.newest or (self.renewed and number <= self.newest) or anew or not call.round.train
         if not fresh or (self._does(number) and not anew):
             return []
@@ -117,8 +125,11 @@ class Trainer(Machine):
 
     def _begin(self, call: Called) -> list[Command]:
         self.doing, self.newest, self.branch, self.renewed, self.scores = call, call.round.number, call.round.branch, False, {}
+        return self._work(call, call.round.weights) if isinstance(call.round, RoundCall) else self._prepare()
+
+    def _work(self, call: Called, model: Ref) -> list[Command]:
         number = call.round.number
-        weights: dict[str, Ref] = {"weights": call.round.weights}
+        weights: dict[str, Ref] = {"weights": model}
         self.using = self.grown if number > self.at else self.own  # a repeated round begins with the same blocks as the first time
         if self.using is not None:
             weights["own"] = self.using
@@ -127,8 +138,8 @@ class Trainer(Machine):
         if call.round.rate or not call.round.train:
             commands.append(Run("evaluate_local", weights, ("scored", number), common))
         if call.round.train:
-            if self.stock is not None:
-                return [*commands, *self.stock.train(number, call.round.weights, call.round.lost, ("trained", number))]
+            if self.stock is not None and isinstance(call.round, RoundCall):
+                return [*commands, *self.stock.train(number, model, call.round.lost, ("trained", number))]
             numbers: OpNumbers = {**common, "round": number, "steps": self.plan.local_steps, "prox_mu": self.plan.prox_mu, **gained(call.round.gain)}
             weights = weights if self.sharer is None else weights | self.sharer.refs()
             commands.append(Run("train", weights, ("trained", number), numbers))
@@ -148,6 +159,8 @@ class Trainer(Machine):
         number, sender, branch = self.doing.round.number, self.doing.sender, self.doing.round.branch
         self.own, self.grown, self.at = self.using, refs.get("own"), number
         examples = int(numbers["examples"])
+        if self.coding is not None and isinstance(self.doing.round, CodedCall):
+            return [self.coding.encode(self.doing.round, refs["weights"], examples, reported(numbers))]
         era, portions, told = (0, (), []) if self.stock is None else (self.stock.era, *self.stock.trained(examples))
         measured = {**reported(numbers), **({} if self.stock is None else self.stock.spent)}
         update = Update(number, refs["weights"] if examples else None, examples, Slots.of(self.slot), measured, branch, self.scores, era, portions)
@@ -166,10 +179,8 @@ class Trainer(Machine):
     def _failed(self, what: str, why: str, now: float) -> list[Command]:
         assert self.doing is not None
         number, sender = self.doing.round.number, self.doing.sender
-        if what == "scored":
-            what = "evaluation"
         tag = ("trained", number)
-        trouble = Send(sender, NoUpdate(number, Slots.of(self.slot), f"{'training' if what == 'trained' else what} failed: {why}"), latest=True)
+        trouble = Send(sender, NoUpdate(number, Slots.of(self.slot), f"{_OPS.get(what, what)} failed: {why}"), latest=True)
         self.newest = number - 1  # another call of this round tries again
         return [Cancel(tag), trouble, *self._go_on(now)]
 
@@ -177,3 +188,70 @@ class Trainer(Machine):
         """Begin the next round, if one waits."""
         call, self.doing, self.next, self.since = self.next, None, None, now
         return [] if call is None else self._begin(call)
+
+    # -- with compression --------------------------------------------------------------
+
+    def _step_coded(self, coding: TrainerCoding, event: Event, now: float) -> list[Command]:
+        match event:
+            case Started():
+                return [first(("first",), ",".join(self.plan.layers))]
+            case Ran(("first",)) | Failed(("first",)):  # without the first model the trainer asks for a whole one
+                if isinstance(event, Ran):
+                    coding.follower.begin(event.refs, event.numbers)
+                coding.started = True
+                return self._prepare() if coding.blocked else []
+            case Rewound() | Joined(Peer(role="server")):  # a question or its answer may be lost
+                coding.asked = 0
+                return self._prepare() if coding.blocked else []
+            case Delivered(sender, CodedCall() as call):
+                coding.hear(call)
+                if coding.blocked and (call.number >= self.newest or self.renewed):
+                    return self._begin(Called(sender, call))
+                return self._called(Called(sender, call))
+            case Delivered(_, CatchUp() as answer):
+                coding.hear(answer)
+                return self._caught_up(coding, answer, now) if coding.blocked else []
+            case Ran(("followed", _), refs, numbers):
+                coding.follower.followed(refs, numbers)
+                return self._prepare()
+            case Failed(("followed", _), why):
+                whole_failed = not coding.follower.models
+                coding.follower.failed()
+                return self._failed("followed", why, now) if whole_failed else self._prepare()
+            case Ran(("encoded", number), refs, numbers):
+                return self._encoded(coding, int(number), refs, numbers, now)
+        return []
+
+    def _prepare(self) -> list[Command]:
+        """Go on with a coded call: answer it as before, or make its model, or train."""
+        doing, coding = self.doing, self.coding
+        assert doing is not None
+        assert coding is not None
+        assert isinstance(doing.round, CodedCall)
+        if sent := coding.residual.find(doing.round.number, doing.round.model.digest):
+            coding.blocked = False
+            return [Send(doing.sender, coding.message(sent)), *self._go_on(self.since)]
+        ready = coding.prepare(doing.round, doing.sender)
+        if isinstance(ready, HeldModel):
+            return self._work(doing, ready.weights)
+        return [*ready, *self._go_on(self.since)] if coding.blocked and self.next is not None else ready
+
+    def _caught_up(self, coding: TrainerCoding, answer: CatchUp, now: float) -> list[Command]:
+        assert self.doing is not None
+        assert isinstance(self.doing.round, CodedCall)
+        digest = self.doing.round.model.digest
+        if answer.calls != coding.calls or answer.model.digest == digest or coding.reaches(digest):
+            return self._prepare()
+        coding.blocked, self.newest = False, self.newest - 1  # the server has left the model of this call
+        return self._go_on(now)
+
+    def _encoded(self, coding: TrainerCoding, number: int, refs: dict[str, Ref], numbers: Numbers, now: float) -> list[Command]:
+        """The residual is durable before its update leaves. An update that can count no more only returns to the residual."""
+        assert self.doing is not None
+        sent, server = coding.encoded(number, refs, numbers, self.scores), self.doing.sender
+        told = Measure("updates", 1, "late") if sent.verdict == "returned" and self.next is not None else Send(server, coding.message(sent))
+        after = self._go_on(now)
+        return [Save(number), told, Measure("loss", sent.numbers["loss"]), *after]
+
+
+_OPS = {"scored": "evaluation", "trained": "training", "followed": "making the model", "encoded": "coding the update"}

@@ -7,6 +7,7 @@ from msgspec import Struct
 
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.buffered.descriptor import asynchronous
+from fog_learning.compression import descriptor as compression
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import LOSS, RATING, Method, Role
 from fog_learning.rater import descriptor as rater
@@ -29,6 +30,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
 
 
 def check(job: JobFile, plan: Struct) -> None:
+    compression.check_compression(job)
     star.check(job, plan)
     sharing.check_sharing(job)
 
@@ -43,11 +45,11 @@ METHOD = Method(
     source="McMahan et al. 2017, Algorithm 1",
     plan=StarSettings,
     roles=(star.SERVER, Role("trainer", Trainer, bound="slot", talks_to=("server", sharing.ROLE.name)), sharing.ROLE, rater.role("server")),
-    messages=(*star.MESSAGES, *sharing.MESSAGES),
-    ops=(*star.OPS, *sharing.OPS),
+    messages=(*star.MESSAGES, *star.CODED_MESSAGES, *sharing.MESSAGES),
+    ops=(*star.OPS, *compression.OPS, *sharing.OPS),
     root="server",
     build=build,
-    sections=("data", "train", "participation", "rounds", "stragglers", "aggregation", "evaluation"),
+    sections=("data", "train", "participation", "rounds", "stragglers", "aggregation", "evaluation", "compression"),
     rows=("shared",),
     headline=(RATING, LOSS),
     check=check,

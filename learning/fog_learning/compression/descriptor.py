@@ -1,0 +1,72 @@
+"""What the descriptor of a method needs to compress: the ops, and the checks of the section `compression`.
+
+| op               | inputs                                           | numbers in                          | outputs                   | numbers out         |
+|------------------|--------------------------------------------------|-------------------------------------|---------------------------|---------------------|
+| first_reference  |                                                  | layers                              | reference                 | digest, bytes       |
+| code_change      | weights, reference, known?                       | scheme, seed, remember              | coded?, reference, known? | digest, bytes, left |
+| follow_changes   | reference, known?, change0 …                     | digest, remember                    | reference, known?         | digest              |
+| code_update      | weights, reference, known?, rest?, back0 …       | scheme, seed, feedback, sign0 …     | coded, rest?              | mark, bytes, left   |
+| accumulate_coded | sum?, add, like, known?                          | n, allowed, vote                    | sum                       | n                   |
+| apply_sum        | weights, sum                                     | step, seed                          | weights                   | n                   |
+| expand_update    | add, like, known?                                | allowed                             | weights                   |                     |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from fog_common.errors import ConfigError
+from fog_learning.codecs.scheme import Scheme
+from fog_learning.job.checks import refuse_idle
+from fog_learning.job.sections import JobFile
+from fog_learning.ops import rows
+
+OPS: Final = rows("first_reference", "code_change", "follow_changes", "code_update", "accumulate_coded", "apply_sum", "expand_update")
+
+
+def allowing(schemes: Iterable[Scheme]) -> str:
+    """The number `allowed` of an op that decodes updates."""
+    return ",".join(map(str, schemes))
+
+
+def seed_of(job_seed: int, slot: int, number: int) -> int:
+    """For a codec: another for each sender and round. slot: -1 for the root."""
+    return ((job_seed * 1_000_003 + number) * 10_007 + slot + 1) % (1 << 53)
+
+
+def check_compression(job: JobFile) -> None:
+    """ConfigError for keys that do not work together, in any method whose root averages coded updates."""
+    section = job.compression
+    if section is None:
+        return
+    up, down, rule = section.up_scheme, section.down_scheme, job.averaging.rule
+    if up is None or down is None:
+        raise ConfigError(f"compression.{'up' if up is None else 'down'}: this method does not choose by link; name a codec, e.g. {{ternary: 0.01}}")
+    if not up.dense and rule not in ("mean", "clipped"):
+        raise ConfigError(f"compression.up: {rule} compares updates value by value, which {up.codec} does not keep; say none, float16 or quantize")
+    if up.stochastic and up.amount < 4 and section.feedback:
+        raise ConfigError("compression.up: stochastic rounding below 4 bits makes the residual grow; say rounding: nearest, or feedback: false")
+    if down.stochastic and down.amount < 4:
+        raise ConfigError("compression.down: stochastic rounding below 4 bits makes the model's error grow; say down: {quantize: BITS}")
+    if up.codec == "tcs" and job.stragglers.late == "accept":
+        raise ConfigError("stragglers.late: an update by tcs can be read only in its own round; say late: drop, or up: {ternary: FRACTION}")
+    if up.codec == "tcs" and down.codec == "none":
+        raise ConfigError("compression.down: tcs takes its positions from the last coded change; say down: union")
+    if down.codec == "union" and (up.codec not in ("topk", "ternary", "tcs")):
+        raise ConfigError(f"compression.down: union needs sparse updates (topk, ternary, tcs), these are {up.codec}; name another codec")
+    _check_sign(job, up, down)
+
+
+def _check_sign(job: JobFile, up: Scheme, down: Scheme) -> None:
+    assert job.compression is not None
+    if up.codec != "sign":
+        refuse_idle(job.compression, "compression", ("step",), f"only up: sign reads it, this is {up.codec}")
+        if down.codec == "sign":
+            raise ConfigError("compression.down: sign is the result of a vote and needs up: sign; for one bit a value say {quantize: 1}")
+    elif down.codec != "sign":
+        raise ConfigError(f"compression.down: the result of a vote has one bit a value, this is {down.codec}; remove the key")
+    elif job.averaging.rule != "mean":
+        raise ConfigError(f"aggregation: up: sign has its own rule, the majority, in place of {job.averaging.rule}; remove the key")
+    elif job.stragglers.late == "accept":
+        raise ConfigError("stragglers.late: up: sign counts the votes of one round; say late: drop")

@@ -1,0 +1,228 @@
+"""The state of a star's server, and how it opens and closes a round. `Server` adds the events."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import field
+
+from fog_common.runtime.machine import (
+    Close,
+    Command,
+    Handle,
+    Machine,
+    Measure,
+    Numbers,
+    Peer,
+    Ref,
+    RoundRecord,
+    Run,
+    Save,
+    WakeAt,
+)
+from fog_common.runtime.slots import Slots
+from fog_learning.job.aggregation import Aggregation
+from fog_learning.job.sections import Stragglers
+from fog_learning.movement.eras import Eras
+from fog_learning.rater.remote import RemoteRating
+from fog_learning.rounds.batching import UpdateBatches
+from fog_learning.rounds.closing import Closing
+from fog_learning.rounds.conduct import Conduct
+from fog_learning.rounds.ledger import Ledger
+from fog_learning.rounds.rating import federated_numbers, weighted_mean
+from fog_learning.star.averaging import averaging
+from fog_learning.star.coded_messages import CodedUpdate
+from fog_learning.star.counted import Counted, summed
+from fog_learning.star.messages import Branch, Part, RoundCall, Update, branch_of
+from fog_learning.star.server_coding import ServerCoding
+from fog_learning.star.settings import StarSettings
+from fog_learning.star.trainers import Trainers
+
+
+class ServerRounds(Machine):
+    plan: StarSettings
+    ledger: Ledger
+    closing: Closing
+    rules: Aggregation
+    conduct: Conduct
+    trainers: Trainers
+    phase: Literal["starting", "idle", "open", "averaging", "rating"] = "starting"
+    weights: Ref | None = None
+    branch: Branch = ""
+    """Branch of the weights."""
+    moments: dict[str, Ref] = field(default_factory=dict)
+    sum: Handle | None = None
+    batches: UpdateBatches = field(default_factory=UpdateBatches)
+    answers: list[Counted] = field(default_factory=list)
+    heard: dict[int, dict[int, bool]] = field(default_factory=dict)
+    """round -> slots whose update came, for the open round and the few before it."""
+    troubled: dict[int, str] = field(default_factory=dict)
+    """slot -> reason for which it has no update in this round."""
+    refused: list[int] = field(default_factory=list)
+    """Slots whose update of this round was refused."""
+    few: int = 0
+    """The last round that had too few updates for the job's rule."""
+    late: list[Update | CodedUpdate] = field(default_factory=list)
+    """Late updates that wait to be added to the open or the next round."""
+    mixed: list[Part] = field(default_factory=list)
+    """Late updates in the open round's sum."""
+    ahead: list[Update] = field(default_factory=list)
+    """Updates of rounds that a lost server had opened; they count if the same weights are made again."""
+    stale: int = 0
+    """Rounds by which the oldest update in the open round's sum is late."""
+    since: float = 0.0
+    remote: RemoteRating | None = None
+    eras: Eras | None = None
+    """With moving rows."""
+    coding: ServerCoding | None = None
+    """With `compression`; `weights` are the true ones then, and the trainers hold a reference."""
+
+    @property
+    def round(self) -> int:
+        return self.ledger.round
+
+    @property
+    def stragglers(self) -> Stragglers:
+        return self.closing.stragglers
+
+    @property
+    def model(self) -> Ref:
+        """The weights that are rated, and are the result. Trainers can rate only their reference."""
+        assert self.weights is not None
+        return self.coding.main.held.weights if self.coding is not None and self.ledger.evaluation.where == "federated" else self.weights
+
+    # -- a round opens -----------------------------------------------------------------
+
+    def _meet(self, roster: tuple[Peer, ...]) -> None:
+        live = [peer for peer in roster if peer.role == "trainer"]
+        for slot in self.trainers.owners.keys() - {peer.slot for peer in live}:
+            self._give_up(slot)
+        self.trainers.live = {}
+        for peer in live:
+            self._admit(peer)
+
+    def _give_up(self, slot: int) -> None:
+        if self.trainers.lose(slot) and self.eras is not None:
+            self.eras.give_up(slot, self.round)
+
+    def _admit(self, peer: Peer) -> bool:
+        """Let a trainer take part, unless its node is out of the job."""
+        self.trainers.owners[peer.slot] = peer.task
+        if admitted := self.conduct.meet(peer):
+            self.trainers.admit(peer, self.round)
+        else:
+            self.trainers.lose(peer.slot)
+        return admitted
+
+    def _open(self, now: float) -> list[Command]:
+        """Open the next round (the one after the last only rates the result), or wait for trainers."""
+        self.since = now
+        if not self.trainers.live:
+            self.phase = "idle"
+            return []
+        self.phase = "open"
+        self.ledger.open()
+        self.answers, self.troubled, self.refused, self.mixed, self.stale = [], {}, [], [], 0
+        self.heard[self.round] = {}
+        kept = self.stragglers.late_rounds if self.stragglers.late == "accept" else 1
+        self.heard = {number: slots for number, slots in self.heard.items() if number >= self.round - kept}
+        calls = self.trainers.open(self._call(), self.round - kept)
+        self.closing.open(now, len(self.trainers.live), len(self.trainers.called))
+        return [*calls, *self._alarm()]
+
+    def _call(self) -> RoundCall:
+        assert self.weights is not None
+        rate = self.ledger.evaluation.where == "federated" and self.ledger.rates(self.round - 1)
+        return RoundCall(
+            self.round, self.weights, train=self.round <= self.ledger.rounds, rate=rate, branch=self.branch, lost=self.eras.lost if self.eras else {}
+        )
+
+    def _alarm(self) -> list[Command]:
+        known = self.closing.opened_at if any(update.round <= self.round for update in self.ahead) else None
+        return [WakeAt(min(at))] if (at := [at for at in (known, *self.closing.wakes_at()) if at is not None]) else []
+
+    # -- a round closes ----------------------------------------------------------------
+
+    def _answered(self, slot: int) -> bool:
+        return slot in self.heard[self.round] or slot in self.troubled
+
+    def _close_if_ready(self, now: float) -> list[Command]:
+        if self.phase != "open":
+            return []
+        have, live = len(self.heard[self.round]), len(self.trainers.called)
+        complete = have + len(self.troubled) >= live and all(self._answered(slot) for slot in self.trainers.called.values())
+        if self.closing.offer(now, have, live, complete) != "open":
+            return self.batches.flush() if self.batches.busy else self._close(now)
+        if complete and not have and (calls := self.trainers.widen(self._call())):
+            return [*calls, *self._alarm()]
+        if complete and not have and any(slot not in self.refused for slot in self.trainers.called.values()):
+            return self.ledger.fail(f"no trainer can go on in round {self.round}: {self._first_trouble()}")
+        return self._alarm()
+
+    def _close(self, now: float) -> list[Command]:
+        self.closing.close()
+        if self.round > self.ledger.rounds:
+            return self._rated(self.ledger.rounds, self._federated())
+        self.phase = "averaging"
+        assert self.weights is not None
+        if self.eras is not None and not any(answer.examples for answer in self._good()):
+            return self._closed(now)
+        return averaging(self.plan, self.rules, self.round, self._good(), self.sum, self.weights, self.moments, self.coding)
+
+    def _good(self) -> list[Counted]:
+        """The answers that count, by slot: no result depends on the order in which they came."""
+        return sorted((answer for answer in self.answers if not answer.why), key=lambda answer: answer.slots.members)
+
+    def _averaged(self, refs: dict[str, Ref], now: float) -> list[Command]:
+        self.weights = refs["weights"]
+        self.moments = {name: refs[name] for name in ("m", "v") if name in refs}
+        return self._closed(now) if self.coding is None else self.coding.advance(self.weights, self.round)
+
+    def _closed(self, now: float) -> list[Command]:
+        """The new weights are ready: close the round, save, open the next or finish."""
+        if self.coding is not None and self.coding.main.exact:
+            self.weights = self.coding.main.held.weights
+        self.sum, good = None, self._good()
+        self.trainers.note(answer.slots.members[0] for answer in good)
+        for answer in good:
+            answer.weights = None
+        parts = [*self.mixed, *((self.round, answer.slots.members, self.branch) for answer in good)]
+        self.branch = branch_of(self.branch, parts)
+        if self.coding is not None:
+            self.coding.close(self.round, parts)
+        loss = weighted_mean([(answer.examples, answer.numbers.get("loss")) for answer in good])
+        slots = Slots.of(*(slot for answer in good for slot in answer.slots), *(slot for _, late, _ in self.mixed for slot in late))
+        numbers = {"loss": loss, **summed(good if self.eras else [])}
+        record = RoundRecord(
+            self.round, now, len(good), sum(answer.examples for answer in good), numbers, slots.bits(), self.trainers.unchosen(slots)
+        )
+        number, last, ledger = self.round, self.ledger.last, self.ledger
+        if self.eras is not None:
+            self.eras.close(number, self.trainers.owners)
+        # federated: the trainers of this round rated the weights of the one before
+        before = [] if self.remote else [command for command in ledger.rate(number - 1, self._federated()) if isinstance(command, Close)]
+        closed = [*before, *ledger.close(record, rate=ledger.rates(number), weights=self.model)]
+        measured = [Measure("loss", record.numbers["loss"]), Measure("staleness_rounds", float(self.stale))]
+        saved: list[Command] = [*closed, Save(number), *measured]
+        if not ledger.waits_for(number):
+            return [*saved, *(ledger.finish(self.model) if last else self._open(now))]
+        if ledger.evaluation.where == "federated":
+            return [*saved, *self._open(now)]
+        rating = Run("evaluate", {"weights": self.model}, ("rated", number), {"round": number})
+        if last:
+            self.phase = "rating"
+            return [*saved, rating]
+        return [*saved, *self._open(now), rating]  # the evaluation overlaps the next round
+
+    def _federated(self) -> Numbers:
+        """The rating of all held-out rows, from those of the trainers' own."""
+        return federated_numbers({answer.slots.members[0]: answer.rating for answer in self._good()})
+
+    def _rated(self, number: int, numbers: Numbers) -> list[Command]:
+        rated = self.ledger.rate(number, numbers)
+        if not rated or number < self.ledger.rounds:
+            return rated
+        return [*rated, *self.ledger.finish(self.model)]
+
+    def _first_trouble(self) -> str:
+        return next((f"slot {slot}: {self.troubled[slot]}" for slot in sorted(self.troubled)), "")
