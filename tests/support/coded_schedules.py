@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from fog_common.runtime.lean import copy_of
 from fog_learning.backend.arrays import run_plain
 from fog_learning.compression.descriptor import OPS
 from fog_learning.job.reading import job_from
@@ -100,7 +101,10 @@ def _run(row: Op, task: str, inputs: Value, numbers: Value) -> tuple[Value, dict
     elif row.name == "server_opt":
         books = {"weights": had["mean"]}
     elif row.name == "code_change":
-        books = {"reference": had["weights"]}
+        books = dict.fromkeys(("reference", "coded"), had["weights"])
+    elif row.name in ("follow_changes", "bind_changes"):
+        newest = max((name for name in had if name != "known"), key=lambda name: (name[0] == "c", name[0] == "p", len(name), name), default="")
+        books = dict.fromkeys(("reference", "page"), had.get(newest, {}))
     return {name: value_of(value, books.get(name)) for name, value in outputs.items()}, measured
 
 
@@ -113,7 +117,7 @@ REAL: Final = {
 
 
 class CodedSchedule(Schedule):
-    """Of the tasks that are killed, every third loses its disk: a trainer begins anew, the server from one of its last Saves."""
+    """Of the tasks that are killed, every third loses its disk: a trainer begins anew, the server from the copy of one of its last Saves."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         self.saved: list[Any] = []
@@ -129,9 +133,9 @@ class CodedSchedule(Schedule):
         super()._drop(seat)
         if seat.records and self.random.random() < 1 / 3:
             self.lost_disks.append(seat.peer.task)
-            seat.records = [self.random.choice(self.saved[-4:])] if seat.peer.task == self.root else []
+            seat.records = [copy_of(self.random.choice(self.saved[-4:]))] if seat.peer.task == self.root else []
             if seat.records:
-                self.saved = self.saved[: self.saved.index(seat.records[0]) + 1]
+                self.saved = [*(record for record in self.saved if record.label < seat.records[0].label), seat.records[0]]
                 self.root_saved = seat.records[0].label
 
     def value(self, seat: Seat, ref: Any) -> Value:

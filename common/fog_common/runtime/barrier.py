@@ -18,6 +18,7 @@ import msgspec
 from fog_common.errors import OpError
 from fog_common.runtime.effects import Compute, Persist, Tidings, Withdraw
 from fog_common.runtime.hosted import Hosted
+from fog_common.runtime.lean import NO_BASE
 from fog_common.runtime.machine import Cancel, Cast, Close, Command, Finish, Handle, Measure, Ref, Rewind, Run, RunOn, Save, Send, WakeAt
 from fog_common.runtime.outbound import Outbound
 from fog_common.runtime.reception import Reception
@@ -163,6 +164,10 @@ class Barrier:
             hosted.troubles.pop(copy[0], None)
             if copy[0] == hosted.table.root:
                 self._announce(now, copy[1])
+        self._send_copies(now)
+
+    def _send_copies(self, now: float) -> None:
+        hosted = self._hosted
         for record in hosted.copies.send_waiting(now, hosted.table):
             if record.task == hosted.table.root:
                 self._announce(now, record.label)
@@ -171,7 +176,9 @@ class Barrier:
         """The host of `node` will never take the letter with this key."""
         self._hosted.mail.acks.forget(key)
         self._settled(now, key, node)
-        if task := self._hosted.copies.refused(self._hosted.table, key, node):
+        if reason == NO_BASE and self._hosted.copies.unread(key):
+            self._send_copies(now)
+        elif task := self._hosted.copies.refused(self._hosted.table, key, node):
             self._alone(now, task, node, printable(reason, 200))
 
     def overdue(self, now: float) -> None:

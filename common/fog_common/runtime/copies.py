@@ -6,7 +6,7 @@ one that it keeps makes it a buddy again.
 
 from __future__ import annotations
 
-from fog_common.runtime.effects import Replica
+from fog_common.runtime.lean import copy_of, letter_of
 from fog_common.runtime.mail import Key, Mail
 from fog_common.runtime.patience import Patience
 from fog_common.runtime.refs import BlobTable
@@ -26,7 +26,7 @@ class Copies:
         self._mail = mail
         self._blobs = blobs
         self._shelf = shelf
-        self._reached: dict[str, tuple[str, int]] = {}  # task -> (buddy, label) of its last copy that arrived
+        self._reached: dict[str, tuple[str, Record]] = {}  # task -> (buddy, its last copy that arrived)
         self._waiting: dict[str, Record] = {}  # by task
         self._leaving: dict[Key, Record] = {}  # by letter
         self._refusers: dict[str, dict[str, int]] = {}  # task -> buddy that keeps no copies -> view in which it said so; 0: it is silent
@@ -63,7 +63,7 @@ class Copies:
         if (record := self._leaving.pop(key, None)) is None:
             return None
         self.patience.end(record.task)
-        self._reached[record.task] = node, record.label
+        self._reached[record.task] = node, record
         self._refusers.get(record.task, {}).pop(node, None)
         return record.task, record.label
 
@@ -74,6 +74,14 @@ class Copies:
         self.drop(record.task)
         self._refusers.setdefault(record.task, {})[node] = table.view
         return record.task
+
+    def unread(self, key: Key) -> bool:
+        """The buddy could not read the difference in this letter, so that the copy waits to be sent whole. False if the letter was none."""
+        record = self._leaving.get(key)
+        if record is None or record.lean is None or self._reached.pop(record.task, None) is None:
+            return False
+        self._waiting.setdefault(record.task, self._leaving.pop(key))
+        return True
 
     def overdue(self, now: float) -> list[tuple[str, str]]:
         """(task, buddy) of copies that are waited for no longer."""
@@ -112,8 +120,9 @@ class Copies:
             record = older
         else:
             del self._waiting[task]
+        record = copy_of(record)
         if self._blobs.hold(record.blobs):  # otherwise the disk holds a newer Save already
-            key = self._mail.to_host(now, address, Replica(record), record.blobs)
+            key = self._mail.to_host(now, address, *letter_of(record, self._kept_by(buddy, task)))
             if key is None:
                 self.patience.end(task)
                 return False
@@ -122,8 +131,12 @@ class Copies:
 
     def _older(self, record: Record, buddy: str) -> Record | None:
         """The Save that is to be copied before this one; None without one."""
-        node, reached = self._reached.get(record.task, ("", -1))
-        return None if record.covered is None else self._shelf.following(record.task, reached if node == buddy else -1, record.label)
+        reached = self._kept_by(buddy, record.task)
+        return None if record.covered is None else self._shelf.following(record.task, -1 if reached is None else reached.label, record.label)
+
+    def _kept_by(self, buddy: str, task: str) -> Record | None:
+        node, record = self._reached.get(task, ("", None))
+        return record if node == buddy else None
 
     def _taken(self, task: str, node: str) -> int:
         """Minus the bytes that the buddy still lacks of the copy on its way, or of the one that waits for other letters with the same bytes."""

@@ -84,6 +84,9 @@ class Replica(Struct, frozen=True, tag="Replica", omit_defaults=True):
 
     record: Record
     more: bool = False
+    base: Label = -1
+    packed: bytes = b""
+    """The Save as its difference to the receiver's copy with the label `base` (fog_common.runtime.lean); `record` only names it then."""
 
 
 class Fetch(Struct, frozen=True, tag="Fetch", omit_defaults=True):

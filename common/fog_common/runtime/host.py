@@ -30,6 +30,7 @@ from fog_common.runtime.effects import Compute, Effect, Persist, Raised
 from fog_common.runtime.gate import MayMove, RowGate
 from fog_common.runtime.hosted import Hosted
 from fog_common.runtime.inbound import Inbound
+from fog_common.runtime.lean import NO_BASE
 from fog_common.runtime.machine import Blob, Failed, Machine, Numbers, Peer, Woke
 from fog_common.runtime.mail import Mail
 from fog_common.runtime.outbound import Outbound
@@ -54,7 +55,7 @@ AGAIN: Final = frozenset({"not_placed", "no_such_task"})
 """Refusals after which a task's letter is sent again: the two hosts have different tables."""
 OUTDATED: Final = frozenset({"stale_view", "dead_incarnation", "repeated"})
 """Refusals that a newer table, or a newer letter, makes good."""
-REFUSALS: Final = AGAIN | OUTDATED | {"wrong_role", "no_consent", "faulty", "malformed", "wrong_hash", "too_large"}
+REFUSALS: Final = AGAIN | OUTDATED | {"wrong_role", "no_consent", "faulty", "malformed", "wrong_hash", "too_large", NO_BASE}
 """Reasons that are counted by name; any other is a text of another node."""
 
 

@@ -24,6 +24,7 @@ from fog_common.errors import WireError
 from fog_common.runtime.barrier import Barrier
 from fog_common.runtime.effects import HOST, Fetch, Missing, Replica, Tidings, decode_host_message
 from fog_common.runtime.hosted import Hosted
+from fog_common.runtime.lean import NO_BASE, unpacked
 from fog_common.runtime.machine import Blob, Delivered, Frequent
 from fog_common.runtime.mail import Key
 from fog_common.runtime.placing import Placer
@@ -172,6 +173,8 @@ class Inbound:
         match message:
             case Replica() if name in hosted.tasks:  # it runs here meanwhile: an old copy is of no use
                 hosted.endpoint.accept(letter)
+            case Replica() if message.packed:
+                self._take_difference(now, letter, message)
             case Replica(record):
                 self._take_copy(now, letter, record)
             case Fetch(_, after):
@@ -194,11 +197,22 @@ class Inbound:
             return "not_placed"
         return None
 
-    def _take_copy(self, now: float, letter: Letter, record: Record) -> None:
-        """Write a Save of another node to this disk, if it is whole and there is room for it."""
+    def _take_difference(self, now: float, letter: Letter, replica: Replica) -> None:
+        base = self._hosted.shelf.newest(replica.record.task, replica.base)
+        try:
+            record = None if base is None else unpacked(replica, base)
+        except WireError:
+            record = None
+        if base is None or record is None or not self._hosted.refs.blobs.hold(base.blobs):
+            self._hosted.refuse(letter, NO_BASE)
+        else:
+            self._take_copy(now, letter, record, base.blobs)
+
+    def _take_copy(self, now: float, letter: Letter, record: Record, there: tuple[Blob, ...] = ()) -> None:
+        """Write a Save of another node to this disk, if it is whole and there is room for it. there: blobs that need not come with it."""
         hosted = self._hosted
         try:
-            self._checked(letter, record)
+            self._checked(letter, record, there)
         except WireError:
             self._refuse_save(now, letter, record.task, "malformed")
             return
@@ -213,12 +227,12 @@ class Inbound:
             hosted.fetches.came(record.task)
         self._barrier.persist(record, replica=True)
 
-    def _checked(self, letter: Letter, record: Record) -> None:
+    def _checked(self, letter: Letter, record: Record, there: tuple[Blob, ...]) -> None:
         """WireError unless the Save is one with which the task could go on here, and names just the blobs that came with the letter."""
         hosted = self._hosted
         peer = hosted.table.peers.get(record.task)
         came = {(meta.digest, meta.size) for meta in letter.content.blobs}
-        if peer is None or record.role != peer.role or {(blob.digest, blob.size) for blob in record.blobs} != came:
+        if peer is None or record.role != peer.role or {(blob.digest, blob.size) for blob in {*record.blobs} - {*there}} != came:
             raise WireError(f"save of {record.task}: not of its role, or its blobs did not come with it")
         hosted.codebook.check(record, hosted.refs.blobs)
 

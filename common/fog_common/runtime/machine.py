@@ -373,6 +373,10 @@ class Machine(Struct, kw_only=True):
         models: dict[int, Ref] = getattr(getattr(self, "ledger", None), "kept", {})
         return models
 
+    def copied(self) -> Self | None:
+        """The state for the copy of a Save, if that leaves out values; the task must be able to go on from it (ADR 40). Pure."""
+        return None
+
     def figures(self) -> Numbers:
         """Root task only: numbers of the newest closed round; {} before the first. Pure."""
         return {}

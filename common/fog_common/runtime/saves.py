@@ -62,6 +62,10 @@ class Record(Struct, frozen=True, omit_defaults=True):
     spooled: BlobList = ()
     covered: Label | None = None
     """Of a lockstep method: the root's newest safe Save that was known. The task's Saves since then stay beside this one (shelf.kept)."""
+    lean: bytes | None = None
+    """The machine for the copy, if that is another (Machine.copied); empty in the copy itself."""
+    local: BlobList = ()
+    """Blobs that the copy lacks."""
 
     def digests(self) -> set[str]:
         return {blob.digest for blob in self.blobs}
@@ -113,6 +117,8 @@ class Codebook:
     ) -> Record:
         """All refs in machine, rest and kept must be blobs already. rounds: as of ClosedRounds.save; kept, spooled: as of Spool.save."""
         blobs = {blob.digest: blob for blob in refs_in((machine, rest, kept, rounds[1], spooled)) if isinstance(blob, Blob)}
+        lean = machine.copied()
+        copied = () if lean is None else refs_in((lean, rest, kept, rounds[1], spooled))
         return Record(
             task=task,
             role=role,
@@ -126,6 +132,8 @@ class Codebook:
             rounds=rounds[0],
             spooled=spooled,
             covered=covered,
+            lean=None if lean is None else _encoder.encode(lean),
+            local=() if lean is None else tuple(sorted(set(blobs.values()).difference(copied), key=lambda blob: blob.digest)),
         )
 
     def check(self, record: Record, blobs: Blobs | None = None) -> None:

@@ -4,7 +4,8 @@
 |------------------|--------------------------------------------------|-------------------------------------|---------------------------|---------------------|
 | first_reference  |                                                  | layers                              | reference                 | digest, bytes       |
 | code_change      | weights, reference, known?                       | scheme, seed, remember              | coded?, reference, known? | digest, bytes, left |
-| follow_changes   | reference, known?, change0 …                     | digest, remember                    | reference, known?         | digest              |
+| follow_changes   | reference?, known?, page0 …, change0 …           | digest, remember, layers            | reference, known?         | digest              |
+| bind_changes     | change0 …                                        |                                     | page                      |                     |
 | code_update      | weights, reference, known?, rest?, back0 …       | scheme, seed, feedback, sign0 …     | coded, rest?              | mark, bytes, left   |
 | accumulate_coded | sum?, add, like, known?                          | n, allowed, vote                    | sum                       | n                   |
 | apply_sum        | weights, sum                                     | step, seed                          | weights                   | n                   |
@@ -22,7 +23,7 @@ from fog_learning.job.checks import refuse_idle
 from fog_learning.job.sections import JobFile
 from fog_learning.ops import rows
 
-OPS: Final = rows("first_reference", "code_change", "follow_changes", "code_update", "accumulate_coded", "apply_sum", "expand_update")
+OPS: Final = rows("first_reference", "code_change", "follow_changes", "bind_changes", "code_update", "accumulate_coded", "apply_sum", "expand_update")
 
 
 def allowing(schemes: Iterable[Scheme]) -> str:

@@ -69,6 +69,7 @@ _ROWS: Final = (
     Op(name="first_reference", function="fog_learning.ops.compress:first_reference", family="train", engine="plain"),
     Op(name="code_change", function="fog_learning.ops.compress:code_change", family="average", engine="plain", flops=coding),
     Op(name="follow_changes", function="fog_learning.ops.compress:follow_changes", family="average", engine="plain"),
+    Op(name="bind_changes", function="fog_learning.ops.compress:bind_changes", family="average", engine="plain"),
     Op(name="code_update", function="fog_learning.ops.compress:code_update", family="average", engine="plain", flops=coding),
     Op(name="accumulate_coded", function="fog_learning.ops.compress:accumulate_coded", family="average", engine="plain"),
     Op(name="apply_sum", function="fog_learning.ops.compress:apply_sum", family="average", engine="plain"),

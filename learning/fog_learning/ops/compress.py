@@ -51,14 +51,34 @@ def code_change(backend: ArrayBackend, task: str, inputs: dict[str, Any], number
 
 
 def follow_changes(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """reference: with change0, change1 … added. remember = 1: known is the last change. OpError unless the result has the digest."""
-    form, changes = VectorForm(inputs["reference"], backend.untrained), _numbered(inputs, "change")
+    """reference: with change0, change1 … added. remember = 1: known is the last change. OpError unless the result has the digest.
+
+    page0, page1 …: changes that come before these. Without a reference they begin at the first weights.
+    """
+    if "reference" not in inputs:
+        inputs["reference"] = init(backend, task, {}, numbers)[0]["weights"]
+    form = VectorForm(inputs["reference"], backend.untrained)
+    changes = [*(change for page in _numbered(inputs, "page") for change in _unbound(page)), *_numbered(inputs, "change")]
     outputs: dict[str, Arrays] = {name: inputs[name] for name in ("reference", "known") if name in inputs}
     if changes:
         outputs = _followed(form, form.vector(form.like), inputs.get("known"), changes, numbers)
     if digest_of(*outputs.values()) != int(numbers["digest"]):
         raise OpError("the model here differs from that of its sender")
     return outputs, {"digest": float(numbers["digest"])}
+
+
+def bind_changes(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """page: change0, change1 … as one value."""
+    page = {f"{index}/{name}": tensor for index, change in enumerate(_numbered(inputs, "change")) for name, tensor in change.items()}
+    return {"page": Arrays(page, frozen=True)}, {}
+
+
+def _unbound(page: Arrays) -> list[Arrays]:
+    changes: dict[int, Arrays] = {}
+    for key, tensor in page.items():
+        index, _, name = key.partition("/")
+        changes.setdefault(int(index), Arrays(frozen=True))[name] = tensor
+    return [changes[index] for index in sorted(changes)]
 
 
 def _followed(form: VectorForm, vector: Array, known: Arrays | None, changes: list[Arrays], numbers: Arguments) -> dict[str, Arrays]:

@@ -46,7 +46,7 @@ class ServerRounds(Machine):
     rules: Aggregation
     conduct: Conduct
     trainers: Trainers
-    phase: Literal["starting", "idle", "open", "averaging", "rating"] = "starting"
+    phase: Literal["starting", "idle", "open", "averaging", "rating", "stopping"] = "starting"
     weights: Ref | None = None
     branch: Branch = ""
     """Branch of the weights."""
@@ -208,11 +208,15 @@ class ServerRounds(Machine):
             return [*saved, *(ledger.finish(self.model) if last else self._open(now))]
         if ledger.evaluation.where == "federated":
             return [*saved, *self._open(now)]
-        rating = Run("evaluate", {"weights": self.model}, ("rated", number), {"round": number})
         if last:
             self.phase = "rating"
-            return [*saved, rating]
-        return [*saved, *self._open(now), rating]  # the evaluation overlaps the next round
+        commands = saved if last else [*saved, *self._open(now)]  # the evaluation overlaps the next round
+        if self.coding is None or self.remote:
+            return [*commands, self._rating(number)]
+        return [self._rating(number), *commands]  # behind the Save it would bring the weights into the copy
+
+    def _rating(self, number: int) -> Run:
+        return Run("evaluate", {"weights": self.model}, ("rated", number), {"round": number})
 
     def _federated(self) -> Numbers:
         """The rating of all held-out rows, from those of the trainers' own."""

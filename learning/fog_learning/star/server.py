@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, Self
+
+from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
     Cancel,
@@ -57,9 +59,9 @@ class Server(ServerRounds):
                 self.since = now
                 layers = ",".join(self.plan.layers)
                 return [Run("init", {}, ("init",), {"layers": layers}) if self.coding is None else first(("init",), layers)]
-            case Rewound(_, roster):  # the commands behind the Save were performed again, including the Cast
+            case Rewound(label, roster):  # the commands behind the Save were performed again, including the Cast
                 self._meet(roster)
-                return self._open(now) if self.phase == "idle" else self._close_if_ready(now)
+                return [*self._restore(label), *(self._open(now) if self.phase == "idle" else self._close_if_ready(now))]
             case Joined(peer) if peer.role == "trainer":
                 if not self._admit(peer):
                     return []
@@ -93,6 +95,11 @@ class Server(ServerRounds):
                 return self._averaged(refs, now)
             case Ran(("coded", _, name), refs, numbers) if self.coding is not None and self.coding.advanced(str(name), refs, numbers):
                 return self._closed(now)
+            case Ran(("bound", _), refs) if self.coding is not None and self.coding.trail is not None:
+                self.coding.trail.bound(refs)
+            case Ran(("rebuilt",)) if self.coding is not None:
+                self.coding.rebuilding = False
+                return self.ledger.finish(self.model) if self.phase == "stopping" else []
             case Ran(("rated", number), _, numbers):
                 return self._rated(int(number), rated_numbers(numbers))
             case Ran(("added", _, index, *_)) if self.batches.ended(int(index)):
@@ -122,7 +129,31 @@ class Server(ServerRounds):
         return Waiting("updates", have, have + len(who), who, self.closing.opened_at, until)
 
     def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
-        return [*(self.ledger.skip_ratings() if self.remote else ()), *super().stop(why, roster, now)]
+        skipped = self.ledger.skip_ratings() if self.remote else []
+        if self.coding is None:
+            return [*skipped, *super().stop(why, roster, now)]
+        self.phase, self.ledger.over = "stopping", False
+        return [*skipped, *(self._rebuild() or self.ledger.finish(self.model))]
+
+    def copied(self) -> Self | None:
+        """With compression: without models, which `coding.trail` rebuilds. Only the job's last weights stay."""
+        if self.coding is None:
+            return None
+        weights = self.model if self.ledger.record(self.ledger.rounds) else None
+        return replace(self, weights=weights, moments={}, coding=replace(self.coding, references={}))
+
+    def _rebuild(self) -> list[Command]:
+        """The op that makes the models which a copy lacks; [] for the server's own Save."""
+        if self.coding is None or self.coding.references:
+            return []
+        run = self.coding.rebuild(",".join(self.plan.layers), lost=self.weights is None)
+        self.weights = self.weights or self.coding.main.held.weights
+        return [run]
+
+    def _restore(self, label: int) -> list[Command]:
+        """With compression: the ops that stood before the Save."""
+        rates = self.coding is not None and self.remote is None and self.ledger.rates_here(label) and self.ledger.waits_for(label)
+        return [*self._rebuild(), *([self._rating(label)] if rates else [])]
 
     def note(self) -> str:
         return "; ".join(
@@ -246,4 +277,12 @@ class Server(ServerRounds):
         return self._close_if_ready(now)
 
 
-_OPS = {"init": "making the first weights", "weights": "averaging", "mean": "averaging", "coded": "coding the model", "rated": "the evaluation"}
+_OPS = {
+    "init": "making the first weights",
+    "weights": "averaging",
+    "mean": "averaging",
+    "coded": "coding the model",
+    "bound": "coding the model",
+    "rebuilt": "rebuilding the model from the copy of the Save",
+    "rated": "the evaluation",
+}

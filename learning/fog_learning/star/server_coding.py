@@ -10,9 +10,12 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import Cast, Command, Handle, Numbers, OpNumbers, Ref, Run, Send, Tag
 from fog_learning.codecs.scheme import Scheme
 from fog_learning.compression.descriptor import allowing, seed_of
+from fog_learning.compression.messages import Delivery
 from fog_learning.compression.receipts import Receipts
 from fog_learning.compression.reference import ReferenceModel
+from fog_learning.compression.trail import ChangeTrail
 from fog_learning.job.sections import JobFile
+from fog_learning.models import is_own
 from fog_learning.star.coded_messages import Behind, CatchUp, CodedCall, CodedUpdate, branch_at
 from fog_learning.star.messages import Part, RoundCall, Update
 
@@ -39,6 +42,12 @@ class ServerCoding(Struct, omit_defaults=True):
     """(slot, round) -> mark, of the updates that the open round has taken."""
     coding: int = 0
     """References whose next change is being coded."""
+    drawn: bool = True
+    """Every node draws the same first weights."""
+    trail: ChangeTrail | None = None
+    """Of the main reference."""
+    rebuilding: bool = False
+    """The references have no values yet."""
 
     @classmethod
     def of(cls, job: JobFile) -> ServerCoding | None:
@@ -49,7 +58,7 @@ class ServerCoding(Struct, omit_defaults=True):
         assert up is not None
         assert down is not None
         late_rounds = job.stragglers.late_rounds if job.stragglers.late == "accept" else 0
-        return cls(up, down, [up], Receipts(late_rounds), job.seed, section.step if up.codec == "sign" else 0.0)
+        return cls(up, down, [up], Receipts(late_rounds), job.seed, section.step if up.codec == "sign" else 0.0, drawn=not is_own(job.model))
 
     @property
     def main(self) -> ReferenceModel:
@@ -57,9 +66,24 @@ class ServerCoding(Struct, omit_defaults=True):
 
     def begin(self, refs: Mapping[str, Ref], numbers: Numbers) -> Ref:
         """Takes the outputs of `held.first`; returns the first weights."""
-        self.references = {str(self.down): ReferenceModel.begin(self.down, refs, numbers, "tcs" in (self.up.codec, self.down.codec))}
-        self.cast = self.main.held.digest
+        self.references = {str(self.down): ReferenceModel.begin(self.down, refs, numbers, self._remembers)}
+        self.cast, self.trail = self.main.held.digest, ChangeTrail.begin(self.main, self.drawn)
         return self.main.held.weights
+
+    @property
+    def _remembers(self) -> bool:
+        return "tcs" in (self.up.codec, self.down.codec)
+
+    def rebuild(self, layers: str, lost: bool) -> Run:
+        """Go on from a copy, which has no references; the op has the tag ("rebuilt",). lost: the copy lacks the true weights, too."""
+        assert self.trail is not None
+        main, run = self.trail.rebuild(self.down, self._remembers, ("rebuilt",), layers)
+        self.references = {str(down): main.fork(down) for _, down in self.schemes.values()} | {str(self.down): main}
+        self.rebuilding = True
+        if lost:
+            self.receipts.lose(self.trail.left)
+            self.trail.left = 0.0
+        return run
 
     def assign(self, schemes: Mapping[int, tuple[Scheme, Scheme]]) -> None:
         """Set the schemes (up, down) of these slots, from their next call on."""
@@ -80,12 +104,16 @@ class ServerCoding(Struct, omit_defaults=True):
         used = {str(self.down), *(str(down) for _, down in self.schemes.values())}
         self.references = {name: reference for name, reference in self.references.items() if name in used}
         self.coding = len(self.references)
-        return [each.advance(weights, ("coded", number, name), seed_of(self.seed, -1, number)) for name, each in self.references.items()]
+        assert self.trail is not None
+        runs = [each.advance(weights, ("coded", number, name), seed_of(self.seed, -1, number)) for name, each in self.references.items()]
+        return [*self.trail.bind(("bound", number)), *runs]
 
     def advanced(self, name: str, refs: Mapping[str, Ref], numbers: Numbers) -> bool:
         """Returns whether this was the last one."""
         self.references[name].advanced(refs, numbers)
         self.coding -= 1
+        if name == str(self.down) and self.trail is not None:
+            self.trail.add(self.main)
         return not self.coding
 
     def coded(self, commands: list[Command], live: Mapping[str, int], joined: str = "") -> list[Command]:
@@ -113,22 +141,27 @@ class ServerCoding(Struct, omit_defaults=True):
         """A trainer that has joined holds what the server cannot know; it gets the last change, and asks if that is not enough."""
         reference, coded = self._reference(slot), replace(self._common(call, slot), receipt=self.receipts.of(slot), again=again)
         if not again:
-            coded = replace(coded, model=reference.since(self.told.get(slot, self.cast)))
+            coded = replace(coded, model=self._way(reference, self.told.get(slot, self.cast)))
         self.told[slot] = reference.held.digest
         return Send(task, coded, latest=True)
 
     def _common(self, call: RoundCall, slot: int) -> CodedCall:
-        up = self.schemes[slot][0] if slot in self.schemes else self.up
+        up, reference = self.schemes[slot][0] if slot in self.schemes else self.up, self._reference(slot)
         return CodedCall(
-            call.number, self._reference(slot).newest(), train=call.train, rate=call.rate, gain=call.gain, up=None if up == self.up else up
+            call.number, self._way(reference, reference.before), train=call.train, rate=call.rate, gain=call.gain, up=None if up == self.up else up
         )
+
+    def _way(self, reference: ReferenceModel, digest: int) -> Delivery:
+        """A model that is being rebuilt cannot travel: the trainer asks again."""
+        way = reference.since(digest)
+        return Delivery(way.digest) if self.rebuilding and way.whole is not None else way
 
     def answer(self, task: str, slot: int, behind: Behind) -> list[Command]:
         if not self.references:
             return []
         reference = self._reference(slot)
         self.told[slot] = reference.held.digest
-        return [Send(task, CatchUp(behind.calls, reference.since(behind.holds), self.receipts.of(slot)), latest=True)]
+        return [Send(task, CatchUp(behind.calls, self._way(reference, behind.holds), self.receipts.of(slot)), latest=True)]
 
     # -- up --------------------------------------------------------------------------------
 
