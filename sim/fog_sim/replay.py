@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Handle, Ref
 from fog_learning.backend.base import Backend
 from fog_learning.buffered.messages import Base, TurnUpdate
@@ -18,7 +19,10 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
     """The weights after these rounds. orders: RoundRecord.order of round 1, 2 …; backend: one that has the rows of all slots.
 
     The bits are the job's if each training gives the same bits here as on its node: the same torch, kind of processor and number of threads.
+    ConfigError for a job that compresses.
     """
+    if job.compression is not None:
+        raise ConfigError("compression: the model of this job also follows from the nodes' residuals, which the history does not keep")
     plan = plan_of(job)[1]
     assert isinstance(plan, StarSettings)
     assert job.rounds is not None

@@ -13,6 +13,7 @@ whether it is counted or refused. A new instance of either side leads to the sam
 | advance    | weights, add0, add1 …  | rule, byzantine, clip, updates, n0, factor0 … | weights | bytes, median |
 
 The other ops are those of fog_learning.star.descriptor; `train` gets the turn as its round.
+With compression `code_update` takes the place of `difference`, and `expand_update` that of `vet` (fog_learning.buffered.coding).
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.buffered import costs
-from fog_learning.buffered.messages import TurnCall, TurnTrouble, TurnUpdate
+from fog_learning.buffered.coding import BufferCoding, TurnCoding, schemes
+from fog_learning.compression import descriptor as compression
+from fog_learning.compression.residual import Residual
+from fog_learning.buffered.messages import CodedTurnCall, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
 from fog_learning.buffered.server import BufferServer
 from fog_learning.buffered.trainer import SERVER, BufferTrainer
 from fog_learning.job.checks import refuse_idle
@@ -48,8 +52,8 @@ def asynchronous(method: Method) -> Method:
             Role("trainer", BufferTrainer, bound="slot", talks_to=(SERVER,)),
             rater.role(SERVER),
         ),
-        messages=(TurnCall, TurnUpdate, TurnTrouble, *rater.MESSAGES),
-        ops=rows("init", "train", "evaluate", "difference", "vet", "advance"),
+        messages=(TurnCall, TurnUpdate, TurnTrouble, CodedTurnCall, TurnBehind, *rater.MESSAGES),
+        ops=(*rows("init", "train", "evaluate", "difference", "vet", "advance"), *compression.OPS),
         build=build,
         check=check,
         demands=costs.demands,
@@ -63,15 +67,16 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     if peer.role == RATER:
         return Rater()
     if peer.role == SERVER:
-        rules = job.averaging
-        return BufferServer(job.rounds, ledger_of(job), rules, Conduct(rules.strikes), job.stragglers.deadline_s, RemoteRating.of(job, peer))
-    return BufferTrainer(peer.slot, plan.local_steps, plan.prox_mu)
+        rules, coding = job.averaging, job.compression and BufferCoding(*schemes(job), job.seed)
+        return BufferServer(job.rounds, ledger_of(job), rules, Conduct(rules.strikes), job.stragglers.deadline_s, RemoteRating.of(job, peer), coding)
+    return BufferTrainer(peer.slot, plan.local_steps, plan.prox_mu, job.compression and TurnCoding(schemes(job)[0], job.seed, Residual(job.compression.feedback)))
 
 
 def check(job: JobFile, plan: Struct) -> None:
     """ConfigError for keys that asynchronous rounds cannot honour."""
     assert job.rounds is not None
     _refuse_synchronous(job, plan)
+    compression.check_compression(job)
     size, rules, nodes = job.rounds.buffer, job.averaging, job.nodes.count or len(job.nodes.select.names)
     if size == 1 and job.rounds.server_lr >= 1:
         raise ConfigError(
@@ -92,6 +97,8 @@ def _refuse_synchronous(job: JobFile, plan: Struct) -> None:
     if job.participation is not None:
         raise ConfigError(f"participation: {mode} every node trains all the time; remove the section")
     if job.compression is not None:
-        raise ConfigError(f"compression: {mode} models and updates travel as they are; remove the section")
+        for key, scheme in (("up", job.compression.up_scheme), ("down", job.compression.down_scheme)):
+            if scheme is None or scheme.codec in ("sign", "tcs"):
+                raise ConfigError(f"compression.{key}: {mode} auto, sign and tcs lack their common round; name another codec, e.g. {{ternary: 0.01}}")
     if job.evaluation.where == "federated":
         raise ConfigError(f"evaluation.where: {mode} the nodes never hold the same model; say central or none")

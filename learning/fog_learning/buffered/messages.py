@@ -6,8 +6,9 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from fog_common.runtime.machine import Ref
+from fog_common.runtime.machine import Catching, Ref
 from fog_common.wire.types import AnyFloat, Round, Text, Whole, Word
+from fog_learning.compression.messages import Delivery, Receipt, Stamp
 
 MOST_BASES: Final = 4
 
@@ -19,6 +20,9 @@ class Base(Struct, frozen=True, array_like=True):
     branch: Word
 
 
+Bases = Annotated[tuple[Base, ...], Meta(min_length=1, max_length=MOST_BASES)]
+
+
 class TurnCall(Struct, frozen=True, tag="TurnCall"):
     """Server -> trainer: the update of this turn is wanted. A trainer ignores an older one, and answers one that comes again once more.
 
@@ -26,11 +30,30 @@ class TurnCall(Struct, frozen=True, tag="TurnCall"):
     """
 
     turn: Round
-    bases: Annotated[tuple[Base, ...], Meta(min_length=1, max_length=MOST_BASES)]
+    bases: Bases
     weights: Ref
 
 
-class TurnUpdate(Struct, frozen=True, tag="TurnUpdate"):
+class CodedTurnCall(Catching, frozen=True, tag="CodedTurnCall"):
+    """As TurnCall, in a job that compresses. model: the way to the reference model of the last base; receipt: of the trainer's earlier turns."""
+
+    turn: Round
+    bases: Bases
+    model: Delivery
+    receipt: Receipt
+
+    @property
+    def catches_up(self) -> bool:
+        return self.model.whole is not None
+
+
+class TurnBehind(Struct, frozen=True, tag="TurnBehind"):
+    """Trainer -> server: the changes of a call lead from no model here. The server answers once for each update, with the whole model."""
+
+    turn: Round
+
+
+class TurnUpdate(Struct, frozen=True, tag="TurnUpdate", omit_defaults=True):
     """Trainer -> server: the update of a turn, as the change of its base. Only the first one of an open turn counts."""
 
     turn: Round
@@ -38,6 +61,9 @@ class TurnUpdate(Struct, frozen=True, tag="TurnUpdate"):
     change: Ref
     examples: Whole
     loss: AnyFloat
+    digest: Whole = 0
+    """With compression: that of the base's reference model."""
+    stamp: Stamp | None = None
 
 
 class TurnTrouble(Struct, frozen=True, tag="TurnTrouble"):

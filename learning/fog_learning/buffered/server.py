@@ -23,13 +23,16 @@ from fog_common.runtime.machine import (
     Rewound,
     Run,
     Save,
+    Send,
     Started,
     Waiting,
     WakeAt,
 )
 from fog_common.runtime.slots import Slots
 from fog_common.wire.text import printable
-from fog_learning.buffered.messages import Base, TurnTrouble, TurnUpdate
+from fog_learning.buffered.coding import BufferCoding
+from fog_learning.compression.held import first
+from fog_learning.buffered.messages import TurnBehind, TurnCall, Base, TurnTrouble, TurnUpdate
 from fog_learning.buffered.stepping import SlotUpdate, advance, record_of
 from fog_learning.buffered.turns import Turns
 from fog_learning.job.aggregation import Aggregation
@@ -43,7 +46,7 @@ from fog_learning.star.messages import branch_of
 
 PATIENCE_S: Final = 30.0
 """A round that any trainer could close names them after so long."""
-_OPS: Final = {"init": "making the first weights", "advanced": "averaging", "rated": "the evaluation"}
+_OPS: Final = {"init": "making the first weights", "advanced": "averaging", "coded": "coding the model", "rated": "the evaluation"}
 
 
 class BufferServer(Machine):
@@ -53,6 +56,7 @@ class BufferServer(Machine):
     conduct: Conduct
     deadline_s: float | None = None
     remote: RemoteRating | None = None
+    coding: BufferCoding | None = None
     turns: Turns = field(default_factory=Turns)
     weights: Ref | None = None
     base: Base = Base(0, "")
@@ -79,7 +83,7 @@ class BufferServer(Machine):
         match event:
             case Started(roster):
                 self._meet(roster)
-                return [Run("init", {}, ("init",), {"layers": ""})]
+                return [Run("init", {}, ("init",)) if self.coding is None else first(("init",))]
             case Rewound(_, roster):  # invitations and updates since the Save may be lost
                 self._meet(roster)
                 return [*map(self._check, self.unchecked.values()), *self._invite(self.turns.live)]
@@ -88,14 +92,16 @@ class BufferServer(Machine):
                 return self._invite([peer.slot])
             case Left(peer, False) if peer.role == "trainer":  # in order: Joined comes with its new instance
                 self.turns.lose(peer.slot)
-            case Delivered(sender, TurnUpdate() | TurnTrouble()) if sender not in self.turns.slots or self.conduct.is_out(sender):
+            case Delivered(sender, TurnUpdate() | TurnTrouble() | TurnBehind()) if sender not in self.turns.slots or self.conduct.is_out(sender):
                 return [Measure("updates", 1, "bad")]
             case Delivered(sender, TurnUpdate() as update) if self._is_open:
                 return self._hear(SlotUpdate(self.turns.slots[sender], update))
             case Delivered(sender, TurnTrouble(turn, why)) if self.turns.excuse(self.turns.slots[sender], turn, printable(why, 300)):
                 return [Measure("updates", 1, "troubled")]
-            case Ran(("init",), refs):
-                self.weights = refs["weights"]
+            case Delivered(sender, TurnBehind()) if self.coding is not None and self.coding.forget(self.turns.slots[sender]):
+                return self._invite([self.turns.slots[sender]])
+            case Ran(("init",), refs, numbers):
+                self.weights = refs["weights"] if self.coding is None else self.coding.begin(refs, numbers)
                 return [Save(0), *self._open(self.turns.live, now)]
             case Ran(("checked", int(slot), turn)) if self._checks(slot, turn):
                 self.buffer[slot] = self.unchecked.pop(slot)
@@ -104,7 +110,9 @@ class BufferServer(Machine):
                 return self._refuse(slot, why)
             case Ran(("advanced", number), refs, numbers) if self.taken and number == self.ledger.round:
                 self.few = self.ledger.round if numbers.get("median") else self.few
-                return self._closed(refs["weights"], now)
+                return self._closed(refs["weights"], now) if self.coding is None else [self.coding.advance(refs["weights"], self.ledger.round)]
+            case Ran(("coded", number), refs, numbers) if self.coding is not None and number == self.ledger.round:
+                return self._closed(self.coding.advanced(refs, numbers, self._taken), now)
             case Ran(("rated", number), _, numbers):
                 return self._rated(int(number), rated_numbers(numbers))
             case Failed((str(what), *_), why) if what in _OPS:
@@ -134,6 +142,7 @@ class BufferServer(Machine):
             0 < live < size and f"rounds close with {live} of {size} updates, since no more nodes take part",
             self.too_stale and f"updates refused as too stale (rounds.max_staleness: {self.settings.max_staleness}): {self.too_stale}",
             few(self.rules, self.few),
+            self.coding and self.coding.receipts.note(),
             self.remote and self.remote.note,
         )
         return "; ".join(str(part) for part in parts if part)
@@ -163,8 +172,13 @@ class BufferServer(Machine):
         """Invite those of these slots that have no update here."""
         if self.weights is None or not self._is_open:
             return []
-        idle = sorted(slot for slot in slots if slot not in self.buffer and slot not in self.unchecked)
-        return [send for slot in idle for send in self.turns.invite(slot, self.base, self.weights)]
+        idle = sorted(slot for slot in slots if slot in self.turns.live and slot not in self.buffer and slot not in self.unchecked)
+        calls: list[Command] = []
+        for slot in idle:
+            turn = self.turns.invite(slot, self.base)
+            call = TurnCall(turn.number, turn.bases, self.weights) if self.coding is None else self.coding.call(slot, turn.number, turn.bases)
+            calls.append(Send(turn.task, call, latest=True))
+        return calls
 
     # -- updates ---------------------------------------------------------------------------
 
@@ -173,6 +187,8 @@ class BufferServer(Machine):
         if not self.turns.expects(slot, update):
             return [Measure("updates", 1, "repeated" if update.turn < self.turns.of[slot].number else "late")]
         self.turns.end(slot)
+        if self.coding is not None:
+            self.coding.hear(slot, update)
         if why := self.conduct.overstated(self.turns.of[slot].task, update.examples):
             return self._refuse(slot, why)
         if update.base.version < self._oldest:
@@ -182,7 +198,8 @@ class BufferServer(Machine):
 
     def _check(self, arrival: SlotUpdate) -> Run:
         assert self.weights is not None
-        return Run("vet", {"add": arrival.update.change, "like": self.weights}, ("checked", arrival.slot, arrival.update.turn))
+        refs, tag = {"add": arrival.update.change, "like": self.weights}, ("checked", arrival.slot, arrival.update.turn)
+        return Run("vet", refs, tag) if self.coding is None else Run("expand_update", refs, tag, {"allowed": str(self.coding.up)})
 
     def _checks(self, slot: int, turn: int | str) -> bool:
         return slot in self.unchecked and self.unchecked[slot].update.turn == turn
@@ -233,7 +250,7 @@ class BufferServer(Machine):
             return [*(command for slot in stale for command in self._expire(slot)), *self._advance_if_ready(now)]
         assert self.weights is not None
         self.taken = min(len(self.buffer), self.settings.buffer)
-        return [advance(self.rules, self.settings.server_lr, self.base.version, self.weights, self._taken)]
+        return [advance(self.rules, self.settings.server_lr, self.base.version, self.weights, self._taken, str(self.coding.up) if self.coding else "")]
 
     def _is_ready(self, now: float) -> bool:
         """Whether the open round waits for no further update."""

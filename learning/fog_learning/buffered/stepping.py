@@ -29,10 +29,11 @@ class SlotUpdate(Struct, frozen=True, array_like=True):
         return version - self.update.base.version
 
 
-def advance(rules: Aggregation, server_lr: float, version: int, weights: Ref, arrivals: Sequence[SlotUpdate]) -> Run:
-    """The op that makes the next version, with the tag ("advanced", that version). The order of the arrivals has no effect."""
+def advance(rules: Aggregation, server_lr: float, version: int, weights: Ref, arrivals: Sequence[SlotUpdate], coded: str = "") -> Run:
+    """The op that makes the next version, with the tag ("advanced", that version). The order of the arrivals has no effect. coded: their scheme."""
     refs: dict[str, Ref] = {"weights": weights}
     numbers: OpNumbers = {"rule": rules.rule, "byzantine": rules.byzantine or 0, "clip": rules.clip or 0.0, "updates": len(arrivals)}
+    numbers |= {"allowed": coded} if coded else {}
     for index, arrival in enumerate(sorted(arrivals, key=lambda arrival: arrival.slot)):
         refs[f"add{index}"] = arrival.update.change
         numbers[f"n{index}"] = arrival.update.examples

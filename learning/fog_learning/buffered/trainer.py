@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Final
+
 from msgspec import field
 
 from fog_common.runtime.machine import (
@@ -18,31 +21,37 @@ from fog_common.runtime.machine import (
     Peer,
     Ran,
     Ref,
+    Rewound,
     Run,
+    Save,
     Send,
     Started,
     Tag,
     Waiting,
 )
-from fog_learning.buffered.messages import Base, TurnCall, TurnTrouble, TurnUpdate
+from fog_learning.buffered.coding import TurnCoding
+from fog_learning.buffered.messages import Base, CodedTurnCall, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
 
-SERVER = "server"
+SERVER: Final = "server"
 
 
 class BufferTrainer(Machine):
-    """It saves nothing: an invitation is all that it takes to make an update again."""
+    """Without compression it saves nothing: a call is all that it takes to make an update again."""
 
     slot: int
     steps: int
     prox_mu: float = 0.0
+    coding: TurnCoding | None = None
     server: tuple[str, int, int] = ("", 0, 0)
     """(node, view, incarnation) of the server's instance."""
     newest: tuple[int, int] = (0, 0)
-    """(turn, version) of that instance's newest invitation."""
+    """(turn, version) of that instance's newest call."""
     turn: int = 0
     base: Base = Base(0, "")
+    running: Tag = ()
+    """Of the op that runs; its first word names the op."""
     weights: Ref | None = None
-    """The model from which the running training began; None: nothing runs."""
+    """The model from which the running training began."""
     measured: Numbers = field(default_factory=dict)
     """Numbers of the last training."""
     update: TurnUpdate | None = None
@@ -51,28 +60,27 @@ class BufferTrainer(Machine):
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
-            case Started(roster):
+            case Started(roster) | Rewound(_, roster):
                 self.since = now
                 for peer in roster:
                     self._meet(peer)
             case Joined(peer):
                 self._meet(peer)
-            case Delivered(sender, TurnCall(turn, bases) as invitation) if sender == SERVER and (turn, bases[-1].version) >= self.newest:
-                return self._invited(invitation)
-            case Ran(tag, refs, numbers) if self.weights is not None and tag == self._tag("trained"):
-                self.measured = numbers
-                return [Run("difference", {"trained": refs["weights"], "base": self.weights}, self._tag("changed"))]
-            case Ran(tag, refs) if self.weights is not None and tag == self._tag("changed"):
-                self.weights, self.since = None, now
-                self.update = TurnUpdate(self.turn, self.base, refs["change"], int(self.measured["examples"]), self.measured["loss"])
-                return [Send(SERVER, self.update, latest=True), Measure("loss", self.update.loss)]
-            case Failed(tag, why) if self.weights is not None and tag[1:] == self._tag("")[1:]:
-                self.weights, self.since = None, now
+            case Delivered(sender, TurnCall() | CodedTurnCall() as call) if sender == SERVER and (call.turn, call.bases[-1].version) >= self.newest:
+                self.newest = (call.turn, call.bases[-1].version)
+                return self._called(call)
+            case Ran(tag, refs, numbers) if tag == self.running:
+                self.running, self.since = (), now
+                return self._ran(str(tag[0]), refs, numbers)
+            case Failed(tag, why) if tag == self.running:
+                self.running, self.weights, self.since = (), None, now
+                if self.coding is not None and tag[0] == "prepared" and self.coding.gives_up():
+                    return [Send(SERVER, TurnBehind(self.turn), latest=True)]
                 return [Send(SERVER, TurnTrouble(self.turn, f"training failed: {why}"), latest=True)]
         return []
 
     def waiting(self, now: float) -> Waiting | None:
-        return Waiting("the next round", since=self.since) if self.weights is None else None
+        return None if self.running else Waiting("the next round", since=self.since)
 
     def progress(self) -> int:
         return self.base.version + 1 if self.turn else 0
@@ -81,17 +89,48 @@ class BufferTrainer(Machine):
         if peer.role == SERVER and (instance := (peer.node, peer.since, peer.incarnation)) != self.server:
             self.server, self.newest = instance, (0, 0)  # a new instance may have fallen back
 
-    def _tag(self, what: str) -> Tag:
-        return (what, self.turn, self.base.branch)
+    def _called(self, call: TurnCall | CodedTurnCall) -> list[Command]:
+        same = call.turn == self.turn and self.base in call.bases
+        made = self.coding.hear(call) if self.coding is not None and isinstance(call, CodedTurnCall) else self.update if same else None
+        if same and self.weights is not None and made is None:
+            return []
+        obsolete: list[Command] = [Cancel(self.running)] if self.running else []
+        self.turn, self.base, self.update, self.running, self.weights = call.turn, made.base if made else call.bases[-1], made, (), None
+        if made is not None:
+            return [*obsolete, Send(SERVER, made, latest=True)]
+        if isinstance(call, TurnCall):
+            return [*obsolete, self._train(call.weights)]
+        assert self.coding is not None
+        self.coding.wanted = call.model.digest
+        return [*obsolete, self._prepare(self.coding)]
 
-    def _invited(self, invitation: TurnCall) -> list[Command]:
-        self.newest = (invitation.turn, invitation.bases[-1].version)
-        if invitation.turn == self.turn and self.base in invitation.bases:
-            if self.update is not None:
-                return [Send(SERVER, self.update, latest=True)]
-            if self.weights is not None:
-                return []
-        obsolete = [] if self.weights is None else [Cancel(self._tag("trained")), Cancel(self._tag("changed"))]
-        self.turn, self.base, self.weights, self.update = invitation.turn, invitation.bases[-1], invitation.weights, None
+    def _begin(self, what: str) -> Tag:
+        self.running = (what, self.turn, self.base.branch)
+        return self.running
+
+    def _prepare(self, coding: TurnCoding) -> Command:
+        way = coding.prepare(self._begin("prepared"))
+        if way is None:
+            self.running = ()
+            return Send(SERVER, TurnBehind(self.turn), latest=True)
+        return way if isinstance(way, Run) else self._train(way.weights)
+
+    def _train(self, weights: Ref) -> Run:
+        self.weights = weights
         numbers: OpNumbers = {"slot": self.slot, "round": self.turn, "steps": self.steps, "prox_mu": self.prox_mu}
-        return [*obsolete, Run("train", {"weights": invitation.weights}, self._tag("trained"), numbers)]
+        return Run("train", {"weights": weights}, self._begin("trained"), numbers)
+
+    def _ran(self, what: str, refs: Mapping[str, Ref], numbers: Numbers) -> list[Command]:
+        if what == "prepared" and self.coding is not None:
+            self.coding.prepared(refs, numbers)
+            return [self._prepare(self.coding)]
+        assert self.weights is not None
+        if what == "trained":
+            self.measured = numbers
+            if self.coding is not None:
+                return [self.coding.encode(self.slot, self.turn, refs["weights"], self.weights, self._begin("changed"))]
+            return [Run("difference", {"trained": refs["weights"], "base": self.weights}, self._begin("changed"))]
+        update = TurnUpdate(self.turn, self.base, refs["coded" if self.coding else "change"], int(self.measured["examples"]), self.measured["loss"])
+        self.update, self.weights = update if self.coding is None else self.coding.encoded(update, self.weights, refs, numbers), None
+        saved: list[Command] = [] if self.coding is None else [Save(self.coding.saves)]
+        return [*saved, Send(SERVER, self.update, latest=True), Measure("loss", update.loss)]

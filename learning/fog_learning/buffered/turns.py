@@ -38,16 +38,14 @@ class Turns(Struct):
         for group in (self.live, self.training, self.troubled):
             group.pop(slot, None)
 
-    def invite(self, slot: int, base: Base, weights: Ref) -> list[Send]:
-        """Ask a live trainer for the update of its turn. A training that it has begun for this turn still counts."""
-        if slot not in self.live:
-            return []
+    def invite(self, slot: int, base: Base) -> Turn:
+        """A live trainer is asked for the update of its turn, from this model. A training that it has begun for this turn still counts."""
         turn = self.of[slot]
         if base not in turn.bases:
             turn.bases = (*turn.bases[: MOST_BASES - 1], base)
         self.training[slot] = True
         self.troubled.pop(slot, None)
-        return [Send(turn.task, TurnCall(turn.number, turn.bases, weights), latest=True)]
+        return turn
 
     def expects(self, slot: int, update: TurnUpdate) -> bool:
         turn = self.of[slot]

@@ -13,6 +13,8 @@ from fog_common.errors import OpError
 from fog_learning.backend.arrays import ArrayBackend
 from fog_learning.backend.base import OpResult
 from fog_learning.ops.arrays import Arrays, narrowed, widened
+from fog_learning.ops.coded import VectorForm
+from fog_learning.ops.compress import decoded
 from fog_learning.ops.combine import combine
 from fog_learning.ops.row import Arguments
 from fog_learning.ops.vetting import is_finite
@@ -31,10 +33,13 @@ def advance(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: A
     """weights: one model, by the rule, of the models weights + factor{i} · add{i}, for `updates` changes that fit (`vet`).
 
     With the rule mean this is weights + Σ n{i} · factor{i} · add{i} / Σ n{i}, added in float64 in the order of i. Other rules and their numbers are
-    those of `combine`. OpError if the result is not finite.
+    those of `combine`. allowed: the scheme by which the changes are coded, if they are. OpError if the result is not finite.
     """
     old, count = inputs["weights"], int(numbers["updates"])
     changes, factors = [inputs[f"add{i}"] for i in range(count)], [float(numbers[f"factor{i}"]) for i in range(count)]
+    if allowed := str(numbers.get("allowed", "")):
+        form = VectorForm(old, backend.untrained)
+        changes = [form.model(*decoded(form, change, None, allowed)) for change in changes]
     if numbers["rule"] != "mean":
         moved = {f"add{i}": _moved(backend, old, [changes[i]], [1.0], [factors[i]]) for i in range(count)}
         return combine(backend, task, {"like": old, **moved}, {**numbers, "without": ""})

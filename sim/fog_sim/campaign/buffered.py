@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -11,11 +11,15 @@ from fog_learning.backend.arrays import run_plain
 from fog_learning.backend.standin import StandinBackend, examples
 from fog_learning.job.asynchrony import Asynchrony
 from fog_learning.methods import method_of
-from fog_learning.ops.arrays import Arrays
+from fog_learning.job.sections import JobFile
+from fog_learning.ops.arrays import Array, Arrays
+from fog_learning.ops.coded import VectorForm
+from fog_learning.ops.compress import REST, decoded
 from fog_sim.campaign.books import Verdict
 from fog_sim.replay import replay
 
 VALUES: Final = 256
+TOLERANCE: Final = 1e-6
 
 
 class BufferBook(StandinBackend):
@@ -52,9 +56,66 @@ class BufferBook(StandinBackend):
         assert self.job.rounds is not None
         orders = [record["order"] for record in status["history"]]
         violations = list(miscounted(self.job.rounds, orders))
-        if not violations and self.encode(replay(self.job, self, orders)) != weights:
-            violations.append("the final weights are not those of the order that the history names")
+        violations = violations or list(self._unlike(orders, weights))
         return Verdict(violations, all(len(order) == self.job.rounds.buffer for order in orders), frozenset())
+
+    def _unlike(self, orders: Sequence[Sequence[Sequence[int]]], weights: bytes) -> Iterator[str]:
+        if self.encode(replay(self.job, self, orders)) != weights:
+            yield "the final weights are not those of the order that the history names"
+
+
+class Account(NamedTuple):
+    """A trainer's books behind one update. computed: the sum of all its changes; out: code -> turn, of the updates that are not in `rest`."""
+
+    slot: int
+    turn: int
+    computed: Array
+    rest: Array
+    out: dict[bytes, int]
+
+
+class CodedBufferBook(BufferBook):
+    """For a job that compresses: what the server counted + the residual = what was computed, for each trainer."""
+
+    def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
+        super().__init__(job, slots, roster_size)
+        self._accounts: dict[bytes, Account] = {}  # by the bytes of the update, and of the residual behind it
+        self._steps: dict[bytes, tuple[bytes, list[bytes]]] = {}  # weights -> (the weights before, the updates between)
+
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, float]]:
+        outputs, measured = super().run(op, task, inputs, numbers)
+        if op == "advance":
+            updates = [self._name(inputs[f"add{i}"]) for i in range(int(numbers["updates"]))]
+            self._steps[self._name(outputs["weights"])] = (self._name(inputs["weights"]), updates)
+        if op == "code_update":
+            before = self._accounts[self._name(inputs["rest"])] if "rest" in inputs else Account(0, 0, np.zeros(VALUES), np.zeros(VALUES), {})
+            moved = {self._name(back) for name, back in inputs.items() if name.startswith("back")}
+            code, turn = self._name(outputs["coded"]), int(numbers["round"])
+            out = {each: self._accounts[each].turn for each in before.out.keys() ^ moved} | {code: turn}
+            computed = before.computed + inputs["weights"]["w"] - inputs["reference"]["w"]
+            account = Account(int(task.rpartition("-")[2]), turn, computed, outputs["rest"][REST], out)
+            self._accounts[code] = self._accounts[self._name(outputs["rest"])] = account
+        return outputs, measured
+
+    def _name(self, value: Arrays) -> bytes:
+        return bytes(self.encode(value))
+
+    def _unlike(self, orders: Sequence[Sequence[Sequence[int]]], weights: bytes) -> Iterator[str]:
+        counted: dict[int, list[bytes]] = {}  # slot -> its updates, the newest first
+        for number, order in reversed(list(enumerate(orders, 1))):
+            weights, updates = self._steps.get(weights, (b"", []))
+            if [self._accounts[code][:2] for code in updates] != sorted((slot, turn) for slot, turn, _ in order):
+                yield f"round {number}: the model has other updates than the history names"
+                return
+            for code in updates:
+                counted.setdefault(self._accounts[code].slot, []).append(code)
+        form = VectorForm(self.first_arrays(), ())
+        for slot, codes in counted.items():
+            last = self._accounts[codes[0]]
+            undecided = [code for code, turn in last.out.items() if turn >= last.turn and code != codes[0]]  # made for a server that fell back
+            sent = sum(decoded(form, self.decode(code))[0].astype(np.float64) for code in [*codes, *undecided])
+            if (error := np.linalg.norm(sent + last.rest - last.computed) / np.linalg.norm(last.computed)) > TOLERANCE:
+                yield f"slot {slot}: counted updates and residual differ from what was computed, by {error:.2g} of it"
 
 
 def miscounted(settings: Asynchrony, orders: Sequence[Sequence[Sequence[int]]]) -> Iterator[str]:

@@ -1,0 +1,133 @@
+"""Compression of asynchronous rounds, on the parts of fog_learning.compression: one reference model at the server, a residual at each trainer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from fog_common.runtime.machine import Numbers, Ref, Run, Tag
+from fog_learning.buffered.messages import Base, CodedTurnCall, TurnUpdate
+from fog_learning.buffered.stepping import SlotUpdate
+from fog_learning.codecs.scheme import Scheme
+from fog_learning.compression.descriptor import seed_of
+from fog_learning.compression.follower import Follower
+from fog_learning.compression.held import HeldModel, first
+from fog_learning.compression.receipts import Receipts
+from fog_learning.compression.reference import Reference
+from fog_learning.compression.residual import Residual
+from fog_learning.job.sections import JobFile
+
+
+def schemes(job: JobFile) -> tuple[Scheme, Scheme]:
+    """(up, down) of a checked job that compresses."""
+    assert job.compression is not None
+    up, down = job.compression.up_scheme, job.compression.down_scheme
+    assert up is not None
+    assert down is not None
+    return up, down
+
+
+class BufferCoding(Struct):
+    """The server's part."""
+
+    up: Scheme
+    down: Scheme
+    seed: int
+    receipts: Receipts = field(default_factory=Receipts)
+    reference: Reference | None = None
+    first: int = 0
+    """Digest of the first model, which every trainer can make."""
+    holds: dict[int, int] = field(default_factory=dict)
+    """Slot -> digest of the model of its last update; 0: the trainer needs a whole one."""
+    coding: Ref | None = None
+    """The next weights, while their change is being coded."""
+
+    def begin(self, refs: Mapping[str, Ref], numbers: Numbers) -> Ref:
+        """Takes the outputs of `held.first`; returns the first weights."""
+        self.reference = Reference.begin(self.down, refs, numbers)
+        self.first = self.reference.held.digest
+        return self.reference.held.weights
+
+    def call(self, slot: int, turn: int, bases: tuple[Base, ...]) -> CodedTurnCall:
+        assert self.reference is not None
+        return CodedTurnCall(turn, bases, self.reference.since(self.holds.get(slot, self.first)), replace(self.receipts.of(slot), open_from=turn))
+
+    def hear(self, slot: int, update: TurnUpdate) -> None:
+        self.holds[slot] = update.digest
+        if update.stamp is not None:
+            self.receipts.hear(slot, update.stamp)
+
+    def forget(self, slot: int) -> bool:
+        """The trainer cannot follow; returns whether it was not sent a whole model yet."""
+        held, self.holds[slot] = self.holds.get(slot, self.first), 0
+        return bool(held)
+
+    def advance(self, weights: Ref, number: int) -> Run:
+        """Code the change towards the weights of this round, with the tag ("coded", number)."""
+        assert self.reference is not None
+        self.coding = weights
+        return self.reference.advance(weights, ("coded", number), seed_of(self.seed, -1, number))
+
+    def advanced(self, refs: Mapping[str, Ref], numbers: Numbers, counted: Iterable[SlotUpdate]) -> Ref:
+        """Takes the outputs of that op; returns the round's weights."""
+        assert self.reference is not None
+        assert self.coding is not None
+        self.reference.advanced(refs, numbers)
+        for each in counted:
+            self.receipts.count(each.slot, each.update.turn, each.update.stamp.mark if each.update.stamp else 0)
+        weights, self.coding = self.coding, None
+        return self.reference.held.weights if self.reference.exact else weights
+
+
+class TurnCoding(Struct):
+    """A trainer's part."""
+
+    up: Scheme
+    seed: int
+    residual: Residual
+    follower: Follower = field(default_factory=Follower)
+    drawn: bool = False
+    """The first model was made."""
+    wanted: int = 0
+    """Digest of the model of the running turn."""
+    made: list[TurnUpdate] = field(default_factory=list)
+    """The updates that the residual remembers, as they were sent."""
+    saves: int = 0
+
+    def hear(self, call: CodedTurnCall) -> TurnUpdate | None:
+        """Note model and receipt. Returns an update that answers the call already: a second one would take its values from the residual twice."""
+        self.follower.take(call.model)
+        self.residual.settle(call.receipt)
+        return next((update for update in self.made if update.turn == call.turn and update.base in call.bases), None)
+
+    def prepare(self, tag: Tag) -> HeldModel | Run | None:
+        """The wanted model, or the next op towards it, whose outputs `prepared` takes. None: the server must send it whole."""
+        way = self.follower.holds(self.wanted) or self.follower.follow(self.wanted, tag)
+        return first(tag) if way is None and not self.drawn else way
+
+    def prepared(self, refs: Mapping[str, Ref], numbers: Numbers) -> None:
+        if "bytes" in numbers:
+            self.follower.begin(refs, numbers)
+        else:
+            self.follower.followed(refs, numbers)
+        self.drawn = True
+
+    def gives_up(self) -> bool:
+        """The op of `prepare` has failed; returns whether a whole model may help."""
+        whole, self.drawn = self.follower.whole, True
+        self.follower.failed()
+        return whole is None or whole.digest != self.wanted
+
+    def encode(self, slot: int, turn: int, trained: Ref, base: Ref, tag: Tag) -> Run:
+        return self.residual.encode(trained, HeldModel(self.wanted, base), self.up, turn, seed_of(self.seed, slot, turn), tag)
+
+    def encoded(self, update: TurnUpdate, base: Ref, refs: Mapping[str, Ref], numbers: Numbers) -> TurnUpdate:
+        """The update with its stamp. The trainer must save before it sends."""
+        sent = self.residual.encoded(update.turn, HeldModel(self.wanted, base), refs, numbers)
+        update = replace(update, digest=self.wanted, stamp=sent.stamp)
+        stamps = [each.stamp for each in self.residual.sent]
+        self.made = [each for each in [*self.made, update] if each.stamp in stamps]
+        self.saves += 1
+        return update
