@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from functools import partial
 from statistics import fmean, geometric_mean
@@ -15,7 +16,8 @@ BARS: Final = {"iid": 0.5, "shards": 1.0}
 """Largest geometric mean of: asynchronous time / synchronous time."""
 RATINGS: Final = 80
 """A run that has not reached its target ends after so many."""
-SINGLE_RATINGS: Final = 24
+LASTING: Final = 40
+"""Ratings of a run without a target."""
 SYNC, LONG_STEP, BUFFERED, SINGLE = "synchronous", "synchronous, server step 2", "buffer 4", "buffer 1, server step 0.99"
 JOBS: Final[dict[str, dict[str, Any]]] = {
     SYNC: DROPPING,
@@ -26,14 +28,15 @@ FULL_STEPS: Final = {"rounds": {"mode": "async", "buffer": 1, "server_lr": 0.99}
 """The job's reader refuses 1."""
 
 
-def run(settings: ExperimentSettings, fleet: RaceFleet | None = None, targets: Mapping[str, float] = TARGETS) -> Outcome:
-    """fleet, targets: for tests."""
+def run(settings: ExperimentSettings, fleet: RaceFleet | None = None, targets: Mapping[str, float] = TARGETS, lasting: int = LASTING) -> Outcome:
+    """fleet, targets, lasting: for tests."""
     fleet, seeds = fleet or RaceFleet(), settings.repeat(full=5, quick=1)
     cases = {(part, name): partial(fleet.race, keys, part, targets[part], RATINGS) for part in targets for name, keys in JOBS.items()}
-    cases["iid", SINGLE] = partial(fleet.race, FULL_STEPS, "iid", targets["iid"], SINGLE_RATINGS)
-    races = settings.by_seed(cases, seeds)
+    races = settings.by_seed(cases, seeds, "to the target")
+    steady = {name: partial(fleet.race, keys, "iid", math.inf, lasting) for name, keys in ((BUFFERED, JOBS[BUFFERED]), (SINGLE, FULL_STEPS))}
+    ends = settings.by_seed(steady, seeds, "without a target")
     return Outcome(
-        rows=[_row(f"{part} to {targets[part]:g}", name, each) for (part, name), each in races.items()],
+        rows=[_row(f"{part} to {targets[part]:g}", name, each) for (part, name), each in races.items()] + [_lowest(*each) for each in ends.items()],
         tables=[_table(races, seeds)],
         plots=[_plot(part, {name: each[0] for (own, name), each in races.items() if own == part}) for part in targets],
         setting={name: getattr(fleet, name) for name in fleet.__struct_fields__} | {"seeds": list(seeds)},
@@ -42,7 +45,7 @@ def run(settings: ExperimentSettings, fleet: RaceFleet | None = None, targets: M
             "A synchronous round closes as soon as 80 % of the nodes have answered, and drops the other updates.",
             "All jobs have the same learning rate of the nodes, and are rated after about as many updates.",
             "Buffer and server step were chosen on the seeds 100 and 101.",
-            f"A run ends after {RATINGS} ratings; with buffer 1 after {SINGLE_RATINGS}.",
+            f"A run ends after {RATINGS} ratings, one without a target after {lasting}.",
         ],
         simulated=[
             "Training is real (torch, CPU), by the same state machines, transfer and messages as on a fleet.",
@@ -58,6 +61,14 @@ def _row(row: str, column: str, races: Sequence[Race]) -> TableRow:
     if len(times) < len(races):
         note += f"; {len(races) - len(times)} of {len(races)} seeds miss the target, last accuracy {fmean(race.curve[-1][1] for race in races):.3f}"
     return TableRow(row=row, column=column, ours=mean, std=std, unit="s", note=note, more={"values": [race.seconds for race in races]})
+
+
+def _lowest(name: str, races: Sequence[Race]) -> TableRow:
+    """The worst rating in the second half of each run."""
+    lowest = [min(accuracy for _, accuracy in race.curve[len(race.curve) // 2 :]) for race in races]
+    mean, std = mean_std(lowest)
+    note = f"best {fmean(max(accuracy for _, accuracy in race.curve) for race in races):.3f}"
+    return TableRow(row="iid, worst rating of the second half", column=name, ours=mean, std=std, unit="accuracy", note=note, more={"values": lowest})
 
 
 def _table(races: Mapping[tuple[str, str], Sequence[Race]], seeds: Sequence[int]) -> ResultTable:
