@@ -15,7 +15,7 @@ from fog_learning.compression.descriptor import seed_of
 from fog_learning.compression.follower import Follower
 from fog_learning.compression.held import HeldModel, first
 from fog_learning.compression.receipts import Receipts
-from fog_learning.compression.reference import Reference
+from fog_learning.compression.reference import ReferenceModel
 from fog_learning.compression.residual import Residual
 from fog_learning.job.sections import JobFile
 
@@ -36,7 +36,7 @@ class BufferCoding(Struct):
     down: Scheme
     seed: int
     receipts: Receipts = field(default_factory=Receipts)
-    reference: Reference | None = None
+    reference: ReferenceModel | None = None
     first: int = 0
     """Digest of the first model, which every trainer can make."""
     holds: dict[int, int] = field(default_factory=dict)
@@ -46,7 +46,7 @@ class BufferCoding(Struct):
 
     def begin(self, refs: Mapping[str, Ref], numbers: Numbers) -> Ref:
         """Takes the outputs of `held.first`; returns the first weights."""
-        self.reference = Reference.begin(self.down, refs, numbers)
+        self.reference = ReferenceModel.begin(self.down, refs, numbers)
         self.first = self.reference.held.digest
         return self.reference.held.weights
 

@@ -31,10 +31,10 @@ from fog_common.runtime.machine import (
 from fog_common.runtime.slots import Slots
 from fog_common.wire.text import printable
 from fog_learning.buffered.coding import BufferCoding
-from fog_learning.compression.held import first
-from fog_learning.buffered.messages import TurnBehind, TurnCall, Base, TurnTrouble, TurnUpdate
+from fog_learning.buffered.messages import Base, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
 from fog_learning.buffered.stepping import SlotUpdate, advance, record_of
 from fog_learning.buffered.turns import Turns
+from fog_learning.compression.held import first
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.asynchrony import Asynchrony
 from fog_learning.rater.remote import RemoteRating, rated_remotely
@@ -250,7 +250,9 @@ class BufferServer(Machine):
             return [*(command for slot in stale for command in self._expire(slot)), *self._advance_if_ready(now)]
         assert self.weights is not None
         self.taken = min(len(self.buffer), self.settings.buffer)
-        return [advance(self.rules, self.settings.server_lr, self.base.version, self.weights, self._taken, str(self.coding.up) if self.coding else "")]
+        return [
+            advance(self.rules, self.settings.server_lr, self.base.version, self.weights, self._taken, str(self.coding.up) if self.coding else "")
+        ]
 
     def _is_ready(self, now: float) -> bool:
         """Whether the open round waits for no further update."""

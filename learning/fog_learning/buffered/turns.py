@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-from fog_common.runtime.machine import Peer, Ref, Send
-from fog_learning.buffered.messages import MOST_BASES, Base, TurnCall, TurnUpdate
+from fog_common.runtime.machine import Peer
+from fog_learning.buffered.messages import MOST_BASES, Base, TurnUpdate
 
 
 class Turn(Struct, array_like=True):

@@ -45,15 +45,19 @@ class Receipts(Struct):
         if norm:
             self.losses, self.lost = self.losses + 1, self.lost + norm
 
+    def count(self, slot: int, made: int, mark: int) -> None:
+        """The sender's update of round `made` counts."""
+        account = self.accounts.setdefault(slot, SenderAccount())
+        account.counted = sorted([*account.counted, (made, mark)])
+        if len(account.counted) > ACCOUNTED + self.late_rounds:
+            account.complete_from = max(account.complete_from, account.counted.pop(0)[0] + 1)
+
     def close(self, number: int, updates: Iterable[tuple[int, int, int]], open_from: int) -> None:
         """Round `number` has counted these updates, (slot, round, mark), none of them from a later round. open_from: as in Receipt."""
         counted = sorted(updates)
         ages: dict[int, list[int]] = {}
         for slot, made, mark in counted:
-            account = self.accounts.setdefault(slot, SenderAccount())
-            account.counted = sorted([*account.counted, (made, mark)])
-            if len(account.counted) > ACCOUNTED + self.late_rounds:
-                account.complete_from = max(account.complete_from, account.counted.pop(0)[0] + 1)
+            self.count(slot, made, mark)
             ages.setdefault(number - made, []).append(slot)
         line = int.from_bytes(hashlib.blake2b(repr((self.newest.line, number, counted)).encode(), digest_size=4).digest()) or 1
         bits = tuple(Slots.of(*ages.get(age, ())).bits() for age in range(max(ages, default=-1) + 1))

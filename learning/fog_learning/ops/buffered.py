@@ -14,8 +14,8 @@ from fog_learning.backend.arrays import ArrayBackend
 from fog_learning.backend.base import OpResult
 from fog_learning.ops.arrays import Arrays, narrowed, widened
 from fog_learning.ops.coded import VectorForm
-from fog_learning.ops.compress import decoded
 from fog_learning.ops.combine import combine
+from fog_learning.ops.compress import decoded
 from fog_learning.ops.row import Arguments
 from fog_learning.ops.vetting import is_finite
 

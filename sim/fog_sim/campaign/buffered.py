@@ -10,8 +10,8 @@ import numpy as np
 from fog_learning.backend.arrays import run_plain
 from fog_learning.backend.standin import StandinBackend, examples
 from fog_learning.job.asynchrony import Asynchrony
-from fog_learning.methods import method_of
 from fog_learning.job.sections import JobFile
+from fog_learning.methods import method_of
 from fog_learning.ops.arrays import Array, Arrays
 from fog_learning.ops.coded import VectorForm
 from fog_learning.ops.compress import REST, decoded
@@ -87,6 +87,8 @@ class CodedBufferBook(BufferBook):
         if op == "advance":
             updates = [self._name(inputs[f"add{i}"]) for i in range(int(numbers["updates"]))]
             self._steps[self._name(outputs["weights"])] = (self._name(inputs["weights"]), updates)
+        if op == "code_change" and numbers["scheme"] == "union":  # the server goes on from the reference
+            self._steps[self._name(outputs["reference"])] = self._steps[self._name(inputs["weights"])]
         if op == "code_update":
             before = self._accounts[self._name(inputs["rest"])] if "rest" in inputs else Account(0, 0, np.zeros(VALUES), np.zeros(VALUES), {})
             moved = {self._name(back) for name, back in inputs.items() if name.startswith("back")}

@@ -12,6 +12,7 @@ Ops are exact numbers (fog_sim.campaign.books), so that what is counted can be c
 - a trainer that has been back for a minute has the shared rows of all owners that consent to it, and of no others;
 - with client sampling exactly the slots that the seed chooses train, while no task is given up, and again a minute after the last fault;
 - asynchronous rounds count an update once or refuse it as too stale, and the order in the history gives the final weights, bit for bit;
+  with compression a trainer's counted updates and its residual add up to what it has computed;
 - the states of the hosts and of the coordinator break none of their invariants, looked at every second.
 
 Scenarios take turns: a star that drops late updates, one with a quorum that takes them and with a second cloud node, trees over sites with
@@ -42,7 +43,7 @@ from fog_learning.job.reading import job_from
 from fog_learning.job.sections import JobFile
 from fog_sim.campaign import serving, split
 from fog_sim.campaign.books import JointBook, RingBook, StarBook, TreeBook, Verdict
-from fog_sim.campaign.buffered import BufferBook
+from fog_sim.campaign.buffered import BufferBook, CodedBufferBook
 from fog_sim.campaign.inspector import Inspector, Played
 from fog_sim.campaign.rows import RowBook
 from fog_sim.campaign.sampled import unlike_the_draw
@@ -148,7 +149,10 @@ SAMPLED = Scenario("sampled", {**JOB, **TWO_A_ROUND}, (*uniform(4), CLOUD_2), LO
 SAMPLED_TREE = replace(SIDEWAYS, name="sampled-tree", job={**SIDEWAYS.job, **TWO_A_ROUND})
 UNEQUAL = Fleet(link=SLOW.link, node=NodeModel(op_overhead_s=1.0), cloud=NodeModel(op_overhead_s=0.1), spread=0.5)
 BUFFERED = Scenario("buffered", read(JOBS / "buffered.yaml").root, (*uniform(4), CLOUD_2), UNEQUAL, BufferBook)
-SCENARIOS: Final = (STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE, BUFFERED)
+LEAN: Final = {"compression": {"up": {"ternary": 0.1}, "down": {"quantize": 4}}, "rounds": {"mode": "async", "buffer": 3, "max_staleness": 2}}
+"""Two nodes that are away leave too few for a buffer."""
+BUFFERED_CODED = replace(BUFFERED, name="buffered-coded", job={**BUFFERED.job, **LEAN}, book=CodedBufferBook)
+SCENARIOS: Final = (STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE, BUFFERED, BUFFERED_CODED)
 SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[..., serving.ServingRun]]]] = {
     serving.NAME: (serving.serving_schedule, serving.ServingRun),
     split.NAME: (split.split_schedule, split.SplitRun),

@@ -15,11 +15,12 @@ from fog_common.runtime.closed import PAGE, ClosedRounds
 from fog_common.runtime.machine import RoundRecord
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_coordinator.placement.cost import buffer_period
+from fog_learning.compression.residual import Residual
 from fog_learning.job.reading import job_from
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.ops.arrays import Arrays
 from fog_learning.ops.buffered import advance, difference
-from fog_sim.campaign.buffered import BufferBook, miscounted
+from fog_sim.campaign.buffered import BufferBook, CodedBufferBook, miscounted
 from fog_sim.replay import replay
 from support.backends import backend_for, first_of
 from support.inline import Inline
@@ -44,6 +45,8 @@ def job(**sections: Any) -> JobFile:
         ({"method": {"name": "fedavg", "server_optimizer": "adam"}}, "method.server_optimizer: with `rounds"),
         ({"method": {"name": "fedavg", "server_lr": 0.5}}, "method.server_lr: .* by rounds.server_lr"),
         ({"stragglers": {"late": "accept"}}, "stragglers.late: with `rounds"),
+        ({"compression": {"up": "sign"}}, "compression.up: with `rounds"),
+        ({"compression": {"up": {"topk": 0.1}}, "aggregation": "krum"}, "compression.up: krum compares"),
         ({"participation": {"count": 2}}, "participation: with `rounds"),
         ({"evaluation": {"where": "federated"}}, "evaluation.where: with `rounds"),
         ({"data": {"shared": {"part": 0.1}}}, "data.shared: with `rounds"),
@@ -78,10 +81,23 @@ def test_the_model_is_that_of_the_formula_and_of_the_replay_bit_for_bit():
     assert backend.encode(replay(spec, backend, orders)) == backend.encode(run.weights())
 
 
-@pytest.mark.parametrize("seed", range(20))
-def test_in_any_order_and_with_restarts_an_update_counts_once_or_is_refused(seed: int):
-    spec = job(rounds={**TWO, "max_staleness": 1 + seed % 4}, train={"rounds": 12})
-    book, draw = BufferBook(spec, {}, 5), Random(seed)
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize(
+    "compression", [None, {"up": {"ternary": 0.1}}, {"up": {"topk": 0.1}, "down": "union"}, {"up": {"quantize": 2}, "down": "none"}]
+)
+def test_in_any_order_and_with_restarts_an_update_counts_once_or_is_refused(compression: dict[str, Any] | None, seed: int):
+    assert violations(compression, seed) == []
+
+
+def test_the_book_finds_a_refused_update_that_does_not_return_to_the_residual(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(Residual, "settle", lambda self, receipt: None)
+    assert "differ from what was computed" in violations({"up": {"ternary": 0.1}}, 0)[0]
+
+
+def violations(compression: dict[str, Any] | None, seed: int) -> list[str]:
+    """Of a job whose messages overtake each other, whose tasks restart, and whose server falls back."""
+    spec = job(rounds={**TWO, "max_staleness": 1 + seed % 4}, train={"rounds": 12}, compression=compression)
+    book, draw = (CodedBufferBook if compression else BufferBook)(spec, {}, 5), Random(seed)
     run = Inline(spec, book, 5)
     run.order = draw
     while run.finished is None:
@@ -92,8 +108,10 @@ def test_in_any_order_and_with_restarts_an_update_counts_once_or_is_refused(seed
                 del run.shelf["server"][labels.pop()]
                 run.records["server"] = run.shelf["server"][labels[-1]]
             run.come_back("server")
+        elif run.records and run.finished is None and draw.random() < 0.02:
+            run.come_back(draw.choice(sorted(run.records)))
     history = [{"order": run.closed[number].order} for number in range(1, 13)]
-    assert book.verify({"history": history}, bytes(book.encode(run.weights())), ()).violations == []
+    return book.verify({"history": history}, bytes(book.encode(run.weights())), ()).violations
 
 
 @pytest.mark.parametrize(
@@ -109,6 +127,17 @@ def test_the_book_finds_a_wrong_count(orders: list[list[tuple[int, int, int]]], 
     assert settings is not None
     (violation,) = miscounted(settings, orders)
     assert text in violation
+
+
+def test_a_job_that_compresses_learns_with_a_tenth_of_the_bytes():
+    sent, accuracy = [], []
+    for compression in (None, {"up": {"ternary": 0.05}}):
+        method = {"name": "fedavg", "local_steps": 10}
+        spec = job(method=method, model={"name": "mlp", "hidden": [32]}, train={"rounds": 30}, evaluation={"every": 30}, compression=compression)
+        run = Inline(spec, backend_for(spec), 4)
+        accuracy.append(run.run().numbers["accuracy"])
+        sent.append(sum(run.sent_bytes.values()))
+    assert sent[1] < sent[0] / 10 and accuracy[1] > accuracy[0] - 0.05 > 0.85
 
 
 def test_running_statistics_are_averaged_and_a_robust_rule_leaves_an_outlier_out():

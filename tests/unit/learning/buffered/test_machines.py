@@ -22,6 +22,7 @@ from fog_common.runtime.machine import (
     Measure,
     Peer,
     Ran,
+    Ref,
     Rewound,
     RoundRecord,
     Run,
@@ -32,15 +33,20 @@ from fog_common.runtime.machine import (
     Woke,
 )
 from fog_common.runtime.slots import Slots
-from fog_learning.buffered.messages import MOST_BASES, Base, TurnCall, TurnTrouble, TurnUpdate
+from fog_learning.buffered.coding import TurnCoding
+from fog_learning.buffered.messages import MOST_BASES, Base, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
 from fog_learning.buffered.server import PATIENCE_S, BufferServer
 from fog_learning.buffered.trainer import BufferTrainer
+from fog_learning.codecs.scheme import Scheme
+from fog_learning.compression.messages import Delivery
+from fog_learning.compression.residual import Residual
 from fog_learning.job.reading import job_from
 from fog_learning.methods import resolve_method
 
 ROOT = Peer("server", "server", -1, "cloud", "cloud", "cloud", 1, 1)
 PEERS = tuple(Peer(f"trainer-{slot}", "trainer", slot, f"n{slot}", "home", "edge", 1, 1, examples=10) for slot in range(4))
 MODEL = Handle("model")
+OUTPUTS: dict[str, Ref] = {"weights": MODEL, "reference": MODEL}
 
 
 class Desk:
@@ -70,7 +76,7 @@ class Desk:
                 case Save():
                     self.saved = msgspec.msgpack.encode(self.server)
         runs = [command for command in commands if isinstance(command, Run) and command.op not in self.held]
-        return [*commands, *(later for run in runs for later in self.give(Ran(run.tag, {"weights": MODEL})))]
+        return [*commands, *(later for run in runs for later in self.give(Ran(run.tag, OUTPUTS, {"digest": 7, "bytes": 100})))]
 
     def update(self, slot: int, **changes: Any) -> Delivered:
         invitation = self.invited[slot]
@@ -198,6 +204,20 @@ def test_the_state_grows_neither_with_rounds_nor_with_restarts():
         desk.give(Joined(PEERS[2]))
         sizes.append(len(desk.saved))
     assert sizes[-1] == sizes[299] and len(desk.invited[2].bases) == MOST_BASES
+
+
+def test_a_trainer_that_cannot_follow_the_coded_changes_gets_the_whole_model_once():
+    server = Desk(compression={"up": {"ternary": 0.1}}).server
+    behind = Delivered("trainer-1", TurnBehind(1))
+    (answer,) = server.step(behind, 0.0)
+    assert isinstance(answer, Send) and answer.message.model.whole == MODEL and server.step(behind, 0.0) == []
+    trainer = BufferTrainer(1, 5, coding=TurnCoding(Scheme("ternary", 0.1), 0, Residual()))
+    (drawing,) = trainer.step(Delivered("server", replace(answer.message, model=Delivery(7))), 0.0)
+    assert isinstance(drawing, Run)
+    assert trainer.step(Ran(drawing.tag, {"reference": MODEL}, {"digest": 8, "bytes": 100}), 0.0) == [Send("server", behind.message, latest=True)]
+    (following,) = trainer.step(Delivered("server", answer.message), 0.0)
+    assert isinstance(following, Run) and following.op == "follow_changes"
+    assert trainer.step(Failed(following.tag, "other bits"), 0.0) == [Send("server", TurnTrouble(1, "training failed: other bits"), latest=True)]
 
 
 def test_a_trainer_answers_an_invitation_again_and_ignores_an_older_one():

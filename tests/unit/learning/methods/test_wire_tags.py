@@ -28,7 +28,13 @@ def test_the_messages_of_a_method_keep_their_tags(name: str) -> None:
 
 def test_the_messages_of_asynchronous_rounds_keep_their_tags() -> None:
     job = job_from({"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "rounds": {"mode": "async", "buffer": 2}})
-    assert [kind.__struct_config__.tag for kind in method_of(job).messages][:3] == ["TurnCall", "TurnUpdate", "TurnTrouble"]
+    assert [kind.__struct_config__.tag for kind in method_of(job).messages][:5] == [
+        "TurnCall",
+        "TurnUpdate",
+        "TurnTrouble",
+        "CodedTurnCall",
+        "TurnBehind",
+    ]
 
 
 def test_control_messages_and_commands_keep_their_tags() -> None:
