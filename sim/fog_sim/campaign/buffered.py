@@ -96,6 +96,7 @@ class CodedBufferBook(BufferBook):
             out = {each: self._accounts[each].turn for each in before.out.keys() ^ moved} | {code: turn}
             computed = before.computed + inputs["weights"]["w"] - inputs["reference"]["w"]
             account = Account(int(task.rpartition("-")[2]), turn, computed, outputs["rest"][REST], out)
+            outputs["rest"]["serial"] = np.array([len(self._accounts)])  # residuals of a codec without losses are alike
             self._accounts[code] = self._accounts[self._name(outputs["rest"])] = account
         return outputs, measured
 
