@@ -8,6 +8,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import RoundRecord
+from fog_learning.buffered.coding import schemes
+from fog_learning.codecs.sizes import payload_bytes
 from fog_learning.costs.demands import Demands, role_bytes, value_bytes
 from fog_learning.costs.traffic import Count
 from fog_learning.job.participation import Participation
@@ -17,25 +19,43 @@ from fog_learning.star import demands as star_demands
 from fog_learning.star import traffic as star_traffic
 
 
-def _sampled(job: JobFile, slots: int | None = None) -> JobFile:
-    """The synchronous job whose rounds do the same work: so many nodes get a model each, and send an update."""
-    assert job.rounds is not None
-    return replace(job, rounds=None, participation=Participation(count=min(job.rounds.buffer, slots or job.rounds.buffer)))
+def _sampled(job: JobFile, size: int) -> JobFile:
+    """The synchronous job without compression whose rounds do the same work: so many nodes get a model each, and send an update."""
+    return replace(job, rounds=None, compression=None, participation=Participation(count=size))
+
+
+def _exchange(job: JobFile, spec: ModelSpec, size: int, slots: int) -> tuple[float, float]:
+    """Bytes (up, down) of one update. With compression a trainer gets the changes of all rounds since its last turn, or the model if that is less."""
+    whole = float(spec.parameters * value_bytes(job))
+    if job.compression is None:
+        return whole, whole
+    (up, down), shapes = schemes(job), list(spec.parameter_shapes().values()) or [(spec.parameters,)]
+    if down.codec == "union":
+        down = replace(down, amount=1 - (1 - up.amount) ** size)
+    return payload_bytes(up, shapes, value_bytes(job)), min(whole, slots / size * payload_bytes(down, shapes, value_bytes(job)))
 
 
 def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
     """The only way to run the job. slots: number of trainers, each of which may have an update at the server."""
-    (way,) = star_demands.demands(_sampled(job, slots), plan, spec, slots, test_examples)
-    moved = 0 if job.averaging.streams else way.chosen or slots
+    assert job.rounds is not None
+    size, coded = max(1, min(job.rounds.buffer, slots)), job.compression is not None
+    (way,) = star_demands.demands(_sampled(job, size), plan, spec, slots, test_examples)
+    (trainer, server), (up, down) = way.cycle, _exchange(job, spec, size, slots)
     memory = {
-        "trainer": role_bytes(job, spec, 5, trains=True),
-        "server": role_bytes(job, spec, 7 + slots + moved, light=not job.evaluation.at_root),
+        "trainer": role_bytes(job, spec, 9 if coded else 5, trains=True),
+        "server": role_bytes(job, spec, 7 + slots + size * (coded + (not job.averaging.streams)), light=not job.evaluation.at_root),
     }
-    return (replace(way, chosen=way.chosen or slots, waits_for=1.0, buffered=True, memory=memory),)
+    cycle = (replace(trainer, bytes=up, saves=int(coded)), replace(server, bytes=down))
+    return (replace(way, cycle=cycle, chosen=size, waits_for=1.0, buffered=True, memory=memory),)
 
 
 def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
     """A model down and a change up for each counted update, and a model for each training that the last round has left running."""
-    count = star_traffic.traffic(_sampled(job), plan, spec, records, stored)
-    running = int.from_bytes(records[-1].unchosen).bit_count() if records else 0
-    return count and replace(count, formula=count.formula + running * value_bytes(job) * spec.parameters)
+    assert job.rounds is not None
+    if not records or (count := star_traffic.traffic(_sampled(job, job.rounds.buffer), plan, spec, records, stored)) is None:
+        return None
+    updates, running = sum(record.updates for record in records), int.from_bytes(records[-1].unchosen).bit_count()
+    size = max(1, records[-1].updates)
+    up, down = _exchange(job, spec, size, size + running)
+    ratings = count.formula - 2 * updates * spec.parameters * value_bytes(job)
+    return replace(count, formula=ratings + updates * up + (updates + running) * down)

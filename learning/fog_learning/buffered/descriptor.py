@@ -82,7 +82,7 @@ def check(job: JobFile, plan: Struct) -> None:
     size, rules, nodes = job.rounds.buffer, job.averaging, job.nodes.count or len(job.nodes.select.names)
     if size == 1 and job.rounds.server_lr >= 1:
         raise ConfigError(
-            "rounds.server_lr: with buffer: 1 full steps of stale updates do not converge; say server_lr: 0.5 or less, or a larger buffer"
+            "rounds.server_lr: with buffer: 1 full steps of stale updates make the model swing; say server_lr: 0.5 or less, or a larger buffer"
         )
     if nodes and size > nodes:
         raise ConfigError(f"rounds.buffer: {size} updates of different nodes in a round, but the job has {nodes} nodes; lower it")
