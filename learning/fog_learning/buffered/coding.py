@@ -44,6 +44,11 @@ class BufferCoding(Struct):
     coding: Ref | None = None
     """The next weights, while their change is being coded."""
 
+    @classmethod
+    def of(cls, job: JobFile) -> BufferCoding | None:
+        """None unless the job compresses."""
+        return None if job.compression is None else cls(*schemes(job), job.seed)
+
     def begin(self, refs: Mapping[str, Ref], numbers: Numbers) -> Ref:
         """Takes the outputs of `held.first`; returns the first weights."""
         self.reference = ReferenceModel.begin(self.down, refs, numbers)
@@ -95,6 +100,11 @@ class TurnCoding(Struct):
     made: list[TurnUpdate] = field(default_factory=list)
     """The updates that the residual remembers, as they were sent."""
     saves: int = 0
+
+    @classmethod
+    def of(cls, job: JobFile) -> TurnCoding | None:
+        """None unless the job compresses."""
+        return None if job.compression is None else cls(schemes(job)[0], job.seed, Residual(job.compression.feedback))
 
     def hear(self, call: CodedTurnCall) -> TurnUpdate | None:
         """Note model and receipt. Returns an update that answers the call already: a second one would take its values from the residual twice."""

@@ -24,12 +24,11 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.buffered import costs
-from fog_learning.buffered.coding import BufferCoding, TurnCoding, schemes
+from fog_learning.buffered.coding import BufferCoding, TurnCoding
 from fog_learning.buffered.messages import CodedTurnCall, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
 from fog_learning.buffered.server import BufferServer
 from fog_learning.buffered.trainer import SERVER, BufferTrainer
 from fog_learning.compression import descriptor as compression
-from fog_learning.compression.residual import Residual
 from fog_learning.job.checks import refuse_idle
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import Method, Role, ledger_of
@@ -67,11 +66,9 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     if peer.role == RATER:
         return Rater()
     if peer.role == SERVER:
-        rules, coding = job.averaging, job.compression and BufferCoding(*schemes(job), job.seed)
+        rules, coding = job.averaging, BufferCoding.of(job)
         return BufferServer(job.rounds, ledger_of(job), rules, Conduct(rules.strikes), job.stragglers.deadline_s, RemoteRating.of(job, peer), coding)
-    return BufferTrainer(
-        peer.slot, plan.local_steps, plan.prox_mu, job.compression and TurnCoding(schemes(job)[0], job.seed, Residual(job.compression.feedback))
-    )
+    return BufferTrainer(peer.slot, plan.local_steps, plan.prox_mu, TurnCoding.of(job))
 
 
 def check(job: JobFile, plan: Struct) -> None:
