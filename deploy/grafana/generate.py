@@ -187,6 +187,12 @@ def job() -> Json:
                 (f"fog_job_staleness_rounds{J}", "{{job}}: rounds that a counted update was late"),
             ),
             series(
+                "Nodes by codec",
+                "short",
+                (f"fog_job_codec_nodes{J}", "{{job}} {{codec}}: {{reason}}"),
+                about="With compression.up: auto; the reason for which they send no more.",
+            ),
+            series(
                 "Waited for",
                 "percentunit",
                 (f"avg_over_time(fog_worker_awaited{J}[5m])", "{{job}} {{node}}"),

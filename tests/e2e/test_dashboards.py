@@ -69,7 +69,7 @@ def test_every_panel_has_data_of_a_fleet_that_learns(tmp_path: Path):
         fleet.wait_for_nodes(client, 4)
         say_nonsense(fleet)
         asked = [one for one in queries() if one.dashboard != "serving" and not metric_names(one.expression) & SENSORS]
-        first = client.request("job.submit", spec=job("digits"))["job"]
+        first = client.request("job.submit", spec=job("digits", compression={"up": "auto"}))["job"]
         fleet.in_round(client, first, 3)
         left = without_data(server, asked, 25.0)
         seen = {series["metric"]["__name__"] for series in server.query('{__name__=~"fog_.*"}')}

@@ -96,6 +96,8 @@ def measuring(worker: WorkerState, seconds: float) -> WorkerState:
             "step_seconds": 0.012,
             "consensus_error": 0.004,
             "staleness_rounds": 1.0,
+            "codec/ternary 0.01/time": 2.0,
+            "codec/made up/time": 1.0,
             "bandwidth_bytes_per_second": 2.5e6,
         },
     )

@@ -1,7 +1,7 @@
 """Every exported metric, once: name, kind, help, labels, and what agents and workers call it. Pure; no dependency.
 
 Base units (seconds, bytes, joules, watts, ratios from 0 to 1); labels are closed sets or ids of the fleet: node, site, job, role, plane,
-direction, source, model, and small vocabularies (state, op, use, budget, reason, stage, version). Never a round number, a task id, or a text.
+direction, source, model, and small vocabularies (state, op, use, budget, reason, codec, stage, version). Never a round number, a task id, or a text.
 A value that is not known is absent, never 0.
 """
 
@@ -121,6 +121,12 @@ METRICS: Final = (
         ("job",),
         measured="root",
     ),
+    Metric(
+        "fog_job_codec_nodes",
+        "gauge",
+        "Nodes to which `compression.up: auto` gives a codec, by the reason for which they send no more: free, time, price, late.",
+        ("job", "codec", "reason"),
+    ),
     Metric("fog_job_view", "gauge", "View of the job's placement.", ("job",)),
     Metric("fog_job_bytes_total", "counter", "Payload on the wire by plane and direction.", ("job", "plane", "direction")),
     Metric("fog_job_messages_total", "counter", "Messages by plane and direction.", ("job", "plane", "direction")),
@@ -181,6 +187,15 @@ Reason = Literal["late", "repeated", "bad", "troubled"]
 def refused(reason: str, name: str = "") -> str:
     """The counter of a worker for things called `name` that do not count; without a name: the beginning of all counters of that reason."""
     return f"refused/{reason}/{name}"
+
+
+CodecReason = Literal["free", "time", "price", "late"]
+"""A node has the richest codec; or a richer one would lengthen the round, or cost too many joules or bytes; or the node misses rounds."""
+
+
+def codec_gauge(codec: str, reason: str) -> str:
+    """The gauge of a root's worker for the number of nodes with this codec and reason."""
+    return f"codec/{codec}/{reason}"
 
 
 PLANES: Final = ("up", "down", "d2d", "cast")

@@ -74,9 +74,12 @@ def _choose_buddies(now: float, job: Job, registry: Registry, rules: Rules) -> N
     def usable(name: str) -> bool:
         return any(name in near or runs(seat) for seat in job.seating.on(name))
 
+    def rate(name: str) -> float:
+        return (node.profile.bandwidth_bytes_s if (node := registry.get(name)) else None) or 0.0
+
     near = {name for name in job.buddies.values() if (node := registry.get(name)) and now - node.since < rules.move_after_s}
     if any(map(runs, job.seats)):
-        job.buddies = buddies(job, usable, lambda name, role: keeps_copies(registry.get(name), role, job), _refusers(job, registry))
+        job.buddies = buddies(job, usable, lambda name, role: keeps_copies(registry.get(name), role, job), _refusers(job, registry), rate)
 
 
 def _refusers(job: Job, registry: Registry) -> dict[str, tuple[str, ...]]:

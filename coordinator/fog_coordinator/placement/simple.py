@@ -110,11 +110,13 @@ def buddies(
     usable: Callable[[str], bool],
     may_keep: Callable[[str, str], bool] = lambda node, role: True,
     refusers: Mapping[str, Collection[str]] = {},
+    rate: Callable[[str], float] = lambda node: 0.0,
 ) -> dict[str, str]:
     """For each stateful task another node of the job that keeps a copy of its Saves; a known buddy stays while it is usable.
 
     usable: whether a node of the job runs a live task of it. may_keep: (node, role of the task) -> whether it may have the copy. refusers: task ->
-    nodes that kept none, which come last. Then same site first, then the same tier, then who has the fewest copies.
+    nodes that kept none, which come last. Then same site first, then the same tier, then who has the fewest copies. In a job that compresses, a
+    copy is much larger than an update, so that nodes with less than a tenth of the best `rate` come behind the others.
     """
     chosen: dict[str, str] = {}
     load: dict[str, int] = {}
@@ -136,8 +138,17 @@ def buddies(
             others = others or [other for site in sites.values() for other in site if other.node != seat.node]
             if not others:
                 continue
+            least = max(rate(other.node) for other in others) / 10 if job.spec.get("compression") else 0.0
             *_, buddy = min(
-                (other.node in bad, other.node != buddy, other.site != seat.site, other.tier != seat.tier, load.get(other.node, 0), other.node)
+                (
+                    other.node in bad,
+                    other.node != buddy,
+                    other.site != seat.site,
+                    rate(other.node) < least,
+                    other.tier != seat.tier,
+                    load.get(other.node, 0),
+                    other.node,
+                )
                 for other in others
             )
         chosen[seat.task] = buddy

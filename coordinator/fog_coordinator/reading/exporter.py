@@ -8,6 +8,7 @@ a scrape writes nothing and no kill makes one fall.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from itertools import product
 from typing import Final, get_args
 
 from fog_common.errors import ConfigError
@@ -21,12 +22,14 @@ from fog_common.telemetry.metrics import (
     PLANES,
     ROUND_LE,
     SOURCES,
+    CodecReason,
     Reason,
     Samples,
     add_histogram,
     add_node,
     add_worker,
     bucket,
+    codec_gauge,
     refused,
 )
 from fog_common.wire.api.states import ENDED, JOB_STATES, NODE_STATES
@@ -42,6 +45,7 @@ from fog_coordinator.state.history import History
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.rules import READY
+from fog_learning.choosing.ladder import ROUNDS
 from fog_learning.ops import Op
 
 MISSED: Final = 3
@@ -198,6 +202,9 @@ class Exporter:
             if values := [worker.gauges[name] for worker in among if name in worker.gauges]:
                 samples.setdefault(metric.name, []).append(((job.id,), max(values)))
         if root is not None:
+            for codec, reason in product(map(str, ROUNDS), get_args(CodecReason)):
+                if nodes := workers[home].gauges.get(codec_gauge(codec, reason)):
+                    samples.setdefault("fog_job_codec_nodes", []).append(((job.id, codec, reason), nodes))
             waits = root.waiting
             who = set(waits.who) if waits is not None and waits.have else set()
             samples.setdefault("fog_job_stragglers", []).append(((job.id,), float(len(who))))

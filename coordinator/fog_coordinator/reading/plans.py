@@ -20,6 +20,7 @@ from fog_coordinator.placement.eligible import TaskNeeds, eligible, occupied, wh
 from fog_coordinator.placement.free import free_tasks
 from fog_coordinator.placement.planner import Plan
 from fog_coordinator.placement.tree import heads_with_data
+from fog_coordinator.reading.codecs import planned_codecs
 from fog_coordinator.reading.rows import row_places
 from fog_coordinator.reading.usage import RoundSums, energy
 from fog_coordinator.serving.helpers import HelperPool
@@ -69,6 +70,7 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
         heads_with_data=heads_with_data(job),
         rows_stay=rows_stay(job, core.registry),
         rows=row_places(job, file, core.registry) if file.data.arrive is not None else (),
+        codecs=planned_codecs(job, file, core.registry),
     )
 
 

@@ -52,6 +52,9 @@ def _lines(body: DryRun) -> Iterator[str]:
     for item in body.rows_stay:
         others = f" and {item.count - len(item.receivers)} more" if item.count > len(item.receivers) else ""
         yield f"  rows of {item.sender} do not go to {', '.join(item.receivers)}{others}: {item.why}"
+    if body.codecs:
+        yield "  compression by the announced links; the job measures them and may choose again:"
+        yield from (f"    {line}" for line in body.codecs)
     if body.choice is None:
         return
     plans = [("choice", body.choice), *([("runner-up", body.runner_up)] if body.runner_up is not None else [])]

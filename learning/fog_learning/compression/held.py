@@ -69,6 +69,11 @@ class ChangeLog(Struct):
     def _size_bytes(self) -> int:
         return sum(change.size_bytes for change in self.changes.values())
 
+    def size_of(self, delivery: Delivery) -> int:
+        """Bytes of the tensors of a delivery that was made from this log."""
+        sizes = {change.coded: change.size_bytes for change in self.changes.values()}
+        return self.model_bytes if delivery.whole is not None else sum(sizes[coded] for _, coded in delivery.steps)
+
     def way(self, start: int, end: int) -> Delivery | None:
         """The changes from the model with one digest to that with the other; None if one is missing."""
         steps: list[tuple[int, Ref]] = []

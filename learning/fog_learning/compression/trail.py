@@ -52,7 +52,8 @@ class ChangeTrail(Struct):
         self.left = 0.0 if reference.exact else reference.left
         if reference.held.digest == self.digest:
             return
-        self.digest, change = reference.held.digest, reference.log.changes.get(reference.held.digest)
+        change = reference.log.changes.get(reference.held.digest) if reference.before == self.digest else None  # or another reference is the main one
+        self.digest = reference.held.digest
         if change is None or self.size_bytes + change.size_bytes > MODELS * self.model_bytes or len(self.pages) >= PAGES:
             self.start, self.pages, self.changes, self.size_bytes = reference.held, [], [], 0
         else:

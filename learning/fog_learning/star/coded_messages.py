@@ -62,6 +62,8 @@ class Behind(Struct, frozen=True, tag="Behind"):
     """Digest of the trainer's model; 0: none."""
     calls: Whole
     """Calls that the trainer has heard."""
+    wants: Whole = 0
+    """Digest of the model of its call."""
 
 
 class CatchUp(Catching, frozen=True, tag="CatchUp"):

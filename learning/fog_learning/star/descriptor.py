@@ -79,7 +79,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
             conduct=Conduct(rules.strikes),
             trainers=trainers,
             remote=RemoteRating.of(job, peer),
-            coding=ServerCoding.of(job),
+            coding=ServerCoding.of(job, plan.local_steps),
         )
     return Trainer(
         plan=plan, slot=peer.slot, late=job.stragglers.late, late_rounds=job.stragglers.late_rounds, coding=TrainerCoding.of(job, peer.slot)

@@ -110,6 +110,8 @@ class ServerRounds(Machine):
         self.trainers.owners[peer.slot] = peer.task
         if admitted := self.conduct.meet(peer):
             self.trainers.admit(peer, self.round)
+            if self.coding is not None and self.coding.chooser is not None:
+                self.coding.chooser.meet(peer)
         else:
             self.trainers.lose(peer.slot)
         return admitted
@@ -176,7 +178,17 @@ class ServerRounds(Machine):
     def _averaged(self, refs: dict[str, Ref], now: float) -> list[Command]:
         self.weights = refs["weights"]
         self.moments = {name: refs[name] for name in ("m", "v") if name in refs}
-        return self._closed(now) if self.coding is None else self.coding.advance(self.weights, self.round)
+        if self.coding is None:
+            return self._closed(now)
+        measures: list[Measure] = []
+        if self.coding.chooser is not None:
+            live = self.trainers.live.values()
+            self.coding.choose(self.round, self._loss(), live, [slot for slot in self.trainers.called.values() if not self._answered(slot)])
+            measures = self.coding.chooser.measures(live)
+        return [*self.coding.advance(self.weights, self.round), *measures]
+
+    def _loss(self) -> float:
+        return weighted_mean([(answer.examples, answer.numbers.get("loss")) for answer in self._good()])
 
     def _closed(self, now: float) -> list[Command]:
         """The new weights are ready: close the round, save, open the next or finish."""
@@ -190,9 +202,8 @@ class ServerRounds(Machine):
         self.branch = branch_of(self.branch, parts)
         if self.coding is not None:
             self.coding.close(self.round, parts)
-        loss = weighted_mean([(answer.examples, answer.numbers.get("loss")) for answer in good])
         slots = Slots.of(*(slot for answer in good for slot in answer.slots), *(slot for _, late, _ in self.mixed for slot in late))
-        numbers = {"loss": loss, **summed(good if self.eras else [])}
+        numbers = {"loss": self._loss(), **summed(good if self.eras else [])}
         record = RoundRecord(
             self.round, now, len(good), sum(answer.examples for answer in good), numbers, slots.bits(), self.trainers.unchosen(slots)
         )

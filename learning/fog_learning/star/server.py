@@ -50,7 +50,8 @@ class Server(ServerRounds):
         commands = self._step(event, now)
         if self.coding is None:
             return commands
-        return self.coding.coded(commands, self.trainers.live, event.peer.task if isinstance(event, Joined) else "")
+        again = event.peer.task if isinstance(event, Joined) else event.sender if isinstance(event, Delivered) else ""
+        return self.coding.coded(commands, self.trainers.live, again)
 
     def _step(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -60,8 +61,11 @@ class Server(ServerRounds):
                 layers = ",".join(self.plan.layers)
                 return [Run("init", {}, ("init",), {"layers": layers}) if self.coding is None else first(("init",), layers)]
             case Rewound(label, roster):  # the commands behind the Save were performed again, including the Cast
+                before = set(self.trainers.live)
                 self._meet(roster)
-                return [*self._restore(label), *(self._open(now) if self.phase == "idle" else self._close_if_ready(now))]
+                restoring = self._restore(label)
+                calls = [call for task in self.trainers.live if task not in before for call in self._recall(task)]
+                return [*restoring, *calls, *(self._open(now) if self.phase == "idle" else self._close_if_ready(now))]
             case Joined(peer) if peer.role == "trainer":
                 if not self._admit(peer):
                     return []
@@ -82,7 +86,8 @@ class Server(ServerRounds):
                 self.troubled |= {slot: why for slot in slots if slot not in self.heard[number] and self.trainers.is_chosen(slot, number)}
                 return [Measure("updates", 1, "troubled"), *self._close_if_ready(now)]
             case Delivered(sender, Behind() as behind) if self.coding is not None and sender in self.trainers.live:
-                return self.coding.answer(sender, self.trainers.live[sender], behind)
+                slot = self.trainers.live[sender]
+                return [*self.coding.answer(sender, slot, behind), *([] if self.coding.is_newest(slot, behind.wants) else self._recall(sender))]
             case Woke():
                 return [*self._take_ahead(now), *self._close_if_ready(now)]
             case Ran(("init",), refs, numbers):
@@ -115,6 +120,13 @@ class Server(ServerRounds):
             case Failed((what, *_), why):
                 return self.ledger.fail(f"{_OPS.get(str(what), str(what))} failed in round {self.round}: {self._first_trouble() or why}")
         return []
+
+    def _recall(self, task: str) -> list[Command]:
+        """With `up: auto`: call a trainer that has no call, or one with another reference than its own, such as one that a copy lacks."""
+        slot = self.trainers.called.get(task)
+        if self.coding is None or self.coding.chooser is None or self.phase != "open" or slot is None or self._answered(slot):
+            return []
+        return [Send(task, self.trainers.call_for(slot, self._call()), latest=True)]
 
     def waiting(self, now: float) -> Waiting | None:
         if self.phase == "idle" or (self.phase == "open" and not self.trainers.live):
@@ -160,7 +172,7 @@ class Server(ServerRounds):
             part
             for part in (
                 self.conduct.note(),
-                self.coding and self.coding.receipts.note(),
+                self.coding and self.coding.note(self.trainers.live.values()),
                 few(self.rules, self.few),
                 self.remote and self.remote.note,
             )
@@ -188,7 +200,7 @@ class Server(ServerRounds):
         if number not in self.heard or not self.trainers.is_chosen(update.slots.members[0], number):  # too old, or called by a lost server
             return [Measure("updates", 1, "late")]
         if number == self.round and not self._is_current(update):  # made from weights that a server before us had, and lost
-            return [Measure("updates", 1, "late")]
+            return [Measure("updates", 1, "late"), *self._recall(self.trainers.owners[update.slots.members[0]])]
         heard, (slot,) = self.heard[number], update.slots
         if slot in heard:
             return [Measure("updates", 1, "repeated")]
@@ -208,6 +220,8 @@ class Server(ServerRounds):
             return [Measure("updates", 1, "late")]
         self.closing.arrived(now)
         self.trainers.arrived(update, now - self.closing.opened_at)
+        if self.coding is not None:
+            self.coding.arrived(update, now - self.closing.opened_at)
         self.troubled.pop(slot, None)
         if self.eras is not None:
             self.eras.hear(slot, number, update.used)

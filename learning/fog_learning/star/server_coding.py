@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Cast, Command, Handle, Numbers, OpNumbers, Ref, Run, Send, Tag
+from fog_common.runtime.machine import Blob, Cast, Command, Handle, Numbers, OpNumbers, Ref, Run, Send, Tag
+from fog_learning.choosing.chooser import SchemeChooser
 from fog_learning.codecs.scheme import Scheme
 from fog_learning.compression.descriptor import allowing, seed_of
 from fog_learning.compression.messages import Delivery
@@ -48,17 +49,19 @@ class ServerCoding(Struct, omit_defaults=True):
     """Of the main reference."""
     rebuilding: bool = False
     """The references have no values yet."""
+    chooser: SchemeChooser | None = None
+    """With `up: auto`."""
 
     @classmethod
-    def of(cls, job: JobFile) -> ServerCoding | None:
+    def of(cls, job: JobFile, local_steps: int = 1) -> ServerCoding | None:
         """None unless the job compresses."""
         if (section := job.compression) is None:
             return None
-        up, down = section.up_scheme, section.down_scheme
-        assert up is not None
-        assert down is not None
+        up, down, chooser = section.up_scheme or Scheme(), section.down_scheme or Scheme(), SchemeChooser.of(job, local_steps)
         late_rounds = job.stragglers.late_rounds if job.stragglers.late == "accept" else 0
-        return cls(up, down, [up], Receipts(late_rounds), job.seed, section.step if up.codec == "sign" else 0.0, drawn=not is_own(job.model))
+        return cls(
+            up, down, [up], Receipts(late_rounds), job.seed, section.step if up.codec == "sign" else 0.0, drawn=not is_own(job.model), chooser=chooser
+        )
 
     @property
     def main(self) -> ReferenceModel:
@@ -68,6 +71,8 @@ class ServerCoding(Struct, omit_defaults=True):
         """Takes the outputs of `held.first`; returns the first weights."""
         self.references = {str(self.down): ReferenceModel.begin(self.down, refs, numbers, self._remembers)}
         self.cast, self.trail = self.main.held.digest, ChangeTrail.begin(self.main, self.drawn)
+        if self.chooser is not None:
+            self.chooser.values = int(numbers["bytes"]) // self.chooser.value_bytes
         return self.main.held.weights
 
     @property
@@ -94,6 +99,33 @@ class ServerCoding(Struct, omit_defaults=True):
                 self.allowed.append(up)
             self.schemes[slot] = up, down
 
+    def choose(self, number: int, loss: float, live: Collection[int], missed: Collection[int]) -> None:
+        """Let the chooser set the schemes of the next round, before `advance`; arguments as of its `close`.
+
+        Each down scheme goes on from the reference of its slowest live link, so that only faster ones may need a whole model.
+        """
+        assert self.chooser is not None
+        self.chooser.close(number, loss, live, missed)
+        schemes = {slot: self.chooser.schemes(slot) for slot in (*self.chooser.by_slowness(live), *self.schemes)}
+        references: dict[str, ReferenceModel] = {}
+        for slot, (_, down) in schemes.items():
+            if str(down) not in references:
+                own = self._reference(slot)
+                references[str(down)] = own if own.scheme == down else own.fork(down)
+        self.references, self.down = references, next(iter(references.values())).scheme
+        self.assign(schemes)
+
+    def is_newest(self, slot: int, digest: int) -> bool:
+        """Whether this is the newest model of the slot's reference."""
+        return bool(self.references) and self._reference(slot).held.digest == digest
+
+    def _calling(self, slots: Iterable[int], reference: ReferenceModel, model: Delivery | None) -> None:
+        """Tell the chooser the bytes of these slots' calls. model: None if their answers will wait for more than the call."""
+        if self.chooser is not None:
+            size_bytes = None if model is None else reference.log.size_of(model)
+            for slot in slots:
+                self.chooser.slots[slot].down_bytes = size_bytes
+
     def _reference(self, slot: int) -> ReferenceModel:
         return self.references[str(self.schemes[slot][1])] if slot in self.schemes else self.main
 
@@ -117,7 +149,9 @@ class ServerCoding(Struct, omit_defaults=True):
         return not self.coding
 
     def coded(self, commands: list[Command], live: Mapping[str, int], joined: str = "") -> list[Command]:
-        """The commands with a CodedCall for each RoundCall. live: trainer -> slot; joined: the trainer that has just joined."""
+        """The commands with a CodedCall for each RoundCall. live: trainer -> slot; joined: a trainer that has just joined, or is called again."""
+        if self.chooser is not None and self.chooser.waiting and self.references:
+            self.assign({slot: self.chooser.schemes(slot) for slot in self.chooser.place()})
         coded: list[Command] = []
         for command in commands:
             match command:
@@ -135,6 +169,7 @@ class ServerCoding(Struct, omit_defaults=True):
         slot = next(iter(live.values()), -1)
         reference = self._reference(slot)
         self.cast, self.told = reference.held.digest, {}
+        self._calling(live.values(), reference, reference.newest())
         return [Cast("trainer", replace(self._common(call, slot), receipts=self.receipts.newest), latest=True)]
 
     def _call(self, task: str, slot: int, call: RoundCall, again: bool = False) -> Send:
@@ -143,6 +178,7 @@ class ServerCoding(Struct, omit_defaults=True):
         if not again:
             coded = replace(coded, model=self._way(reference, self.told.get(slot, self.cast)))
         self.told[slot] = reference.held.digest
+        self._calling([slot], reference, None if again else coded.model)
         return Send(task, coded, latest=True)
 
     def _common(self, call: RoundCall, slot: int) -> CodedCall:
@@ -161,6 +197,7 @@ class ServerCoding(Struct, omit_defaults=True):
             return []
         reference = self._reference(slot)
         self.told[slot] = reference.held.digest
+        self._calling([slot], reference, None)
         return [Send(task, CatchUp(behind.calls, self._way(reference, behind.holds), self.receipts.of(slot)), latest=True)]
 
     # -- up --------------------------------------------------------------------------------
@@ -168,6 +205,15 @@ class ServerCoding(Struct, omit_defaults=True):
     def hear(self, update: Update) -> None:
         if isinstance(update, CodedUpdate) and update.stamp is not None:
             self.receipts.hear(update.slots.members[0], update.stamp)
+
+    def arrived(self, update: Update, seconds: float) -> None:
+        """An update of the open round came so long after its opening."""
+        if self.chooser is not None and update.weights is not None:
+            size_bytes = update.weights.size if isinstance(update.weights, Blob) else 0
+            self.chooser.hear(update.slots.members[0], seconds, update.numbers.get("busy_s"), size_bytes)
+
+    def note(self, live: Iterable[int]) -> str:
+        return "; ".join(part for part in (*(self.chooser.lines(live) if self.chooser else ()), self.receipts.note()) if part)
 
     def base_of(self, update: Update) -> ReferenceModel | None:
         """None if the update was made from another model than those of the open round."""

@@ -204,12 +204,12 @@ class Trainer(Machine):
                 coding.asked = 0
                 return self._prepare() if coding.blocked else []
             case Delivered(sender, CodedCall() as call):
-                coding.hear(call)
+                coding.hear(call, now)
                 if coding.blocked and (call.number >= self.newest or self.renewed):
                     return self._begin(Called(sender, call))
                 return self._called(Called(sender, call))
             case Delivered(_, CatchUp() as answer):
-                coding.hear(answer)
+                coding.hear(answer, now)
                 return self._caught_up(coding, answer, now) if coding.blocked else []
             case Ran(("followed", _), refs, numbers):
                 coding.follower.followed(refs, numbers)
@@ -248,7 +248,7 @@ class Trainer(Machine):
     def _encoded(self, coding: TrainerCoding, number: int, refs: dict[str, Ref], numbers: Numbers, now: float) -> list[Command]:
         """The residual is durable before its update leaves. An update that can count no more only returns to the residual."""
         assert self.doing is not None
-        sent, server = coding.encoded(number, refs, numbers, self.scores), self.doing.sender
+        sent, server = coding.encoded(number, refs, numbers, self.scores, now), self.doing.sender
         told = Measure("updates", 1, "late") if sent.verdict == "returned" and self.next is not None else Send(server, coding.message(sent))
         after = self._go_on(now)
         return [Save(number), told, Measure("loss", sent.numbers["loss"]), *after]

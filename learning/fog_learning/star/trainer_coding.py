@@ -37,23 +37,25 @@ class TrainerCoding(Struct):
     examples: int = 0
     measured: Numbers = field(default_factory=dict)
     """These two of the training whose update is being coded."""
+    called_at: float | None = None
+    """With `up: auto`: job time of the newest call."""
 
     @classmethod
     def of(cls, job: JobFile, slot: int) -> TrainerCoding | None:
         """None unless the job compresses."""
         if (section := job.compression) is None:
             return None
-        up, down = section.up_scheme, section.down_scheme
-        assert up is not None
-        assert down is not None
+        up, down = section.up_scheme or Scheme(), section.down_scheme or Scheme()
         late_rounds = job.stragglers.late_rounds if job.stragglers.late == "accept" else 0
         residual = Residual(section.feedback and up.codec != "sign", late_rounds)
-        return cls(slot, up, job.seed, Follower("tcs" in (up.codec, down.codec)), residual)
+        return cls(slot, up, job.seed, Follower("tcs" in (up.codec, down.codec)), residual, called_at=0.0 if section.up == "auto" else None)
 
-    def hear(self, message: CodedCall | CatchUp) -> None:
+    def hear(self, message: CodedCall | CatchUp, now: float) -> None:
         """Note the model and the receipt of a message, also during a training."""
         self.follower.take(message.model)
         self.calls += isinstance(message, CodedCall)
+        if self.called_at is not None and isinstance(message, CodedCall):
+            self.called_at = now
         if message.receipt is not None:
             self.residual.settle(message.receipt)
         elif isinstance(message, CodedCall) and message.receipts is not None:
@@ -74,7 +76,7 @@ class TrainerCoding(Struct):
         if self.asked or not self.started:
             return []
         self.asked = call.number
-        return [Send(server, Behind(digest if self.reaches(digest) else self.follower.digest, self.calls), latest=True)]
+        return [Send(server, Behind(digest if self.reaches(digest) else self.follower.digest, self.calls, digest), latest=True)]
 
     def reaches(self, digest: int) -> bool:
         return self.follower.follow(digest, ()) is not None
@@ -85,9 +87,11 @@ class TrainerCoding(Struct):
         self.examples, self.measured, number = examples, measured, call.number
         return self.residual.encode(weights, self.base, call.up or self.up, number, seed_of(self.seed, self.slot, number), ("encoded", number))
 
-    def encoded(self, number: int, refs: Mapping[str, Ref], numbers: Numbers, rating: Numbers) -> SentUpdate:
+    def encoded(self, number: int, refs: Mapping[str, Ref], numbers: Numbers, rating: Numbers, now: float) -> SentUpdate:
         assert self.base is not None
         sent = self.residual.encoded(number, self.base, refs, numbers)
+        if self.called_at is not None:
+            self.measured = {**self.measured, "busy_s": now - self.called_at}
         sent.examples, sent.numbers, sent.rating, self.base = self.examples, self.measured, rating, None
         return sent
 

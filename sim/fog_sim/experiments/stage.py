@@ -173,11 +173,11 @@ class Stage:
         if self._redraw_s:
             self._redraw()
         self._place(2, live=True)
-        state, rounds = self._state(), rounds_of(self.job)
+        state, rounds = self.root_state(), rounds_of(self.job)
 
         def ended() -> bool:
             nonlocal state
-            state = self._state()
+            state = self.root_state()
             advance(len(self._closed) / rounds)
             return state.finished or done(tuple(self._closed))
 
@@ -211,7 +211,7 @@ class Stage:
             step = min(1.0, step * 1.5)
         return True
 
-    def _state(self) -> TaskState:
+    def root_state(self) -> TaskState:
         """The root's state, after its closed rounds were taken over."""
         host = self.workers[self.root].core.host
         assert host is not None

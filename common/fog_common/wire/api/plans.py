@@ -123,3 +123,5 @@ class DryRun(Struct, frozen=True, kw_only=True):
     rows_stay: tuple[RowsStay, ...] = ()
     rows: tuple[RowPlace, ...] = ()
     """By slot, for a job during which rows arrive; () also if the model's costs are not known here."""
+    codecs: tuple[str, ...] = ()
+    """With `compression.up: auto`: sentences on the nodes' codecs, by their announced links."""

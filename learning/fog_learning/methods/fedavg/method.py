@@ -7,6 +7,7 @@ from msgspec import Struct
 
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.buffered.descriptor import asynchronous
+from fog_learning.choosing.checks import checked_auto
 from fog_learning.compression import descriptor as compression
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import LOSS, RATING, Method, Role
@@ -30,7 +31,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
 
 
 def check(job: JobFile, plan: Struct) -> None:
-    compression.check_compression(job)
+    compression.check_compression(checked_auto(job))
     star.check(job, plan)
     sharing.check_sharing(job)
 

@@ -42,6 +42,7 @@ LABELS = {
     "name",
     "model",
     "stage",
+    "codec",
 }
 UNITS = ("_seconds", "_bytes", "_joules", "_grams", "_watts", "_celsius", "_ratio", "_bytes_per_second", "_timestamp_seconds")
 

@@ -85,6 +85,7 @@ def test_every_metric_of_the_table_is_exported():
     assert missing == [metric.name for metric in SERVING]
     assert samples["fog_job_stragglers"] == {("digits",): 1.0}
     assert samples["fog_job_staleness_rounds"] == {("digits",): 1.0}  # as the root measured it
+    assert samples["fog_job_codec_nodes"] == {("digits", "ternary 0.01", "time"): 2.0}
     awaited = samples["fog_worker_awaited"]
     assert sorted(awaited.values()) == [0.0, 1.0] and {node for _, node in awaited} == {"pi-1", "pi-2"}
     assert samples["fog_job_state"] == {("digits", "running"): 1.0}

@@ -1,0 +1,124 @@
+"""A real fleet with one node behind a link of 100 kB/s: its time from call to answer beside the others'. Run it on an idle machine.
+
+    python -m bench.slow_link [--steps N] [--rounds N] [--up CODEC ...]
+
+Both times are taken at the broker, outside the job: from the server's call to the last frame of the node's update. So they hold the node's link
+both ways, its computation and its Save. Exit code 1: under `auto` the slow node takes more than 1.3 times as long as the others.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import tempfile
+import time
+from pathlib import Path
+from statistics import median
+from typing import Any, Final
+
+import msgspec
+import yaml
+
+from bench.rounds import run
+from fog_common.bus.base import BusEvent, Received
+from fog_common.bus.mqtt import MqttBus
+from fog_common.transfer import frames
+from fog_common.wire import topics
+from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
+from fogctl.fleet.proxy import Proxy
+from fogctl.show.output import listing, write
+
+NODES: Final = 4
+RATE: Final = 100_000.0
+BAR: Final = 1.3
+WARMUP: Final = 5
+"""Rounds that do not count."""
+
+
+class AnswerClock:
+    """Notes the calls and the updates that pass the broker."""
+
+    def __init__(self, nodes: list[str]) -> None:
+        self.nodes = nodes
+        self.called: dict[tuple[str, int], float] = {}
+        self.answered: dict[tuple[str, int], float] = {}
+        self.sending: dict[str, int] = {}
+        """Node -> the round of its last update, to which its chunks belong."""
+
+    def __call__(self, event: BusEvent) -> None:
+        if not isinstance(event, Received) or not (route := topics.parse(event.topic)).kind.startswith(topics.BULK):
+            return
+        now = time.monotonic()
+        if event.payload[0] == frames.CHUNK_MAGIC:
+            if route.target == CLOUD_NODE and route.sender in self.sending:
+                self.answered[route.sender, self.sending[route.sender]] = now
+        elif isinstance(offer := frames.decode(event.payload, len(event.payload)), frames.Offer) and offer.body:
+            match msgspec.msgpack.decode(offer.body):
+                case {"type": "C", "n": number} | {"type": "Round", "number": number}:
+                    for node in self.nodes if route.plane == "cast" else [route.target]:
+                        self.called.setdefault((node, number), now)
+                case {"type": "U", "n": number} | {"type": "U" | "Update", "round": number}:
+                    self.sending[route.sender] = number
+                    self.answered.setdefault((route.sender, number), now)
+
+    def seconds(self, nodes: list[str]) -> float:
+        """The median over these nodes and the rounds that count."""
+        return median(at - self.called[key] for key, at in self.answered.items() if key[0] in nodes and key[1] > WARMUP)
+
+
+def measure(up: Any, steps: int, rounds: int, slow: str) -> tuple[float, float, float, str]:
+    """(seconds of the slow node, of the others, of a round, the server's note). up: the job's `compression.up`."""
+    spec = {
+        "name": "slow-link",
+        "method": {"name": "fedavg", "local_steps": steps},
+        "model": {"name": "mlp", "hidden": [1356]},  # 101 710 parameters
+        "data": {"name": "digits"},
+        "train": {"rounds": rounds, "batch_size": 32, "lr": 0.01},
+        "compression": {"up": up},
+        "evaluation": {"where": "none"},
+    }
+    with (
+        tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
+        Proxy() as proxy,
+        LocalFleet(Path(folder), NODES, start_agents=False) as fleet,
+    ):
+        at, notes = fleet.broker_config, [""]
+        link = proxy.link(slow, at.host, at.port)
+        link.shape(rate_bytes_s=RATE)
+        for node in (CLOUD_NODE, *fleet.agents):
+            fleet.start_agent(node, **({"broker": {"host": at.host, "port": link.port}} if node == slow else {}))
+        clock = AnswerClock(fleet.agents)
+        bus = MqttBus(at, "bench-clock", clock)
+        bus.subscribe(f"{topics.PREFIX}/{fleet.fleet}/#", qos=0)
+        bus.start()
+        try:
+            with fleet.client(60.0) as client:
+
+                def look() -> dict[str, Any]:
+                    notes.extend(task["note"] for task in client.request("job.status", job=spec["name"])["tasks"] if task["note"])
+                    return {}
+
+                fleet.wait_for_nodes(client, NODES + 1)
+                closed = [record["wall_s"] for record in run(fleet, client, spec, 900.0, look)[1]["history"]]
+        finally:
+            bus.close()
+    others = [node for node in fleet.agents if node != slow]
+    return clock.seconds([slow]), clock.seconds(others), (closed[-1] - closed[WARMUP - 1]) / (rounds - WARMUP), notes[-1]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--steps", type=int, default=400, help="local steps of a round")
+    parser.add_argument("--rounds", type=int, default=30)
+    parser.add_argument("--slow", default=f"agent-{NODES}", help="the node behind the slow link")
+    parser.add_argument("--up", nargs="+", default=["auto", "{quantize: 4}"], metavar="CODEC", help="as in a job file")
+    args = parser.parse_args()
+    results = {up: measure(yaml.safe_load(up), args.steps, args.rounds, args.slow) for up in args.up}
+    rows = [(up, f"{slow:.3f}", f"{others:.3f}", f"{slow / others:.2f}", f"{whole:.3f}") for up, (slow, others, whole, _) in results.items()]
+    for line in (*listing(("up", "slow node, s", "others, s", "ratio", "a round, s"), rows), *(note for *_, note in results.values() if note)):
+        write(line)
+    return int("auto" in results and results["auto"][0] > BAR * results["auto"][1])
+
+
+if __name__ == "__main__":
+    sys.exit(main())
