@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Numbers, Ref, Run, Tag
+from fog_common.runtime.machine import Command, Numbers, Ref, Run, Tag
 from fog_learning.buffered.messages import Base, CodedTurnCall, TurnUpdate
 from fog_learning.buffered.stepping import SlotUpdate
 from fog_learning.codecs.scheme import Scheme
@@ -17,7 +17,9 @@ from fog_learning.compression.held import HeldModel, first
 from fog_learning.compression.receipts import Receipts
 from fog_learning.compression.reference import ReferenceModel
 from fog_learning.compression.residual import Residual
+from fog_learning.compression.trail import ChangeTrail
 from fog_learning.job.sections import JobFile
+from fog_learning.models import is_own
 
 
 def schemes(job: JobFile) -> tuple[Scheme, Scheme]:
@@ -35,8 +37,13 @@ class BufferCoding(Struct):
     up: Scheme
     down: Scheme
     seed: int
+    drawn: bool
+    """Every node draws the same first weights."""
     receipts: Receipts = field(default_factory=Receipts)
     reference: ReferenceModel | None = None
+    trail: ChangeTrail | None = None
+    rebuilding: bool = False
+    """The reference has no values yet."""
     first: int = 0
     """Digest of the first model, which every trainer can make."""
     holds: dict[int, int] = field(default_factory=dict)
@@ -47,13 +54,21 @@ class BufferCoding(Struct):
     @classmethod
     def of(cls, job: JobFile) -> BufferCoding | None:
         """None unless the job compresses."""
-        return None if job.compression is None else cls(*schemes(job), job.seed)
+        return None if job.compression is None else cls(*schemes(job), job.seed, not is_own(job.model))
 
     def begin(self, refs: Mapping[str, Ref], numbers: Numbers) -> Ref:
         """Takes the outputs of `held.first`; returns the first weights."""
         self.reference = ReferenceModel.begin(self.down, refs, numbers)
-        self.first = self.reference.held.digest
+        self.first, self.trail = self.reference.held.digest, ChangeTrail.begin(self.reference, self.drawn)
         return self.reference.held.weights
+
+    def rebuild(self) -> tuple[Ref, Run]:
+        """Go on from a copy: (the weights, the op with the tag ("rebuilt",) that makes them). Their distance to the reference is lost."""
+        assert self.trail is not None
+        self.reference, run = self.trail.rebuild(self.down, False, ("rebuilt",))
+        self.receipts.lose(self.trail.left)
+        self.rebuilding, self.trail.left = True, 0.0
+        return self.reference.held.weights, run
 
     def call(self, slot: int, turn: int, bases: tuple[Base, ...]) -> CodedTurnCall:
         assert self.reference is not None
@@ -69,17 +84,20 @@ class BufferCoding(Struct):
         held, self.holds[slot] = self.holds.get(slot, self.first), 0
         return bool(held)
 
-    def advance(self, weights: Ref, number: int) -> Run:
-        """Code the change towards the weights of this round, with the tag ("coded", number)."""
+    def advance(self, weights: Ref, number: int) -> list[Command]:
+        """Code the change towards the weights of this round; the last op has the tag ("coded", number)."""
         assert self.reference is not None
+        assert self.trail is not None
         self.coding = weights
-        return self.reference.advance(weights, ("coded", number), seed_of(self.seed, -1, number))
+        return [*self.trail.bind(("bound",)), self.reference.advance(weights, ("coded", number), seed_of(self.seed, -1, number))]
 
     def advanced(self, refs: Mapping[str, Ref], numbers: Numbers, counted: Iterable[SlotUpdate]) -> Ref:
         """Takes the outputs of that op; returns the round's weights."""
         assert self.reference is not None
         assert self.coding is not None
+        assert self.trail is not None
         self.reference.advanced(refs, numbers)
+        self.trail.add(self.reference)
         for each in counted:
             self.receipts.count(each.slot, each.update.turn, each.update.stamp.mark if each.update.stamp else 0)
         weights, self.coding = self.coding, None

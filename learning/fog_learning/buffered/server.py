@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, Self
 
 from msgspec import field
+from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
     Command,
@@ -46,7 +47,14 @@ from fog_learning.star.messages import branch_of
 
 PATIENCE_S: Final = 30.0
 """A round that any trainer could close names them after so long."""
-_OPS: Final = {"init": "making the first weights", "advanced": "averaging", "coded": "coding the model", "rated": "the evaluation"}
+_OPS: Final = {
+    "init": "making the first weights",
+    "advanced": "averaging",
+    "coded": "coding the model",
+    "bound": "coding the model",
+    "rebuilt": "rebuilding the model from the copy of the Save",
+    "rated": "the evaluation",
+}
 
 
 class BufferServer(Machine):
@@ -72,21 +80,25 @@ class BufferServer(Machine):
     """Updates that were refused for their staleness."""
     few: int = 0
     """The last round that had too few updates for the job's rule."""
+    stopping: bool = False
 
     @rated_remotely
     def step(self, event: Event, now: float) -> list[Command]:
         if self.ledger.over:
             return []
-        return [*self._react(event, now), *self._advance_if_ready(now)]
+        commands = [*self._react(event, now), *self._advance_if_ready(now)]
+        if self.coding is not None:  # an op behind the Save would bring the weights into its copy
+            commands.sort(key=lambda command: not isinstance(command, Run))
+        return commands
 
     def _react(self, event: Event, now: float) -> list[Command]:
         match event:
             case Started(roster):
                 self._meet(roster)
                 return [Run("init", {}, ("init",)) if self.coding is None else first(("init",))]
-            case Rewound(_, roster):  # invitations and updates since the Save may be lost
+            case Rewound(label, roster):  # invitations and updates since the Save may be lost
                 self._meet(roster)
-                return [*map(self._check, self.unchecked.values()), *self._invite(self.turns.live)]
+                return [*self._restore(label), *map(self._check, self.unchecked.values()), *self._invite(self.turns.live)]
             case Joined(peer) if peer.role == "trainer":
                 self._admit(peer)
                 return self._invite([peer.slot])
@@ -110,9 +122,14 @@ class BufferServer(Machine):
                 return self._refuse(slot, why)
             case Ran(("advanced", number), refs, numbers) if self.taken and number == self.ledger.round:
                 self.few = self.ledger.round if numbers.get("median") else self.few
-                return self._closed(refs["weights"], now) if self.coding is None else [self.coding.advance(refs["weights"], self.ledger.round)]
+                return self._closed(refs["weights"], now) if self.coding is None else self.coding.advance(refs["weights"], self.ledger.round)
             case Ran(("coded", number), refs, numbers) if self.coding is not None and number == self.ledger.round:
                 return self._closed(self.coding.advanced(refs, numbers, self._taken), now)
+            case Ran(("bound",), refs) if self.coding is not None and self.coding.trail is not None:
+                self.coding.trail.bound(refs)
+            case Ran(("rebuilt",)) if self.coding is not None and self.weights is not None:
+                self.coding.rebuilding = False
+                return self.ledger.finish(self.weights) if self.stopping else self._invite(self.turns.live)
             case Ran(("rated", number), _, numbers):
                 return self._rated(int(number), rated_numbers(numbers))
             case Failed((str(what), *_), why) if what in _OPS:
@@ -132,8 +149,27 @@ class BufferServer(Machine):
 
     def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         """Rounds that wait for their rating close without it, so that the history has the order of all updates in the result."""
-        finish = super().stop(why, roster, now)
+        self.stopping = True
+        finish = self._rebuild() or super().stop(why, roster, now)
         return [*self.ledger.skip_ratings(), *finish]
+
+    def copied(self) -> Self | None:
+        """With compression: without the models, which `coding.trail` rebuilds (ADR 40). The job's last weights stay."""
+        return None if self.coding is None or not self._is_open else replace(self, weights=None, coding=replace(self.coding, reference=None))
+
+    def _rebuild(self) -> list[Command]:
+        """The op that makes the weights which a copy lacks; [] for any other Save."""
+        if self.coding is None or self.weights is not None:
+            return []
+        self.weights, run = self.coding.rebuild()
+        return [run]
+
+    def _restore(self, label: int) -> list[Command]:
+        """With compression: the ops that stood before the Save."""
+        if self.coding is None:
+            return []
+        self.taken = 0
+        return [*self._rebuild(), *(() if self.remote else self._rating(label))]
 
     def note(self) -> str:
         live, size = len(self.turns.live), self.settings.buffer
@@ -170,7 +206,7 @@ class BufferServer(Machine):
 
     def _invite(self, slots: Iterable[int]) -> list[Command]:
         """Invite those of these slots that have no update here."""
-        if self.weights is None or not self._is_open:
+        if self.weights is None or not self._is_open or (self.coding is not None and self.coding.rebuilding):
             return []
         idle = sorted(slot for slot in slots if slot in self.turns.live and slot not in self.buffer and slot not in self.unchecked)
         calls: list[Command] = []
@@ -225,7 +261,7 @@ class BufferServer(Machine):
     @property
     def _is_open(self) -> bool:
         """Whether a round is open: the first weights are made, and the last ones are not."""
-        return self.ledger.round > self.base.version
+        return self.ledger.round > self.base.version and not self.stopping
 
     @property
     def _ends_at(self) -> float | None:
@@ -275,11 +311,15 @@ class BufferServer(Machine):
         self.weights, self.base, self.taken = weights, Base(number, branch_of(before.branch, parts)), 0
         closed = ledger.close(record, rate=ledger.rates(number), weights=weights)
         measured = [Measure("loss", record.numbers["loss"]), Measure("staleness_rounds", record.numbers["most_staleness"])]
-        rating = [Run("evaluate", {"weights": weights}, ("rated", number), {"round": number})] if ledger.waits_for(number) else []
+        rating = self._rating(number)
         if ledger.last:
             self.buffer, self.unchecked = {}, {}
             return [*closed, Save(number), *measured, *(rating or ledger.finish(weights))]
         return [*closed, Save(number), *measured, *self._open([*(arrival.slot for arrival in arrivals), *self.turns.troubled], now), *rating]
+
+    def _rating(self, number: int) -> list[Command]:
+        assert self.weights is not None
+        return [Run("evaluate", {"weights": self.weights}, ("rated", number), {"round": number})] if self.ledger.waits_for(number) else []
 
     def _rated(self, number: int, numbers: Numbers) -> list[Command]:
         rated = self.ledger.rate(number, numbers)

@@ -87,7 +87,7 @@ class CodedBufferBook(BufferBook):
         if op == "advance":
             updates = [self._name(inputs[f"add{i}"]) for i in range(int(numbers["updates"]))]
             self._steps[self._name(outputs["weights"])] = (self._name(inputs["weights"]), updates)
-        if op == "code_change" and numbers["scheme"] == "union":  # the server goes on from the reference
+        if op == "code_change":  # the server goes on from the reference if that is exact, or from a copy
             self._steps[self._name(outputs["reference"])] = self._steps[self._name(inputs["weights"])]
         if op == "code_update":
             before = self._accounts[self._name(inputs["rest"])] if "rest" in inputs else Account(0, 0, np.zeros(VALUES), np.zeros(VALUES), {})

@@ -12,6 +12,7 @@ import torch
 
 from fog_common.errors import ConfigError, OpError
 from fog_common.runtime.closed import PAGE, ClosedRounds
+from fog_common.runtime.lean import copy_of
 from fog_common.runtime.machine import RoundRecord
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_coordinator.placement.cost import buffer_period
@@ -106,7 +107,7 @@ def violations(compression: dict[str, Any] | None, seed: int) -> list[str]:
             labels = sorted(run.shelf["server"])
             if len(labels) > 1 and draw.random() < 0.5:  # the copy lacks the newest Save
                 del run.shelf["server"][labels.pop()]
-                run.records["server"] = run.shelf["server"][labels[-1]]
+                run.records["server"] = copy_of(run.shelf["server"][labels[-1]])
             run.come_back("server")
         elif run.records and run.finished is None and draw.random() < 0.02:
             run.come_back(draw.choice(sorted(run.records)))

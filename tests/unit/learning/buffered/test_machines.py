@@ -33,6 +33,7 @@ from fog_common.runtime.machine import (
     Woke,
 )
 from fog_common.runtime.slots import Slots
+from fog_common.runtime.walk import refs_in
 from fog_learning.buffered.coding import TurnCoding
 from fog_learning.buffered.messages import MOST_BASES, Base, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
 from fog_learning.buffered.server import PATIENCE_S, BufferServer
@@ -218,6 +219,16 @@ def test_a_trainer_that_cannot_follow_the_coded_changes_gets_the_whole_model_onc
     (following,) = trainer.step(Delivered("server", answer.message), 0.0)
     assert isinstance(following, Run) and following.op == "follow_changes"
     assert trainer.step(Failed(following.tag, "other bits"), 0.0) == [Send("server", TurnTrouble(1, "training failed: other bits"), latest=True)]
+
+
+def test_a_server_that_goes_on_from_a_copy_calls_and_stops_only_with_the_rebuilt_model():
+    lean = Desk(compression={"up": {"ternary": 0.1}}).server.copied()
+    assert lean is not None and MODEL not in refs_in(lean)
+    restored, stopped = (msgspec.msgpack.decode(msgspec.msgpack.encode(lean), type=BufferServer) for _ in range(2))
+    (rebuilding,) = restored.step(Rewound(0, (ROOT, *PEERS)), 0.0)
+    assert isinstance(rebuilding, Run) and [type(command) for command in restored.step(Ran(rebuilding.tag), 0.0)] == [Send] * 4
+    assert stopped.stop("by its user", (), 0.0) == [rebuilding]
+    assert stopped.step(Ran(rebuilding.tag), 0.0) == [Finish({"weights": rebuilding.into["reference"]})]
 
 
 def test_a_trainer_answers_an_invitation_again_and_ignores_an_older_one():
