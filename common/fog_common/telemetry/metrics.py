@@ -124,7 +124,7 @@ METRICS: Final = (
     Metric(
         "fog_job_codec_nodes",
         "gauge",
-        "Nodes to which `compression.up: auto` gives a codec, by the reason for which they send no more: free, time, price, late.",
+        "Nodes to which `compression.up: auto` gives a codec, by the reason for which they send no more: free, time, price, steady, late.",
         ("job", "codec", "reason"),
     ),
     Metric("fog_job_view", "gauge", "View of the job's placement.", ("job",)),
@@ -189,8 +189,9 @@ def refused(reason: str, name: str = "") -> str:
     return f"refused/{reason}/{name}"
 
 
-CodecReason = Literal["free", "time", "price", "late"]
-"""A node has the richest codec; or a richer one would lengthen the round, or cost too many joules or bytes; or the node misses rounds."""
+CodecReason = Literal["free", "time", "price", "steady", "late"]
+"""A node has the richest codec; or a richer one would lengthen the round, or cost too many joules or bytes, or gain too little;
+or the node misses rounds."""
 
 
 def codec_gauge(codec: str, reason: str) -> str:

@@ -43,6 +43,7 @@ WHY: Final[dict[CodecReason, str]] = {
     "free": "costs no time",
     "time": "more would lengthen the round",
     "price": "more would cost more than the rounds that it saves",
+    "steady": "a change would gain too little",
     "late": "misses rounds",
 }
 
@@ -208,7 +209,7 @@ class SchemeChooser(Struct, omit_defaults=True):
         lines = []
         for (at, reason), group in sorted(self._groups(live).items()):
             names = ", ".join(each.node for each in group[:NAMED]) + (f" and {len(group) - NAMED} more" if len(group) > NAMED else "")
-            rate = f" ({1e-3 / max(each.gauge.byte_s for each in group):,.0f} kB/s)" if reason == "time" else ""
+            rate = f" ({'from ' * (len(group) > 1)}{1e-3 / max(each.gauge.byte_s for each in group):,.0f} kB/s)" if reason == "time" else ""
             lines.append(f"{self.ladder[at]} for {names}{rate}: {WHY[reason]}")
         harshness = self.trend.harshness
         evidence = "" if harshness == 1.0 else f", by the job's loss {'more' if harshness > 1 else 'fewer'} than the table says"

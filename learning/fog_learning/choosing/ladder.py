@@ -95,10 +95,13 @@ class Pricing(Struct, frozen=True):
     def reasons(self, choice: Sequence[int]) -> list[CodecReason]:
         """For each node the reason for which it sends no more."""
         seconds = self.seconds(choice)
-        return [
-            "free" if not at else "time" if node.seconds(self.rungs[at - 1]) > seconds else "price"
-            for node, at in zip(self.nodes, choice, strict=True)
-        ]
+
+        def reason(node: NodeCosts, at: int, cheapest: int) -> CodecReason:
+            if not at:
+                return "free"
+            return "time" if node.seconds(self.rungs[at - 1]) > seconds else "steady" if cheapest < at else "price"
+
+        return list(map(reason, self.nodes, choice, self.within(seconds)))
 
     def byte_price(self, node: NodeCosts) -> float:
         return self.prices.energy * node.byte_j + self.prices.bytes / 1e6
