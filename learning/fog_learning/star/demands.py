@@ -6,16 +6,19 @@ from typing import Final
 
 from msgspec import Struct
 
+from fog_learning.compression.link_bytes import link_bytes
 from fog_learning.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, evaluation, role_bytes, value_bytes
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 from fog_learning.models.layers import Flatten, Linear, Relu
-from fog_learning.ops.row import combined
+from fog_learning.ops.row import CODE_FLOPS, combined
 from fog_learning.rater.messages import RATER
 from fog_learning.star.settings import StarSettings
 
 WITHOUT_GRAPH: Final = 0.4
 """Overhead of a block that trains without autograd (fog_learning.backend.dense), in that of one with it; measured: 0.31 to 0.41."""
+CODING_COPIES: Final = 8
+"""Models that compression adds to a task's memory: references, the residual, the changes that are kept, the codec's work."""
 
 
 def _block_overhead(job: JobFile, spec: ModelSpec) -> float:
@@ -29,15 +32,17 @@ def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_exampl
     steps, batch, parameters = plan.local_steps, job.train.batch_size, spec.parameters
     weights = float(parameters * value_bytes(job))
     inner = steps * ((len(spec.facts()) + len(spec.exits)) * _block_overhead(job, spec) + 1) / STANDARD_BLOCKS  # drawing a batch counts as a block
-    saves_first = job.stragglers.late == "accept" or bool(plan.layers) or job.data.shared is not None  # ADR 27
-    work = (TRAIN * spec.flops * batch + UPDATE_FLOPS * parameters) * steps
-    trainer = Phase("trainer", work, to="server", bytes=weights, steps=inner, saves=int(saves_first))
     chosen = None if job.participation is None else job.participation.among(slots)
     updates = chosen or slots
+    up, down = link_bytes(job, spec, updates, plan.layers) or (weights, weights)
+    coded = int(job.compression is not None)
+    saves_first = coded or job.stragglers.late == "accept" or bool(plan.layers) or job.data.shared is not None  # ADR 27
+    work = (TRAIN * spec.flops * batch + UPDATE_FLOPS * parameters) * steps + coded * CODE_FLOPS * parameters
+    trainer = Phase("trainer", work, 1 + 2 * coded, to="server", bytes=up, steps=inner, saves=int(saves_first))
     kept = 0 if job.averaging.streams else updates
     """Updates that the server holds until the round closes."""
     flops = UPDATE_FLOPS * parameters * (updates + 1) + (combined(parameters, updates, job.averaging.rule) if kept else 0.0)
-    server = Phase("server", flops, updates + 1, to="trainer", bytes=weights, cast=chosen is None, saves=1)
+    server = Phase("server", flops + coded * CODE_FLOPS * parameters, updates + 1 + coded, to="trainer", bytes=down, cast=chosen is None, saves=1)
     return (
         Demands(
             title="",
@@ -46,6 +51,6 @@ def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_exampl
             steps=steps,
             chosen=chosen,
             waits_for=job.stragglers.quorum,
-            memory={"trainer": role_bytes(job, spec, 4, trains=True), "server": role_bytes(job, spec, 7 + kept, light=not job.evaluation.at_root)},
+            memory={"trainer": role_bytes(job, spec, 4 + coded * CODING_COPIES, trains=True), "server": role_bytes(job, spec, 7 + kept + coded * CODING_COPIES, light=not job.evaluation.at_root)},
         ),
     )

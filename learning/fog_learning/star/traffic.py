@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from fog_common.runtime.machine import RoundRecord
+from fog_learning.compression.link_bytes import link_bytes
 from fog_learning.costs.demands import value_bytes as job_value_bytes
 from fog_learning.costs.traffic import Count, Traffic
 from fog_learning.job.sections import JobFile
@@ -31,6 +32,8 @@ def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[Round
     assert isinstance(plan, StarSettings)
     size, steps = job_value_bytes(job), plan.local_steps
     formula = sum(steps * per_step(spec, record.updates, steps, size, plan.layers, job.participation is not None).total for record in records)
+    if coded := [(record.updates, sizes) for record in records if (sizes := link_bytes(job, spec, record.updates, plan.layers))]:
+        formula = sum(updates * up + (updates if job.participation else 1) * down for updates, (up, down) in coded)
     if job.evaluation.by == "data_node":
         formula += size * spec.parameters * sum(record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records)
     return Count(steps * len(records), formula, float(size * sum(paper(spec, record.updates) for record in records)))
