@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec import Struct, field
 
+from fog_common.runtime.machine import Numbers
 from fog_common.runtime.slots import Slots
 from fog_learning.compression.messages import Receipt, RoundReceipt, Stamp
 
@@ -66,6 +67,11 @@ class Receipts(Struct):
     def of(self, slot: int) -> Receipt:
         account = self.accounts.get(slot, SenderAccount())
         return Receipt(self.newest.line, self.newest.open_from, tuple(account.counted), account.complete_from)
+
+    @property
+    def numbers(self) -> Numbers:
+        """For the record of a round, so that a loss is known after the job's end."""
+        return {"lost_norm": self.lost} if self.losses else {}
 
     def note(self) -> str:
         """For a person; '' if no residual is lost."""

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from msgspec import UNSET, Struct, UnsetType
+from msgspec import UNSET, Struct, UnsetType, field
 
-from fog_common.runtime.machine import Catching
+from fog_common.runtime.machine import Catching, Numbers, Ref
+from fog_common.runtime.slots import Slots
 from fog_common.wire.types import Round, Whole
 from fog_learning.codecs.scheme import Scheme
 from fog_learning.compression.messages import Delivery, Receipt, RoundReceipt, Stamp
@@ -43,16 +44,16 @@ class CodedCall(Catching, frozen=True, tag="C", omit_defaults=True, rename={"num
         return self.model.whole is not None and self.receipt is not None
 
 
-class CodedUpdate(
-    Update,
-    frozen=True,
-    tag="U",
-    omit_defaults=True,
-    rename={"round": "n", "weights": "w", "examples": "e", "slots": "s", "numbers": "x", "branch": "b", "stamp": "t"},
-):
+class CodedUpdate(Update, frozen=True, tag="U", omit_defaults=True):
     """Trainer -> server: `weights` is the coded change. No spool keeps it: the trainer answers a repeated call with the same update."""
 
-    stamp: Stamp | None = None
+    round: Round = field(name="n")
+    weights: Ref | None = field(name="w")
+    examples: Whole = field(name="e")
+    slots: Slots = field(name="s")
+    numbers: Numbers = field(name="x", default_factory=dict)
+    branch: Branch = field(name="b", default="")
+    stamp: Stamp | None = field(name="t", default=None)
 
 
 class Behind(Struct, frozen=True, tag="Behind"):

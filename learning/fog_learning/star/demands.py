@@ -51,6 +51,9 @@ def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_exampl
             steps=steps,
             chosen=chosen,
             waits_for=job.stragglers.quorum,
-            memory={"trainer": role_bytes(job, spec, 4 + coded * CODING_COPIES, trains=True), "server": role_bytes(job, spec, 7 + kept + coded * CODING_COPIES, light=not job.evaluation.at_root)},
+            memory={
+                "trainer": role_bytes(job, spec, 4 + coded * CODING_COPIES, trains=True),
+                "server": role_bytes(job, spec, 7 + kept + coded * CODING_COPIES, light=not job.evaluation.at_root),
+            },
         ),
     )

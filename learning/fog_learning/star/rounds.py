@@ -203,7 +203,7 @@ class ServerRounds(Machine):
         if self.coding is not None:
             self.coding.close(self.round, parts)
         slots = Slots.of(*(slot for answer in good for slot in answer.slots), *(slot for _, late, _ in self.mixed for slot in late))
-        numbers = {"loss": self._loss(), **summed(good if self.eras else [])}
+        numbers = {"loss": self._loss(), **summed(good if self.eras else []), **(self.coding.receipts.numbers if self.coding else {})}
         record = RoundRecord(
             self.round, now, len(good), sum(answer.examples for answer in good), numbers, slots.bits(), self.trainers.unchosen(slots)
         )
