@@ -9,6 +9,7 @@ from msgspec import UNSET, Struct, UnsetType, field
 
 from fog_common.runtime.machine import Handle, Ref, Run, Tag
 from fog_common.runtime.slots import Slots
+from fog_learning.clusters.head_coding import HeadCoding
 from fog_learning.clusters.messages import Child, Contribution, Input, Ready
 from fog_learning.clusters.places import Places
 from fog_learning.job.aggregation import Aggregation
@@ -45,6 +46,8 @@ class Vetted(Struct):
     """With moving rows, of members with data."""
     showings: dict[int, Showing] | UnsetType = UNSET
     """Slot -> its last answer, if the rule of `participation` listens."""
+    coding: HeadCoding | UnsetType = UNSET
+    """If the cluster is compressed."""
 
     def open(self) -> None:
         """Begin a round."""
@@ -111,10 +114,13 @@ class Vetted(Struct):
         return not (set(missing) - self.disputed.keys()).isdisjoint(self.places.others(name, said.slots))
 
     def take(self, name: str, update: Contribution, like: Ref, total: Handle, tag: Tag, without: str) -> Run:
+        into = total if self.rules.streams else Handle(f"{total.name}-{name}")
         if self.rules.streams:
             self.sum = total
         else:
-            self.kept[name] = (update.weights, update.examples)
+            self.kept[name] = (into if self.coding else update.weights, float(update.examples))
+        if self.coding:
+            return self.coding.take(name, update, self.places, like, into, self.rules.streams, tag)
         return take(self.rules, (update.weights, update.examples), like, total, tag, without)
 
     def refuse(self, name: str, why: str) -> bool:
@@ -127,7 +133,9 @@ class Vetted(Struct):
         return self.conduct.refuse(name, why)
 
     def merge(self, like: Ref, tag: Tag, without: str) -> Run:
+        if self.coding and self.rules.streams:
+            return Run("apply_sum", {"weights": like} if self.sum is None else {"weights": like, "sum": self.sum}, tag)
         return merge(self.rules, [self.kept[name] for name in sorted(self.kept)], like, self.sum, tag, without=without)
 
     def note(self) -> str:
-        return "; ".join(part for part in (self.conduct.note(), self.dispute, few(self.rules, self.few)) if part)
+        return "; ".join(part for part in ("compressed" if self.coding else "", self.conduct.note(), self.dispute, few(self.rules, self.few)) if part)

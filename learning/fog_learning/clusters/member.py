@@ -27,6 +27,7 @@ from fog_learning.clusters.messages import (
     Unserved,
 )
 from fog_learning.clusters.mixing import Epoch, Mixing, Share
+from fog_learning.compression.messages import Stamp
 from fog_learning.movement.messages import Portions
 from fog_learning.rounds.sampling import Showings
 
@@ -68,6 +69,8 @@ class ClusterMember(Struct):
     used: Portions = ()
     showings: Showings | UnsetType = UNSET
     """Of the input, as in Contribution; the owner sets them."""
+    stamps: dict[str, Stamp] | UnsetType = UNSET
+    """Likewise."""
     mixing: Mixing = field(default_factory=Mixing)
     reported: tuple[Epoch, int] = ((), 0)
     """(epoch, turn) whose sketch was begun."""
@@ -81,7 +84,7 @@ class ClusterMember(Struct):
         for peer in own:
             self.above = peer.parent
 
-    def obeys(self, sender: str, message: Call | Heard) -> bool:
+    def obeys(self, sender: str, message: object) -> bool:
         """Whether the message may come from that task."""
         if isinstance(message, Share | Passed) or not self.above:
             return True
@@ -116,9 +119,9 @@ class ClusterMember(Struct):
         later, self.line = call.line > self.line, call.line
         if call.number < newest and not later:
             return "drop"
-        if call.number == self.number and self.weights is not None and _digest(call.weights) == self.base:
+        if call.number == self.number and self.weights is not None and _digest(call) == self.base:
             return "again"
-        if doing is not None and (call.number, call.weights) == (doing.number, doing.weights):
+        if doing is not None and (call.number, _digest(call)) == (doing.number, _digest(doing)):
             return "adopt"
         return "begin" if later or call.number > newest else "drop"
 
@@ -135,7 +138,7 @@ class ClusterMember(Struct):
     ) -> list[Command]:
         """Give the input of a round to the head; the owner puts a Save before these commands. counts, era, used: as in Contribution."""
         self.root, self.given_to = call.root, call.head
-        self.number, self.base, self.examples, self.slots, self.numbers = call.number, _digest(call.weights), examples, slots, numbers
+        self.number, self.base, self.examples, self.slots, self.numbers = call.number, _digest(call), examples, slots, numbers
         self.weights, self.counts, self.era, self.used = weights, counts, era, used
         self.mixing.stop()
         self.stuck_at = None
@@ -169,6 +172,7 @@ class ClusterMember(Struct):
             era=self.era,
             used=self.used,
             showings=self.showings,
+            stamps=self.stamps,
         )
         return [Send(call.head, update, keep=call.root)]
 
@@ -255,6 +259,8 @@ def _pass(weights: Ref, names: Iterable[str]) -> list[Command]:
     return [Send(name, Passed(weights), latest=True) for name in dict.fromkeys(names)]
 
 
-def _digest(ref: Ref) -> str:
-    """Digest of received weights, or the name of a handle, if the head is on this node."""
-    return ref.digest if isinstance(ref, Blob) else ref.name
+def _digest(call: Call) -> str:
+    """Digest of the call's weights, or the name of a handle, if the head is on this node."""
+    if call.model:
+        return str(call.model.digest)
+    return call.weights.digest if isinstance(call.weights, Blob) else call.weights.name

@@ -20,6 +20,7 @@ from fog_common.runtime.slots import Slots
 from fog_common.wire.types import MANY, Amount, AnyFloat, Finite, Names, Round, SlotNumber, Text, Whole, Wholes, Word
 from fog_learning.clusters.graphs import Kind
 from fog_learning.clusters.mixing import Epoch
+from fog_learning.compression.messages import Delivery, Stamp
 from fog_learning.job.sections import Count, NotNegative, Positive
 from fog_learning.movement.messages import Lost, Portions
 from fog_learning.rounds.rating import credible
@@ -84,6 +85,8 @@ class Call(Struct, frozen=True, tag="Call"):
     """To a member that heads a cluster: the slots below it that take part (client sampling); None: all."""
     gains: Gains | UnsetType = UNSET
     """With `participation.by: importance`: of the member's slot, or of those below it."""
+    model: Delivery | UnsetType = UNSET
+    """Never sent: a member makes such a Call of a LeanCall, and `weights` are this reference model."""
 
 
 class PassOn(Struct, frozen=True, tag="Pass"):
@@ -149,6 +152,8 @@ class Contribution(Fading, frozen=True, tag="Update"):
     used: Portions = ()
     showings: Showings | UnsetType = UNSET
     """From a member that heads a cluster, if the rule of `participation` listens."""
+    stamps: Annotated[dict[Word, Stamp], Meta(max_length=MANY)] | UnsetType = UNSET
+    """In a compressed cluster, where `weights` is a coded change: of the sender and of those in its aggregate, by `sender_key`."""
 
 
 class NoContribution(Struct, frozen=True, tag="Trouble"):

@@ -25,6 +25,7 @@ from msgspec import Struct, field
 
 from fog_common.runtime.machine import Command, Handle, Ran, Ref, Run, Send
 from fog_common.wire.types import AnyFloat, Round, Wholes
+from fog_learning.clusters.public import PublicCopies
 
 MOST_MASS: Final = 2.0**53
 """Of any member."""
@@ -68,6 +69,8 @@ class Mixing(Struct):
     """Largest n of the members, and so, but for rounding, the largest m in any turn: a share with more does not count."""
     spoiled: bool = False
     """A neighbour's share did not fit ours, and counts as one that never came."""
+    copies: PublicCopies | None = None
+    """With compression; every epoch then has the same links, and runs to its end."""
 
     def begin(
         self,
@@ -94,7 +97,8 @@ class Mixing(Struct):
         into = {"value": Handle(f"y-{named}"), "sent": Handle(f"s-{named}")}
         if before is None:
             return [Run("pair", {"weights": weights}, ("paired", *epoch), {"n": float(n)}, into)]
-        return [Run("pair", {"weights": weights, "before": before}, ("paired", *epoch), {"n": float(n), "gain": gain}, into)]
+        run = Run("pair", {"weights": weights, "before": before}, ("paired", *epoch), {"n": float(n), "gain": gain}, into)
+        return [run if self.copies is None else self.copies.pair(run)]
 
     def extend(self, turns: int) -> list[Command]:
         """Go on until `turns` turns are done."""
@@ -124,6 +128,8 @@ class Mixing(Struct):
         match event.tag:
             case ("paired", *epoch) if tuple(epoch) == self.epoch and self.phase == "pairing":
                 self.value, self.sent = event.refs["value"], event.refs["sent"]
+                if self.copies is not None:
+                    self.copies.ran(event)
                 return self._offer()
             case ("mixed", turn, *epoch) if tuple(epoch) == self.epoch and turn == self.turn and self.phase == "mixing":
                 self.value, self.sent = event.refs["value"], event.refs["sent"]
@@ -132,6 +138,8 @@ class Mixing(Struct):
                     self.inbox[name] = [share for share in self.inbox[name] if (share.epoch, share.turn) != (self.epoch, self.turn)]
                     self.phase, self.spoiled = "waiting", True
                     return []
+                if self.copies is not None:
+                    self.copies.ran(event)
                 self.change, kept = event.numbers.get("change", 0.0), event.numbers
                 self.mass += sum(kept.get(f"kept{i}", 1.0) * w * (share.mass - self.mass) for i, (w, share) in enumerate(self._shares()))
                 self._forget()
@@ -181,7 +189,8 @@ class Mixing(Struct):
         numbers: dict[str, float | int | str] = {f"w{i}": w for i, (w, _) in enumerate(shares)}
         if self.clip:
             numbers |= {"clip": self.clip, "m": self.mass, **{f"m{i}": share.mass for i, (_, share) in enumerate(shares)}}
-        return [Run("mix", refs, ("mixed", self.turn, *self.epoch), numbers, into)]
+        run = Run("mix", refs, ("mixed", self.turn, *self.epoch), numbers, into)
+        return [run if self.copies is None else self.copies.mix(run, last=self.turn + 1 >= self.turns)]
 
     def _forget(self) -> None:
         """Drop the shares of the finished turn."""

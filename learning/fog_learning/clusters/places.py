@@ -51,7 +51,10 @@ class Places(Struct):
 
     def member(self, slot: int) -> str:
         """The member that has the slot, or has it below; '' for a slot of another part of the tree."""
-        name = self.slots.get(slot, "")
+        return self.top(self.slots.get(slot, ""))
+
+    def top(self, name: str) -> str:
+        """The member that is this task, or has this head below it."""
         for _ in self.above:
             above = self.above.get(name, self.me)
             if above == self.me:

@@ -76,6 +76,8 @@ _ROWS: Final = (
     Op(name="expand_update", function="fog_learning.ops.compress:expand_update", family="average", engine="plain"),
     Op(name="pair", function="fog_learning.ops.consensus:pair", family="consensus", engine="plain"),
     Op(name="mix", function="fog_learning.ops.consensus:mix", family="consensus", engine="plain"),
+    Op(name="public_pair", function="fog_learning.ops.public:public_pair", family="consensus", engine="plain", flops=coding),
+    Op(name="public_mix", function="fog_learning.ops.public:public_mix", family="consensus", engine="plain", flops=coding),
     Op(name="settle", function="fog_learning.ops.consensus:settle", family="consensus", engine="plain"),
     Op(name="join", function="fog_learning.ops.consensus:join", family="consensus", engine="plain"),
     Op(name="sketch", function="fog_learning.ops.consensus:sketch", family="consensus", engine="plain"),

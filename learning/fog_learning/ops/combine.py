@@ -33,7 +33,7 @@ def combine(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: A
     every other rule counts each once. Gives bytes, and median = 1 if too few updates came for the rule. OpError without an update that fits.
     """
     like = inputs["like"].only(blocks_of(numbers.get("without")), inside=False)
-    fitting = [i for i in range(int(numbers["updates"])) if _fits(inputs[f"add{i}"], like)]
+    fitting = [i for i in range(int(numbers["updates"])) if _fits(inputs.get(f"add{i}") or Arrays(), like)]
     if not fitting:
         raise OpError("no update to combine; the method should have kept the round open")
     updates = [inputs[f"add{i}"] for i in fitting]

@@ -93,14 +93,14 @@ def _followed(form: VectorForm, vector: Array, known: Arrays | None, changes: li
 
 
 def code_update(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """coded: C(weights − reference + rest + Σ sign{i} · back{i}); rest: what the code leaves out; left: its norm.
+    """coded: C(weights − reference + scale · rest + Σ sign{i} · back{i}); rest: what the code leaves out; left: its norm.
 
     back{i}: an earlier coded update, made with known{i}. feedback = 0: there is no rest. mark: as in Stamp, from the code and `base`.
     """
     form = VectorForm(inputs["reference"], backend.untrained)
     known, total = _known(form, inputs.get("known")), np.subtract(form.vector(inputs["weights"]), form.vector(form.like), dtype=np.float64)
     if "rest" in inputs:
-        total += inputs["rest"][REST]
+        total += np.multiply(inputs["rest"][REST], float(numbers.get("scale", 1)), dtype=np.float64)
     for index, back in enumerate(_numbered(inputs, "back")):
         total += float(numbers[f"sign{index}"]) * decoded(form, back, _known(form, inputs.get(f"known{index}")))[0]
     coded = form.pack(total.astype(form.dtype), Scheme.parse(str(numbers["scheme"])), int(numbers["seed"]), known, inputs["weights"])

@@ -34,7 +34,7 @@ def pair(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Argu
     n = float(numbers["n"])
     if not 0 < n < 2**53:
         raise OpError(f"weights of {n:g} examples cannot be averaged")
-    weights = _stepped(backend, inputs["weights"], inputs["before"], float(numbers["gain"])) if "before" in inputs else inputs["weights"]
+    weights = stepped(backend, inputs["weights"], inputs["before"], float(numbers["gain"])) if "before" in inputs else inputs["weights"]
     value = Arrays({name: np.asarray(np.multiply(tensor, n, dtype=np.float64)) for name, tensor in weights.items()})
     return {"value": value, "sent": _as_sent(backend, value)}, {}
 
@@ -136,7 +136,7 @@ def spread(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Ar
     return {}, {"error": error if int(numbers.get("exact", 0)) else error * sqrt(2)}
 
 
-def _stepped(backend: ArrayBackend, weights: Arrays, before: Arrays, gain: float) -> Arrays:
+def stepped(backend: ArrayBackend, weights: Arrays, before: Arrays, gain: float) -> Arrays:
     """before + gain·(weights - before) in float64; see `pair`."""
     untrained, stepped = backend.untrained, Arrays()
     for name, tensor in weights.items():

@@ -7,6 +7,7 @@ Ops are exact numbers (fog_sim.campaign.books), so that what is counted can be c
 - a job ends, or says what it waits for when time is up (which is a violation all the same: every fault ends);
 - rounds are closed once each, in order; one that was shown as closed stays as it was, unless two nodes were away at once; if every update was counted in every round, the weights are the undisturbed run's, bit for bit;
 - nothing piles up: blobs, letters and events that a host holds are looked at every second;
+- in a compressed tree, what the root counted + residuals + named losses is what was computed; compressed peers mix with the same public copies;
 - a row is in the model at most once, and none that arrived is lost;
 - a source of one model that has been back for a minute takes part again;
 - a trainer that has been back for a minute has the shared rows of all owners that consent to it, and of no others;
@@ -44,6 +45,8 @@ from fog_learning.job.sections import JobFile
 from fog_sim.campaign import serving, split
 from fog_sim.campaign.books import JointBook, RingBook, StarBook, TreeBook, Verdict
 from fog_sim.campaign.buffered import BufferBook, CodedBufferBook
+from fog_sim.campaign.carried import CarryBook
+from fog_sim.campaign.copies import CopyBook
 from fog_sim.campaign.inspector import Inspector, Played
 from fog_sim.campaign.rows import RowBook
 from fog_sim.campaign.sampled import unlike_the_draw
@@ -130,6 +133,7 @@ SIDEWAYS = Scenario(
     "sideways", {**TREE, "method": {**TREE["method"], **CLOSELY}}, CAMPUS, SITES, TreeBook, (*ON_NODES, *ON_FLEET, "cut_site"), slots=6
 )
 AROUND = Scenario("around", RING, tuple(uniform(4)), SLOW, RingBook)
+AROUND_CODED = Scenario("around-coded", {**RING, "compression": {"up": {"ternary": 0.1}}}, tuple(uniform(4)), SLOW, CopyBook)
 JOINED = Scenario("joined", JOINED_JOB, (*uniform(4), CLOUD_2), STEPPING, JointBook)
 MOVING = Scenario("moving", MOVING_JOB, (*uniform(4), CLOUD_2), STEPPING, RowBook, max_bytes=200_000)  # the model grows by every row
 MOVING_UP = Scenario(
@@ -152,7 +156,39 @@ BUFFERED = Scenario("buffered", read(JOBS / "buffered.yaml").root, (*uniform(4),
 LEAN: Final = {"compression": {"up": {"ternary": 0.1}, "down": {"quantize": 4}}, "rounds": {"mode": "async", "buffer": 3, "max_staleness": 2}}
 """Two nodes that are away leave too few for a buffer."""
 BUFFERED_CODED = replace(BUFFERED, name="buffered-coded", job={**BUFFERED.job, **LEAN}, book=CodedBufferBook)
-SCENARIOS: Final = (STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE, BUFFERED, BUFFERED_CODED)
+CODED_TREE: Final[dict[str, Any]] = read(JOBS / "coded-tree.yaml").root
+UPWARDS_CODED = replace(
+    UPWARDS,
+    name="upwards-coded",
+    job=CODED_TREE,
+    nodes=(*CAMPUS, *places([Group("fog", ["hub"], 2)]), CLOUD_2),
+    fleet=replace(SITES, spread=0.5),
+    book=CarryBook,
+)
+SIDEWAYS_CODED = replace(
+    SIDEWAYS,
+    name="sideways-coded",
+    job={**CODED_TREE, "method": {**TREE["method"], "mode": "d2d", "compressed": "upper", "period": [2]}},
+    book=CarryBook,
+)
+SCENARIOS: Final = (
+    STAR,
+    LATE,
+    UPWARDS,
+    SIDEWAYS,
+    AROUND,
+    JOINED,
+    MOVING,
+    MOVING_UP,
+    SHARED,
+    SAMPLED,
+    SAMPLED_TREE,
+    BUFFERED,
+    BUFFERED_CODED,
+    AROUND_CODED,
+    UPWARDS_CODED,
+    SIDEWAYS_CODED,
+)
 SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[..., serving.ServingRun]]]] = {
     serving.NAME: (serving.serving_schedule, serving.ServingRun),
     split.NAME: (split.split_schedule, split.SplitRun),

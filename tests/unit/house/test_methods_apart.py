@@ -33,6 +33,7 @@ TIERS: Final[dict[str, int]] = {
     "coordinator/fog_coordinator/placement/tree.py": 1,
     "sim/fog_sim/links.py": 3,
     "sim/fog_sim/shape.py": 2,
+    "sim/fog_sim/campaign/chaos.py": 1,
     "sim/fog_sim/campaign/split.py": 1,
     "fogctl/fogctl/show/draw.py": 1,
 }

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from msgspec import field
+from collections.abc import Mapping
+from typing import Self
+
+from msgspec import UNSET, UnsetType, field
+from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
     Command,
@@ -12,6 +16,7 @@ from fog_common.runtime.machine import (
     Joined,
     Left,
     Measure,
+    Numbers,
     Peer,
     Ran,
     Ref,
@@ -23,10 +28,14 @@ from fog_common.runtime.machine import (
     Woke,
 )
 from fog_common.runtime.slots import Slots
+from fog_learning.clusters.coded_messages import Lagging
 from fog_learning.clusters.cohort import Cohort
 from fog_learning.clusters.head import ClusterHead
 from fog_learning.clusters.member import ClusterMember
-from fog_learning.clusters.messages import Call, Contribution, Lacking, NoContribution, Ready, Settled, Stuck, Unserved
+from fog_learning.clusters.member_coding import base_of
+from fog_learning.clusters.messages import Agreed, Call, Contribution, Lacking, NoContribution, Ready, Settled, Stuck, Unserved
+from fog_learning.compression.messages import Stamp
+from fog_learning.methods.fog.coding import InnerCoding, without_models
 from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.rounds.alarm import Alarm
 
@@ -55,8 +64,20 @@ class Aggregator(Alarm, kw_only=True):
     """The parent knows that the cluster is empty."""
     saved: int = 0
     since: float = 0.0
+    coding: InnerCoding | UnsetType = UNSET
 
     def react(self, event: Event, now: float) -> list[Command]:
+        if not self.coding:
+            return self._react(event, now)
+        if isinstance(event, Rewound):
+            self.coding.member.renew()
+        below, head = self.head.intake.coding, self.head
+        if not below:
+            return self._react(event, now)
+        answer = below.hear(event, self.coding.member.follower.log, head.children)
+        return answer + below.coded(self._react(event, now), self.coding.member.follower.log, head.children, head.intake.places)
+
+    def _react(self, event: Event, now: float) -> list[Command]:
         if isinstance(event, Joined):
             self.head.intake.places.meet(event.peer, event.peer.parent == self.me)
         match event:
@@ -73,12 +94,22 @@ class Aggregator(Alarm, kw_only=True):
                 return self._after(self.head.left(peer.task, now), now)
             case Delivered(sender, Lacking() | Unserved() | Ready() | Contribution() | NoContribution() | Settled() | Stuck() as said):
                 return self._after(self.head.hear(sender, said, now), now)
+            case Delivered(_, Lagging()):
+                return []
             case Delivered(sender, said) if not self.member.obeys(sender, said):
                 return [Measure("updates", 1, "bad")]
-            case Delivered(_, Call() as call):
+            case _ if self.coding and self.coding.member.concerns(event):
+                commands, followed = self.coding.member.step(event)
+                return commands if followed is None else [*self.member.called(followed), *self._called(followed, now)]
+            case Delivered(_, Call(model=UnsetType()) as call) if not self.head.intake.coding:
                 return [*self.member.called(call), *self._called(call, now)]
             case Delivered(sender, said):
                 return self.member.hear(sender, said, now)
+            case Ran(("encoded", opening), refs, numbers) if opening == self.head.opening and self.coding and self.doing:
+                return self._encoded(self.coding, self.doing, refs, numbers, now)
+            case Failed(("encoded", opening), why) if opening == self.head.opening:
+                self.head.failed = f"coding its aggregate failed: {why}"
+                return self._after([], now)
             case Ran():
                 return self._after([*self.head.ran(event), *self.member.ran(event, now)], now)
             case Failed():
@@ -86,6 +117,12 @@ class Aggregator(Alarm, kw_only=True):
             case Woke():
                 return self._after([*self.member.woke(now), *self.head.woke(now)], now)
         return []
+
+    def copied(self) -> Self | None:
+        """In a compressed cluster: without models and residuals. The parent sends the model again, and the root names the loss."""
+        if not self.coding or not self.member.stamps:
+            return None
+        return replace(self, head=without_models(self.head), member=replace(self.member, call=None), coding=self.coding.copied())
 
     def times(self) -> tuple[float | None, ...]:
         return (self.member.stuck_at, self.head.wakes_at())
@@ -122,6 +159,10 @@ class Aggregator(Alarm, kw_only=True):
                     self.newest = min(self.newest, call.number - 1)  # the answer is the same call
                     return [Send(call.head, Lacking(call.number, call.line), keep=call.root)]
                 self.doing, self.newest, self.block, self.counts, self.deserted = call, call.number, 0, {}, False
+                if self.coding and (base := base_of(call)) is not None:
+                    self.coding.residual.open(self.coding.member.receipts.get(self.me))
+                    if self.head.intake.coding:
+                        self.head.intake.coding.open(base, self.coding.member.receipts)
                 return self._after(self._open(call.weights, now), now)
         return []
 
@@ -163,12 +204,22 @@ class Aggregator(Alarm, kw_only=True):
         self.counts = dict(sorted({**self.counts, **agreed.counts}.items()))
         if self.block < self.period:
             return [*commands, *self._after(self._open(agreed.weights, now), now)]
+        if self.plan.has_blocks:  # the weight counts all in-block rounds, not the last alone
+            agreed = replace(agreed, examples=sum(self.counts.values()), slots=Slots.of(*self.counts))
+        if self.coding and (base := base_of(call)) is not None:
+            return [*commands, self.coding.encode(agreed, base, call.number, ("encoded", self.head.opening))]
+        return [*commands, *self._give(call, agreed, UNSET, now)]
+
+    def _encoded(self, coding: InnerCoding, call: Call, refs: Mapping[str, Ref], numbers: Numbers, now: float) -> list[Command]:
+        agreed, coding.agreed, below = coding.agreed, None, self.head.intake.coding
+        assert agreed is not None
+        stamps = below.counted(self.head.answers) if below else {}
+        stamps[self.me] = coding.residual.encoded(call.number, agreed.examples, refs, numbers)
+        return self._give(call, replace(agreed, weights=refs["coded"]), stamps, now)
+
+    def _give(self, call: Call, agreed: Agreed, stamps: dict[str, Stamp] | UnsetType, now: float) -> list[Command]:
         self.doing, self.since = None, now
         self.saved = max(self.saved + 1, call.number)
-        counts: tuple[int, ...] = ()
-        examples, slots = agreed.examples, agreed.slots
-        if self.plan.has_blocks:  # the weight counts all in-block rounds, not the last alone
-            counts, examples, slots = tuple(self.counts.values()), sum(self.counts.values()), Slots.of(*self.counts)
-        self.member.showings = self.head.intake.shown(slots)
-        given = self.member.give(call, agreed.weights, examples, slots, agreed.numbers, counts)
-        return [*commands, Save(self.saved), *given]
+        counts = tuple(self.counts.values()) if self.plan.has_blocks else ()
+        self.member.showings, self.member.stamps = self.head.intake.shown(agreed.slots), stamps
+        return [Save(self.saved), *self.member.give(call, agreed.weights, agreed.examples, agreed.slots, agreed.numbers, counts)]

@@ -16,17 +16,21 @@ updates carry them. The root and the heads keep the newest whole model for membe
 and hand out a model at any time.
 
 With `participation` the root chooses among all trainers, and each head calls only the members that have a chosen slot, or have one below them.
+
+With `compression` the clusters that `compressed` names are vertical, and their links carry coded changes (ADR 41). Heads pass the root's changes
+on as they are, and code their cluster's mean with a residual of their own. The ops are those of fog_learning.compression.descriptor.
 """
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.clusters.agreement import Agreement
 from fog_learning.clusters.awaited import Awaited
 from fog_learning.clusters.calling import Calling
+from fog_learning.clusters.coded_messages import Lagging, LeanCall, ModelWay
 from fog_learning.clusters.head import ClusterHead
 from fog_learning.clusters.intake import Vetted
 from fog_learning.clusters.member import ClusterMember
@@ -48,10 +52,12 @@ from fog_learning.clusters.messages import (
 from fog_learning.clusters.mixing import Mixing, Share
 from fog_learning.clusters.places import Places
 from fog_learning.clusters.tradeoff import Chooser
+from fog_learning.compression import descriptor as compression
 from fog_learning.job.checks import refuse_idle, refuse_rule
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import LOSS, RATING, Method, ModelFacts, Role, ledger_of
 from fog_learning.methods.fog.aggregator import Aggregator
+from fog_learning.methods.fog.coding import TreeCodecs, check_coding
 from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.methods.fog.root import Root
 from fog_learning.methods.fog.trainer import Leaf
@@ -82,6 +88,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         above=peer.parent,
         mixing=Mixing(clip=job.averaging.clip or 0.0),
     )
+    codecs = TreeCodecs.of(job, plan)
     if peer.role == "planner" and plan.rows is not None:
         return plan.rows.planner(plan.local_steps)
     if peer.role == sharing.ROLE.name:
@@ -90,7 +97,8 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         return Rater()
     if peer.role == "trainer":
         stock = None if plan.rows is None else plan.rows.stock(peer.slot, plan.local_steps, job.train.rounds * plan.in_block(1))
-        return Leaf(plan=plan, blocks=blocks, slot=peer.slot, member=member, stock=stock, sharer=sharing.sharer(job, peer.slot))
+        sharer, coding = sharing.sharer(job, peer.slot), codecs.leaf() if codecs else UNSET
+        return Leaf(plan=plan, blocks=blocks, slot=peer.slot, member=member, stock=stock, sharer=sharer, coding=coding)
     head = ClusterHead(
         me=peer.task,
         seed=job.seed,
@@ -105,12 +113,22 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         head.intake.eras, head.intake.conduct.may_have = Eras(), may_have(job)
     if job.participation is not None and job.participation.rule.listens:
         head.intake.showings = {}
+    if codecs and (below := codecs.head(peer)):
+        head.intake.coding, head.chooser.mode, head.calling.downlink = below, "vertical", "direct"
     if peer.role == "aggregator":
-        return Aggregator(plan=plan, blocks=blocks, me=peer.task, head=head, member=member, period=plan.in_block(max(1, peer.layer)))
+        period, above = plan.in_block(max(1, peer.layer)), codecs.inner(peer) if codecs else UNSET
+        return Aggregator(plan=plan, blocks=blocks, me=peer.task, head=head, member=member, period=period, coding=above)
     if job.participation is not None:
         head.born = (0, 0, 0)  # see Line
     return Root(
-        plan=plan, blocks=blocks, ledger=ledger_of(job), me=peer.task, head=head, sampler=ClientSampler.of(job), remote=RemoteRating.of(job, peer)
+        plan=plan,
+        blocks=blocks,
+        ledger=ledger_of(job),
+        me=peer.task,
+        head=head,
+        sampler=ClientSampler.of(job),
+        remote=RemoteRating.of(job, peer),
+        coding=codecs.root(job) if codecs else UNSET,
     )
 
 
@@ -122,6 +140,7 @@ def planners(job: JobFile, plan: Struct) -> int:
 def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, Plan)
     sharing.check_sharing(job)
+    check_coding(job, plan)
     if plan.rows is not None:
         check_movement(job, plan.rows)
         refuse_idle(plan, "method", ("deep", "prox_mu"), "rows that move train the whole model")
@@ -148,7 +167,8 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError("method.deep_every: say which blocks are averaged less often (method.deep), or remove the key")
     if plan.deep and MODELS.get(str(job.model.get("name"))) is not None:  # a user's own module is checked on a node, by the preflight
         _check_deep(job, plan)
-    refuse_rule(job, "clusters that average among themselves (method.mode: d2d or auto)" if plan.mode != "vertical" else "")
+    sideways = plan.mode != "vertical" and (job.compression is None or plan.compressed != "all")
+    refuse_rule(job, "clusters that average among themselves (method.mode: d2d or auto)" if sideways else "")
     if plan.deep and job.averaging.rule == "clipped":
         raise ConfigError("aggregation: clipped measures updates of all blocks, which method.deep leaves out at times; say another rule")
     if job.stragglers.late == "accept":
@@ -191,18 +211,20 @@ METHOD = Method(
     ),
     messages=(
         *(Call, Lacking, PassOn, Passed, Unserved, Ready, Contribution, NoContribution, Neighbours, Settled, More, Pull, Stuck, Share),
+        *(LeanCall, Lagging, ModelWay),
         *movement.MESSAGES,
         *sharing.MESSAGES,
         *rater.MESSAGES,
     ),
     ops=(
         *rows("init", "train", "evaluate", "accumulate", "vet", "mean", "combine", "pair", "mix", "settle", "join", "sketch", "spread"),
+        *compression.OPS,
         *movement.OPS,
         *sharing.OPS,
     ),
     root="server",
     build=build,
-    sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation", "topology"),
+    sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation", "topology", "compression"),
     rows=("arrive", "shared"),
     headline=(RATING, LOSS),
     check=check,

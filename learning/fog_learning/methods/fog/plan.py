@@ -8,11 +8,11 @@ from msgspec import Struct
 
 from fog_learning.clusters.messages import Consensus
 from fog_learning.clusters.tradeoff import LinkCosts, Objective
-from fog_learning.job.sections import BlockName, Count, Fraction, NotNegative
+from fog_learning.job.sections import MAX_NODES, BlockName, Count, Fraction, NotNegative
 from fog_learning.movement.settings import Movement, RowPlan
 
 
-class Plan(Struct, frozen=True, forbid_unknown_fields=True):
+class Plan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     mode: Literal["vertical", "d2d", "auto"] = "auto"
     local_steps: Count = 10
     """Optimiser steps per round on each node with data."""
@@ -39,6 +39,14 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
     """auto: costs of the links."""
     objective: Objective = "energy"
     """auto: the cost to minimise."""
+    compressed: Literal["all", "upper", "root"] = "all"
+    """With `compression`: the clusters whose links are compressed, and which are vertical for that. upper: all but those of the lowest inner
+    nodes; root: only that of the root."""
+
+    @property
+    def plain_layers(self) -> int:
+        """Layers of inner nodes, the lowest ones, whose clusters are not compressed."""
+        return {"all": 0, "upper": 1, "root": MAX_NODES}[self.compressed]
 
     @property
     def rows(self) -> Movement | None:

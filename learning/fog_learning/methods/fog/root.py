@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, Self
+
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
     Command,
@@ -27,7 +30,9 @@ from fog_common.runtime.machine import (
 )
 from fog_learning.clusters.cohort import Cohort
 from fog_learning.clusters.head import ClusterHead
-from fog_learning.clusters.messages import Contribution, Lacking, NoContribution, Ready, Settled, Stuck, Unserved
+from fog_learning.clusters.messages import Agreed, Contribution, Lacking, NoContribution, Ready, Settled, Stuck, Unserved
+from fog_learning.compression import held
+from fog_learning.methods.fog.coding import RootCoding, without_models
 from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.rater.remote import RemoteRating, rated_remotely
 from fog_learning.rounds.alarm import Alarm
@@ -44,15 +49,31 @@ class Root(Alarm, kw_only=True):
     head: ClusterHead
     sampler: ClientSampler | None = None
     """None: all trainers take part in every round."""
-    phase: Literal["starting", "idle", "running", "rating", "stopping"] = "starting"
+    phase: Literal["starting", "idle", "running", "coding", "rating", "stopping"] = "starting"
     weights: Ref | None = None
     base: Ref | None = None
     """deep: the newest whole model; `weights` after a round that averaged all blocks."""
     since: float = 0.0
     remote: RemoteRating | None = None
+    coding: RootCoding | UnsetType = UNSET
 
     @rated_remotely
     def react(self, event: Event, now: float) -> list[Command]:
+        below, head = self.head.intake.coding, self.head
+        if not self.coding or not below:
+            return self._react(event, now)
+        self.coding.accounts.meet(event)
+        first = below.hear(event, self.coding.log, head.children)
+        match event:
+            case Rewound(label):
+                first = self._restore(label)
+            case Ran(("bound",), refs) if self.coding.trail is not None:
+                self.coding.trail.bound(refs)
+            case Ran(("rebuilt",)):
+                first = below.release(self.coding.log)
+        return first + below.coded(self._react(event, now), self.coding.log, head.children, head.intake.places)
+
+    def _react(self, event: Event, now: float) -> list[Command]:
         if self.ledger.over:
             return []
         if self.phase == "stopping":
@@ -65,7 +86,7 @@ class Root(Alarm, kw_only=True):
             case Started(roster):
                 self.head.meet(roster, self._mine(roster))
                 self.since = now
-                return [Run("init", {}, ("init",), {"layers": ""})]
+                return [held.first(("init",)) if self.coding else Run("init", {}, ("init",), {"layers": ""})]
             case Rewound(_, roster):
                 renewed = self.head.renew(roster, self._mine(roster), now)
                 return self._open(now) if self.phase == "idle" else self._after(renewed, now)
@@ -79,11 +100,16 @@ class Root(Alarm, kw_only=True):
             case Delivered(sender, Lacking() | Unserved() | Ready() | Contribution() | NoContribution() | Settled() | Stuck() as said):
                 return self._after(self.head.hear(sender, said, now), now)
             case Ran(("init",), refs, numbers):
-                self.weights, self.head.size_bytes = refs["weights"], int(numbers.get("bytes", 0))
+                self.weights = self.coding.begin(refs, numbers) if self.coding else refs["weights"]
+                self.head.size_bytes = int(numbers.get("bytes", 0))
                 self.base = self.weights if self.blocks.deep else None
                 return [Save(0), *self._open(now)]
             case Ran(("rated", number), _, numbers):
                 return self._rated(int(number), rated_numbers(numbers))
+            case Ran(("coded",), refs, numbers) if self.coding and (agreed := self.head.agreed) is not None:
+                return self._close(replace(agreed, weights=self.coding.advanced(agreed.weights, refs, numbers)), now)
+            case Failed(("coded" | "bound" | "rebuilt",), why):
+                return self.ledger.fail(f"coding the model of round {self.ledger.round} failed: {why}")
             case Ran():
                 return self._after(self.head.ran(event), now)
             case Failed(("init" | "rated" as what, *_), why):
@@ -98,7 +124,8 @@ class Root(Alarm, kw_only=True):
         return (self.head.wakes_at(),) if self.phase == "running" else ()
 
     def note(self) -> str:
-        return "; ".join(part for part in (self.head.note(), self.remote and self.remote.note) if part)
+        lost = self.coding.accounts.receipts.note() if self.coding else ""
+        return "; ".join(part for part in (self.head.note(), lost, self.remote and self.remote.note) if part)
 
     def waiting(self, now: float) -> Waiting | None:
         if self.phase == "idle":
@@ -136,6 +163,8 @@ class Root(Alarm, kw_only=True):
         number = self.ledger.round
         cohort = Cohort.of(self.plan.clusters, None if self.sampler is None else self.sampler.chosen, self.head.intake.places)
         cohort = cohort if self.sampler is None else cohort.weighed(self.sampler.gains, self.head.children)
+        if self.coding and self.coding.reference and self.head.intake.coding:
+            self.head.intake.coding.open(self.coding.reference.held, self.coding.accounts.of(self.head.intake.places, cohort.chosen))
         whole = self.blocks.newest_whole(number) == number - 1
         calls = self.head.open(number, number, (), self.weights, now, cohort, whole, self.base, self.blocks.without(number))
         return self._after(calls, now)  # no chosen trainer may have a live head
@@ -150,8 +179,16 @@ class Root(Alarm, kw_only=True):
             return [*commands, *self.ledger.fail(f"no node can go on in round {self.ledger.round}: {self.head.failed}")]
         if agreed is None or self.phase != "running":
             return commands
+        if self.coding and not self.ledger.last:
+            self.phase = "coding"
+            return [*commands, *self.coding.advance(agreed.weights, self.ledger.round)]
+        return [*commands, *self._close(agreed, now)]
+
+    def _close(self, agreed: Agreed, now: float) -> list[Command]:
         self.head.agreed = None
         self.weights, number = agreed.weights, self.ledger.round
+        if self.coding and self.head.intake.coding:
+            self.coding.accounts.close(number, self.head.intake.coding.counted(self.head.answers))
         if self.blocks.deep and self.blocks.is_whole(number):
             self.base = self.weights
         if self.sampler is not None:
@@ -163,7 +200,10 @@ class Root(Alarm, kw_only=True):
         rated = self.ledger.rates_here(number)
         refs = {"weights": self.weights} if self.base in (None, self.weights) else {"weights": self.weights, "own": self.base}
         rating = [Run("evaluate", refs, ("rated", number), {"round": number})] if rated else []
-        commands = [*commands, *self.ledger.close(record, rate=rated, weights=self.weights if len(refs) == 1 else None), Save(number), *measured]
+        closed = self.ledger.close(record, rate=rated, weights=self.weights if len(refs) == 1 else None)
+        commands = [*closed, Save(number), *measured]
+        if not self.ledger.last and self.coding and self.remote is None:  # an op behind the Save would put the weights into its copy
+            return [*closed, *rating, Save(number), *measured, *self._open(now)]
         if not self.ledger.last:
             return [*commands, *self._open(now), *rating]  # the evaluation overlaps the next round
         self.phase = "rating"
@@ -179,6 +219,9 @@ class Root(Alarm, kw_only=True):
     def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         """deep: put the newest weights and the deep blocks of the newest whole model together; otherwise as any root."""
         closed = self.ledger.skip_ratings() if self.remote else []
+        if rebuilding := self._rebuild():
+            self.phase, self.ledger.over = "stopping", False
+            return [*closed, *rebuilding]
         if self.weights is None or self.base in (None, self.weights):
             return [*closed, *super().stop(why, roster, now)]
         self.phase = "stopping"
@@ -191,9 +234,38 @@ class Root(Alarm, kw_only=True):
             case Ran(("whole",), refs):
                 self.weights = refs["weights"]
                 return self.ledger.finish(self.weights)
-            case Failed(("summed" | "whole",), why):
+            case Ran(("rebuilt",)) if self.weights is not None:
+                return self.ledger.finish(self.weights)
+            case Failed(("summed" | "whole" | "rebuilt",), why):
                 return self.ledger.fail(f"putting the whole model together failed: {why}")
         return []
+
+    # -- with compression: the copy of a Save (ADR 40) -------------------------------------
+
+    def copied(self) -> Self | None:
+        """Without models, which `coding.trail` rebuilds. Only the job's last weights stay."""
+        if not self.coding:
+            return None
+        weights = self.weights if self.phase == "rating" else None
+        return replace(self, weights=weights, head=without_models(self.head), coding=replace(self.coding, reference=None))
+
+    def _rebuild(self) -> list[Command]:
+        """The op that makes the models which a copy lacks; [] for the root's own Save."""
+        below = self.head.intake.coding
+        if not self.coding or not below or self.coding.reference is not None:
+            return []
+        below.base, run = self.coding.rebuild(lost=self.weights is None)
+        below.held_back, self.weights = {}, self.weights or below.base.weights
+        if self.phase == "running":
+            self.head.calling.weights = self.weights
+        return [run]
+
+    def _restore(self, label: int) -> list[Command]:
+        """The ops that stood before the Save."""
+        commands = self._rebuild()
+        if self.weights is not None and self.phase != "rating" and self.remote is None and self.ledger.waits_for(label):
+            commands.append(Run("evaluate", {"weights": self.weights}, ("rated", label), {"round": label}))
+        return commands
 
 
 def _follow(sampler: ClientSampler, event: Event) -> None:

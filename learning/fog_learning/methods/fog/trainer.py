@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-from msgspec import UNSET
+from collections.abc import Mapping
+
+from msgspec import UNSET, UnsetType
 
 from fog_common.runtime.machine import Command, Delivered, Event, Failed, Measure, Numbers, Ran, Ref, Rewound, Run, Save, Send, Started, Waiting, Woke
 from fog_common.runtime.slots import Slots
 from fog_learning.clusters.member import ClusterMember
+from fog_learning.clusters.member_coding import base_of
 from fog_learning.clusters.messages import Call, Lacking, NoContribution
+from fog_learning.compression.descriptor import seed_of
+from fog_learning.compression.residual import SentUpdate
+from fog_learning.methods.fog.coding import LeafCoding
 from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.movement.messages import Flows, RowParcel, Used
 from fog_learning.movement.stock import Stock
@@ -48,6 +54,7 @@ class Leaf(Alarm, kw_only=True):
     """Rows that arrive during the job and may move; None: the slot's rows are all here, and stay."""
     sharer: SampleSharer | None = None
     """Rows that nodes share; None: each trains on its own."""
+    coding: LeafCoding | UnsetType = UNSET
 
     def react(self, event: Event, now: float) -> list[Command]:
         moved = [] if self.stock is None else self.stock.step(event, self.saved + 1)
@@ -64,15 +71,24 @@ class Leaf(Alarm, kw_only=True):
             case Rewound(_, roster):
                 self.since = now
                 self.member.meet(peer for peer in roster if peer.slot == self.slot)
+                if self.coding:
+                    self.coding.member.renew()
             case Delivered(sender, said) if not self.member.obeys(sender, said):
                 return [Measure("updates", 1, "bad")]
-            case Delivered(_, Call() as call):
+            case _ if self.coding and self.coding.member.concerns(event):
+                commands, followed = self.coding.member.step(event)
+                return commands if followed is None else self._followed(self.coding, followed)
+            case Delivered(_, Call(model=UnsetType()) as call):
                 return [*self.member.called(call), *self._called(call)]
             case Delivered(sender, said):
                 return self.member.hear(sender, said, now)
+            case Ran(("trained", _, begun), refs, numbers) if begun == self.begun and self.coding and self.doing and self.doing.model:
+                return self._encode(self.coding, self.doing, refs["weights"], numbers)
+            case Ran(("encoded", _, begun), refs, numbers) if begun == self.begun and self.coding and self.doing:
+                return self._encoded(self.coding, self.doing, refs, numbers, now)
             case Ran(("trained", _, begun), refs, numbers) if begun == self.begun:
                 return self._trained(refs["weights"], refs.get("own"), numbers, now)
-            case Failed(("trained", _, begun), why) if begun == self.begun and self.doing is not None:
+            case Failed(("trained" | "encoded", _, begun), why) if begun == self.begun and self.doing is not None:
                 call = self.doing
                 self.newest = call.number - 1  # another call of this round tries again
                 return [Send(call.head, NoContribution(call.number, call.line, f"training failed: {why}"), latest=True), *self._go_on(now)]
@@ -119,6 +135,9 @@ class Leaf(Alarm, kw_only=True):
         if self.lacks:  # the answer is the same call; for an earlier head this task may have done a later one
             self.newest = min(self.newest, call.number - 1)
             return [Send(call.head, Lacking(call.number, call.line), keep=call.root)]
+        if self.coding and call.model and (sent := self.coding.residual.find(call.number, call.model.digest)):
+            self.newest = call.number
+            return self._give(call, sent)
         self.doing, self.newest, self.using = call, call.number, own
         self.begun += 1
         if self.stock is not None:
@@ -155,9 +174,38 @@ class Leaf(Alarm, kw_only=True):
         self.saved = max(self.saved + 1, call.number)
         if not examples:
             return [Save(self.saved), Send(call.head, NoContribution(call.number, call.line, "no rows to process", empty=True), latest=True), *told]
+        self.member.stamps = UNSET
         given = self.member.give(call, weights, examples, Slots.of(self.slot), reported(numbers), (), era, used)
         return [Save(self.saved), *given, *told, Measure("loss", numbers["loss"])]
 
     def _go_on(self, now: float) -> list[Command]:
         call, self.doing, self.next, self.using, self.since = self.next, None, None, None, now
         return [] if call is None else self._begin(call)
+
+    # -- in a compressed cluster -----------------------------------------------------------
+
+    def _followed(self, coding: LeafCoding, call: Call) -> list[Command]:
+        """A call lacks the receipt if this node has just changed its cluster; the updates that wait for one wait until the next."""
+        if (receipt := coding.member.receipts.get(str(self.slot))) is not None:
+            coding.residual.settle(receipt)
+        return [*self.member.called(call), *self._called(call)]
+
+    def _encode(self, coding: LeafCoding, call: Call, weights: Ref, numbers: Numbers) -> list[Command]:
+        base, coding.trained = base_of(call), numbers
+        assert base is not None
+        seed = seed_of(coding.seed, self.slot, call.number)
+        return [coding.residual.encode(weights, base, coding.up, call.number, seed, ("encoded", call.number, self.begun))]
+
+    def _encoded(self, coding: LeafCoding, call: Call, refs: Mapping[str, Ref], numbers: Numbers, now: float) -> list[Command]:
+        """An update that is late already is saved and not sent; it returns to the residual like any other that has not counted."""
+        base, late = base_of(call), self.next is not None
+        assert base is not None
+        sent = coding.residual.encoded(call.number, base, refs, numbers)
+        sent.examples, sent.numbers = int(coding.trained["examples"]), reported(coding.trained)
+        given = [Measure("updates", 1, "late")] if late else [*self._give(call, sent), Measure("loss", sent.numbers["loss"])]
+        self.saved = max(self.saved + 1, call.number)
+        return [Save(self.saved), *given, *self._go_on(now)]
+
+    def _give(self, call: Call, sent: SentUpdate) -> list[Command]:
+        self.member.stamps = {str(self.slot): sent.stamp}
+        return self.member.give(call, sent.coded, sent.examples, Slots.of(self.slot), sent.numbers)

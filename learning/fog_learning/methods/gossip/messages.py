@@ -11,13 +11,13 @@ from fog_common.runtime.machine import Fading, Numbers, Ref
 from fog_common.runtime.slots import Slots
 from fog_common.wire.types import MANY, Names, Round, Text, Whole, Word
 from fog_learning.clusters.messages import Consensus
-from fog_learning.job.sections import Count, NotNegative
+from fog_learning.job.sections import Count, Fraction, NotNegative
 
 SKETCHES: Final = 32
 """Newest reports that a peer's spool keeps with their sketches."""
 
 
-class Plan(Struct, frozen=True, forbid_unknown_fields=True):
+class Plan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     local_steps: Count = 10
     """Optimiser steps between two exchanges."""
     prox_mu: NotNegative = 0.0
@@ -29,6 +29,8 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
     that unequal data leaves no bias. Exchanges carry twice the bytes."""
     sketch_every: Annotated[int, Meta(ge=1)] = 1
     """Rounds between two measurements of the distance between the peers' models."""
+    consensus_step: Fraction | None = None
+    """With compression: the part of the way to its neighbours' public copies that a peer goes in a turn. None: by the codec."""
 
 
 # -- messages ------------------------------------------------------------------------------
@@ -39,7 +41,7 @@ Cut = tuple[Instance, Instance]
 """The two ends of a dead link, in order. A cut holds as long as both instances live."""
 
 
-class Here(Struct, frozen=True, tag="Here"):
+class Here(Struct, frozen=True, tag="Here", omit_defaults=True):
     """Peer -> all peers, when the crew has changed. next: the sender's next round; new: the sender has never trained."""
 
     crew: Whole
@@ -52,6 +54,8 @@ class Here(Struct, frozen=True, tag="Here"):
     """Links that the sender leaves out."""
     examples: Whole = 1
     """n of the sender: all peers derive the same weights from those of all."""
+    first: Whole = 0
+    """With compression: digest of the sender's model while that is its first one; otherwise 0."""
 
 
 class Silent(Struct, frozen=True, tag="Silent"):

@@ -26,6 +26,9 @@ to w_i', z_i = (w_i - w_i') / (K lr). The tracked quantity is n_i z_i: with a_i 
 c_i += sum_j W_ij a_j z_j / a_i - z_i. The sum of the n_i c_i stays 0, so that the peers rest only where sum_i n_i grad f_i = 0; when the crew
 changes, or a peer skips a round, all begin again with c_i = 0.
 
+compression: the peers exchange coded changes of public copies of their models (CHOCO-Gossip, `clusters.public`). The copies begin again in
+every meeting: at the first weights if all peers name the same digest, otherwise with one uncompressed turn.
+
 Ops: `init`, `train`, `evaluate` as in fedavg, `init` with the number `slot` gives `examples`, too; `pair` (with n = 1 and gain = a_i), `mix`, `settle`,
 `sketch` as in mixing.py; `spread` as in agreement.py. tracking: `train` takes `correction` (c_i; absent: 0) and the number `tracking`, its `weights`
 hold z_i, too; `track` takes settled, trained and correction, and the number gain, and gives weights (without z) and correction.
@@ -42,6 +45,7 @@ from fog_learning.clusters.mixing import Mixing, Share
 from fog_learning.job.checks import refuse_rule
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import LOSS, RATING, Method, Role, ledger_of
+from fog_learning.methods.gossip.copies import check_copies, public_copies
 from fog_learning.methods.gossip.messages import AskModel, Halted, Here, Model, Plan, Report, Silent, Told
 from fog_learning.methods.gossip.observer import Observer
 from fog_learning.methods.gossip.peer import GossipPeer
@@ -58,7 +62,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         return Rater()
     if peer.role == "observer":
         return Observer(ledger=ledger_of(job), seed=job.seed, remote=RemoteRating.of(job, peer))
-    mixing = Mixing(clip=job.averaging.clip or 0.0)
+    mixing = Mixing(clip=job.averaging.clip or 0.0, copies=public_copies(job, plan, peer.slot))
     return GossipPeer(plan=plan, me=peer.task, slot=peer.slot, seed=job.seed, rounds=job.train.rounds, mixing=mixing)
 
 
@@ -73,6 +77,7 @@ def check(job: JobFile, plan: Struct) -> None:
     usual, say = Consensus(), plan.consensus
     if unused := [key for key in ("shrink", "max_error", "max_turns") if getattr(say, key) != getattr(usual, key)]:
         raise ConfigError(f"method.consensus.{unused[0]}: gossip exchanges for a fixed number of turns; say turns, and remove the key")
+    check_copies(job, plan)
 
 
 METHOD = Method(
@@ -86,10 +91,10 @@ METHOD = Method(
         rater.role("observer"),
     ),
     messages=(Here, Silent, Model, Share, Report, Halted, AskModel, Told, *rater.MESSAGES),
-    ops=rows("init", "train", "track", "evaluate", "pair", "mix", "settle", "sketch", "spread"),
+    ops=rows("init", "train", "track", "evaluate", "pair", "mix", "settle", "sketch", "spread", "first_reference", "public_pair", "public_mix"),
     root="observer",
     build=build,
-    sections=("data", "train", "aggregation", "evaluation"),
+    sections=("data", "train", "aggregation", "evaluation", "compression"),
     headline=(RATING, LOSS),
     check=check,
     side_heads=True,

@@ -30,7 +30,7 @@ from fog_common.runtime.machine import (
 )
 from fog_common.runtime.slots import Slots
 from fog_learning.clusters.graphs import make_graph, metropolis, over_sites, without
-from fog_learning.clusters.mixing import Mixing, Share
+from fog_learning.clusters.mixing import Epoch, Mixing, Share
 from fog_learning.methods.gossip.messages import AskModel, Cut, Halted, Here, Instance, Model, Plan, Report, Silent, Told
 from fog_learning.rounds.alarm import Alarm
 from fog_learning.rounds.conduct import MOST_EXAMPLES
@@ -99,13 +99,15 @@ class GossipPeer(Alarm, kw_only=True):
     stuck_at: float | None = None
     """Job time at which this peer asks for silent neighbours."""
     since: float = 0.0
+    first: int = 0
+    """With compression: digest of the first weights; 0 once an exchange has changed them."""
 
     def react(self, event: Event, now: float) -> list[Command]:
         match event:
             case Started(roster):
                 self._know(roster)
                 self.crew, self.since = crew_of(self.peers.values()), now
-                return [Run("init", {}, ("init",), {"layers": "", "slot": self.slot})]
+                return [Run("init" if self.mixing.copies is None else "first_reference", {}, ("init",), {"layers": "", "slot": self.slot})]
             case Rewound(_, roster):
                 self._know(roster)
                 return self._meet(now)
@@ -127,14 +129,15 @@ class GossipPeer(Alarm, kw_only=True):
             case Delivered(_, Model() as model) if model.crew == self.crew and self.new:
                 self.gift = model
                 return self._train(now) if self.phase == "fetching" else []
-            case Delivered(sender, Share() as share) if share.epoch[-1] == self.crew:
+            case Delivered(sender, Share() as share) if share.epoch[1:] == self._epoch()[1:]:
                 return self._mixed(self.mixing.hear(sender, share), now)
             case Delivered(sender, AskModel(number)):
                 if self.weights is not None:
                     return [Send(sender, Told(number, self.weights, self.done))]
                 self.asked[number] = sender
             case Ran(("init",), refs, numbers):
-                self.weights, self.examples = refs["weights"], int(numbers["examples"])
+                self.weights, self.examples = refs.get("reference") or refs["weights"], int(numbers["examples"])
+                self.first = int(numbers.get("digest", 0))
                 told, self.asked = [Send(sender, Told(number, self.weights, self.done)) for number, sender in self.asked.items()], {}
                 self.meeting = max(1, self.meeting)
                 return [*told, *self._announce(now)]
@@ -186,14 +189,15 @@ class GossipPeer(Alarm, kw_only=True):
         if crew != self.crew:
             self.crew, self.gift, self.correction = crew, None, None
         self.here, self.meeting = {}, meeting or self.meeting + 1
-        self.mixing, self.since, self.stuck_at = Mixing(clip=self.mixing.clip), now, None
+        self.mixing, self.since, self.stuck_at = Mixing(clip=self.mixing.clip, copies=self.mixing.copies and self.mixing.copies.anew()), now, None
         self.begun += 1
         return [] if self.weights is None else self._announce(now)
 
     def _announce(self, now: float) -> list[Command]:
         """Say in the present meeting where this peer is."""
         self.phase = "meeting"
-        mine = Here(self.crew, self.done + 1, self.new, self.meeting, tuple(self.cuts), self.examples)
+        first = self.first if self.new and not self.done else 0
+        mine = Here(self.crew, self.done + 1, self.new, self.meeting, tuple(self.cuts), self.examples, first)
         self.here[self.me] = mine
         return [Cast("peer", mine, latest=True), *self._go_on(now)]
 
@@ -211,6 +215,8 @@ class GossipPeer(Alarm, kw_only=True):
             return []
         target = max(here.next for here in self.here.values())
         commands: list[Command] = []
+        if self.mixing.copies is not None and self.first and all(here.first == self.first for here in self.here.values()):
+            self.mixing.copies = self.mixing.copies.anew(self.weights)
         if any(here.next < target for here in self.here.values()):  # all peers see this, so all corrections begin anew
             self.correction = None
         if self.done + 1 < target:  # the other peers are ahead: the trained, unmixed weights become this peer's model
@@ -293,7 +299,11 @@ class GossipPeer(Alarm, kw_only=True):
         row = metropolis(graph, self._masses())[me]
         turns = (say.turns or 1) if len(names) > 1 else 0
         links = {names[j]: row[j] for j in graph[me]}
-        return self._mixed(self.mixing.begin((self.done + 1, self.crew), links, turns, self.input, 1, 1, self.weights, self._gain()), now)
+        return self._mixed(self.mixing.begin(self._epoch(), links, turns, self.input, 1, 1, self.weights, self._gain()), now)
+
+    def _epoch(self) -> Epoch:
+        """Public copies begin again in each meeting, so that a coded share serves only its own."""
+        return (self.done + 1, self.crew) if self.mixing.copies is None else (self.done + 1, self.meeting, self.crew)
 
     def _masses(self) -> list[float]:
         """y_i of all peers, in their order: half of all examples is divided by n_i, the other half evenly. n_i: at most what the table says."""
@@ -318,7 +328,7 @@ class GossipPeer(Alarm, kw_only=True):
 
     def _settled(self, weights: Ref, now: float) -> list[Command]:
         if not self.plan.tracking:
-            self.weights = weights
+            self.weights, self.first = weights, 0
             return self._rest(now)
         assert self.input is not None
         refs = {"settled": weights, "trained": self.input}

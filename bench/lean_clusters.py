@@ -1,0 +1,66 @@
+"""Bytes until `gossip` or `fog` reaches an accuracy on MNIST, with and without compression, in the simulator.
+
+    python -m bench.lean_clusters fog --seeds 0 1 2 --up none '{ternary: 0.01}'
+
+Prints one JSON line a run. A first job finds the round that reaches the target; the bytes are those of all nodes in a second job, which ends
+with that round and rates only its result.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+from typing import Any, Final
+
+from msgspec import yaml
+
+from fog_sim.costs import torch_backend
+from fog_sim.links import LAN, Fleet, NodeModel
+from fog_sim.shape import Group, places, uniform
+from fog_sim.world import Simulation
+
+FLEETS: Final = {"gossip": uniform(8), "fog": places([Group("thing", 2, 5), Group("edge", 2, 1)])}
+METHODS: Final = {"gossip": {"consensus": {"graph": "ring", "turns": 1}, "sketch_every": 1000}, "fog": {"mode": "vertical"}}
+SLOW: Final = Fleet(link=LAN, node=NodeModel(op_overhead_s=2.0))
+"""Rounds are long beside the seconds that a report takes."""
+
+
+def measure(method: str, up: Any, partition: str, target: float, seed: int, rounds: int) -> dict[str, Any]:
+    job: dict[str, Any] = {
+        "name": "lean",
+        "method": {"name": method, "local_steps": 20, **METHODS[method]},
+        "model": {"name": "mlp", "hidden": [128]},
+        "data": {"name": "mnist", "partition": {"kind": partition}},
+        "train": {"rounds": rounds, "batch_size": 32, "lr": 0.05, "momentum": 0.9},
+        "nodes": {"select": {"tier": ["thing"]}} if method == "fog" else {},
+        "seed": seed,
+        **({} if up == "none" else {"compression": {"up": up}}),
+    }
+    world = Simulation(FLEETS[method], SLOW, torch_backend, seed=seed)
+    name, reached = world.submit(job), None
+    while reached is None:
+        status = world.run(name, 1.0)
+        reached = next((record["round"] for record in status["history"] if (record["accuracy"] or 0.0) >= target), None)
+        if reached is None and status["state"] in ("finished", "failed"):
+            return {"up": up, "seed": seed, "rounds": None, "best": max((record["accuracy"] or 0.0 for record in status["history"]), default=None)}
+    world = Simulation(FLEETS[method], SLOW, torch_backend, seed=seed)
+    name = world.submit({**job, "train": {**job["train"], "rounds": reached}, "evaluation": {"every": reached}})
+    return {"up": up, "seed": seed, "rounds": reached, "bytes": world.run(name, 1e6)["byte_parts"]}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
+    parser.add_argument("method", choices=sorted(FLEETS))
+    parser.add_argument("--up", nargs="+", default=["none", "{quantize: 4}", "{ternary: 0.01}"], help="as in a job file")
+    parser.add_argument("--partition", default="iid")
+    parser.add_argument("--target", type=float, default=0.95)
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
+    parser.add_argument("--rounds", type=int, default=150, help="the most of a run")
+    options = parser.parse_args()
+    for seed in options.seeds:
+        for up in options.up:
+            print(json.dumps(measure(options.method, yaml.decode(up), options.partition, options.target, seed, options.rounds)), flush=True)  # noqa: T201
+
+
+if __name__ == "__main__":
+    main()

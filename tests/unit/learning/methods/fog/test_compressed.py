@@ -1,0 +1,191 @@
+"""fog with compression: schedules of all its machines, with the real ops on a tiny model."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from functools import partial
+from typing import Any, Final
+
+import numpy as np
+import pytest
+
+from fog_common.errors import ConfigError
+from fog_common.runtime.machine import Blob, Command, Delivered, Event, Peer
+from fog_learning.backend.shares_ops import examples
+from fog_learning.clusters.coded_messages import LeanCall, ModelWay
+from fog_learning.clusters.messages import Call, Contribution
+from fog_learning.codecs.coding import decode, encode
+from fog_learning.codecs.scheme import Scheme
+from fog_learning.job.sections import JobFile
+from fog_learning.methods import resolve_method
+from fog_learning.ops.arrays import Array, Arrays
+from fog_sim.campaign.carried import CarryBook
+from fog_sim.campaign.vectors import BUFFER, TOLERANCE, VectorBook
+from support import coded_schedules
+from support.coded_schedules import CodedSchedule, arrays_of, value_of
+from support.few import few
+from support.schedules import Faults, Schedule, Seat
+from support.trees import star, tree
+
+SPARSE: Final = {"up": {"ternary": 0.1}}
+QUORUM: Final = {"quorum": 0.5, "grace_s": 0.1}
+CALM: Final = Faults(duplicate=0.0)
+
+
+def job(compression: dict[str, Any] | None, rounds: int = 4, method: dict[str, Any] | None = None, **sections: Any) -> JobFile:
+    return coded_schedules.job(compression, rounds, {"name": "fog", **(method or {})}, **sections)  # type: ignore[arg-type]
+
+
+class Played:
+    """One schedule. heard: (receiver, message) of all deliveries."""
+
+    def __init__(self, spec: JobFile, peers: tuple[Peer, ...], seed: int = 0, faults: Faults = CALM, book: type[VectorBook] = CarryBook) -> None:
+        self.book: Any = book(spec, {}, 0)
+        self.heard: list[tuple[str, Any]] = []
+        ops = {row.name: partial(self._run, row.name) for row in self.book.method.ops}
+        self.schedule = CodedSchedule(spec, 0, ops, seed, faults, self._watch, peers)
+        finish = self.schedule.run(30_000)
+        assert finish.why == ""
+        self.root: Any = self.schedule.seats["root"].machine
+        self.weights = arrays_of(self.schedule.value(self.schedule.seats["root"], finish.refs["weights"]))
+
+    def _run(self, op: str, task: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> tuple[dict[str, Any], dict[str, float]]:
+        outputs, gives = self.book.run(op, task, {name: arrays_of(value) for name, value in inputs.items()}, numbers)
+        return {name: value_of(value) for name, value in outputs.items()}, gives
+
+    def _watch(self, schedule: Schedule, seat: Seat, event: Event, commands: list[Command]) -> None:
+        if isinstance(event, Delivered):
+            self.heard.append((seat.peer.task, event.message))
+
+    def receivers(self, kind: type) -> set[str]:
+        return {task for task, message in self.heard if isinstance(message, kind)}
+
+
+def test_the_weights_are_those_of_error_feedback_at_every_node():
+    played = Played(job({**SPARSE, "down": {"topk": 0.2}}, train={"rounds": 5, "dtype": "float64"}), tree(2, 1, 3, between=2))
+    book, rests = played.book, defaultdict[Any, Any](float)
+
+    def coded(vector: Array, scheme: str) -> Array:
+        return decode(encode(vector, book.form.shapes, Scheme.parse(scheme)), book.form.shapes, np.dtype(float))
+
+    def mean(members: tuple[Any, ...], number: int) -> tuple[Array, int]:
+        updates = [sent(member, number) for member in members]
+        n = sum(n for _, n in updates)
+        return sum(update * n for update, n in updates) / n, n
+
+    def sent(node: Any, number: int) -> tuple[Array, int]:
+        if isinstance(node, int):
+            change, n = book.form.vector(book.trained(book.form.model(reference, {}), node, number)) - reference, examples(node)
+        else:
+            change, n = mean(node, number)
+        update = coded(change + rests[node], "ternary 0.1")
+        rests[node] = change + rests[node] - update
+        return update, n
+
+    weights = reference = book.form.vector(book.form.like)
+    for number in range(1, 6):
+        weights = weights + mean((((0, 1), (2,)), ((3, 4, 5),)), number)[0]
+        reference = reference + coded(weights - reference, "topk 0.2")
+    assert book.form.vector(played.weights) == pytest.approx(weights, abs=1e-8)  # codecs round to float32
+
+
+def test_a_tree_with_exact_codecs_is_federated_averaging_with_its_buffers():
+    exact = Played(job({"up": "none"}), tree(2, 3), book=VectorBook)
+    plain = Played(job(None, method={"mode": "vertical"}), star(5), book=VectorBook)
+    for name, tensor in plain.weights.items():
+        assert exact.weights[name] == pytest.approx(tensor, abs=1e-6)
+    assert plain.weights[BUFFER].min() > 1.0
+
+
+def test_heads_pass_the_roots_changes_on_as_they_are_and_no_model_travels():
+    played = Played(job(SPARSE), tree(2, 2, between=2))
+    changes: dict[str, list[Blob]] = defaultdict(list)
+    for task, message in played.heard:
+        if isinstance(message, LeanCall):
+            assert message.model.whole is None
+            changes[task] += [coded for _, coded in message.model.steps]
+    assert len(changes) == 7 and len(changes["g0"]) == 3
+    assert all(each == changes["g0"] for each in changes.values())
+    assert not played.receivers(ModelWay) and not played.receivers(Call)
+
+
+@pytest.mark.parametrize(("compressed", "lean"), [("upper", {"g0", "a0", "a1"}), ("root", {"g0"})])
+def test_below_the_compressed_layers_clusters_average_as_the_job_says(compressed: str, lean: set[str]):
+    method = {"mode": "d2d", "period": [2]}
+    exact = Played(job({"up": "none"}, 2, {**method, "compressed": compressed}), tree(2, 2, between=2), book=VectorBook)
+    plain = Played(job(None, 2, method), tree(2, 2, between=2), book=VectorBook)
+    assert exact.receivers(LeanCall) == lean and not exact.receivers(Call) & lean
+    assert exact.schedule.sent["Share"] == plain.schedule.sent["Share"] > 0
+    assert exact.book.form.vector(exact.weights) == pytest.approx(plain.book.form.vector(plain.weights), abs=1e-6)
+
+
+JOBS: Final[list[dict[str, Any]]] = [
+    {"compression": SPARSE, "stragglers": QUORUM},
+    {"compression": {"up": {"quantize": 2}, "down": "none"}, "method": {"clusters": 0.5}},
+    {"compression": SPARSE, "participation": {"count": 2}},
+    {"compression": {"up": {"tcs": 0.2}, "down": "union"}, "stragglers": QUORUM},
+    {"compression": SPARSE, "method": {"compressed": "upper", "period": [2]}, "stragglers": QUORUM},
+]
+
+
+@pytest.mark.parametrize("seed", few(range(1000), 5, 15))
+def test_the_books_balance_through_crashes_lost_disks_and_fall_backs(seed: int):
+    faults = Faults(crashes=seed // len(JOBS) % 4 * 3 + 4, leaves=seed % 7 == 6)
+    played = Played(job(rounds=8, **JOBS[seed % len(JOBS)]), tree(2, 1, 2, between=seed % 2 * 2), seed, faults)
+    assert [record.round for record in played.schedule.seats["root"].history] == list(range(1, 9))
+    balance, receipts = played.book.balance(played.book.encode(played.weights)), played.root.coding.accounts.receipts
+    assert balance.error <= TOLERANCE
+    assert (receipts.losses, receipts.lost) == (len(balance.lost_norms), pytest.approx(sum(balance.lost_norms)))
+
+
+def test_updates_in_an_aggregate_that_came_late_reach_the_model_later():
+    played = Played(job(SPARSE, 8, stragglers=QUORUM), tree(1, 1, 1), 1)
+    balance = played.book.balance(played.book.encode(played.weights))
+    assert balance.returned and not balance.lost_norms and balance.error <= TOLERANCE
+
+
+@pytest.mark.parametrize("rule", ["mean", "median"])
+def test_an_update_that_cannot_be_decoded_costs_only_its_sender(rule: str):
+    class Spoiling(VectorBook):
+        def run(self, op: str, task: str, inputs: Any, numbers: Any) -> Any:
+            outputs, gives = super().run(op, task, inputs, numbers)
+            if (op, task) == ("code_update", "t0"):
+                outputs["coded"] = Arrays({name: tensor[:-1] for name, tensor in outputs["coded"].items()})
+            return outputs, gives
+
+    played = Played(job({"up": {"quantize": 8}}, 1, aggregation={"rule": rule}), tree(4), book=Spoiling)
+    (record,) = played.schedule.seats["root"].history
+    (aggregate,) = [message for task, message in played.heard if task == "root" and isinstance(message, Contribution)]
+    assert record.numbers["slots"] == 3 and set(aggregate.stamps or ()) == {"1", "2", "3", "a0"}
+
+
+def test_a_member_with_other_first_weights_gets_the_whole_model():
+    class Unlike(CarryBook):
+        def run(self, op: str, task: str, inputs: Any, numbers: Any) -> Any:
+            outputs, gives = super().run(op, task, inputs, numbers)
+            if (op, task) == ("first_reference", "t1"):
+                return {"reference": self.trained(outputs["reference"], 1, 0)}, {**gives, "digest": 7.0}
+            return outputs, gives
+
+    played = Played(job(SPARSE), tree(2, 1), book=Unlike)
+    assert [task for task, message in played.heard if isinstance(message, ModelWay) and message.catches_up] == ["t1"]
+    assert played.book.encode(played.weights) == played.book.encode(Played(job(SPARSE), tree(2, 1)).weights)
+
+
+@pytest.mark.parametrize(
+    ("compression", "method", "said"),
+    [
+        (None, {"compressed": "root"}, "method.compressed: this job has no section"),
+        ({"up": "sign"}, {}, "compression.up: a vote"),
+        ({"up": "auto"}, {}, "compression.up: fog does not choose"),
+        ({"up": "float16", "down": "union"}, {}, "compression.down: union"),
+        (SPARSE, {"mode": "d2d"}, "method.compressed: all leaves no cluster"),
+        (SPARSE, {"period": 2}, r"method.period: .* say compressed: upper with period: \[2\], or compressed: root"),
+        (SPARSE, {"period": [1, 2], "compressed": "upper"}, "method.period: .* say compressed: root"),
+        (SPARSE, {"deep": ["fc1"]}, "method.deep: compression"),
+        (SPARSE, {"movement": "optimal"}, "method.movement: rows that move"),
+    ],
+)
+def test_keys_that_do_not_work_with_compression_are_refused_by_name(compression: Any, method: dict[str, Any], said: str):
+    with pytest.raises(ConfigError, match=said):
+        resolve_method(job(compression, method=method))

@@ -1,0 +1,157 @@
+"""gossip with compression, on the real codecs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import pytest
+
+from fog_common.errors import ConfigError
+from fog_learning.backend.base import OpResult
+from fog_learning.backend.shares_ops import examples
+from fog_learning.clusters.graphs import metropolis, ring
+from fog_learning.codecs.coding import decode, encode
+from fog_learning.codecs.scheme import Scheme
+from fog_learning.job.reading import job_from
+from fog_learning.job.sections import JobFile
+from fog_learning.methods import resolve_method
+from fog_learning.ops.arrays import Array, Arrays
+from fog_sim.campaign.copies import CopyBook
+from fog_sim.campaign.vectors import BUFFER, VectorBook
+from support.inline import Inline
+
+PEERS = 5
+ROWS = np.array([examples(slot) for slot in range(PEERS)], float)
+MASSES = (ROWS + ROWS.mean()) / 2
+
+
+def job(up: Any, rounds: int, turns: int = 1, **more: Any) -> JobFile:
+    method = {"name": "gossip", "consensus": {"graph": "ring", "turns": turns}, "sketch_every": 1000, **more.pop("method", {})}
+    spec = {"name": "t", "method": method, "model": {"name": "mlp"}, "train": {"rounds": rounds, "dtype": "float64"}, "evaluation": {"where": "none"}}
+    return job_from({**spec, "compression": {"up": up, **more.pop("compression", {})}, **more})
+
+
+class Models(CopyBook):
+    """Keeps the newest model of each peer, and the schemes of all turns."""
+
+    def __init__(self, spec: JobFile) -> None:
+        super().__init__(spec, {}, PEERS)
+        self.newest: dict[str, Arrays] = {}
+        self.schemes: list[str] = []
+
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+        outputs, gives = super().run(op, task, inputs, numbers)
+        if op == "settle":
+            self.newest[task] = outputs["weights"]
+        if op == "public_mix":
+            self.schemes.append(numbers["scheme"])
+        return outputs, gives
+
+    def matrix(self) -> Array:
+        return np.stack([self.form.vector(self.newest[task]) for task in sorted(self.newest)])
+
+
+@pytest.mark.parametrize(("up", "scheme", "step", "turns"), [({"topk": 0.1}, "topk 0.1", 0.2, 1), ({"quantize": 2}, "quantize 2", 0.5, 3)])
+def test_the_models_are_those_of_choco_sgd_with_masses(up: Any, scheme: str, step: float, turns: int):
+    book = Models(spec := job(up, 6, turns))
+    Inline(spec, book, PEERS).run()
+    form = book.form
+    mixing = np.array([[row.get(j, 0.0) for j in range(PEERS)] for row in metropolis(ring(PEERS), MASSES.tolist())])
+    models = np.tile(form.vector(form.like), (PEERS, 1))
+    copies, buffers = models.copy(), np.tile(form.like[BUFFER], (PEERS, 1))
+    for number in range(1, 7):
+        for slot in range(PEERS):
+            trained = book.trained(form.model(models[slot], {BUFFER: buffers[slot]}), slot, number)
+            models[slot] += ROWS[slot] / MASSES[slot] * (form.vector(trained) - models[slot])
+            buffers[slot] += min(1.0, ROWS[slot] / MASSES[slot]) * (trained[BUFFER] - buffers[slot])
+        for _ in range(turns):
+            copies += [decode(encode(gap, form.shapes, Scheme.parse(scheme)), form.shapes, np.dtype(float)) for gap in models - copies]
+            models, buffers = models + step * (mixing @ copies - copies), mixing @ buffers
+    assert book.matrix() == pytest.approx(models, abs=1e-12)
+    assert np.stack([book.newest[task][BUFFER] for task in sorted(book.newest)]) == pytest.approx(buffers, abs=1e-12)
+    assert set(book.schemes) == {scheme}, "equal first weights need no uncompressed turn"
+
+
+class TrainedOnce(Models):
+    def trained(self, weights: Arrays, slot: int, number: int) -> Arrays:
+        return super().trained(weights, slot, number) if number == 1 else weights
+
+
+@pytest.mark.parametrize("up", [{"ternary": 0.1}, {"quantize": 2}, "float16"])
+def test_the_peers_come_together_at_the_weighted_mean(up: Any):
+    book = TrainedOnce(spec := job(up, 4, turns=25))
+    Inline(spec, book, PEERS).run()
+    trained = np.stack([book.form.vector(book.trained(book.form.like, slot, 1)) for slot in range(PEERS)])
+    mean = ROWS @ trained / ROWS.sum()
+    assert MASSES @ book.matrix() / MASSES.sum() == pytest.approx(mean, abs=1e-12)
+    assert np.abs(book.matrix() - mean).max() < 1e-3 * np.abs(trained - mean).max()
+
+
+@pytest.mark.parametrize("events", [0, 7, 23])
+def test_after_a_crash_the_copies_begin_again_with_one_uncompressed_turn(events: int):
+    book = Models(spec := job({"ternary": 0.1}, 8, turns=2))
+    run = Inline(spec, book, PEERS)
+    while run.machines["peer-2"].progress() < 4:
+        run.turn()
+    for _ in range(events):
+        run.turn()
+    run.come_back("peer-2")
+    run.run()
+    assert (book.violations, book.schemes.count("none")) == ([], PEERS)
+
+
+def test_peers_with_other_first_weights_begin_with_an_uncompressed_turn():
+    class Unlike(Models):
+        def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+            outputs, gives = super().run(op, task, inputs, numbers)
+            if (op, task) == ("first_reference", "peer-1"):
+                return {"reference": self.trained(outputs["reference"], 1, 0)}, {**gives, "digest": 7.0}
+            return outputs, gives
+
+    book = Unlike(spec := job({"ternary": 0.1}, 3))
+    Inline(spec, book, PEERS).run()
+    assert (book.violations, book.schemes.count("none")) == ([], PEERS)
+
+
+@pytest.mark.parametrize("spoil", ["scheme", "cut", "plain", "buffer"])
+def test_a_share_that_is_not_a_change_by_the_scheme_changes_nothing(spoil: str):
+    book = VectorBook(job({"ternary": 0.1}, 1), {}, 2)
+    first = book.first_arrays()
+
+    def paired(slot: int, scheme: str = "ternary 0.1") -> dict[str, Any]:
+        inputs = {"weights": book.trained(first, slot, 1), "before": first, "public": first}
+        return book.run("public_pair", "", inputs, {"gain": 1.0, "scheme": scheme, "seed": 0})[0]
+
+    own, good = paired(0), paired(1)["sent"]
+    bad = {
+        "scheme": paired(1, "none")["sent"],
+        "cut": Arrays({name: tensor[:-1] if tensor.dtype == np.uint8 else tensor for name, tensor in good.items()}),
+        "plain": first,
+        "buffer": Arrays({**good, BUFFER: np.full(2, np.nan)}),
+    }[spoil]
+    before = book.encode(own["value"])
+    numbers = {"w0": 0.3, "w1": 0.3, "step": 0.2, "scheme": "ternary 0.1", "next": "", "seed": 0}
+    outputs, gives = book.run("public_mix", "", {**own, "from0": good, "from1": bad}, numbers)
+    assert (gives, book.encode(outputs["value"])) == ({"bad": 2.0}, before)
+
+
+@pytest.mark.parametrize(
+    ("up", "more", "said"),
+    [
+        ("auto", {}, "compression.up: gossip has no root"),
+        ("sign", {}, "compression.up: gossip has no root"),
+        ({"tcs": 0.1}, {}, "compression.up: tcs"),
+        ({"quantize": 2, "rounding": "stochastic"}, {}, "compression.up: stochastic"),
+        ({"lowrank": 2}, {}, "method.consensus_step is missing"),
+        ("none", {"method": {"consensus_step": 0.5}}, "method.consensus_step: only compressed"),
+        ("float16", {"compression": {"down": "float16"}}, "compression.down"),
+        ("float16", {"compression": {"feedback": False}}, "compression.feedback"),
+        ("float16", {"method": {"tracking": True}}, "method.tracking: the corrections"),
+        ("float16", {"aggregation": {"rule": "clipped", "clip": 1.0}}, "aggregation: clipped"),
+    ],
+)
+def test_keys_that_do_not_work_with_public_copies_are_refused_by_name(up: Any, more: dict[str, Any], said: str):
+    with pytest.raises(ConfigError, match=said):
+        resolve_method(job(up, 1, **more))
