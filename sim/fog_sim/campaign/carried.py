@@ -6,6 +6,7 @@ machine is believed. A sender's account ends with its last update that has count
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -42,7 +43,7 @@ class Balance(NamedTuple):
     lost: Array
     computed: Array
     lost_norms: list[float]
-    """Of each lost residual."""
+    """Of each lost residual, and of what a root had counted and not yet sent down when it went on from a copy."""
     returned: int
     """Updates that have not counted, and have reached the model by a residual."""
 
@@ -82,19 +83,23 @@ class CarryBook(VectorBook):
                 self._coded[self._key(outputs["reference"])] = self._key(inputs["weights"])
         return outputs, gives
 
-    def rounds(self, weights: bytes) -> list[tuple[Array, tuple[tuple[Made, float], ...]]]:
-        """(change of the root's weights, updates) of each round that has led to these encoded weights."""
+    def rounds(self, weights: bytes) -> list[tuple[Array, tuple[tuple[Made, float], ...], float]]:
+        """(change of the root's weights, updates, norm that the root has lost before) of each round that has led to these encoded weights."""
         rounds, key = [], self._key(self.decode(weights))
         while (moved := self._averaged.get(key)) is not None:
-            rounds.append((self._vector(key) - self._vector(moved.start), moved.parts))
-            key = moved.start if moved.start in self._averaged else self._coded.get(moved.start, b"")  # the root has gone on from its reference
+            start, change = self._vector(moved.start), self._vector(key) - self._vector(moved.start)
+            key = moved.start if moved.start in self._averaged else self._coded.get(moved.start, moved.start)  # it may be a reference model
+            dropped = float(np.linalg.norm(self._vector(key) - start))
+            rounds.append((change, moved.parts, dropped if dropped > TOLERANCE else 0.0))
         return rounds[::-1]
 
     def balance(self, weights: bytes) -> Balance:
         counted, lost, computed = np.zeros((3, len(self.form.vector(self.form.like))))
         last: dict[str, tuple[Made, float]] = {}
-        lost_norms, returned = [], 0
-        for change, parts in self.rounds(weights):
+        lost_norms: list[float] = []
+        returned = 0
+        for change, parts, dropped in self.rounds(weights):
+            lost_norms += [dropped] if dropped else []
             counted += sum(n for _, n in parts) * change
             for made, n in _within(parts):
                 previous, previous_n = last.get(made.task, (None, 0.0))
@@ -113,12 +118,10 @@ class CarryBook(VectorBook):
         balance, history, violations = self.balance(weights), status["history"], list(self.violations)
         if balance.error > TOLERANCE:
             violations.append(f"counted + residuals + losses differ from what was computed by {balance.error:.2g} of it")
-        if (examples := [sum(n for _, n in parts) for _, parts in self.rounds(weights)]) != [record["examples"] for record in history]:
+        if (examples := [sum(n for _, n in parts) for _, parts, _ in self.rounds(weights)]) != [record["examples"] for record in history]:
             violations.append(f"the rounds of the final weights have {examples} examples, unlike those of the history")
-        note = next(task["note"] for task in status["tasks"] if task["role"] == "server")
-        named = f"{len(balance.lost_norms)} residual" in note and f"norm {sum(balance.lost_norms):.3g} " in note
-        if not (named if balance.lost_norms else "residual" not in note):
-            violations.append(f"residuals of the norms {balance.lost_norms} are lost, and the root says {note!r}")
+        if not math.isclose(named := history[-1].get("lost_norm", 0.0), sum(balance.lost_norms), rel_tol=1e-4):
+            violations.append(f"residuals of the norms {balance.lost_norms} are lost, and the history says {named}")
         wanted = len(list(slots))
         return Verdict(violations, all(record["slots"] == wanted for record in history), frozenset())
 

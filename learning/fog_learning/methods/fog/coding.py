@@ -25,6 +25,7 @@ from fog_learning.job.checks import refuse_idle
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fog.plan import Plan
 from fog_learning.methods.fog.residuals import HeadResidual, TreeReceipts
+from fog_learning.models import is_own
 
 
 class LeafCoding(Struct):
@@ -33,7 +34,7 @@ class LeafCoding(Struct):
     member: MemberCoding
     residual: Residual
     trained: Numbers = {}
-    """The numbers of the training whose update is being coded."""
+    """The numbers of the last training."""
 
 
 class InnerCoding(Struct):
@@ -132,7 +133,7 @@ class TreeCodecs(Struct, frozen=True):
         return InnerCoding(peer.task, self.up, self.seed, member, HeadResidual(self.feedback))
 
     def root(self, job: JobFile) -> RootCoding:
-        return RootCoding(self.down, self._remembers, self.seed, TreeReceipts(self.plain_layers), DRAWN)
+        return RootCoding(self.down, self._remembers, self.seed, TreeReceipts(self.plain_layers), not is_own(job.model))
 
     def head(self, peer: Peer) -> HeadCoding | None:
         """None if the cluster of this aggregator or root is not compressed."""

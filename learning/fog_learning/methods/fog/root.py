@@ -195,7 +195,8 @@ class Root(Alarm, kw_only=True):
             self.sampler.note(self.head.intake.shown(agreed.slots))
         slots = agreed.slots.bits() if self.plan.clusters == 1.0 else b""
         unchosen = b"" if self.sampler is None else self.sampler.unchosen().bits()
-        record = RoundRecord(number, now, agreed.members, agreed.examples, {**agreed.numbers, "slots": float(len(agreed.slots))}, slots, unchosen)
+        numbers = {**agreed.numbers, "slots": float(len(agreed.slots)), **(self.coding.accounts.receipts.numbers if self.coding else {})}
+        record = RoundRecord(number, now, agreed.members, agreed.examples, numbers, slots, unchosen)
         measured = [Measure(name, agreed.numbers[name]) for name in sorted(agreed.numbers) if name != "consensus_error"]
         rated = self.ledger.rates_here(number)
         refs = {"weights": self.weights} if self.base in (None, self.weights) else {"weights": self.weights, "own": self.base}
