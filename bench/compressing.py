@@ -1,7 +1,8 @@
-"""What the codecs cost: the length of positions against their entropy, and the CPU of encoding and decoding a million values."""
+"""What the codecs cost: the length of positions against their entropy, the CPU of encoding and decoding a million values, and its share of a round."""
 
 from __future__ import annotations
 
+import cProfile
 import time
 from collections.abc import Callable
 from math import lgamma, log
@@ -10,23 +11,32 @@ from typing import Any, Final
 
 import numpy as np
 
+from bench.rounds import JOB, NODES
+from bench.roundtime import running
 from fog_learning.codecs.coding import decode, encode
 from fog_learning.codecs.positions import write_positions
 from fog_learning.codecs.scheme import Scheme
 from fog_learning.codecs.sizes import size_of
 from fog_learning.ops.arrays import Array
+from fog_learning.ops.row import function_of
 
 BARS: Final[dict[str, tuple[str, float, str]]] = {
     "rice_ratio": ("at most", 1.05, "bits of random positions / their entropy, at the worst fraction"),
     "quantize_ratio": ("at least", 0.04, "rate of encoding and decoding / of numpy's copy, at the worst width"),
     "topk_ms": ("at most", 12.0, "CPU of encoding and decoding a million values, at the worst fraction, ms"),
     "other_codecs_ms": ("", 0.0, "the same for the slowest other codec"),
+    "codec_share": ("at most", 0.1, "CPU of the codecs / of a live round of 20 local steps, 4 nodes x 1 M, at the worst codec"),
+    "codec_share_bare": ("at most", 0.1, "the same with one step on one example"),
 }
 SHAPES: Final = ((963, 64), (963,), (963, 963), (963,), (10, 963), (10,))
 """The model of the round bench."""
 FRACTIONS: Final = (0.001, 0.0025, 0.01, 0.05, 0.1)
 OTHERS: Final = ("float16", "quantize 4 stochastic", "ternary 0.01", "sign", "lowrank 4", "tcs 0.011")
 REPEATS: Final = 25
+IN_ROUNDS: Final = ({"quantize": 4}, {"topk": 0.01}, {"ternary": 0.01})
+TRAINING: Final = {**JOB, "method": {"name": "fedavg", "local_steps": 20}, "train": {"batch_size": 32, "lr": 0.05}}
+FIRST_ROUNDS: Final = 2
+PROFILED_ROUNDS: Final = 8
 
 
 def measure() -> dict[str, dict[str, Any]]:
@@ -38,7 +48,38 @@ def measure() -> dict[str, dict[str, Any]]:
         "quantize_ratio": {"value": min(ratios.values()), **ratios, "copy_ms": 1e3 * median(copy_s for _, copy_s in widths.values())},
         "topk_ms": _most({f"at_{fraction}": _ms(values, Scheme("topk", fraction)) for fraction in FRACTIONS}),
         "other_codecs_ms": _most({name.replace(" ", "_"): _ms(values, Scheme.parse(name)) for name in OTHERS}),
+        "codec_share": _shares(TRAINING),
+        "codec_share_bare": _shares(JOB),
     }
+
+
+def _shares(job: dict[str, Any]) -> dict[str, float]:
+    """With each codec both ways. A round's CPU is that of all processes of a live fleet; `ops_ms` has all ops of compression, codecs included."""
+    shares, parts = {}, {}
+    for codec in IN_ROUNDS:
+        name, spec = next(iter(codec)), {**job, "compression": {"up": codec}}
+        with running(NODES, spec) as live:
+            round_s = sum(live.ours().cpu_s.values())
+        short, long = (_profiled(spec, rounds) for rounds in (FIRST_ROUNDS, FIRST_ROUNDS + PROFILED_ROUNDS))
+        codecs_s, ops_s = ((more - less) / PROFILED_ROUNDS for more, less in zip(long, short, strict=True))
+        shares[name] = codecs_s / round_s
+        parts |= {f"{name}_ms": 1e3 * codecs_s, f"{name}_ops_ms": 1e3 * ops_s, f"{name}_round_ms": 1e3 * round_s}
+    return _most(shares) | parts
+
+
+def _profiled(spec: dict[str, Any], rounds: int) -> tuple[float, float]:
+    """CPU seconds of the codecs and of the ops of compression, of all nodes. The simulator runs the same ops in this thread."""
+    from fog_learning.compression.descriptor import OPS
+    from fog_sim.costs import torch_backend
+    from fog_sim.links import PRESETS
+    from fog_sim.world import Simulation
+
+    world = Simulation(NODES, PRESETS["lan"], torch_backend, seed=1)
+    with cProfile.Profile(time.thread_time) as profile:
+        world.run(world.submit({**spec, "train": {**spec["train"], "rounds": rounds}}), 1e4)
+    calls = [(entry.code, entry.totaltime) for entry in profile.getstats()]
+    codecs, ops = {encode.__code__, decode.__code__}, {function_of(op.function).__code__ for op in OPS}
+    return sum(seconds for code, seconds in calls if code in codecs), sum(seconds for code, seconds in calls if code in ops)
 
 
 def _most(parts: dict[str, float]) -> dict[str, float]:
