@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-import cProfile
 import time
 from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+from importlib import import_module
 from math import lgamma, log
+from multiprocessing import get_context
 from statistics import median
 from typing import Any, Final
 
@@ -13,12 +16,12 @@ import numpy as np
 
 from bench.rounds import JOB, NODES
 from bench.roundtime import running
+from fog_agent.worker.heap import keep_freed_memory
 from fog_learning.codecs.coding import decode, encode
 from fog_learning.codecs.positions import write_positions
 from fog_learning.codecs.scheme import Scheme
 from fog_learning.codecs.sizes import size_of
 from fog_learning.ops.arrays import Array
-from fog_learning.ops.row import function_of
 
 BARS: Final[dict[str, tuple[str, float, str]]] = {
     "rice_ratio": ("at most", 1.05, "bits of random positions / their entropy, at the worst fraction"),
@@ -36,7 +39,7 @@ REPEATS: Final = 25
 IN_ROUNDS: Final = ({"quantize": 4}, {"topk": 0.01}, {"ternary": 0.01})
 TRAINING: Final = {**JOB, "method": {"name": "fedavg", "local_steps": 20}, "train": {"batch_size": 32, "lr": 0.05}}
 FIRST_ROUNDS: Final = 2
-PROFILED_ROUNDS: Final = 8
+TIMED_ROUNDS: Final = 10
 
 
 def measure() -> dict[str, dict[str, Any]]:
@@ -60,26 +63,42 @@ def _shares(job: dict[str, Any]) -> dict[str, float]:
         name, spec = next(iter(codec)), {**job, "compression": {"up": codec}}
         with running(NODES, spec) as live:
             round_s = sum(live.ours().cpu_s.values())
-        short, long = (_profiled(spec, rounds) for rounds in (FIRST_ROUNDS, FIRST_ROUNDS + PROFILED_ROUNDS))
-        codecs_s, ops_s = ((more - less) / PROFILED_ROUNDS for more, less in zip(long, short, strict=True))
+        with ProcessPoolExecutor(1, get_context("spawn"), keep_freed_memory) as child:
+            codecs_s, ops_s = child.submit(_parts_of_a_round, spec).result()
         shares[name] = codecs_s / round_s
         parts |= {f"{name}_ms": 1e3 * codecs_s, f"{name}_ops_ms": 1e3 * ops_s, f"{name}_round_ms": 1e3 * round_s}
     return _most(shares) | parts
 
 
-def _profiled(spec: dict[str, Any], rounds: int) -> tuple[float, float]:
-    """CPU seconds of the codecs and of the ops of compression, of all nodes. The simulator runs the same ops in this thread."""
+def _parts_of_a_round(spec: dict[str, Any]) -> tuple[float, float]:
+    """CPU seconds of the codecs and of the ops of compression, on all nodes together.
+
+    The simulator runs the same ops in one thread. Call this in a process of its own, whose functions it replaces by timed ones.
+    """
     from fog_learning.compression.descriptor import OPS
     from fog_sim.costs import torch_backend
     from fog_sim.links import PRESETS
     from fog_sim.world import Simulation
 
-    world = Simulation(NODES, PRESETS["lan"], torch_backend, seed=1)
-    with cProfile.Profile(time.thread_time) as profile:
+    seconds = np.zeros(2)
+
+    def timed(function: Callable[..., Any], part: int, *arguments: Any) -> Any:
+        began = time.thread_time()
+        result = function(*arguments)
+        seconds[part] += time.thread_time() - began
+        return result
+
+    def job_seconds(rounds: int) -> Array:
+        world, before = Simulation(NODES, PRESETS["lan"], torch_backend, seed=1), seconds.copy()
         world.run(world.submit({**spec, "train": {**spec["train"], "rounds": rounds}}), 1e4)
-    calls = [(entry.code, entry.totaltime) for entry in profile.getstats()]
-    codecs, ops = {encode.__code__, decode.__code__}, {function_of(op.function).__code__ for op in OPS}
-    return sum(seconds for code, seconds in calls if code in codecs), sum(seconds for code, seconds in calls if code in ops)
+        return seconds - before
+
+    for part, names in enumerate(([f"{encode.__module__}:{name}" for name in ("encode", "decode")], [op.function for op in OPS])):
+        for module, name in (each.split(":") for each in names):
+            setattr(import_module(module), name, partial(timed, getattr(import_module(module), name), part))
+    _, short, long = map(job_seconds, (FIRST_ROUNDS, FIRST_ROUNDS, FIRST_ROUNDS + TIMED_ROUNDS))
+    codecs_s, ops_s = (long - short) / TIMED_ROUNDS
+    return float(codecs_s), float(ops_s)
 
 
 def _most(parts: dict[str, float]) -> dict[str, float]:

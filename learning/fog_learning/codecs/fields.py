@@ -17,6 +17,8 @@ LARGEST_SCALE: Final = 2.0**120
 LARGEST_VALUE: Final = 2.0**50
 """Of a value that a codec takes; float32 holds the sum of the squares of a row of such values."""
 HALF_EXPONENTS: Final = range(-100, 100)
+SPREADS: Final = {8: (), 4: (4,), 2: (6, 12)}
+"""By the bits of a code: the shifts between codes packed into one byte and codes in a byte each."""
 
 
 def codable(values: Array) -> bool:
@@ -34,11 +36,12 @@ def bit_fields(codes: Array, bits: int) -> bytes:
         return np.packbits(codes, bitorder="little").tobytes()
     if bits in (2, 4, 8):
         share = 8 // bits
-        packed = codes[::share].astype(np.uint8)
-        for place in range(1, share):
-            part = codes[place::share].astype(np.uint8)
-            packed[: len(part)] |= part * np.uint8(1 << place * bits)
-        return packed.tobytes()
+        codes = np.ascontiguousarray(np.pad(codes, (0, -len(codes) % share)) if len(codes) % share else codes, np.uint8)
+        # Each word holds the codes of one byte, which the shifts move together.
+        words = codes.view(f"<u{share}")
+        for shift in SPREADS[bits]:
+            words = words >> shift | words
+        return words.astype(np.uint8).tobytes()
     planes = np.empty((len(codes), bits), np.uint8)
     for place in range(bits):
         planes[:, place] = codes >> place & 1
@@ -131,10 +134,12 @@ class FieldReader:
         if bits == 8:
             return packed
         if bits in (2, 4):
-            codes = np.empty((len(packed), 8 // bits), np.uint8)
-            for place in range(8 // bits):
-                codes[:, place] = packed >> place * bits & (1 << bits) - 1
-            return codes.reshape(-1)[:count]
+            words = packed.astype(f"<u{8 // bits}")
+            for shift in SPREADS[bits]:
+                words |= words << shift
+            codes = words.view(np.uint8)[:count]
+            codes &= (1 << bits) - 1
+            return codes
         planes = np.unpackbits(packed, count=count * bits, bitorder="little")
         if bits == 1:
             return planes

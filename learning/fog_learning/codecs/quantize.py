@@ -54,17 +54,21 @@ def two_magnitudes(magnitudes: Array) -> tuple[Array, Array]:
     return high, short_scales(np.stack([low_sum / np.maximum(size - count, 1), high_sum / np.maximum(count, 1)], 1))
 
 
-def dequantized(codes: Array, scales: Array, bits: int) -> Array:
-    """(R, N) float32. Every product is exact, so all machines get the same bits."""
+def dequantized(codes: Array, scales: Array, bits: int, out: Array | None = None) -> Array:
+    """(R, N) float32, in `out` if given. Every product is exact, so all machines get the same bits."""
+    values = np.empty(codes.shape, np.float32) if out is None else out
     if bits >= 4:
-        values = codes.astype(np.float32)
+        values[:] = codes
         values -= (1 << bits - 1) - 1
         values *= scales
         return values
-    chosen = scales.view(np.uint32)
+    words, chosen = values.view(np.uint32), scales.view(np.uint32)
     if bits == 2:
         chosen = chosen[:, :1] ^ (codes >> 1) * (chosen[:, :1] ^ chosen[:, 1:])
-    return np.asarray(codes.astype(np.uint32) << 31 | chosen).view(np.float32)
+    words[:] = codes
+    words <<= 31
+    words |= chosen
+    return values
 
 
 def _blocks(shapes: Shapes) -> Iterator[tuple[slice, int]]:
@@ -93,6 +97,6 @@ def read_quantized(reader: FieldReader, shapes: Shapes, bits: int) -> Array:
     values = np.empty(len(codes), np.float32)
     for block, bucket in _blocks(shapes):
         rows = codes[block].reshape(-1, bucket)
-        values[block] = dequantized(rows, scales[: len(rows)], bits).reshape(-1)
+        dequantized(rows, scales[: len(rows)], bits, values[block].reshape(rows.shape))
         scales = scales[len(rows) :]
     return values
