@@ -62,7 +62,8 @@ def dequantized(codes: Array, scales: Array, bits: int, out: Array | None = None
         values -= (1 << bits - 1) - 1
         values *= scales
         return values
-    words, chosen = values.view(np.uint32), scales.view(np.uint32)
+    words: Array = values.view(np.uint32)
+    chosen: Array = scales.view(np.uint32)
     if bits == 2:
         chosen = chosen[:, :1] ^ (codes >> 1) * (chosen[:, :1] ^ chosen[:, 1:])
     words[:] = codes
