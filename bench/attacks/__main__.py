@@ -21,6 +21,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from bench.attacks.coded import forged
 from bench.attacks.corpus import Corpus, as_sender
 from bench.attacks.fleet import JOBS, MEMBER, STRANGER
 from bench.attacks.forging import as_said_by
@@ -45,6 +46,7 @@ def simulated(first: int, seconds: float) -> Iterator[str]:
     seed, until = first, time.monotonic() + seconds
     while time.monotonic() < until:
         yield from (f"simulated, seed {seed}: {text}" for text in attacked(seed, clean(seed)))
+        yield from (f"coded updates, seed {seed}: {text}" for text in forged(seed))
         seed += 1
     sys.stdout.write(f"simulated: seeds {first} to {seed - 1}\n")
 

@@ -20,6 +20,7 @@ Kind = Literal[
     "kill_worker",  # kill -9 of the node's workers
     "kill_agent",  # kill -9 of the daemon (its workers end with it); started again after `seconds`
     "power_loss",  # all processes of the node end at once, without notice to the broker; back after `seconds`
+    "lose_disk",  # as power_loss, and the node comes back with an empty disk; in the simulator only
     "stop",  # SIGTERM: the node's tasks move in order; started again after `seconds`
     "leave",  # SIGTERM, for good
     "join",  # a new edge node of the site `home` starts
@@ -100,6 +101,6 @@ def random_schedule(
     made = []
     for _ in range(faults):
         kind = rng.choice(allowed)
-        node = rng.choice(sites) if kind == "cut_site" else rng.choice(nodes) if kind in ON_NODES else ""
+        node = rng.choice(sites) if kind == "cut_site" else rng.choice(nodes) if kind in (*ON_NODES, "lose_disk") else ""
         made.append(Fault(round(rng.uniform(0.0, horizon_s), 3), kind, node, round(rng.uniform(0.5, longest_s), 3)))
     return Schedule(sorted(made, key=lambda fault: fault.at))

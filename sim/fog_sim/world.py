@@ -28,6 +28,7 @@ from fog_learning.job.reading import job_from
 from fog_sim.cell import Cell
 from fog_sim.coordinator import SimCoordinator
 from fog_sim.costs import OpenBackend
+from fog_sim.disk import SimDisk
 from fog_sim.faults import Fault, Schedule
 from fog_sim.garbage import rare_collections
 from fog_sim.kernel import Kernel
@@ -208,6 +209,10 @@ class Simulation:
                 node.kill_worker()
             case "kill_agent" | "power_loss":
                 node.power_loss(silent=fault.kind == "power_loss")
+                back(fault.seconds, node.boot)
+            case "lose_disk":
+                node.power_loss()
+                node.disk = SimDisk()
                 back(fault.seconds, node.boot)
             case "stop":
                 node.stop()

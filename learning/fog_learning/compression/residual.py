@@ -56,6 +56,10 @@ class Residual(Struct):
     """A receipt has come since the last update left. The machine asks for one before the next, because the root remembers few updates."""
     moving: list[int] = field(default_factory=list)
     """Places in `sent` of the updates that the running op adds to `rest`, or takes out."""
+    forgotten: int = 0
+    """The round of the newest counted update that has left `sent`."""
+    stranded: int = 0
+    """The root has fallen back beyond `sent`: updates up to this round that count no more are lost."""
 
     def find(self, number: int, digest: int) -> SentUpdate | None:
         """The update for a round that is called again with the same model; it is to be sent once more."""
@@ -94,8 +98,15 @@ class Residual(Struct):
             done = sent.verdict != "open" and sent.inside == (sent.verdict == "returned")
             if done or not self.feedback or len(self.sent) > 2 * most:
                 self.sent.remove(sent)
+                self.forgotten = sent.round if sent.verdict == "counted" and self.feedback else self.forgotten
+
+    def note(self) -> str:
+        """For a person; '' unless updates are stranded."""
+        return f"the root has fallen back so far that updates up to round {self.stranded} cannot return to the residual" if self.stranded else ""
 
     def settle(self, receipt: Receipt) -> None:
+        if self.forgotten >= max(1, receipt.complete_from) and all(number != self.forgotten for number, _ in receipt.counted):
+            self.stranded, self.forgotten = max(self.stranded, self.forgotten), 0
         self.line, self.open_from, self.informed = receipt.line, receipt.open_from, True
         for sent in self.sent:
             if (sent.round, sent.stamp.mark) in receipt.counted:

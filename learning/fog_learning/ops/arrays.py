@@ -22,6 +22,10 @@ TYPE_NAMES: Final = {dtype: name for name, dtype in ARRAY_TYPES.items()}
 
 TRACE = "z/"
 """Gradient tracking: tensors of this prefix travel with the model, by the names of its parameters, beside its own tensors."""
+CODE: Final = "#"
+"""Name of the code among the tensors of a coded value."""
+BARE: Final = b"code"
+"""Stands before a code without other tensors, in place of a header of about 70 bytes. As a header's length these bytes are over any limit."""
 
 
 def blocks_of(names: Any) -> set[str]:
@@ -64,6 +68,8 @@ class Arrays(dict[str, Array]):
         """One copy, into the buffer that is returned; none of packed arrays."""
         if self._content is not None and metadata is None:
             return self._content
+        if len(self) == 1 and metadata is None and (code := self.get(CODE)) is not None and code.dtype == np.uint8 and code.ndim == 1:
+            return bytearray(BARE) + code.tobytes()
         return tensors.pack(
             ((name, TYPE_NAMES[array.dtype], array.shape, array.ravel().view(np.uint8).data) for name, array in self.items()), metadata
         )
@@ -71,6 +77,8 @@ class Arrays(dict[str, Array]):
     @classmethod
     def decode(cls, content: tensors.Buffer) -> Arrays:
         """Arrays that lie in `content` itself: no copy, so frozen. WireError for malformed bytes."""
+        if content[: len(BARE)] == BARE:
+            return cls({CODE: np.frombuffer(content, np.uint8)[len(BARE) :]}, frozen=True)
         return cls({name: np.ndarray(shape, ARRAY_TYPES[dtype], buffer) for name, dtype, shape, buffer in tensors.unpack(content)}, frozen=True)
 
 

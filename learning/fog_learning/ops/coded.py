@@ -7,7 +7,6 @@ beside the code.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Final
 
 import numpy as np
 from blake3 import blake3
@@ -15,11 +14,8 @@ from blake3 import blake3
 from fog_common.errors import OpError, WireError
 from fog_learning.codecs import coding
 from fog_learning.codecs.scheme import Scheme
-from fog_learning.ops.arrays import Array, Arrays
+from fog_learning.ops.arrays import CODE, Array, Arrays
 from fog_learning.ops.vetting import require_fit
-
-CODE: Final = "#"
-"""Name of the code among the tensors of a coded value."""
 
 
 class VectorForm:

@@ -107,7 +107,10 @@ def _away(updates: Sequence[Arrays], like: Arrays, names: Sequence[str]) -> Iter
             yield block - widened(base[first : first + block.shape[1]])
 
 
-def _fits(update: Arrays, like: Arrays) -> bool:
+def _fits(update: Arrays | None, like: Arrays) -> bool:
+    """None stands for a coded update that could not be decoded."""
+    if update is None:
+        return False
     try:
         require_fit(update, like)
     except OpError:

@@ -104,6 +104,9 @@ class Trainer(Machine):
             return Waiting("the model", since=self.since)
         return None if self.doing else Waiting("the next round", since=self.since)
 
+    def note(self) -> str:
+        return "" if self.coding is None else self.coding.residual.note()
+
     def progress(self) -> int:
         return self.newest
 

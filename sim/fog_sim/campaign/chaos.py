@@ -14,11 +14,13 @@ Ops are exact numbers (fog_sim.campaign.books), so that what is counted can be c
 - with client sampling exactly the slots that the seed chooses train, while no task is given up, and again a minute after the last fault;
 - asynchronous rounds count an update once or refuse it as too stale, and the order in the history gives the final weights, bit for bit;
   with compression a trainer's counted updates and its residual add up to what it has computed;
+- in a compressed star, what the root counted + residuals + named losses = what was computed, and all train from a model that the root made;
 - the states of the hosts and of the coordinator break none of their invariants, looked at every second.
 
 Scenarios take turns: a star that drops late updates, one with a quorum that takes them and with a second cloud node, trees over sites with
 brokers of their own, once averaged upwards and once from neighbour to neighbour; peers on a ring without a server; sources of one model; rows that move; rows that are shared;
-a star and a tree that sample their clients; asynchronous rounds. A job that serves gets as many schedules as each of these, on top (fog_sim.campaign.serving),
+a star and a tree that sample their clients; asynchronous rounds; stars that compress, whose nodes also lose disks.
+A job that serves gets as many schedules as each of these, on top (fog_sim.campaign.serving),
 and so does one whose model is split (fog_sim.campaign.split).
 """
 
@@ -46,6 +48,7 @@ from fog_sim.campaign import serving, split
 from fog_sim.campaign.books import JointBook, RingBook, StarBook, TreeBook, Verdict
 from fog_sim.campaign.buffered import BufferBook, CodedBufferBook
 from fog_sim.campaign.carried import CarryBook
+from fog_sim.campaign.coded import CodedBook
 from fog_sim.campaign.copies import CopyBook
 from fog_sim.campaign.inspector import Inspector, Played
 from fog_sim.campaign.rows import RowBook
@@ -171,23 +174,16 @@ SIDEWAYS_CODED = replace(
     job={**CODED_TREE, "method": {**TREE["method"], "mode": "d2d", "compressed": "upper", "period": [2]}},
     book=CarryBook,
 )
+LOSING: Final[tuple[Kind, ...]] = (*ON_NODES, *ON_FLEET, *("lose_disk",) * 6, *("drain",) * 2)
+CODED_JOB: Final[dict[str, Any]] = read(JOBS / "coded.yaml").root
+CODING = replace(UNEQUAL, node=NodeModel(op_overhead_s=0.4))
+CODED = Scenario("coded", CODED_JOB, (*uniform(4), CLOUD_2), CODING, CodedBook, LOSING)
+TWO_BITS_LATE: Final = {"compression": {"up": {"quantize": 2}}, "stragglers": {**CODED_JOB["stragglers"], "late": "accept", "late_rounds": 2}}
+CODED_LATE = replace(CODED, name="coded-late", job={**CODED_JOB, **TWO_BITS_LATE})
+CODED_SAMPLED = replace(CODED, name="coded-sampled", job={**JOB, **TWO_A_ROUND, "compression": {"up": {"tcs": 0.2}, "down": "union"}})
 SCENARIOS: Final = (
-    STAR,
-    LATE,
-    UPWARDS,
-    SIDEWAYS,
-    AROUND,
-    JOINED,
-    MOVING,
-    MOVING_UP,
-    SHARED,
-    SAMPLED,
-    SAMPLED_TREE,
-    BUFFERED,
-    BUFFERED_CODED,
-    AROUND_CODED,
-    UPWARDS_CODED,
-    SIDEWAYS_CODED,
+    *(STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE),
+    *(BUFFERED, BUFFERED_CODED, AROUND_CODED, UPWARDS_CODED, SIDEWAYS_CODED, CODED, CODED_LATE, CODED_SAMPLED),
 )
 SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[..., serving.ServingRun]]]] = {
     serving.NAME: (serving.serving_schedule, serving.ServingRun),
@@ -209,6 +205,8 @@ def play(seed: int, schedule: Schedule, scenario: Scenario = STAR, reference: by
         world.nodes[node].profile = replace(world.nodes[node].profile, rows=policies)
     name = world.submit(scenario.job)
     look = Inspector(world, name, scenario.max_bytes)
+    if hasattr(scenario.book, "saved"):
+        look.on_machine = lambda *save: books[-1].saved(*save)  # noqa: PLW0108 (the first worker opens the book)
     began = world.kernel.now
     world.inject(schedule)
     status = world.run(name, LIMIT_S, look.second)

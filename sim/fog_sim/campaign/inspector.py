@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from msgspec import Struct
 
-from fog_common.runtime.saves import Record
+from fog_common.runtime.machine import Machine
+from fog_common.runtime.saves import Record, decoder_of
 from fog_common.wire.messages import Placement
+from fog_learning.methods import method_of
 from fog_sim.faults import Fault
 from fog_sim.world import Simulation
 
@@ -51,6 +54,8 @@ class Inspector:
         self.unsound: dict[str, str] = {}  # violation -> its text with the time
         self.all_live = True
         """No table of the running job has lacked a task below the root."""
+        self.on_machine: Callable[[str, Machine, Mapping[str, memoryview]], None] | None = None
+        """Called for each Save that is not a copy: (task, its machine, the blobs on that disk)."""
         world.on_saved = self.saved
         for node in world.nodes.values():
             node.on_table = self.table
@@ -63,6 +68,12 @@ class Inspector:
         role, _, slot = record.task.partition("-")
         if role == "trainer" and not replica and record.label > 0:
             self.durable.setdefault((int(slot), record.label), self.world.kernel.now)
+        if self.on_machine is not None and not replica and record.machine:
+            home = self.world.nodes[node]
+            desired = home.workers[self.job].core.desired
+            assert desired is not None
+            kind = next(each.machine for each in method_of(self.world.prepared(desired).job).roles if each.name == record.role)
+            self.on_machine(record.task, decoder_of(kind).decode(record.machine), home.disk.blobs[self.job])
 
     def second(self) -> None:
         core = self.world.coordinator.core

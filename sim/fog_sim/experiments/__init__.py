@@ -74,6 +74,13 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             "early_exit",
             (("mnist",), ("emnist-byclass-subset",)),
         ),
+        Experiment(
+            "compression",
+            "rounds and bytes to an accuracy, by codec",
+            "distributed learning over wireless; Sattler et al. 2020; Ozfatura et al. 2021",
+            "compression",
+            (("mnist",),),
+        ),
         Experiment("split-inference", "latency, energy and bytes by cut and link", "Neurosurgeon", "split_inference", live=True),
     )
 }

@@ -89,6 +89,8 @@ class Finished(Struct, frozen=True):
     """Bytes of tensors alone, each counted once per message or cast."""
     ideal_cast_bytes: int
     """Part of `ideal_bytes` that casts carried."""
+    ideal_root_bytes: int = 0
+    """Part of `ideal_bytes` that the root has sent."""
     parts: dict[ByteUse, int] = {}
     """The bytes of `sent` by use."""
 
@@ -197,6 +199,7 @@ class Stage:
             near={name: _moved(node.port.local, self.kernel.now) for name, node in self.nodes.items()},
             op_joules={name: node.op_joules for name, node in self.nodes.items()},
             sent={plane: sum(worker.core.sent[plane] for worker in workers) for plane in ("up", "down", "d2d", "cast")},
+            ideal_root_bytes=host.mail.ideal_bytes if (host := self.workers[self.root].core.host) else 0,
             parts={use: sum(worker.core.figures.sent_bytes[use] for worker in workers) for use in SENT_AS},
             ideal_bytes=sum(worker.core.host.mail.ideal_bytes for worker in workers if worker.core.host is not None),
             ideal_cast_bytes=sum(worker.core.host.mail.ideal_cast_bytes for worker in workers if worker.core.host is not None),
