@@ -126,6 +126,18 @@ def test_the_head_of_a_site_is_killed_and_its_neighbour_heads_the_site(sites: Si
     assert all(record["examples"] == whole for record in status["history"] if record["slots"] == 4)  # nothing counts twice
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("sites", ["torch"], indirect=True)
+def test_a_compressed_tree_learns_on_when_a_head_is_killed(sites: Sites, client: Client):
+    fleet = sites.fleet
+    job = fleet.submit(client, method={"name": "fog"}, train={"rounds": 100}, compression={"up": {"ternary": 0.05}})
+    status = fleet.in_round(client, job, 5)
+    fleet.kill(next(task["node"] for task in status["tasks"] if task["role"] == "aggregator" and task["site"] == "site-1"))
+    last = fleet.finished(client, job)["history"][-1]
+    assert (last["round"], last["slots"]) == (100, 3)
+    assert last["lost_norm"] > 0 and last["accuracy"] > 0.85
+
+
 def test_a_node_that_drains_hands_its_slot_to_its_neighbour_with_consent(sites: Sites, client: Client):
     fleet = sites.fleet
     job = fleet.submit(client, method={"name": "fog", "mode": "vertical"}, train={"rounds": 60}, privacy={"share_samples": True})

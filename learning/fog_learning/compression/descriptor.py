@@ -24,6 +24,8 @@ from fog_learning.job.sections import JobFile
 from fog_learning.ops import rows
 
 OPS: Final = rows("first_reference", "code_change", "follow_changes", "bind_changes", "code_update", "accumulate_coded", "apply_sum", "expand_update")
+CODING_COPIES: Final = 8
+"""Models that compression adds to a task's memory: references, the residual, the changes that are kept, the codec's work."""
 
 
 def allowing(schemes: Iterable[Scheme]) -> str:

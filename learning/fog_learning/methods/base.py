@@ -11,6 +11,7 @@ from itertools import pairwise
 from typing import Any, Final, Literal
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from fog_common.errors import OpError
 from fog_common.runtime.machine import Machine, Peer, RoundRecord
@@ -235,6 +236,10 @@ class Method(Struct, frozen=True):
 
     def role(self, name: str) -> Role:
         return next(role for role in self.roles if role.name == name)
+
+    def holding(self, copies: float, *roles: str) -> Method:
+        """The descriptor in which the tasks of these roles hold so many more models."""
+        return replace(self, roles=tuple(replace(role, copies=role.copies + copies) if role.name in roles else role for role in self.roles))
 
     def op(self, name: str) -> Op:
         """OpError for an op that the method does not name."""

@@ -6,6 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from fog_learning.compression.descriptor import CODING_COPIES
 from fog_learning.compression.link_bytes import link_bytes
 from fog_learning.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, evaluation, role_bytes, value_bytes
 from fog_learning.job.sections import JobFile
@@ -17,8 +18,6 @@ from fog_learning.star.settings import StarSettings
 
 WITHOUT_GRAPH: Final = 0.4
 """Overhead of a block that trains without autograd (fog_learning.backend.dense), in that of one with it; measured: 0.31 to 0.41."""
-CODING_COPIES: Final = 8
-"""Models that compression adds to a task's memory: references, the residual, the changes that are kept, the codec's work."""
 
 
 def _block_overhead(job: JobFile, spec: ModelSpec) -> float:

@@ -167,6 +167,7 @@ UPWARDS_CODED = replace(
     nodes=(*CAMPUS, *places([Group("fog", ["hub"], 2)]), CLOUD_2),
     fleet=replace(SITES, spread=0.5),
     book=CarryBook,
+    kinds=(*UPWARDS.kinds, "lose_disk"),
 )
 SIDEWAYS_CODED = replace(
     SIDEWAYS,

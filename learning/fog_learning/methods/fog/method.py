@@ -192,6 +192,10 @@ def preflight(model: ModelFacts, plan: Struct) -> list[str]:
     return []
 
 
+def variant(job: JobFile) -> Method | None:
+    return None if job.compression is None else COMPRESSED
+
+
 METHOD = Method(
     name="fog",
     title="Fog learning: a tree of clusters, averaging up or sideways",
@@ -230,4 +234,6 @@ METHOD = Method(
     check=check,
     preflight=preflight,
     side_heads=True,
+    variant=variant,
 )
+COMPRESSED = METHOD.holding(compression.CODING_COPIES, "server", "aggregator", "trainer")

@@ -42,6 +42,7 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.clusters.messages import Consensus
 from fog_learning.clusters.mixing import Mixing, Share
+from fog_learning.compression.descriptor import CODING_COPIES
 from fog_learning.job.checks import refuse_rule
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import LOSS, RATING, Method, Role, ledger_of
@@ -80,6 +81,10 @@ def check(job: JobFile, plan: Struct) -> None:
     check_copies(job, plan)
 
 
+def variant(job: JobFile) -> Method | None:
+    return None if job.compression is None else COMPRESSED
+
+
 METHOD = Method(
     name="gossip",
     title="Decentralised SGD: neighbours average, there is no server",
@@ -98,4 +103,6 @@ METHOD = Method(
     headline=(RATING, LOSS),
     check=check,
     side_heads=True,
+    variant=variant,
 )
+COMPRESSED = METHOD.holding(CODING_COPIES, "peer")
