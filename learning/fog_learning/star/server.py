@@ -33,7 +33,7 @@ from fog_learning.rater.remote import rated_remotely
 from fog_learning.rounds.closing import stale_weight
 from fog_learning.rounds.merging import few, take
 from fog_learning.rounds.rating import rated_numbers
-from fog_learning.star.coded_messages import Behind
+from fog_learning.star.coded_messages import Behind, CodedUpdate
 from fog_learning.star.counted import Counted
 from fog_learning.star.messages import NoUpdate, Update
 from fog_learning.star.rounds import ServerRounds
@@ -79,6 +79,8 @@ class Server(ServerRounds):
                 self._give_up(peer.slot)
                 return self._close_if_ready(now)
             case Delivered(sender, Update() | NoUpdate() as said) if not self._owns(sender, said.slots):
+                return [Measure("updates", 1, "bad")]
+            case Delivered(_, CodedUpdate()) if self.coding is None:
                 return [Measure("updates", 1, "bad")]
             case Delivered(_, Update() as update):
                 return self._hear(update, now)

@@ -11,14 +11,20 @@ import torch
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
+from fog_common.runtime.lean import copy_of
+from fog_common.runtime.machine import Blob, Delivered, Finish, Measure, Ran, Run
+from fog_common.runtime.slots import Slots
 from fog_learning.codecs.coding import encode
 from fog_learning.codecs.scheme import Scheme
 from fog_learning.job.reading import job_from
 from fog_learning.job.sections import JobFile
 from fog_learning.methods import resolve_method
 from fog_learning.ops.arrays import Array, Arrays
+from fog_learning.star.coded_messages import CodedUpdate
+from fog_learning.star.server import Server
 from support.backends import backend_for, equal
 from support.coded_schedules import BACKEND, FORM, REAL, CodedSchedule, Value, arrays_of, job, trained, value_of
+from support.fedavg_steps import ADA, BOB, opened
 from support.inline import Inline
 from support.schedules import Faults, Schedule
 
@@ -168,3 +174,25 @@ def test_with_a_lossless_codec_a_real_job_ends_as_without_compression(more: dict
 def test_keys_that_do_not_work_together_are_refused_by_name(section: dict[str, Any], more: dict[str, Any], begins: str):
     with pytest.raises(ConfigError, match=begins):
         resolve_method(job(section, **more))
+
+
+def test_a_job_without_compression_refuses_a_coded_update():
+    server = opened(ADA, BOB)
+    coded = CodedUpdate(2, Blob("~u", 4), 10, Slots.of(0))
+    assert server.step(Delivered("ada", coded), 1.0) == [Measure("updates", 1, "bad")]
+    assert not server.ahead
+
+
+def test_a_server_that_is_stopped_at_a_copy_ends_with_the_model_that_the_trainers_had():
+    _, schedule = finished(job({"up": {"ternary": 0.25}}, 3))
+    whole, copy = (schedule.codebook.machine(record) for record in (schedule.saved[2], copy_of(schedule.saved[2])))
+    assert isinstance(whole, Server)
+    assert whole.coding is not None
+    (run,) = copy.stop("stopped", (), 9.0)
+    assert isinstance(run, Run)
+    inputs = {name: schedule.contents[ref.digest] for name, ref in run.refs.items() if isinstance(ref, Blob)}
+    outputs, numbers = REAL[run.op]("server", inputs, run.numbers)
+    assert numbers["digest"] == whole.coding.main.held.digest
+    (finish,) = copy.step(Ran(run.tag, {name: run.into[name] for name in outputs}, numbers), 9.0)
+    assert isinstance(finish, Finish)
+    assert finish.refs == {"weights": run.into["reference"]}
