@@ -20,6 +20,8 @@ from fog_learning.compression.messages import Receipt, RoundReceipt, Stamp
 
 REMEMBERED: Final = 8
 """Updates that a sender keeps beside those that may still count late."""
+MISSED: Final = 2
+"""Updates in a row that may return to the residual before the sender stops adding to it."""
 
 
 class SentUpdate(Struct):
@@ -60,6 +62,12 @@ class Residual(Struct):
     """The round of the newest counted update that has left `sent`."""
     stranded: int = 0
     """The root has fallen back beyond `sent`: updates up to this round that count no more are lost."""
+
+    @property
+    def full(self) -> bool:
+        """Whether the sender is to offer its residual without training: the sum of many missed rounds would wreck the model once it counts."""
+        verdicts = [sent.verdict for sent in self.sent if sent.verdict != "open"]
+        return self.feedback and verdicts[-MISSED:] == ["returned"] * MISSED
 
     def find(self, number: int, digest: int) -> SentUpdate | None:
         """The update for a round that is called again with the same model; it is to be sent once more."""

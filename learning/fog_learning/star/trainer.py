@@ -141,6 +141,9 @@ class Trainer(Machine):
         if call.round.rate or not call.round.train:
             commands.append(Run("evaluate_local", weights, ("scored", number), common))
         if call.round.train:
+            if self.coding is not None and isinstance(call.round, CodedCall) and self.coding.residual.full:
+                last = self.coding.residual.sent[-1]
+                return [*commands, self.coding.encode(call.round, model, last.examples, last.numbers)]
             if self.stock is not None and isinstance(call.round, RoundCall):
                 return [*commands, *self.stock.train(number, model, call.round.lost, ("trained", number))]
             numbers: OpNumbers = {**common, "round": number, "steps": self.plan.local_steps, "prox_mu": self.plan.prox_mu, **gained(call.round.gain)}
@@ -182,10 +185,9 @@ class Trainer(Machine):
     def _failed(self, what: str, why: str, now: float) -> list[Command]:
         assert self.doing is not None
         number, sender = self.doing.round.number, self.doing.sender
-        tag = ("trained", number)
         trouble = Send(sender, NoUpdate(number, Slots.of(self.slot), f"{_OPS.get(what, what)} failed: {why}"), latest=True)
         self.newest = number - 1  # another call of this round tries again
-        return [Cancel(tag), trouble, *self._go_on(now)]
+        return [Cancel(("trained", number)), *([Cancel(("encoded", number))] if self.coding else []), trouble, *self._go_on(now)]
 
     def _go_on(self, now: float) -> list[Command]:
         """Begin the next round, if one waits."""

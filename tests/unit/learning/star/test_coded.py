@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.lean import copy_of
-from fog_common.runtime.machine import Blob, Delivered, Finish, Measure, Ran, Run
+from fog_common.runtime.machine import Blob, Command, Delivered, Event, Finish, Measure, Ran, Run, Send
 from fog_common.runtime.slots import Slots
 from fog_learning.codecs.coding import encode
 from fog_learning.codecs.scheme import Scheme
@@ -26,7 +26,7 @@ from support.backends import backend_for, equal
 from support.coded_schedules import BACKEND, FORM, REAL, CodedSchedule, Value, arrays_of, job, trained, value_of
 from support.fedavg_steps import ADA, BOB, opened
 from support.inline import Inline
-from support.schedules import Faults, Schedule
+from support.schedules import Faults, Schedule, Seat
 
 SLOTS, ROUNDS = 4, 5
 SHARES = [10 + slot for slot in range(SLOTS)]
@@ -196,3 +196,22 @@ def test_a_server_that_is_stopped_at_a_copy_ends_with_the_model_that_the_trainer
     (finish,) = copy.step(Ran(run.tag, {name: run.into[name] for name in outputs}, numbers), 9.0)
     assert isinstance(finish, Finish)
     assert finish.refs == {"weights": run.into["reference"]}
+
+
+def test_a_trainer_that_is_always_late_keeps_two_rounds_in_its_residual_and_no_more():
+    trainings: list[int] = []
+
+    def lose_updates(schedule: Schedule, seat: Seat, event: Event, commands: list[Command]) -> None:
+        if seat.peer.slot == 3:
+            trainings.extend(int(run.numbers["round"]) for run in commands if isinstance(run, Run) and run.op == "train")
+            seat.held = [
+                (save, send)
+                for save, send in seat.held
+                if not (isinstance(send, Send) and isinstance(send.message, CodedUpdate) and send.message.round < 9)
+            ]
+
+    the_job = job({"up": {"quantize": 8}}, 10, stragglers={"deadline_s": 100})
+    _, schedule = finished(the_job, watch=lose_updates)
+    assert trainings == [1, 2, 10]
+    assert [record.updates for record in schedule.seats["server"].history] == [3] * 8 + [4, 4]
+    assert max(schedule.imbalances().values()) <= 1e-6
