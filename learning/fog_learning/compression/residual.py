@@ -133,7 +133,7 @@ class Residual(Struct):
         counted = {receipt.round - age for age, bits in enumerate(receipt.bits) if Slots.in_bits(slot, bits)}
         named = [sent for sent in self.sent if sent.round in counted]
         clear = not named or (self.sure and len(named) == len({sent.round for sent in named}))
-        if self.sent and not (clear and receipt.before == self.line):
+        if self.sent and not (clear and self.line and receipt.before == self.line):
             self.line, self.open_from = 0, receipt.open_from
             return
         self.line, self.open_from, self.informed = receipt.line, receipt.open_from, True

@@ -13,9 +13,11 @@ from fog_common.runtime.machine import Blob, Handle
 from fog_common.runtime.saves import Record
 from fog_learning.codecs.scheme import Scheme
 from fog_learning.compression.follower import Follower
+from fog_learning.compression.held import HeldModel
 from fog_learning.compression.messages import CHANGES, Delivery, Stamp
 from fog_learning.compression.receipts import Receipts
 from fog_learning.compression.reference import ReferenceModel
+from fog_learning.compression.residual import Residual
 from fog_learning.compression.trail import MODELS, ChangeTrail
 
 FIRST = ({"reference": Handle("w1")}, {"digest": 1.0, "bytes": 1000.0})
@@ -90,3 +92,17 @@ def test_a_difference_to_a_copy_is_read_only_with_its_base_and_within_bounds():
             lean.unpacked(replace(replica, packed=packed), base)
     with pytest.raises(WireError):
         lean.unpacked(replica, replace(base, job_now=2.0))
+
+
+def test_the_first_call_of_a_root_that_has_fallen_back_settles_nothing_when_it_comes_twice():
+    receipts, residual = Receipts(), Residual()
+    first = receipts.newest
+    residual.hear(first, 0)
+    sent = residual.encoded(1, HeldModel(1, Handle("w")), {"coded": Handle("u"), "rest": Handle("e")}, {"mark": 5, "left": 1.0})
+    receipts.close(1, [(0, 1, 5)], 2)
+    residual.hear(receipts.newest, 0)
+    assert sent.verdict == "counted"
+    assert residual.find(1, 1) is sent
+    residual.hear(first, 0)
+    residual.hear(first, 0)
+    assert not residual.informed
