@@ -16,10 +16,10 @@ from fog_learning.backend.shares_ops import examples
 from fog_learning.compression.receipts import Receipts
 from fog_learning.compression.residual import Residual
 from fog_learning.job.sections import JobFile
-from fog_learning.ops.arrays import Array
+from fog_learning.ops.arrays import Array, Arrays
 from fog_learning.ops.coded import digest_of
 from fog_sim.campaign.books import Verdict
-from fog_sim.campaign.senders import SenderBooks
+from fog_sim.campaign.senders import CALL, SenderBooks
 from fog_sim.campaign.vectors import TOLERANCE, VectorBook
 
 _Part = TypeVar("_Part")
@@ -55,8 +55,11 @@ class CodedBook(VectorBook):
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
         digests = {name: 0 if value is None else digest_of(value) for name, value in inputs.items()}  # an op may change its inputs
-        outputs, gives = super().run(op, task, inputs, numbers)
+        bare = {name: value.only({CALL}, inside=False) if value and CALL in value else value for name, value in inputs.items()}
+        outputs, gives = super().run(op, task, bare, numbers)
         if op == "code_update":
+            if digests["weights"] == digests["reference"]:
+                outputs = {name: Arrays({**value, CALL: np.array([numbers["round"], numbers["base"]])}) for name, value in outputs.items()}
             self.senders.coded(task, inputs, numbers, outputs)
         self._note(op, task, digests, inputs, numbers, outputs)
         return outputs, gives

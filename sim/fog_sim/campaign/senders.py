@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from itertools import product
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -20,6 +20,9 @@ from fog_learning.ops.arrays import Array, Arrays
 from fog_learning.ops.coded import VectorForm, digest_of
 from fog_learning.ops.compress import REST
 from fog_sim.campaign.vectors import TOLERANCE
+
+CALL: Final = "call"
+"""A tensor by which a book tells apart the equal updates and residuals of a sender that has not trained (Residual.full)."""
 
 
 class CodedOnce(NamedTuple):
@@ -71,7 +74,7 @@ class SenderBooks:
             digest_of(outputs["rest"]),
             digest_of(outputs["coded"]),
             form.vector(inputs["weights"]).astype(np.float64) - form.vector(inputs["reference"]),
-            form.unpack(outputs["coded"], None, known)[0].astype(np.float64),
+            form.unpack(outputs["coded"].only({CALL}, inside=False), None, known)[0].astype(np.float64),
             float(np.linalg.norm(outputs["rest"][REST])),
         )
         self.updates[once.coded] = self._by_rest[once.after] = once
