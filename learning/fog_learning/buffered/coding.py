@@ -22,7 +22,7 @@ from fog_learning.job.sections import JobFile
 from fog_learning.models import is_own
 
 
-def schemes(job: JobFile) -> tuple[Scheme, Scheme]:
+def _schemes(job: JobFile) -> tuple[Scheme, Scheme]:
     """(up, down) of a checked job that compresses."""
     assert job.compression is not None
     up, down = job.compression.up_scheme, job.compression.down_scheme
@@ -54,7 +54,7 @@ class BufferCoding(Struct):
     @classmethod
     def of(cls, job: JobFile) -> BufferCoding | None:
         """None unless the job compresses."""
-        return None if job.compression is None else cls(*schemes(job), job.seed, not is_own(job.model))
+        return None if job.compression is None else cls(*_schemes(job), job.seed, not is_own(job.model))
 
     def begin(self, refs: Mapping[str, Ref], numbers: Numbers) -> Ref:
         """Takes the outputs of `held.first`; returns the first weights."""
@@ -122,7 +122,7 @@ class TurnCoding(Struct):
     @classmethod
     def of(cls, job: JobFile) -> TurnCoding | None:
         """None unless the job compresses."""
-        return None if job.compression is None else cls(schemes(job)[0], job.seed, Residual(job.compression.feedback))
+        return None if job.compression is None else cls(_schemes(job)[0], job.seed, Residual(job.compression.feedback))
 
     def hear(self, call: CodedTurnCall) -> TurnUpdate | None:
         """Note model and receipt. Returns an update that answers the call already: a second one would take its values from the residual twice."""

@@ -8,8 +8,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import RoundRecord
-from fog_learning.buffered.coding import schemes
-from fog_learning.codecs.sizes import payload_bytes
+from fog_learning.compression.descriptor import CODING_COPIES
+from fog_learning.compression.link_bytes import link_bytes
 from fog_learning.costs.demands import Demands, role_bytes, value_bytes
 from fog_learning.costs.traffic import Count
 from fog_learning.job.participation import Participation
@@ -27,12 +27,8 @@ def _sampled(job: JobFile, size: int) -> JobFile:
 def _exchange(job: JobFile, spec: ModelSpec, size: int, slots: int) -> tuple[float, float]:
     """Bytes (up, down) of one update. With compression a trainer gets the changes of all rounds since its last turn, or the model if that is less."""
     whole = float(spec.parameters * value_bytes(job))
-    if job.compression is None:
-        return whole, whole
-    (up, down), shapes = schemes(job), list(spec.parameter_shapes().values()) or [(spec.parameters,)]
-    if down.codec == "union":
-        down = replace(down, amount=1 - (1 - up.amount) ** size)
-    return payload_bytes(up, shapes, value_bytes(job)), min(whole, slots / size * payload_bytes(down, shapes, value_bytes(job)))
+    coded = link_bytes(job, spec, size)
+    return (whole, whole) if coded is None else (coded[0], min(whole, slots / size * coded[1]))
 
 
 def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
@@ -42,8 +38,10 @@ def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_exampl
     (way,) = star_demands.demands(_sampled(job, size), plan, spec, slots, test_examples)
     (trainer, server), (up, down) = way.cycle, _exchange(job, spec, size, slots)
     memory = {
-        "trainer": role_bytes(job, spec, 9 if coded else 5, trains=True),
-        "server": role_bytes(job, spec, 7 + slots + size * (coded + (not job.averaging.streams)), light=not job.evaluation.at_root),
+        "trainer": role_bytes(job, spec, 5 + coded * CODING_COPIES, trains=True),
+        "server": role_bytes(
+            job, spec, 7 + coded * CODING_COPIES + slots + size * (coded + (not job.averaging.streams)), light=not job.evaluation.at_root
+        ),
     }
     cycle = (replace(trainer, bytes=up, saves=int(coded)), replace(server, bytes=down))
     return (replace(way, cycle=cycle, chosen=size, waits_for=1.0, buffered=True, memory=memory),)

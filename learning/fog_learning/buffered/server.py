@@ -306,6 +306,8 @@ class BufferServer(Machine):
         for arrival in arrivals:
             del self.buffer[arrival.slot]
         record = record_of(before.version, arrivals, Slots.of(*self.turns.on_time(self._oldest), *self.buffer, *self.unchecked), now)
+        if self.coding is not None:
+            record = replace(record, numbers=record.numbers | self.coding.receipts.numbers)
         parts = [(arrival.update.turn, (arrival.slot,), arrival.update.base.branch) for arrival in arrivals]
         number = record.round
         self.weights, self.base, self.taken = weights, Base(number, branch_of(before.branch, parts)), 0
