@@ -8,12 +8,13 @@ from fog_common.facts import NodeLink
 from fog_common.wire.api.states import PREPARING
 from fog_coordinator.moves.live import goes_on, leaves_in, still_live, why_not_live
 from fog_coordinator.moves.moves import move
+from fog_coordinator.moves.recovery import holders, newest, newest_label
 from fog_coordinator.placement.consent import row_terms
 from fog_coordinator.placement.eligible import keeps_copies, worker_of
 from fog_coordinator.placement.simple import buddies
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
-from fog_coordinator.state.rules import Rules
+from fog_coordinator.state.rules import NOTHING, Rules
 from fog_coordinator.state.seats import Seat
 
 
@@ -48,6 +49,7 @@ def settle(now: float, job: Job, registry: Registry, rules: Rules, busy: Mapping
             done.append(f"{seat.task} {'starts again' if seat.ran else 'starts'} on {seat.node}")
             if seat.ran:
                 again.add(seat.node)
+                done += _after_lost_disk(job, seat, registry)
             seat.since, seat.last, seat.live_at = job.view, (seat.node, seat.incarnation), now
             node = registry.get(seat.node)
             seat.live_link = NodeLink.of(node.profile) if node is not None else NodeLink()
@@ -88,3 +90,12 @@ def _refusers(job: Job, registry: Registry) -> dict[str, tuple[str, ...]]:
     return {
         state.task: state.refusers for task, worker in workers.items() if worker for state in worker.tasks if state.task == task and state.refusers
     }
+
+
+def _after_lost_disk(job: Job, seat: Seat, registry: Registry) -> list[str]:
+    """A root that starts again on a node without its Saves fetches the newest copy."""
+    if seat.task != job.root or seat.fetch or newest_label(job, seat) != NOTHING:
+        return []
+    seat.fetch, seat.fetched = newest(holders(job, seat.task, registry, but=seat.node)), False
+    job.seating.note(seat)
+    return [f"{seat.task} is restored from {seat.fetch}: {seat.node} has none of its Saves"] if seat.fetch else []

@@ -71,3 +71,9 @@ def test_a_buddy_that_cannot_read_a_difference_gets_the_copy_whole(calm: Played,
     played = Played(8)
     assert (played.result, played.status["problems"]) == (calm.result, [])
     assert played.parts["copies"] > calm.parts["copies"] + MODEL_BYTES
+
+
+def test_a_server_that_comes_back_with_an_empty_disk_goes_on_from_the_copy():
+    played = Played(8, (5, Fault(0.0, "lose_disk", "cloud-1", 1.0)))
+    assert played.server["node"] == "cloud-1"
+    assert played.status["history"][-1]["lost_norm"] > 0
