@@ -140,6 +140,8 @@ class Leaf(Alarm, kw_only=True):
             return self._give(call, sent)
         self.doing, self.newest, self.using = call, call.number, own
         self.begun += 1
+        if self.coding and call.model and self.coding.residual.full:
+            return self._encode(self.coding, call, call.weights, self.coding.trained)
         if self.stock is not None:
             return self.stock.train(call.number, call.weights, call.lost, ("trained", call.number, self.begun))
         refs = {"weights": call.weights} if own is None else {"weights": call.weights, "own": own}

@@ -144,15 +144,27 @@ def test_updates_in_an_aggregate_that_came_late_reach_the_model_later():
     assert balance.returned and not balance.lost_norms and balance.error <= TOLERANCE
 
 
+class Spoiling(VectorBook):
+    """The first trainer's updates reach its head cut short."""
+
+    spoiled: tuple[bytes, ...] = ()
+
+    def run(self, op: str, task: str, inputs: Any, numbers: Any) -> Any:
+        if op in ("accumulate_coded", "expand_update") and self.encode(inputs["add"]) in self.spoiled:
+            inputs = {**inputs, "add": Arrays({name: tensor[:-1] for name, tensor in inputs["add"].items()})}
+        outputs, gives = super().run(op, task, inputs, numbers)
+        if (op, task) == ("code_update", "t0"):
+            self.spoiled = (*self.spoiled, self.encode(outputs["coded"]))
+        return outputs, gives
+
+
+def test_a_trainer_whose_updates_keep_returning_stops_adding_to_its_residual():
+    played = Played(job({"up": {"quantize": 8}}, 5, aggregation={"strikes": 100}), tree(2), book=Spoiling)
+    assert {slot: sorted(number for each, number in played.book.trainings if each == slot) for slot in (0, 1)} == {0: [1, 2], 1: [1, 2, 3, 4, 5]}
+
+
 @pytest.mark.parametrize("rule", ["mean", "median"])
 def test_an_update_that_cannot_be_decoded_costs_only_its_sender(rule: str):
-    class Spoiling(VectorBook):
-        def run(self, op: str, task: str, inputs: Any, numbers: Any) -> Any:
-            outputs, gives = super().run(op, task, inputs, numbers)
-            if (op, task) == ("code_update", "t0"):
-                outputs["coded"] = Arrays({name: tensor[:-1] for name, tensor in outputs["coded"].items()})
-            return outputs, gives
-
     played = Played(job({"up": {"quantize": 8}}, 1, aggregation={"rule": rule}), tree(4), book=Spoiling)
     (record,) = played.schedule.seats["root"].history
     (aggregate,) = [message for task, message in played.heard if task == "root" and isinstance(message, Contribution)]
