@@ -17,14 +17,15 @@ from fog_learning.codecs.scheme import Scheme
 from fog_learning.costs.objectives import Prices
 
 ROUNDS: Final = {
-    Scheme(): 10.7,
-    Scheme("quantize", 8.0): 10.7,
+    Scheme(): 11.0,
+    Scheme("quantize", 8.0): 11.0,
     Scheme("quantize", 4.0): 11.0,
-    Scheme("ternary", 0.05): 14.0,
-    Scheme("ternary", 0.01): 25.7,
-    Scheme("ternary", 0.0025): 55.0,
+    Scheme("ternary", 0.05): 15.0,
+    Scheme("ternary", 0.01): 26.3,
+    Scheme("ternary", 0.0025): 65.7,
 }
-"""Scheme, both ways -> rounds to an accuracy; the richest first."""
+"""Scheme, both ways -> rounds to 0.95 in the setting of the experiment `compression-auto`, as means of seeds 100 to 102; the richest first.
+8 bits took 10.7, and count as dense."""
 CLOSE: Final = 1.03
 """Costs within this factor count as equal, because the table is not more exact. The richer choice is taken then."""
 PACES: Final = 12

@@ -182,9 +182,11 @@ CODED = Scenario("coded", CODED_JOB, (*uniform(4), CLOUD_2), CODING, CodedBook, 
 TWO_BITS_LATE: Final = {"compression": {"up": {"quantize": 2}}, "stragglers": {**CODED_JOB["stragglers"], "late": "accept", "late_rounds": 2}}
 CODED_LATE = replace(CODED, name="coded-late", job={**CODED_JOB, **TWO_BITS_LATE})
 CODED_SAMPLED = replace(CODED, name="coded-sampled", job={**JOB, **TWO_A_ROUND, "compression": {"up": {"tcs": 0.2}, "down": "union"}})
+CODED_AUTO = replace(CODED, name="coded-auto", job={**CODED_JOB, "compression": {"up": "auto"}})
+"""Nodes that miss rounds get the leanest codec and come back from it, so that most rounds have several."""
 SCENARIOS: Final = (
     *(STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE),
-    *(BUFFERED, BUFFERED_CODED, AROUND_CODED, UPWARDS_CODED, SIDEWAYS_CODED, CODED, CODED_LATE, CODED_SAMPLED),
+    *(BUFFERED, BUFFERED_CODED, AROUND_CODED, UPWARDS_CODED, SIDEWAYS_CODED, CODED, CODED_LATE, CODED_SAMPLED, CODED_AUTO),
 )
 SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[..., serving.ServingRun]]]] = {
     serving.NAME: (serving.serving_schedule, serving.ServingRun),

@@ -65,6 +65,13 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             )
         ),
         Experiment("hostile-nodes", "accuracy with 4 hostile nodes of 20, by aggregation rule", "Yin et al. 2018; Blanchard et al. 2017", "hostile"),
+        Experiment(
+            "compression-auto",
+            "seconds to an accuracy on unequal links: a codec each, or one for all",
+            "Chen et al. 2021",
+            "compression_auto",
+            (("mnist",),),
+        ),
         Experiment("participation", "rounds and seconds to an accuracy, by the rule that chooses the nodes", "Chen et al. 2021", "participation"),
         Experiment("fedbuff", "time to an accuracy on unequal nodes: asynchronous and synchronous", "Nguyen et al. 2022", "fedbuff", (("mnist",),)),
         Experiment(

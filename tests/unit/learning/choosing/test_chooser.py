@@ -32,8 +32,13 @@ LAN, SLOW = 1e8, 1e5
     [(1e4, ["ternary 0.0025"]), (1e5, ["ternary 0.01"]), (1e6, ["ternary 0.05"]), (1e7, ["ternary 0.05", "quantize 4"]), (1e9, ["none"])],
 )
 def test_equal_links_get_the_choice_of_the_prototype(bits_s: float, expected: list[str]):
-    (at,) = set(Pricing(RUNGS, [NodeCosts(0.2 + 0.05, 8 / bits_s)] * 10).best())
+    """Exactly so with the prototype's rounds. With ours, the two leanest rungs cost the same at 10 kbit/s, and the richer one is taken."""
+    nodes = [NodeCosts(0.2 + 0.05, 8 / bits_s)] * 10
+    theirs = [Rung(rung.scheme, rung.size_bytes, rounds / 10.7) for rung, rounds in zip(RUNGS, (10.7, 10.7, 11, 14, 25.7, 55), strict=True)]
+    (at,) = set(Pricing(theirs, nodes).best())
     assert str(RUNGS[at].scheme) in expected
+    ours = Pricing(RUNGS, nodes)
+    assert ours.best() == [at] * 10 or (bits_s == 1e4 and ours.cost(ours.best()) <= CLOSE * ours.cost([at] * 10))
 
 
 @pytest.mark.parametrize("prices", [Prices(), Prices(0.0, 1.0), Prices(1.0, 0.1, 0.5)], ids=str)
@@ -66,7 +71,7 @@ class Played:
         self.chooser, self.live, self.number, self.changes = chooser, range(len(announced)), 0, list[int]()
         chooser.values = VALUES
         for slot, rate in enumerate(announced):
-            link = NodeLink(rtt_s=0.03, bandwidth_bytes_s=rate, byte_j=3e-6 if slot == 0 else 1e-8)
+            link = NodeLink(rtt_s=0.03, bandwidth_bytes_s=rate, byte_j=1e-5 if slot == 0 else 1e-8)
             chooser.meet(Peer(f"t{slot}", "trainer", slot, f"n{slot}", "home", "edge", link=link))
         chooser.place()
 
@@ -141,7 +146,7 @@ def test_a_change_that_needs_a_whole_model_must_pay_for_it():
 
 def test_under_the_objective_energy_a_dear_radio_sends_less_than_it_could():
     played = Played([LAN] * 3, placement={"objective": "energy"})
-    assert played.ups[0].startswith(("ternary", "quantize 4")) and played.ups[1] in ("none", "quantize 8")
+    assert played.ups == ["ternary 0.05", "quantize 4", "quantize 4"]
     assert played.chooser.slots[0].reason == "price"
 
 

@@ -24,7 +24,9 @@ def violations(scenario: chaos.Scenario = chaos.CODED, schedule: Schedule = Sche
     return "; ".join(chaos.play(1, schedule, replace(scenario, job={**scenario.job, "train": {"rounds": rounds}}))[0].violations)
 
 
-@pytest.mark.parametrize("scenario", few([chaos.CODED_LATE, chaos.CODED, chaos.CODED_SAMPLED], 1), ids=lambda scenario: scenario.name)
+@pytest.mark.parametrize(
+    "scenario", few([chaos.CODED_LATE, chaos.CODED, chaos.CODED_SAMPLED, chaos.CODED_AUTO], 1), ids=lambda scenario: scenario.name
+)
 def test_the_books_balance_with_lost_disks(scenario: chaos.Scenario):
     assert not violations(scenario, LOSSES, 12)
 
