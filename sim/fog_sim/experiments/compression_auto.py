@@ -29,7 +29,7 @@ NODE: Final = NodeModel(flops=2e9)
 UNTOLD: Final = "auto, rates not announced"
 
 
-class Arrival(Struct, frozen=True):
+class RaceEnd(Struct, frozen=True):
     """A run until its target, or until its last round."""
 
     arrived: bool
@@ -39,7 +39,7 @@ class Arrival(Struct, frozen=True):
     """Of the server."""
 
 
-def race(setting: LeanStar, links: Sequence[LinkModel], up: str, target: float, seed: int) -> Arrival:
+def race(setting: LeanStar, links: Sequence[LinkModel], up: str, target: float, seed: int) -> RaceEnd:
     """up: as `str(Scheme)`, auto or UNTOLD."""
     spec = setting.spec(CodecPair("auto" if up == UNTOLD else up), seed)
     tasks = [
@@ -53,7 +53,7 @@ def race(setting: LeanStar, links: Sequence[LinkModel], up: str, target: float, 
     history = stage.run(done=lambda history: any(record.numbers.get("accuracy", 0.0) >= target for record in history)).history
     reached = next((record for record in history if record.numbers.get("accuracy", 0.0) >= target), None)
     last = reached or history[-1]
-    return Arrival(reached is not None, last.round, last.closed_at, stage.root_state().note)
+    return RaceEnd(reached is not None, last.round, last.closed_at, stage.root_state().note)
 
 
 def run(
