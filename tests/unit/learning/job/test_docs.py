@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from fog_learning.job.reading import job_from
-from fog_learning.job.sections import job_spec
+from fog_learning.job.sections import NEWER_SECTIONS, job_spec
 from support.paths import ROOT
 
 PAGE = (ROOT / "docs/jobs.md").read_text(encoding="utf-8")
@@ -19,7 +19,7 @@ def test_the_page_shows_all_keys_with_their_defaults():
     shown: dict[str, Any] = yaml.safe_load(BLOCKS[0])
     plain = job_spec(job_from({"name": "digits", "method": {"name": "fedavg"}, "model": {"name": "mlp"}}))
     shown["budgets"] = plain["budgets"] if shown["budgets"] == {} else shown["budgets"]
-    assert shown == plain
+    assert {key: value for key, value in shown.items() if value is not None or key not in NEWER_SECTIONS} == plain
     for key in plain["budgets"]:
         assert f" {key}" in PAGE
 
