@@ -105,7 +105,10 @@ class SenderBooks:
             for age, life in enumerate(self._lives(saves)):
                 mine = unclaimed & {once.coded for once in life}
                 unclaimed -= mine
-                violations += self._balance(task, life, saves[life[-1].after], mine, life[-1].base in bases)
+                last, told = saves[life[-1].after], life[-1].base in bases
+                if age and not told:  # the sender's disk and the root's past are both lost, so that no task can name the stranded updates
+                    last = last._replace(stranded=life[-1].round)
+                violations += self._balance(task, life, last, mine, told)
                 lost += [[once.left for once in life]] if age else []
                 overtaken += followed and bool(mine)
                 followed |= bool(mine)
