@@ -134,7 +134,7 @@ class Residual(Struct):
         named = [sent for sent in self.sent if sent.round in counted]
         clear = not named or (self.sure and len(named) == len({sent.round for sent in named}))
         if self.sent and not (clear and self.line and receipt.before == self.line):
-            self.line, self.open_from = 0, receipt.open_from
+            self.line, self.open_from, self.informed = 0, receipt.open_from, not self.feedback
             return
         self.line, self.open_from, self.informed = receipt.line, receipt.open_from, True
         for sent in self.sent:

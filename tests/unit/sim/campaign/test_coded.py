@@ -96,3 +96,8 @@ def test_a_code_alone_travels_with_four_bytes_before_it():
     code = Arrays({CODE: np.arange(5, dtype=np.uint8)})
     assert len(code.encode()) == 9
     assert Arrays.decode(memoryview(code.encode()))[CODE].tolist() == [0, 1, 2, 3, 4]
+
+
+@pytest.mark.thorough
+def test_a_trainer_that_lags_behind_asks_for_a_receipt_that_it_cannot_read():
+    assert not chaos.play(97, Schedule([Fault(22.063, "lose_disk", "cloud-1", 16.74)]), chaos.CODED_LATE)[0].violations
