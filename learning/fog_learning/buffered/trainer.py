@@ -113,7 +113,12 @@ class BufferTrainer(Machine):
         if way is None:
             self.running = ()
             return Send(SERVER, TurnBehind(self.turn), latest=True)
-        return way if isinstance(way, Run) else self._train(way.weights)
+        if isinstance(way, Run):
+            return way
+        if not coding.residual.full:
+            return self._train(way.weights)
+        self.weights = way.weights
+        return coding.encode(self.slot, self.turn, way.weights, way.weights, self._begin("changed"))
 
     def _train(self, weights: Ref) -> Run:
         self.weights = weights

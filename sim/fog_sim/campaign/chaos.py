@@ -216,8 +216,7 @@ def play(seed: int, schedule: Schedule, scenario: Scenario = STAR, reference: by
     weights = world.coordinator.results.get(name, b"")
     numbers, rounds = [record["round"] for record in status["history"]], scenario.job["train"]["rounds"]
     violations, whole = [*look.too_much.values(), *look.unsound.values()], False
-    emptied = look.began_anew and any(fault.kind == "lose_disk" for fault in schedule.faults)  # a known limit, see docs/reliability.md
-    if _one_at_a_time(schedule) and not emptied:  # else both nodes with the newest Save may be away at once
+    if _one_at_a_time(schedule):  # else both nodes with the newest Save may be away at once
         violations += look.taken_back.values()
     if status["state"] != "finished":
         violations += [text for book in books for text in book.violations]

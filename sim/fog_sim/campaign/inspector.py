@@ -52,8 +52,6 @@ class Inspector:
         self.durable: dict[tuple[int, int], float] = {}  # (slot, round) -> virtual seconds
         self.too_much: dict[str, str] = {}
         self.unsound: dict[str, str] = {}  # violation -> its text with the time
-        self.began_anew = False
-        """The server has saved its first state after rounds were shown as closed."""
         self.all_live = True
         """No table of the running job has lacked a task below the root."""
         self.on_machine: Callable[[str, Machine, Mapping[str, memoryview]], None] | None = None
@@ -68,7 +66,6 @@ class Inspector:
 
     def saved(self, node: str, record: Record, replica: bool) -> None:
         role, _, slot = record.task.partition("-")
-        self.began_anew |= role == "server" and record.label == 0 and not replica and bool(self.shown)
         if role == "trainer" and not replica and record.label > 0:
             self.durable.setdefault((int(slot), record.label), self.world.kernel.now)
         if self.on_machine is not None and not replica and record.machine:

@@ -35,11 +35,11 @@ from fog_common.runtime.machine import (
 from fog_common.runtime.slots import Slots
 from fog_common.runtime.walk import refs_in
 from fog_learning.buffered.coding import TurnCoding
-from fog_learning.buffered.messages import MOST_BASES, Base, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
+from fog_learning.buffered.messages import MOST_BASES, Base, CodedTurnCall, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
 from fog_learning.buffered.server import PATIENCE_S, BufferServer
 from fog_learning.buffered.trainer import BufferTrainer
 from fog_learning.codecs.scheme import Scheme
-from fog_learning.compression.messages import Delivery
+from fog_learning.compression.messages import Delivery, Receipt
 from fog_learning.compression.residual import Residual
 from fog_learning.job.reading import job_from
 from fog_learning.methods import resolve_method
@@ -219,6 +219,20 @@ def test_a_trainer_that_cannot_follow_the_coded_changes_gets_the_whole_model_onc
     (following,) = trainer.step(Delivered("server", answer.message), 0.0)
     assert isinstance(following, Run) and following.op == "follow_changes"
     assert trainer.step(Failed(following.tag, "other bits"), 0.0) == [Send("server", TurnTrouble(1, "training failed: other bits"), latest=True)]
+
+
+def test_a_trainer_whose_last_two_updates_were_too_stale_offers_its_residual_without_training():
+    trainer = BufferTrainer(1, 5, coding=TurnCoding(Scheme("ternary", 0.1), 0, Residual()))
+    outputs: dict[str, Ref] = {name: Handle(name) for name in ("reference", "weights", "coded", "rest")}
+    numbers = {"digest": 7.0, "bytes": 100.0, "examples": 10.0, "loss": 0.5, "left": 1.0}
+    trained = []
+    for turn, counted in enumerate([(), (), (), ((3, 3),)], 1):
+        commands = trainer.step(Delivered("server", CodedTurnCall(turn, (Base(turn, ""),), Delivery(7), Receipt(turn, turn, counted))), 0.0)
+        while isinstance(run := commands[0], Run):
+            trained += [turn] if run.op == "train" else []
+            commands = trainer.step(Ran(run.tag, outputs, {**numbers, "mark": turn}), 0.0)
+        assert trainer.update is not None and (trainer.update.turn, trainer.update.examples) == (turn, 10)
+    assert trained == [1, 2, 4]
 
 
 def test_a_server_that_goes_on_from_a_copy_calls_and_stops_only_with_the_rebuilt_model():
