@@ -52,10 +52,10 @@ def test_the_log_does_not_depend_on_the_hash_seed():
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("first", [0, 30])
-def test_random_faults_count_every_update_once_and_never_hang(first: int):
-    """Ten schedules of each scenario; `make chaos` plays a thousand."""
-    bad = {outcome.seed: outcome.violations for outcome in chaos.campaign(first, 30) if outcome.violations}
+def test_random_faults_count_every_update_once_and_never_hang():
+    """Each scenario with two faults and with three; `make chaos` plays thousands."""
+    each = len(chaos.SCENARIOS)
+    bad = {outcome.seed: outcome.violations for outcome in chaos.campaign(each, 2 * each) if outcome.violations}
     assert not bad
 
 

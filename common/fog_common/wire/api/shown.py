@@ -18,6 +18,7 @@ TAKEN: Final = frozenset(
             "broker",
             "broker_address",
             "broker_bytes",
+            "byte_parts",
             "events",
             "history",
             "log_digest",
