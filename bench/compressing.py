@@ -1,4 +1,4 @@
-"""What the codecs cost: the length of positions against their entropy, the CPU of encoding and decoding a million values, and its share of a round."""
+"""Costs of the codecs: the length of positions against their entropy, the CPU of encoding and decoding a million values, and its share of a round."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the descriptor of a method needs to compress: the ops, and the checks of the section `compression`.
+"""Parts of the descriptor of a method that compresses: the ops, and the checks of the section `compression`.
 
 | op               | inputs                                           | numbers in                          | outputs                   | numbers out         |
 |------------------|--------------------------------------------------|-------------------------------------|---------------------------|---------------------|

@@ -36,7 +36,7 @@ class SentUpdate(Struct):
     rating: Numbers = {}
     verdict: Literal["open", "counted", "returned"] = "open"
     inside: bool = False
-    """Its values are in `rest`."""
+    """The values of the update are in `rest`."""
 
 
 class Residual(Struct):

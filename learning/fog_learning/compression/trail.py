@@ -1,4 +1,4 @@
-"""What the copy of a root's Save holds in place of its models: a checkpoint of w̃, and the coded changes since then (ADR 40)."""
+"""The stand-in for a root's models in the copy of its Save: a checkpoint of w̃, and the coded changes since then (ADR 40)."""
 
 from __future__ import annotations
 

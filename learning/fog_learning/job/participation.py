@@ -14,7 +14,7 @@ EXPLORE_EVERY: Final = 5
 
 
 class SlotStanding(Struct, omit_defaults=True):
-    """What a root knows of a slot."""
+    """The root's record of one slot."""
 
     called: int = 0
     """The last round that chose it, or in which it first joined."""
