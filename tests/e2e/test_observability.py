@@ -25,6 +25,7 @@ NOT_HERE = {
     "fog_job_consensus_error": "fedavg has no averaging among neighbours",
     "fog_job_source_adds": "fedavg has one model for all nodes",
     "fog_job_source_share": "fedavg has one model for all nodes",
+    "fog_job_codec_nodes": "the job does not compress; test_dashboards.py has one that does",
     "fog_coordinator_rejected_messages_total": "nobody says nonsense",
 }
 
