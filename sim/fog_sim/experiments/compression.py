@@ -160,7 +160,7 @@ def _at_the_end(outcome: Outcome, name: str, fleet: LeanStar, courses: Mapping[C
         [
             str(codecs),
             f"{accuracy[codecs]:.4f}",
-            f"{-100 * lost[codecs]:+.2f}",
+            f"{-100 * lost[codecs]:+z.2f}",
             *(f"{_bytes(runs, kind) / 1e3:,.0f}" for kind in ("payload", "wire")),
             *(f"{ratio:,.1f}" for ratio in saving[codecs].values()),
         ]
@@ -170,7 +170,7 @@ def _at_the_end(outcome: Outcome, name: str, fleet: LeanStar, courses: Mapping[C
     columns = ("codecs", "accuracy", "points", "kB of payload", "kB on the wire", "saving up", "saving in payload", "saving on the wire")
     outcome.tables.append(ResultTable(title, columns, cells))
     best = max((codecs for codecs in courses if lost[codecs] <= POINT), key=lambda codecs: saving[codecs]["payload"])
-    how = f"{saving[best]['payload']:,.0f} times less payload, {saving[best]['wire']:,.0f} times on the wire, {-100 * lost[best]:+.2f} points"
+    how = f"{saving[best]['payload']:,.0f} times less payload, {saving[best]['wire']:,.0f} times on the wire, {-100 * lost[best]:+z.2f} points"
     outcome.findings.append(f"{title}: the leanest within one point of dense is {best} ({how})")
     for codecs in (codecs for codecs in surveyed if codecs in courses):
         a_round = saving[codecs]["up"]
