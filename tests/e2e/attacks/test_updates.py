@@ -14,6 +14,8 @@ from blake3 import blake3
 
 from fog_common.wire import tensors
 
+TRIES = 200
+"""The attacker may lose the race against its own trainer, and the server's note comes with a later heartbeat."""
 Entry = tuple[str, str, tuple[int, ...], bytes]
 
 
@@ -41,7 +43,9 @@ def test_no_update_replaces_the_model(learning: Siege, attack: str):
     before = accuracy(learning, learning.status()["round"])
     shapes = [entry[:3] for entry in entries(model(call(learning)))]
     with learning.attacker() as attacker:
-        for _ in range(2):
+        for tried in range(TRIES):
+            if tried >= 2 and refused(learning):
+                break
             asked = call(learning)
             content = bytes(tensors.pack(change(entries(model(asked)))))
             digest = blake3(content).hexdigest()
@@ -53,7 +57,11 @@ def test_no_update_replaces_the_model(learning: Siege, attack: str):
     number = learning.round_after(learning.status()["round"] + 1, updates=2)["round"]
     assert [entry[:3] for entry in entries(model(call(learning)))] == shapes
     assert accuracy(learning, number) > before - 0.15
-    assert f"{MEMBER} sent an update that was refused" in learning.task_on(learning.root)["note"]
+    assert refused(learning)
+
+
+def refused(siege: Siege) -> bool:
+    return f"{MEMBER} sent an update that was refused" in siege.task_on(siege.root)["note"]
 
 
 def call(siege: Siege) -> Frame:
