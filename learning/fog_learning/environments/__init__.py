@@ -1,0 +1,1 @@
+"""Environments in which agents act: numpy alone, several copies at a time."""
