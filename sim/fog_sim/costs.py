@@ -81,7 +81,7 @@ def torch_backend(job: JobFile, slots: dict[str, int], roster_size: int, allow_m
     from fog_sim.exact import ExactBackend
 
     backend = ExactBackend(job, slots, roster_size, device="cpu", threads=1, evaluates=True, allow_models=allow_models)
-    return backend, model_costs(job, backend.models.spec, backend.rows.test_count(), roster_size)
+    return backend, model_costs(job, backend.models.spec, backend.rows.test_count() if method_of(job).reads_data else 0, roster_size)
 
 
 def standin_backend(job: JobFile, slots: dict[str, int], roster_size: int, **options: Any) -> tuple[Backend, Costs]:

@@ -68,7 +68,7 @@ class SharedBackend:
         self.job = job
         self.backend = backend
         self.costs = costs
-        self.problems = backend.preflight()
+        self.problems = hosting.preflight(job, backend)
         self._view = 0
         """View whose slots the backend has."""
 

@@ -274,7 +274,12 @@ def test_simulated_tasks_go_back_together_and_end_as_if_nothing_had_happened(see
     world.on_saved = saved
     nodes = [f"node-{number}" for number in range(1, 5)]
     places = {role: {"names": nodes} for role in ("link", "chief")}
-    spec = {"name": "turns", "method": {"name": "turns", "rounds": ROUNDS}, "model": {"name": "mlp", "hidden": [4]}, "placement": {"roles": places}}
+    spec = {
+        "name": "turns",
+        "method": {"name": "turns", "rounds": ROUNDS},
+        "model": {"name": "mlp", "hidden": [4], "input_shape": [1], "classes": 2},
+        "placement": {"roles": places},
+    }
     world.submit(spec)
     faults = [
         Fault(at + dice.random(), dice.choice(["kill_worker", "power_loss"]), node, 8.0)  # type: ignore[arg-type]
@@ -298,7 +303,9 @@ def test_in_any_order_of_events_and_crashes_the_values_are_those_of_an_undisturb
         value = turned(inputs.get("value", 0), int(numbers["by"]))
         return {"value": value}, {"value": float(value)}
 
-    job = job_from({"name": "turns", "method": {"name": "turns", "rounds": 30}, "model": {"name": "mlp", "hidden": [4]}}, "job")
+    job = job_from(
+        {"name": "turns", "method": {"name": "turns", "rounds": 30}, "model": {"name": "mlp", "hidden": [4], "input_shape": [1], "classes": 2}}, "job"
+    )
     peers = tuple(Peer(task, task.split("-")[0], -1, f"node-{task}", "s", "edge") for task in ("chief", "link-0", "link-1"))
     run = Schedule(job, 0, {"turn": turn}, seed, Faults(crashes=4), peers=peers)
     finish = run.run()
@@ -317,7 +324,11 @@ def test_live_a_link_whose_node_is_killed_goes_on_elsewhere_level_with_the_other
     with LocalFleet(tmp_path / "fleet", 3, broker="mosquitto", agent_options=methods, coordinator_options=methods) as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 4)
         places = {"link": {"names": fleet.agents}, "chief": {"tier": ["cloud"]}}
-        job = {"name": "turns", "method": {"name": "turns", "rounds": LIVE_ROUNDS}, "model": {"name": "mlp", "hidden": [4]}}
+        job = {
+            "name": "turns",
+            "method": {"name": "turns", "rounds": LIVE_ROUNDS},
+            "model": {"name": "mlp", "hidden": [4], "input_shape": [1], "classes": 2},
+        }
         client.request("job.submit", spec={**job, "placement": {"roles": places}})
 
         def until(good: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:

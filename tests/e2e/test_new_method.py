@@ -312,7 +312,7 @@ def spec(rounds: int, darts: int, nodes: list[str]) -> dict[str, Any]:
     return {
         "name": "pi",
         "method": {"name": "darts", "rounds": rounds, "darts": darts},
-        "model": {"name": "mlp", "hidden": [4]},
+        "model": {"name": "mlp", "hidden": [4], "input_shape": [1], "classes": 2},
         "nodes": {"select": {"tier": [], "names": nodes}},
     }
 

@@ -205,7 +205,7 @@ def test_live_a_job_without_data_tasks_is_placed_runs_to_its_result_and_is_shown
     spec = {
         "name": "basel",
         "method": {"name": "series", "rounds": ROUNDS, "length": LENGTH},
-        "model": {"name": "mlp", "hidden": [4]},
+        "model": {"name": "mlp", "hidden": [4], "input_shape": [1], "classes": 2},
         "placement": {"roles": {"part": {"names": ["agent-1", "agent-2"]}, "total": {"tier": ["cloud"]}}},
     }
     with Fleet(tmp_path / "fleet", 2, broker="mosquitto", agent_options=methods, coordinator_options=methods) as fleet, fleet.client() as client:

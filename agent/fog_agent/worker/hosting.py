@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from functools import lru_cache
 from typing import Any
 
@@ -10,7 +11,7 @@ from msgspec.structs import replace
 
 from fog_agent.worker.effects import Note
 from fog_agent.worker.frames import WorkerSetup
-from fog_common.errors import ConfigError, OpError, WireError
+from fog_common.errors import ConfigError, FogError, OpError, WireError
 from fog_common.files.store import FileStore
 from fog_common.ids import TIERS
 from fog_common.runtime.collecting import MESSAGES, OwnTerms
@@ -124,6 +125,19 @@ def host_of(setup: WorkerSetup, desired: DesiredJob, prepared: Prepared, sealer:
         sealer=sealer,
         withhold=setup.withhold,
     )
+
+
+def preflight(job: JobFile, backend: Backend, roles: Collection[str] | None = None) -> list[str]:
+    """The problems that the backend finds, or else the trials of these roles (None: all), each a sentence for a person."""
+    if problems := backend.preflight():
+        return problems
+    for role in method_of(job).roles:
+        if role.trial and (roles is None or role.name in roles):
+            try:
+                backend.run(role.trial, role.name, {}, {})
+            except FogError as error:
+                problems.append(str(error))
+    return problems
 
 
 def inbox(host: Host, fleet: str) -> list[str]:

@@ -273,7 +273,7 @@ class Worker:
         METHODS.allow(self._setup.methods)
         setup, job = self._setup, job_from(desired.spec, f"job {desired.job}")
         backend = first_backend(setup, job, desired)
-        if problems := backend.preflight():
+        if problems := hosting.preflight(job, backend, {peer.role for peer in desired.placement.tasks if peer.node == setup.node}):
             return problems
         self._prepared = Prepared(job, backend, disk=self._store, shelf=self._store.load(), speed=measured_speed(setup, backend, self._store.folder))
         return self._prepared

@@ -152,7 +152,7 @@ def model_of(file: JobFile, told: Told = ()) -> ModelSpec:
 def test_examples(file: JobFile) -> int:
     from fog_learning.data.known import known_test_examples
 
-    count = known_test_examples(file.data.name)
+    count = known_test_examples(file.data.name) if method_of(file).reads_data else 0
     return min(count, file.data.test_limit or count) * max(1, len(file.data.views))
 
 

@@ -23,14 +23,16 @@ def validate(
 ) -> None:
     """Check a job file completely, as far as that is possible without the nodes."""
     from fog_learning.job.sections import job_spec
-    from fog_learning.methods import rounds_of
+    from fog_learning.methods import method_of, rounds_of
     from fog_learning.models import model_name
 
     session.allow_methods()
     job = read_job(file, name=name, sets=sets)
     shares = f"{len(job.data.views)} views of" if job.data.views else f"{job.data.partition.kind} partition of"
     where = "each node's own" if job.data.local else shares
-    line = f"{file}: ok: {job.name}, {job.method['name']} over {model_name(job.model)}, {where} {job.data.name}, {rounds_of(job)} rounds"
+    sizes = f"{'x'.join(map(str, job.model.get('input_shape', ())))} inputs and {job.model.get('classes')} outputs"
+    subject = f"{where} {job.data.name}" if method_of(job).reads_data else sizes
+    line = f"{file}: ok: {job.name}, {job.method['name']} over {model_name(job.model)}, {subject}, {rounds_of(job)} rounds"
     if "registry" in job.model:
         line = f"{file}: ok: {job.name}, {job.method['name']} {job.model['registry']}; `fogctl plan` also asks the registry and the nodes"
     session.out.result({"file": str(file), "job": job_spec(job)}, [line])

@@ -14,7 +14,7 @@ from fog_learning.data.public import set_aside, with_named
 from fog_learning.exits.holdout import is_held, training_part
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.sections import Data, JobFile
-from fog_learning.methods import plan_of
+from fog_learning.methods import method_of, plan_of
 from fog_learning.methods.base import ModelFacts
 from fog_learning.models import ModelSpec, Shape, resolve_model
 from fog_learning.models.exits import exit_keys
@@ -48,6 +48,8 @@ def whole_dataset(job: JobFile, read: ReadDataset, paths: Mapping[str, str], env
 def model_spec(job: JobFile, shape: Callable[[int], tuple[Shape, int]], allow: Sequence[str] | None) -> ModelSpec:
     """The job's model on its first plain view. shape: slot -> (input shape, classes) of the data here, asked only if neither the name of the
     data set nor the job tells them. allow and errors: as of resolve_model."""
+    if not method_of(job).reads_data:
+        return resolve_model(job.model, None, None, allow)
     known = known_shape(job.data.name, job.regression, job.data.view(job.data.plain))
     if known is None and job.shape_said:
         return resolve_model(job.model, None, 1 if job.regression else None, allow)

@@ -65,7 +65,7 @@ def inspect(backend: TensorBackend, device: Device, slots: Iterable[int], evalua
         lambda: [lack] if (lack := shape_unsaid(backend.job)) else [],
         lambda: _model(backend, found, alone=not slots, idle=not (slots or _rates(backend, slots, evaluates))),
         lambda: _weights(backend),
-        lambda: _data(backend, found, slots, evaluates),
+        lambda: _data(backend, found, slots, evaluates) if method_of(backend.job).reads_data else [],
         lambda: _step(backend, slots),
         lambda: [problem for other in others for problem in _model(other, Findings(), alone=False, idle=False) or _step(other, slots)],
     )
@@ -103,7 +103,7 @@ def _model(backend: TensorBackend, found: Findings, alone: bool, idle: bool) -> 
         step_on_zeros(module, spec, backend.dtype)
     except ConfigError as error:
         return [f"model {spec.name} {error}"]
-    if takes_whole(module) and backend.job.data.scale != "none":
+    if takes_whole(module) and method_of(backend.job).reads_data and backend.job.data.scale != "none":
         return [f"model {spec.name} takes whole numbers only, such as token ids, and data.scale changes them; say `data: {{scale: none}}`"]
     problems = _method(backend, list(module.state_dict()))
     if not problems:
@@ -225,7 +225,9 @@ def _rounded(backend: TensorBackend, dataset: Dataset, slot: int) -> tuple[list[
 
 def _step(backend: TensorBackend, slots: set[int]) -> list[str]:
     """Of several slots, in a simulated fleet, that with the fewest rows."""
-    problem = step_on_rows(backend, min(slots, key=lambda slot: len(backend.rows.train(slot)))) if slots else ""
+    if not (slots and method_of(backend.job).reads_data):
+        return []
+    problem = step_on_rows(backend, min(slots, key=lambda slot: len(backend.rows.train(slot))))
     return [problem] if problem else []
 
 

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common import config
@@ -22,7 +23,7 @@ from fog_learning.job.groups import check_groups, check_section, job_of
 from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import GivenScale, JobFile, Nodes, Partition, Select
 from fog_learning.job.views import unequal
-from fog_learning.methods import resolve_method
+from fog_learning.methods import method_of, resolve_method
 from fog_learning.methods.base import Method
 from fog_learning.models import check_model, resolve_model
 
@@ -55,6 +56,8 @@ def shape_unsaid(job: JobFile) -> str:
 
 def check_fit(job: JobFile) -> None:
     """ConfigError if the model does not fit a data set with known shape and classes."""
+    if not method_of(job).reads_data:
+        return
     known = known_shape(job.data.name, job.regression, job.data.view(job.data.plain))
     if known is None or "registry" in job.model:
         return
@@ -84,7 +87,8 @@ def _checked(document: config.Document) -> JobFile:
         check(job)
         if registered_model(job) is None:
             check_model(job.model)
-        method, _ = resolve_method(job)
+        method, plan = resolve_method(job)
+        job = _with_count(_with_shape(job, method, plan), method, plan)
         check_groups(job)
         _check_views(job, method)
     except ConfigError as error:
@@ -104,6 +108,38 @@ def _with_slots(job: JobFile) -> JobFile:
     if nodes.count is not None or views in (0, len(nodes.select.names)):
         return job
     return replace(job, nodes=replace(nodes, count=views))
+
+
+def _with_shape(job: JobFile, method: Method, plan: Struct) -> JobFile:
+    """The job whose model says its input shape and outputs, if no data set does."""
+    if method.reads_data or "registry" in job.model:
+        return job
+    shape = method.shape(job, plan)
+    if shape is None and not {"input_shape", "classes"} <= set(job.model):
+        raise ConfigError(f"model: method {method.name} cannot tell the sizes of the model of this job; say model.input_shape and model.classes")
+    sizes = {} if shape is None else {"input_shape": list(shape[0]), "classes": shape[1]}
+    for key, needed in sizes.items():
+        said = job.model.get(key, needed)
+        if (said := list(said) if isinstance(said, tuple) else said) != needed:
+            raise ConfigError(f"model.{key}: {said}, but the section `method` needs {needed}; remove the key")
+    model = job.model | sizes
+    try:
+        resolve_model(model, None, None)
+    except ConfigError as error:
+        raise ConfigError(f"model: {error}") from None
+    return replace(job, model=model)
+
+
+def _with_count(job: JobFile, method: Method, plan: Struct) -> JobFile:
+    """The job with as many slots as its method needs."""
+    slots, nodes = method.slots(job, plan), job.nodes
+    if slots is None or (nodes.count or len(nodes.select.names)) == slots:
+        return job
+    if nodes.count is not None:
+        raise ConfigError(f"nodes.count: {nodes.count} nodes wanted, but the section `method` needs {slots}; remove the key")
+    if 0 < len(nodes.select.names) < slots:
+        raise ConfigError(f"nodes.select.names: {len(nodes.select.names)} nodes are listed, but the section `method` needs {slots}; name more")
+    return replace(job, nodes=replace(nodes, count=slots))
 
 
 def _check_views(job: JobFile, method: Method) -> None:

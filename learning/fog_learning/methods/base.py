@@ -18,7 +18,7 @@ from fog_common.runtime.machine import Machine, Peer, RoundRecord
 from fog_learning.costs.demands import Demands
 from fog_learning.costs.traffic import Count
 from fog_learning.job.sections import JobFile
-from fog_learning.models import ModelSpec, is_own
+from fog_learning.models import ModelSpec, Shape, is_own
 from fog_learning.ops.row import Op
 from fog_learning.rounds.granting import GRANT
 from fog_learning.rounds.ledger import Ledger
@@ -88,6 +88,8 @@ class Role(Struct, frozen=True):
     """free: its task rates in place of the root (`evaluation.by`). It runs on a node with data, and has no state."""
     light: bool = False
     """Its tasks run only ops that need no torch, apart from the root's central evaluation."""
+    trial: str = ""
+    """An op without inputs that a worker with a task of this role runs before it is ready; if it fails, the node refuses the job. '': none."""
 
 
 def ledger_of(job: JobFile) -> Ledger:
@@ -164,6 +166,10 @@ def no_variant(job: JobFile) -> Method | None:
     return None
 
 
+def not_fixed(job: JobFile, plan: Struct) -> None:
+    return None
+
+
 def no_rounds(job: JobFile, plan: Struct) -> int:
     return 0
 
@@ -192,6 +198,10 @@ class Method(Struct, frozen=True):
     """(job, plan, the task) -> the machine in its initial state, before Started."""
     sections: tuple[Section, ...] = ()
     """Sections of the job file that its machines or ops read; the reader refuses the others."""
+    shape: Callable[[JobFile, Struct], tuple[Shape, int] | None] = not_fixed
+    """Without the section `data`: (job, plan) -> (input shape, outputs) of the model, which the reader writes into `model`; None: the job says them."""
+    slots: Callable[[JobFile, Struct], int | None] = not_fixed
+    """(job, plan) -> the exact number of slots, which the reader writes into `nodes.count`; None: as the section `nodes` says."""
     rows: tuple[Literal["arrive", "shared", "public"], ...] = ()
     """Keys of the section `data` by which rows move or are public, as far as it heeds them; the reader refuses the others."""
     headline: tuple[Headline, ...] = ()
@@ -242,6 +252,11 @@ class Method(Struct, frozen=True):
     """Its jobs work on a model of the registry, whose file their nodes are given. A method that serves need not say so."""
     variant: Callable[[JobFile], Method | None] = no_variant
     """job -> the descriptor that holds in place of this one, with other roles, messages or ops, and the same name and plan; None: this one."""
+
+    @property
+    def reads_data(self) -> bool:
+        """Whether its jobs have a data set."""
+        return "data" in self.sections
 
     @property
     def asks_link(self) -> bool:

@@ -8,6 +8,7 @@ from typing import Final
 from fog_learning.backend.base import Backend
 from fog_learning.data import Columns, Dataset, load_dataset
 from fog_learning.job.sections import JobFile
+from fog_learning.methods import method_of
 from fog_sim.costs import Costs, model_costs
 from fog_sim.exact import ExactBackend
 
@@ -33,4 +34,4 @@ def on_gpu(job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backe
 
 def _made(job: JobFile, slots: dict[str, int], roster_size: int, device: str) -> tuple[Backend, Costs]:
     backend = ExactBackend(job, slots, roster_size, device=device, threads=1, evaluates=True, read=read_once)
-    return backend, model_costs(job, backend.models.spec, backend.rows.test_count(), roster_size)
+    return backend, model_costs(job, backend.models.spec, backend.rows.test_count() if method_of(job).reads_data else 0, roster_size)

@@ -100,7 +100,7 @@ def job(count: int, memory: Mapping[str, int], objective: str = "latency") -> Jo
         {
             "name": "m",
             "method": {"name": "many", "junctions": count, "memory": dict(memory)},
-            "model": {"name": "mlp"},
+            "model": {"name": "mlp", "input_shape": [1], "classes": 2},
             "data": {"name": "mnist"},
             "placement": {"objective": objective},
         }

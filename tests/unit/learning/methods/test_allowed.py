@@ -18,7 +18,7 @@ from fogctl.settings import settings as fogctl_config
 from support.dice import install_dice
 from support.stand_ins import World
 
-SPEC = {"name": "luck", "method": {"name": "dice", "turns": 7}, "model": {"name": "mlp"}}
+SPEC = {"name": "luck", "method": {"name": "dice", "turns": 7}, "model": {"name": "mlp", "input_shape": [1], "classes": 2}}
 CONFIGS: dict[str, tuple[str, Callable[[str], Any]]] = {
     "agent": ("node: pi-1\n", agent_config),
     "coordinator": ("fleet: main\n", coordinator_config),
@@ -52,7 +52,7 @@ def test_a_configuration_that_names_the_method_lets_its_job_resolve(program: str
 @pytest.mark.parametrize("program", CONFIGS)
 def test_a_configuration_without_the_key_refuses_the_job_and_names_the_key(program: str, tmp_path: Path) -> None:
     file = tmp_path / "job.yaml"
-    file.write_text("name: luck\nmodel: {name: mlp}\nmethod:\n  name: dice\n")
+    file.write_text("name: luck\nmodel: {name: mlp, input_shape: [1], classes: 2}\nmethod:\n  name: dice\n")
     with METHODS.allowed(methods_of(program, tmp_path, "")), pytest.raises(ConfigError) as refused:
         load_job(file)
     text = str(refused.value)
