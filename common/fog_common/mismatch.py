@@ -10,6 +10,7 @@ from functools import cache
 from typing import Any
 
 import msgspec.inspect as kinds
+from msgspec.structs import replace
 
 Path = tuple[str | int, ...]
 """Place of a value: mapping keys and list indices from the root."""
@@ -73,6 +74,8 @@ def _problems(value: Any, kind: kinds.Type, path: Path) -> Iterator[tuple[Path, 
                 return
             for index, item in enumerate(value):
                 yield from _problems(item, kind.item_type, (*path, index))
+        case kinds.UnionType() if tagged := _tagged(kind):
+            yield from _of_tagged(value, tagged, path)
         case kinds.UnionType():
             tries = [list(_problems(value, option, path)) for option in kind.types]
             if all(tries):
@@ -85,6 +88,27 @@ def _problems(value: Any, kind: kinds.Type, path: Path) -> Iterator[tuple[Path, 
         case _:
             if not _fits(value, kind):
                 yield path, f"expected {_words(kind)}, got {_got(path, value)}"
+
+
+def _tagged(kind: kinds.UnionType) -> dict[str, kinds.StructType]:
+    """The union's structs by their tags; none if it has other types too."""
+    tagged = {option.tag: option for option in kind.types if isinstance(option, kinds.StructType) and isinstance(option.tag, str)}
+    return tagged if len(tagged) == len(kind.types) else {}
+
+
+def _of_tagged(value: Any, tagged: dict[str, kinds.StructType], path: Path) -> Iterator[tuple[Path, str]]:
+    key = str(next(iter(tagged.values())).tag_field)
+    if not isinstance(value, Mapping):
+        yield path, f"expected a mapping with the key {key!r}, got {_got(path, value)}"
+        return
+    rest = dict(value)
+    tag = rest.pop(key, None)
+    if tag is None:
+        yield path, f"key {key!r} is missing; expected one of {', '.join(sorted(tagged))}"
+    elif not isinstance(tag, str) or tag not in tagged:
+        yield (*path, key), suggest(str(tag), list(tagged), key)
+    else:
+        yield from _problems(rest, replace(tagged[tag], tag_field=None), path)
 
 
 def _not_finite(value: Any, path: Path) -> Iterator[tuple[Path, str]]:
@@ -154,7 +178,7 @@ def _words(kind: kinds.Type) -> str:
         case kinds.StructType() | kinds.DictType():
             return "a mapping (key: value)"
         case kinds.UnionType():
-            return " or ".join(_words(option) for option in kind.types)
+            return " or ".join(dict.fromkeys(_words(option) for option in kind.types))
         case kinds.Metadata():
             description = (kind.extra_json_schema or {}).get("description")
             return str(description) if description else _words(kind.type)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 import numpy as np
@@ -39,6 +39,15 @@ class OutputBackend(ArrayBackend, Protocol):
     @property
     def outputs(self) -> int:
         """Numbers that the model gives for one row."""
+        ...
+
+
+class CodeBackend(Protocol):
+    """For ops that import code by a name from the job."""
+
+    @property
+    def allow_models(self) -> Sequence[str]:
+        """The factories and modules that a job may import on this node."""
         ...
 
 

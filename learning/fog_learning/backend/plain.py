@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -43,6 +43,7 @@ class PlainBackend:
     ) -> None:
         self._job, self._method, self._options, self._on_unfit = job, method_of(job), options, on_unfit
         self._env: Mapping[str, str] = options.get("env", os.environ)
+        self.allow_models: Sequence[str] = options.get("allow_models", ())
         self._assigned: tuple[dict[str, int], int, Inputs | None] = (dict(slots), roster_size, None)
         self._engines: dict[Engine, tuple[Backend, object]] = {}
         """Each with the assignment that it knows. Only the thread of the ops changes them."""

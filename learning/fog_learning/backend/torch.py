@@ -65,7 +65,7 @@ class TorchBackend:
         environment = os.environ if env is None else env
         self.job, self.slots, self.roster_size = job, dict(slots), roster_size
         self.loss = LOSSES[job.loss]
-        self._evaluates = evaluates
+        self.allow_models, self._evaluates = allow_models, evaluates
         self._device = Device(job, device or "")
         limited = partial(job_dataset, job, read, paths or {}, environment)
         self.rows = NodeRows(job, roster_size, self._device, limited, withholds=not method_of(job).branches)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
+from fog_learning.environments.kind import EnvironmentKind
 from fog_learning.environments.spaces import Spaces
 
 HEADINGS: Final = {"grid": 4, "plane": 8}
@@ -15,7 +16,7 @@ _Length = Annotated[float, Meta(gt=0, le=1000)]
 _Cell = Annotated[int, Meta(ge=0, lt=1000)]
 
 
-class UavSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="name", tag="uav"):
+class UavSettings(EnvironmentKind, tag="uav", frozen=True, kw_only=True):
     """UAVs fly over clusters of users with random uplink requests (Hu et al. 2021, "Distributed multi-agent meta learning for trajectory design")."""
 
     space: Literal["grid", "plane"] = "grid"

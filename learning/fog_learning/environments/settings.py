@@ -1,0 +1,82 @@
+"""The section `method.environment` of a job. Imports no numpy."""
+
+from __future__ import annotations
+
+from math import prod
+from typing import Annotated, Final
+
+from msgspec import Meta, field
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError
+from fog_common.wire.types import Builtins
+from fog_learning.environments.blocks_settings import BlocksSettings
+from fog_learning.environments.kind import EnvironmentKind
+from fog_learning.environments.spaces import Spaces
+from fog_learning.environments.uav_settings import UavSettings
+
+MOST_JOINT_ACTIONS: Final = 65_536
+_MODULE: Final = r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*"
+
+
+class GymnasiumSettings(EnvironmentKind, tag="gymnasium", frozen=True, kw_only=True):
+    """A Gymnasium environment with discrete actions, for one agent."""
+
+    id: Annotated[str, Meta(pattern=rf"^({_MODULE}:)?[\w./-]+\Z", max_length=256, description="an id like CartPole-v1 or pkg.mod:Name-v0")]
+    """As `gymnasium.make` takes it."""
+    arguments: Builtins = field(default_factory=dict)
+    """Keywords for the environment."""
+
+    @property
+    def title(self) -> str:
+        return self.id
+
+    @property
+    def code(self) -> str:
+        return self.id.rpartition(":")[0]
+
+    def spaces(self, agents: int) -> None:
+        if agents != 1:
+            raise ConfigError(f"method.agents is {agents}, but a Gymnasium environment has one agent; say agents: 1, or use pettingzoo")
+
+
+class ImportedSettings(EnvironmentKind, frozen=True, kw_only=True):
+    """An environment that installed code makes."""
+
+    factory: Annotated[str, Meta(pattern=rf"^{_MODULE}:[A-Za-z_]\w*\Z", max_length=256, description="a name like pkg.mod:Factory")] = field(
+        name="import"
+    )
+    """The class or function."""
+    arguments: Builtins = field(default_factory=dict)
+    """Its keywords."""
+
+    @property
+    def title(self) -> str:
+        return self.factory
+
+    @property
+    def code(self) -> str:
+        return self.factory
+
+
+class PettingZooSettings(ImportedSettings, tag="pettingzoo", frozen=True, kw_only=True):
+    """Factory(**arguments) gives one copy of a parallel environment of PettingZoo."""
+
+
+class OwnEnvironmentSettings(ImportedSettings, tag="own", frozen=True, kw_only=True):
+    """Factory(agents=…, steps=…, **arguments) gives an `Environment`."""
+
+
+EnvironmentSettings = UavSettings | BlocksSettings | GymnasiumSettings | PettingZooSettings | OwnEnvironmentSettings
+
+
+def joint(spaces: Spaces) -> Spaces:
+    """The spaces of one agent that sees all observations side by side and acts for all. ConfigError for more than 65 536 joint actions."""
+    if spaces.actions**spaces.agents > MOST_JOINT_ACTIONS:
+        raise ConfigError(
+            f"method.agents: one agent that acts for {spaces.agents} has {spaces.actions}^{spaces.agents} actions, "
+            f"at most {MOST_JOINT_ACTIONS} are possible; take fewer agents or another mix"
+        )
+    if spaces.agents == 1:
+        return spaces
+    return replace(spaces, agents=1, observation=(spaces.agents * prod(spaces.observation),), actions=spaces.actions**spaces.agents)
