@@ -8,16 +8,19 @@ from fog_common.errors import WireError
 from fog_common.files.store import MemoryFiles
 from fog_common.runtime.saves import Record
 from fog_common.runtime.shelf import Shelf, kept
+from fog_common.runtime.task_log import MemoryLog
 
 
 class SimDisk:
-    """Content of one node's disk by job. full: the disk refuses Saves and files."""
+    """Content of one node's disk by job. full: the disk refuses Saves, files and entries of logs."""
 
     def __init__(self) -> None:
         self.incarnations: dict[str, int] = {}
         self.submitted: dict[str, float] = {}
         self.blobs: dict[str, dict[str, memoryview]] = {}
         self.records: dict[str, list[tuple[Record, bool]]] = {}
+        self.logs: dict[str, dict[str, MemoryLog]] = {}
+        """By job and task."""
         self.files = MemoryFiles()
         self.models: dict[str, bytes] = {}
         """Job -> the file of the model that stays here."""
@@ -29,6 +32,9 @@ class SimDisk:
     @full.setter
     def full(self, full: bool) -> None:
         self.files.capacity_bytes = 0 if full else MemoryFiles().capacity_bytes
+
+    def log(self, job: str, task: str) -> MemoryLog:
+        return self.logs.setdefault(job, {}).setdefault(task, MemoryLog(lambda: self.full))
 
     def view(self, job: str) -> JobDisk:
         return JobDisk(self.blobs.setdefault(job, {}), self.records.setdefault(job, []))

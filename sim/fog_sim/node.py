@@ -258,7 +258,7 @@ class SimNode:
                         worker = self.workers[job]
                         self.world.kernel.after(0.0, lambda worker=worker: worker.stop() if worker.alive else None)  # type: ignore[misc]
                 case agent_effects.Forget(job):
-                    for table in (self.disk.blobs, self.disk.records, self.disk.submitted):
+                    for table in (self.disk.blobs, self.disk.records, self.disk.logs, self.disk.submitted):
                         table.pop(job, None)
                     self.disk.incarnations = dict(core.incarnations)
                 case agent_effects.UnsealPieces(digest) if self.keys is not None:

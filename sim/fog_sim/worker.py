@@ -302,7 +302,7 @@ class SimWorker:
             if compute.op == KEEP:
                 outputs, numbers = keep(host, shared.job, shared.backend, self.core.desired, compute, partial(home.disk.models.__setitem__, self.job))
             else:
-                outputs, numbers = hosting.run(host, shared.job, analog or shared.backend, compute, home.disk.files)
+                outputs, numbers = hosting.run(host, shared.job, analog or shared.backend, compute, home.disk.files, partial(home.disk.log, self.job))
         except OpError as error:
             why = str(error)
             home.later(seconds, self, lambda: self._op_failed(compute, why))

@@ -242,7 +242,7 @@ class Puppets:
         node, compute = self.computes.pop(0)
         host = self.hosts[node]
         for handle in compute.into.values():
-            host.refs.store(compute.task, handle, value)
+            host.refs.store(compute.task, handle, value, compute.epoch)
         host.on_ran(self.now, compute, {"out": value} if not compute.into else dict.fromkeys(compute.into, value), {})
         self.settle()
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import lru_cache
 from typing import Any
 
@@ -21,6 +21,7 @@ from fog_common.runtime.host import Host
 from fog_common.runtime.refs import BlobTable, Codec, Disk, Refs
 from fog_common.runtime.saves import Codebook, Program
 from fog_common.runtime.shelf import Shelf
+from fog_common.runtime.task_log import TaskLog
 from fog_common.sealing.sealer import Sealer
 from fog_common.transfer.endpoint import Address, Endpoint, TransferLimits
 from fog_common.wire import topics
@@ -192,20 +193,24 @@ def numbers_of(host: Host, compute: Compute) -> dict[str, Any]:
     return {**compute.numbers, GROUP: peer.model} if peer is not None and peer.model else dict(compute.numbers)
 
 
-def run(host: Host, job: JobFile, backend: OpRunner, compute: Compute, files: FileStore | None = None) -> OpResult:
-    """Run an op on the values of its refs, and store its outputs. files: of the node. OpError for a person, whatever went wrong."""
+def run(
+    host: Host, job: JobFile, backend: OpRunner, compute: Compute, files: FileStore | None = None, logs: Callable[[str], TaskLog] | None = None
+) -> OpResult:
+    """Run an op on the values of its refs, and store its outputs. files: of the node; logs: by task. OpError for a person, whatever went wrong."""
     try:
         row = method_of(job).op(compute.op)  # a backend may know ops that the method does not name
-        inputs = {name: host.refs.value(compute.task, ref) for name, ref in compute.refs.items()}
+        inputs = {name: host.refs.value(compute.task, ref, compute.epoch) for name, ref in compute.refs.items()}
         if row.rows:
             inputs["may_move"] = host.may_move()
         if row.files:
             inputs["files"] = files
+        if row.log:
+            inputs["log"] = logs and logs(compute.task)
         if compute.argument is not None:
             inputs["argument"] = compute.argument
         outputs, numbers = backend.run(compute.op, compute.task, inputs, numbers_of(host, compute))
         for name, handle in compute.into.items():
-            host.refs.store(compute.task, handle, outputs[name])
+            host.refs.store(compute.task, handle, outputs[name], compute.epoch)
     except Exception as error:
         raise OpError(f"{compute.op}: {error}") from error
     return outputs, numbers

@@ -2,6 +2,7 @@
 
     {state}/jobs/{job}/blobs/{digest}
     {state}/jobs/{job}/saves/{task}/{label}.save       (replicas of other nodes' tasks: saves/{task}/{label}.replica)
+    {state}/jobs/{job}/logs/{task}/{number}.entry      (fog_agent.worker.log_folder)
 
 The blobs of a Save are written first, then its record (fog_agent.worker.folder); then both folders are fsynced. A torn
 file is never read, because a record counts only under its final name and if all its blobs are there with their size.
@@ -27,6 +28,7 @@ from typing import Final
 from blake3 import blake3
 
 from fog_agent.worker.folder import DurableFolder
+from fog_agent.worker.log_folder import LogFolder
 from fog_common.errors import WireError
 from fog_common.runtime import saves
 from fog_common.runtime.machine import Blob
@@ -49,6 +51,7 @@ class JobStore:
         self._saves = self.folder / "saves"
         self._blob_files = DurableFolder(self._blobs)
         self._record_files: dict[str, DurableFolder] = {}  # by task
+        self._logs: dict[str, LogFolder] = {}  # by task
         self._saves.mkdir(parents=True, exist_ok=True)
         self._on_disk: dict[tuple[str, str], set[str]] = {}  # (task, record file) -> digests of its blobs; used by the disk thread after load()
         self._right: set[str] = set()  # blobs whose bytes this process has written or compared with their name
@@ -66,6 +69,14 @@ class JobStore:
                 return memoryview(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)) if size else memoryview(b"")
         except (FileNotFoundError, OSError):
             return None
+
+    def log(self, task: str) -> LogFolder:
+        """The log of a task, for the thread of the ops. WireError for an id that cannot name a folder."""
+        if not _TASK.fullmatch(task):
+            raise WireError(f"task {task[:100]!r} cannot name a folder")
+        if task not in self._logs:
+            self._logs[task] = LogFolder(self.folder / "logs" / task)
+        return self._logs[task]
 
     def load(self) -> Shelf:
         """All whole Saves on the disk; torn or foreign files are removed."""

@@ -342,7 +342,7 @@ class Worker:
             if compute.op == KEEP:
                 outputs, numbers = keep(host, prepared.job, prepared.backend, self.core.desired, compute, partial(write_model, self._setup))
             else:
-                outputs, numbers = hosting.run(host, prepared.job, prepared.backend, compute, self._files)
+                outputs, numbers = hosting.run(host, prepared.job, prepared.backend, compute, self._files, self._store.log)
         except OpError as error:
             log.exception("op failed op=%s task=%s", compute.op, compute.task)
             return OpFailed(compute, str(error))

@@ -22,10 +22,11 @@ from fog_common.runtime.lean import NO_BASE
 from fog_common.runtime.machine import Cancel, Cast, Close, Command, Finish, Handle, Measure, Ref, Rewind, Run, RunOn, Save, Send, WakeAt
 from fog_common.runtime.outbound import Outbound
 from fog_common.runtime.reception import Reception
+from fog_common.runtime.refs import is_transient, refuse_transient
 from fog_common.runtime.requests import Offering, Respond
 from fog_common.runtime.saves import Record
 from fog_common.runtime.task import OpenTask
-from fog_common.runtime.walk import map_refs
+from fog_common.runtime.walk import map_refs, refs_in
 from fog_common.telemetry.metrics import refused
 from fog_common.wire.text import printable
 
@@ -44,7 +45,10 @@ class Barrier:
                 case Send() | Cast() | Finish():
                     if isinstance(command, Send) and command.keep is not None:
                         command = self._outbound.keep(task, command)  # noqa: PLW2901
-                    if task.saves_begun > task.saves_done:
+                    waits = task.saves_begun > task.saves_done
+                    if waits or isinstance(command, Finish):  # later an error would not be that of this step
+                        refuse_transient(refs_in(command), task.peer.task)
+                    if waits:
                         task.held.append((task.saves_begun, command))
                     else:
                         self._outbound.perform(now, task, command)
@@ -83,7 +87,7 @@ class Barrier:
         refs, name = self._hosted.refs, task.peer.task
 
         def durable(ref: Ref) -> Ref:
-            return refs.blob(name, ref)
+            return ref if is_transient(ref) else refs.blob(name, ref)
 
         made: set[str] = set()  # handles that a Run behind the Save makes (anew): later commands refer to the new value
 
@@ -100,6 +104,10 @@ class Barrier:
         for command in rest:
             if isinstance(command, Rewind) and command.label >= label:
                 break  # it leads to this Save
+            if isinstance(command, RunOn):
+                raise OpError(f"the RunOn of {command.op} stands behind Save {label}, which cannot keep it; return it from a later step")
+            if not isinstance(command, Run):
+                refuse_transient(refs_in(command), name)
             fixed = map_refs(command, if_known)
             if isinstance(command, Run):
                 fixed = msgspec.structs.replace(fixed, into=command.into)

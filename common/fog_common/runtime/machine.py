@@ -67,6 +67,12 @@ class Handle(Struct, frozen=True, tag="handle", array_like=True, gc=False):
 
     name: Word
 
+    @property
+    def transient(self) -> bool:
+        """Whether the name begins with `~`. The value is then any object but a dict, and is never encoded or sent. A Save keeps only the name: after
+        a crash, a move or a Rewind an op gets None for it. Until then it lives, whether the state names it or not (ADR 50)."""
+        return self.name.startswith("~")
+
 
 Ref = Blob | Handle
 

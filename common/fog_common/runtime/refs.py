@@ -70,6 +70,17 @@ class BlobTable(Blobs):
         return len(self._memory)
 
 
+def is_transient(ref: Ref) -> bool:
+    return isinstance(ref, Handle) and ref.transient
+
+
+def refuse_transient(refs: Iterable[Ref], task: str) -> None:
+    """OpError if one of these refs, which are to leave the task, is transient."""
+    for ref in refs:
+        if isinstance(ref, Handle) and ref.transient:
+            raise OpError(f"handle {ref.name!r} of {task} is transient and cannot be sent; let an op give its content as another output")
+
+
 class Refs:
     """The refs of one host. A handle belongs to one task. Op threads call `store`, the host's thread everything else."""
 
@@ -78,6 +89,7 @@ class Refs:
         self._codec = codec
         self._values: dict[tuple[str, str], Any] = {}
         self._encoded: dict[tuple[str, str], Blob] = {}
+        self._transient: dict[tuple[str, str], tuple[int, Any]] = {}  # -> (epoch of the task, value)
         self._prefix = one_time_prefix
         self._one_time = 0
         self._invented = 0
@@ -100,14 +112,23 @@ class Refs:
         self._invented += 1
         return Handle(f"h{self._invented}")
 
-    def store(self, task: str, handle: Handle, value: Any) -> None:
-        """Keep an op's output. A handle that is stored again (updated in place) loses its encoded bytes."""
+    def store(self, task: str, handle: Handle, value: Any, epoch: int = 0) -> None:
+        """Keep an op's output. A handle that is stored again (updated in place) loses its encoded bytes.
+
+        epoch: of the op. A transient value counts only in it, since an op may end after its task has gone back.
+        """
+        if handle.transient:
+            self._transient[task, handle.name] = epoch, value
+            return
         self._encoded.pop((task, handle.name), None)
         self._values[task, handle.name] = value
 
-    def value(self, task: str, ref: Ref) -> Any:
+    def value(self, task: str, ref: Ref, epoch: int = 0) -> Any:
         """Value of a ref for an op; None for a handle without a value yet. OpError if the blob's bytes are missing."""
         if isinstance(ref, Handle):
+            if ref.transient:
+                made_in, value = self._transient.get((task, ref.name), (epoch, None))
+                return value if made_in == epoch else None
             return self._values.get((task, ref.name))
         content = self.blobs.get(ref.digest)
         if content is None:
@@ -123,6 +144,7 @@ class Refs:
         if known is not None and (once or not known.digest.startswith("~")):
             return known
         if key not in self._values:
+            refuse_transient([ref], task)
             raise OpError(f"handle {ref.name!r} of {task} has no value yet; wait for the op that makes it")
         content = self._codec.encode(self._values[key])
         if once:
@@ -146,6 +168,8 @@ class Refs:
         return blob
 
     def forget_task(self, task: str) -> None:
+        for key in [key for key in list(self._transient) if key[0] == task]:
+            self._transient.pop(key, None)
         for key in [key for key in list(self._values) if key[0] == task]:
             self._values.pop(key, None)
             self._encoded.pop(key, None)

@@ -12,6 +12,7 @@ from fog_common.errors import WireError
 from fog_common.runtime.closed import ClosedRounds
 from fog_common.runtime.collecting import OwnTerms
 from fog_common.runtime.machine import Blob, Cancel, Cast, Close, Command, Finish, Machine, Measure, Rewind, Run, Save, Send, WakeAt
+from fog_common.runtime.refs import is_transient
 from fog_common.runtime.walk import refs_in
 from fog_common.transfer.blobs import Blobs, MemoryBlobs
 from fog_common.transfer.frames import is_hash
@@ -46,7 +47,7 @@ BlobList = Annotated[tuple[Blob, ...], Meta(max_length=MANY)]
 
 
 class Record(Struct, frozen=True, omit_defaults=True):
-    """One Save. machine, rest (commands behind the Save) and kept (the spool) are msgpack of typed structs whose refs are all blobs.
+    """One Save. machine, rest (commands behind the Save) and kept (the spool) are msgpack of typed structs whose refs are blobs or transient.
 
     label: -1 if a Rewind took the task back to its beginning, which needs no state. job_now, wake_at: seconds of job time. rounds: of a root task, from
     ClosedRounds.save; its pages are among the blobs, as are those of the spool (`spooled`).
@@ -118,7 +119,7 @@ class Codebook:
         spooled: tuple[Blob, ...] = (),
         covered: int | None = None,
     ) -> Record:
-        """All refs in machine, rest and kept must be blobs already. rounds: as of ClosedRounds.save; kept, spooled: as of Spool.save."""
+        """All refs in machine, rest and kept must be blobs already, or transient. rounds: as of ClosedRounds.save; kept, spooled: as of Spool.save."""
         blobs = {blob.digest: blob for blob in refs_in((machine, rest, kept, rounds[1], spooled)) if isinstance(blob, Blob)}
         lean = machine.copied()
         copied = () if lean is None else refs_in((lean, rest, kept, rounds[1], spooled))
@@ -149,13 +150,16 @@ class Codebook:
         pages = [blobs.get(page.digest) for page in record.spooled] if blobs is not None else []
         try:
             spool = [*self.kept(record), *(send for page in pages for send in self.sends(page or b""))]
-            state = [self.machine(record), spool, ClosedRounds(MemoryBlobs(), record.rounds).pages, record.spooled]
+            state = [ref for ref in refs_in(self.machine(record)) if not is_transient(ref)]
+            state += refs_in([spool, ClosedRounds(MemoryBlobs(), record.rounds).pages, record.spooled])
             rest = self.rest(record)
         except (msgspec.MsgspecError, KeyError, ValueError, RecursionError) as error:
             raise WireError(f"save of {record.task}: {error}") from None
         listed = set(record.blobs)
-        if any(ref not in listed for ref in refs_in(state)) or any(ref not in listed for ref in refs_in(rest) if isinstance(ref, Blob)):
+        if any(ref not in listed for ref in state) or any(ref not in listed for ref in refs_in(rest) if isinstance(ref, Blob)):
             raise WireError(f"save of {record.task}: it needs a value that it does not list")
+        if any(map(is_transient, refs_in([command for command in rest if not isinstance(command, Run)]))):
+            raise WireError(f"save of {record.task}: it sends a transient value")
 
     def machine(self, record: Record) -> Machine:
         machine: Machine = decoder_of(self._machines[record.role]).decode(record.machine)

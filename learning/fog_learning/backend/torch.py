@@ -122,16 +122,21 @@ class TorchBackend:
         self.rows.assign(self.slots.values(), roster_size)
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-        """An op that the job's method names. A plain one works on the memory of the tensors; inputs may be Arrays, too."""
+        """An op that the job's method names. A plain one works on the memory of the tensors; inputs may be Arrays, too.
+
+        Values that are no dicts, the `argument` and the `result` pass as they are.
+        """
         row, backend = self._method.op(op), self.of(numbers.get(GROUP, ""))
         inputs = {name: as_weights(value) if isinstance(value, Arrays) else value for name, value in inputs.items()}
         if row.engine != "plain":
             operation: Operation = function_of(row.function)
             return operation(backend, task, inputs, dict(numbers))
-        arrays = {name: as_arrays(value) if isinstance(value, dict) else value for name, value in inputs.items()}
+        arrays = {name: as_arrays(value) if isinstance(value, dict) and name != "argument" else value for name, value in inputs.items()}
         outputs, measured = run_plain(backend, row, task, arrays, numbers)
-        result = {"result": outputs.pop("result")} if "result" in outputs else {}
-        return {name: inputs[name] if value is arrays.get(name) else as_weights(value) for name, value in outputs.items()} | result, measured
+        for name, value in outputs.items():
+            if isinstance(value, Arrays) and name != "result":
+                outputs[name] = inputs[name] if value is arrays.get(name) else as_weights(value)
+        return outputs, measured
 
     def encode(self, value: Weights) -> bytearray:
         return encode(value)

@@ -118,6 +118,8 @@ class Op(Struct, frozen=True, kw_only=True):
     """It decides where rows go. Its input `may_move` is a function (slot of the owner, slot of the receiver) -> whether all consent."""
     files: bool = False
     """Its input `files` is the node's FileStore."""
+    log: bool = False
+    """Its input `log` is the TaskLog of its task on this node. It must not run aside."""
     tells: Statistic | None = None
     """What its numbers are; on a node that withholds this, the machine gets none of them."""
     result: str = ""

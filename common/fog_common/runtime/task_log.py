@@ -1,0 +1,51 @@
+"""The log of a task: numbered entries on its node's disk, outside its Saves (ADR 50)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+
+class TaskLog(Protocol):
+    """For the ops of one task on one node. It is never copied, and no Rewind changes it; it goes with the job's other files."""
+
+    def numbers(self) -> list[int]:
+        """Of all entries, ascending."""
+        ...
+
+    def read(self, number: int) -> bytes | None:
+        """None if the entry is missing or damaged."""
+        ...
+
+    def append(self, number: int, content: bytes) -> bool:
+        """Drop the entries from `number` (0 or more) on, then add this one durably. False if the disk refuses."""
+        ...
+
+    def trim(self, first: int) -> None:
+        """Drop the entries below `first`."""
+        ...
+
+
+class MemoryLog:
+    """A TaskLog in memory. full: whether it refuses entries now."""
+
+    def __init__(self, full: Callable[[], bool] = lambda: False) -> None:
+        self._entries: dict[int, bytes] = {}
+        self._full = full
+
+    def numbers(self) -> list[int]:
+        return list(self._entries)
+
+    def read(self, number: int) -> bytes | None:
+        return self._entries.get(number)
+
+    def append(self, number: int, content: bytes) -> bool:
+        while self._entries and next(reversed(self._entries)) >= number:
+            self._entries.popitem()
+        if self._full():
+            return False
+        self._entries[number] = bytes(content)
+        return True
+
+    def trim(self, first: int) -> None:
+        self._entries = {number: content for number, content in self._entries.items() if number >= first}
