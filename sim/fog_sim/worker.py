@@ -300,7 +300,7 @@ class SimWorker:
         analog = air and air.ops(shared.backend, shared.costs.method, home.name, self.joules)
         try:
             if compute.op == KEEP:
-                outputs, numbers = keep(host, shared.job, shared.backend, self.core.desired, compute, partial(home.disk.models.__setitem__, self.job))
+                outputs, numbers = keep(host, shared.job, shared.backend, self.core.desired, compute, home.disk.models.__setitem__)
             else:
                 outputs, numbers = hosting.run(host, shared.job, analog or shared.backend, compute, home.disk.files, partial(home.disk.log, self.job))
         except OpError as error:

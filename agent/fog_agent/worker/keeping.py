@@ -13,31 +13,34 @@ from fog_common.program.durable import write_durably
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.host import Host
 from fog_common.wire.messages import DesiredJob
+from fog_common.wire.own_models import owner_names
 from fog_learning.backend.base import Backend, OpResult
 from fog_learning.job.groups import job_of
 from fog_learning.job.sections import JobFile
 
 
-def write_model(setup: WorkerSetup, content: bytes) -> None:
-    """Write STATE_DIR/models/JOB.safetensors, which the agent never deletes. OSError if the disk is full."""
+def write_model(setup: WorkerSetup, name: str, content: bytes) -> None:
+    """Write STATE_DIR/models/NAME.safetensors, which the agent never deletes. OSError if the disk is full."""
     folder = Path(setup.state_dir) / "models"
     folder.mkdir(exist_ok=True)
-    write_durably(folder / f"{setup.job}.safetensors", content)
+    write_durably(folder / f"{name}.safetensors", content)
 
 
-def keep(host: Host, job: JobFile, backend: Backend, desired: DesiredJob | None, compute: Compute, write: Callable[[bytes], None]) -> OpResult:
-    """The op KEEP. write: makes the file durable. OpError, whatever went wrong."""
+def keep(host: Host, job: JobFile, backend: Backend, desired: DesiredJob | None, compute: Compute, write: Callable[[str, bytes], None]) -> OpResult:
+    """The op KEEP. write: makes the file durable, under the name JOB, or JOB.slot-N for a further slot of the node. OpError, whatever went wrong."""
     from fog_learning.data.scaling import scale_of
     from fog_learning.models.card import job_card, own_file
 
     try:
         assert desired is not None
-        node, group = host.me.node, host.table.peers[compute.task].model or ""
+        node, peer = host.me.node, host.table.peers[compute.task]
         contents = {name: backend.encode(host.refs.value(compute.task, ref)) for name, ref in compute.refs.items()}
         card = job_card(desired.job, job, None if backend.classes is None else backend.classes.outputs, desired.inputs)
         if backend.examples is not None and backend.examples.moments is not None:
             card = replace(card, scales={node: scale_of(backend.examples.moments)})
-        write(own_file(card, node, job_of(job, group).model, contents["own"], contents.get("shared")))
+        owner = owner_names({each.slot: node for each in host.table.peers.values() if each.node == node and each.slot >= 0})[peer.slot]
+        name = desired.job if owner == node else f"{desired.job}.{owner}"
+        write(name, own_file(card, node, job_of(job, peer.model or "").model, contents["own"], contents.get("shared")))
     except Exception as error:
         raise OpError(f"the node's own model cannot be kept: {error}") from error
     return {}, {}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final, Literal
 
 from fog_common.wire import tensors
@@ -17,6 +18,12 @@ LACKS: Final[dict[OwnLack, str]] = {
     "unfit": "its tensors are not those of the node's model",
 }
 """For a person."""
+
+
+def owner_names(nodes: Mapping[int, str]) -> dict[int, str]:
+    """Slot -> the name of its own model: that of its node, or slot-N for a further slot of a node. nodes: by slot."""
+    first = {node: slot for slot, node in sorted(nodes.items(), reverse=True)}
+    return {slot: node if first[node] == slot else f"slot-{slot}" for slot, node in nodes.items()}
 
 
 def overlaid(own: tensors.Buffer, shared: tensors.Buffer | None) -> list[tensors.Tensor]:

@@ -124,9 +124,10 @@ def trial(file: JobFile, method: Method, registry: Registry, slots: Sequence[str
 
 def placed(job: Job) -> str:
     """'preparing: server on cloud-1; data on pi-1, pi-2'."""
-    cloud = [f"{seat.task} on {seat.node}" for seat in job.seats if seat.movable]
+    cloud = [f"{seat.task} on {seat.node}" for seat in job.seats if seat.slot < 0]
+    owner = next((seat.role for seat in job.seats if seat.roams), "data")
     cut = [job.plan.title.split(",")[0]] if job.plan is not None and job.settled else []
-    data = [f"data on {listed(job.roster, MOST_NAMED)}"] if job.roster else []
+    data = [f"{owner} on {listed(job.roster, MOST_NAMED)}"] if job.roster else []
     groups = {seat.node: seat.model for seat in job.seats if seat.model}
     models = [f"model {name} on {listed([node for node in groups if groups[node] == name], MOST_NAMED)}" for name in dict.fromkeys(groups.values())]
     return "preparing: " + "; ".join([*cut, *cloud, *data, *models])
@@ -206,11 +207,12 @@ def not_admitted(job: Job, registry: Registry) -> str:
 
 
 def mark_heirs(seats: Sequence[Seat], file: JobFile, method: Method) -> None:
-    """Mark the tasks with data that a peer may take over."""
-    if file.privacy.share_samples and not (file.data.local or file.models):  # every node can read and train every slot's part of the data set
-        heritable = {role.name for role in method.roles if role.heritable}
-        for seat in seats:
-            seat.heir = seat.role in heritable
+    """Mark the tasks of slots that another node may take over."""
+    heritable = {role.name for role in method.roles if role.heritable and not file.models}
+    for seat in seats:
+        seat.roams = seat.role in heritable and not method.reads_data
+        # Every node can read and train every slot's part of a data set that is not local.
+        seat.heir = seat.role in heritable and not seat.roams and bool(file.privacy.share_samples) and not file.data.local
 
 
 def _unfit_root(job: Job, file: JobFile, method: Method, known: Mapping[str, Node], taken: Mapping[str, str], named: str) -> str:

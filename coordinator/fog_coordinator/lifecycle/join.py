@@ -20,13 +20,15 @@ from fog_coordinator.state.seats import Seat
 
 
 def free_slots(entry: Entry, registry: Registry, rules: Rules, now: float) -> list[int]:
-    """Slots whose node never came or is gone for long, in order. A slot whose node owns its data stays, once its task has run."""
+    """Slots whose node never came or is gone for long, in order. A slot whose node owns its data stays, once its task has run;
+    one without data moves by itself."""
     if entry.file.nodes.select.names or entry.job.serves:
         return []
     gone = [
         seat
         for seat in entry.watched
-        if seat.slot >= 0 and ((node := registry.get(seat.node)) is None or (node.state == OFFLINE and now - node.lost_since >= rules.orphan_after_s))
+        if not seat.movable
+        and ((node := registry.get(seat.node)) is None or (node.state == OFFLINE and now - node.lost_since >= rules.orphan_after_s))
     ]
     return sorted({seat.slot for seat in gone} - {seat.slot for seat in gone if seat.ran and entry.file.data.local})
 
@@ -62,7 +64,6 @@ def join(entry: Entry, newcomer: Node, free: list[int], registry: Registry) -> s
         seats = _seats(job, slot)
         ran = any(seat.ran for seat in seats)
         text = f"{newcomer.node} takes slot {slot} of {job.roster[slot]}, which {'is gone for good' if ran else 'never came'}"
-        job.roster[slot] = newcomer.node
     elif file.data.local and file.nodes.count is None and not (file.nodes.select.names or method.branches) and has_room(group):
         slot = len(job.roster)
         text = f"{newcomer.node} joins with its own data, slot {slot}"

@@ -2,7 +2,7 @@
 
 A task with data waits for its node. Any other task moves: in order (its node drains; the successor's worker is prepared first), or
 to a copy of its newest Save when its node is gone for `move_after_s`. If all copies are gone it waits for its node; if none was
-ever made, it begins anew elsewhere after `orphan_after_s`.
+ever made, it begins anew elsewhere after `orphan_after_s`. The task of a slot without data (`Seat.roams`) is such another task (ADR 51).
 """
 
 from __future__ import annotations
@@ -97,7 +97,6 @@ def _hand_over(now: float, job: Job, seat: Seat, registry: Registry, rules: Rule
     copies = holders(job, seat.task, registry, but=seat.node)
     source = seat.node if leaves else newest(copies)
     text = f"{seat.task} moves from {seat.node}, which {'leaves' if leaves else 'is gone'}, to its neighbour {target.node}, with its samples"
-    job.roster[seat.slot] = target.node
     _place(job, seat, target, source if source != target.node else "")
     return [text]
 
@@ -115,7 +114,15 @@ def _target(job: Job, seat: Seat, registry: Registry, busy: Mapping[str, str], h
     candidates = eligible((node for node in registry if node.node != seat.node), task_of(job, seat), job, busy)
     if wanted := [node for node in candidates if node.node == seat.wanted]:
         return wanted[0]
+    if seat.roams:
+        return min(candidates, key=lambda node: _crowding(job, seat, node), default=None)
     return tree.successor(job, seat, candidates, holder) if seat.home[0] else best(candidates, _data_nodes(job), holder, seat.site)
+
+
+def _crowding(job: Job, seat: Seat, node: Node) -> tuple[int, int, bool, str]:
+    """Sorts the best node for a slot first: the fewest slots of the job, the fewest tasks, the site of the seat. Tasks on their way count."""
+    others = [other for other in job.seating.naming(node.node) if (other.successor or other.node) == node.node]
+    return sum(other.slot >= 0 for other in others), len(others), node.profile.site != seat.site, node.node
 
 
 def _data_nodes(job: Job) -> set[str]:
@@ -183,6 +190,8 @@ def _place(job: Job, seat: Seat, node: Node, fetch: str) -> None:
     seat.node, seat.site, seat.tier = node.node, node.profile.site, node.profile.tier
     seat.incarnation, seat.successor, seat.wanted, seat.away_since, seat.gone_since = 0, "", "", None, None
     seat.fetch, seat.fetched = fetch, False
+    if seat.slot >= 0:
+        job.roster[seat.slot] = node.node
     job.seating.note(seat)
 
 

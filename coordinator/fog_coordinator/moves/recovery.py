@@ -12,7 +12,7 @@ from fog_coordinator.state.seats import Seat
 
 
 class Recovery(Struct, frozen=True):
-    """Recovery of a free or tree task."""
+    """Recovery of a task that is bound to no data."""
 
     at: float | None
     """Seconds of the coordinator's clock; None: only on its node, which has the only Save."""
@@ -48,6 +48,7 @@ def recovery(job: Job, seat: Seat, since: float, registry: Registry, rules: Rule
 
     A head may begin anew after `move_after_s`: its members keep the inputs that they gave it. So may the rater, which has no state.
     Any other task that ran needs a copy of its Save; if none was ever made, it begins anew after `orphan_after_s`.
+    The task of a slot always waits so long, because its log stays on its node.
     """
     head = seat.bound == "tree" or seat.role == job.rating
     if seat.ran and any(job.saves.get(seat.task, {}).values()):
@@ -55,7 +56,7 @@ def recovery(job: Job, seat: Seat, since: float, registry: Registry, rules: Rule
         source = newest(copies)
         if not source and not head:
             return Recovery(None)
-        return Recovery(since + rules.move_after_s, source, copies.get(source, 0))
+        return Recovery(since + (rules.orphan_after_s if seat.roams else rules.move_after_s), source, copies.get(source, 0))
     return Recovery(since + (rules.orphan_after_s if seat.ran and not head else rules.move_after_s))
 
 

@@ -33,7 +33,7 @@ from fog_coordinator.state.troubles import cut
 from fog_learning.costs.demands import LIGHT_BYTES, WORKER_BYTES
 from fog_learning.costs.place import Place
 from fog_learning.job.groups import job_of
-from fog_learning.job.sections import JobFile, Placing, Where
+from fog_learning.job.sections import JobFile, Nodes, Placing, Where
 from fog_learning.methods import method_of
 from fog_learning.methods.base import Method
 
@@ -66,7 +66,7 @@ class TaskNeeds(Struct, frozen=True):
     need: int = 0
     """Bytes of memory; 0 = unknown, or decided elsewhere."""
     where: Where | None = None
-    """free, tree: what the job's `placement` section says of the role; None: it has none."""
+    """free, tree: what the job's `placement` section says of the role; None: it has none. A slot that moves: `nodes.select`."""
     task: str = ""
     """Its id, if it is placed already: its own need does not count twice."""
     promised: int = 0
@@ -77,6 +77,9 @@ def task_of(job: Job, seat: Seat) -> TaskNeeds:
     """A placed task. Its memory is what placement counted with."""
     section = job.spec.get("placement") if seat.bound != "slot" else None
     where = msgspec.convert(section, Placing).of(seat.role, seat.role == job.rating) if section is not None else None
+    if seat.roams:
+        select = msgspec.convert(job.spec.get("nodes", {}), Nodes).select
+        where = Where(tier=[] if select.names else select.tier, site=select.site, names=select.names)
     return TaskNeeds(seat.role, seat.bound, job.needs.get(seat.kind, 0), where, seat.task)
 
 
@@ -124,7 +127,7 @@ def _reasons(node: Node, task: TaskNeeds, job: Job, busy: Mapping[str, str]) -> 
     yield barred(node, task.role, task.bound, job)
     yield unable(node, task.role, job)
     if task.where is not None and not admits(task.where, node):
-        yield Refusal("constraint", f"not {described(task.where)} (placement)")
+        yield Refusal("constraint", f"not {described(task.where)} ({'nodes.select' if task.bound == 'slot' else 'placement'})")
     yield short(node, task, job)
     yield refused(node, job)
 
@@ -181,7 +184,7 @@ def _insight(job: Job, role: str) -> list[Right]:
 
 
 def admits(where: Where, node: Node) -> bool:
-    """Whether the `placement` section allows the node for tasks that are not bound to a slot."""
+    """Whether the `placement` section, or `nodes.select` for a slot that moves, allows the node."""
     return where.admits(node.node, node.profile.tier, node.profile.site, node.profile.labels)
 
 

@@ -9,6 +9,7 @@ from collections.abc import Collection, Sequence
 from statistics import median
 
 from fog_common.wire.api.slots import AdaptedRating, NodeRatings, OwnModelShown, PairsShown, SlotRounds, SlotShown
+from fog_common.wire.own_models import owner_names
 from fog_common.wire.pairs import pair_matrix
 from fog_coordinator.reading.headline import headline
 from fog_coordinator.state.book import Entry
@@ -66,10 +67,11 @@ def node_ratings(entry: Entry, slots: Sequence[SlotShown]) -> NodeRatings | None
 
 
 def own_models(job: Job) -> tuple[OwnModelShown, ...]:
+    names = owner_names({slot: job.roster[slot] for slot in job.own})
     return tuple(
-        OwnModelShown(slot=slot, node=job.roster[slot], lack=model)
+        OwnModelShown(slot=slot, node=names[slot], lack=model)
         if isinstance(model, str)
-        else OwnModelShown(slot=slot, node=job.roster[slot], digest=model.digest)
+        else OwnModelShown(slot=slot, node=names[slot], digest=model.digest)
         for slot, model in job.own.items()
     )
 

@@ -143,6 +143,8 @@ def _worded(job: Job, seat: Seat, node: Node | None, wait: Wait) -> Said:
     task, name = wait.task, wait.node
     why = node.why if node is not None else ""
     against = f": {'; '.join(wait.reasons)}" if wait.reasons else ""
+    against += f"; bring {name} back, or start another node" if seat.roams and wait.kind == "no taker" else ""
+    against += "; it goes on there until another node is started" if seat.roams and wait.kind == "no successor" else ""
     taker = "no other node is there to take it" + against if seat.movable else "no neighbour is there to take its samples over"
     who, what = wait.other or name, ""
     if job.lockstep and wait.kind in ("node back", "worker back"):  # the root decides how long all wait, and says so

@@ -77,6 +77,8 @@ class Seat(Struct):
     """Why its last instance ceased to be live, for a person; '' while one is live."""
     model: Word | UnsetType = UNSET
     """See Peer.model."""
+    roams: bool = False
+    """Its slot is bound to no data, so that the task moves as a free one does, among the nodes that `nodes.select` admits."""
 
     @property
     def kind(self) -> str:
@@ -86,7 +88,7 @@ class Seat(Struct):
     @property
     def movable(self) -> bool:
         """Whether the task has no data that binds it to its node."""
-        return self.slot < 0
+        return self.slot < 0 or self.roams
 
     @property
     def bound(self) -> Literal["slot", "free", "tree"]:
@@ -106,7 +108,7 @@ class Seat(Struct):
     def at_rest(self) -> bool:
         """Whether this is a live task with data and without a timer: only news of its own node can change the seat."""
         timed = self.away_since is not None or self.gone_since is not None or self.leaves_in is not None
-        return self.slot >= 0 and self.incarnation > 0 and not timed and not self.fetch
+        return self.slot >= 0 and self.incarnation > 0 and not timed and not self.fetch and not self.successor
 
     def peer(self) -> Peer:
         return Peer(

@@ -91,7 +91,9 @@ def _spec(client: Client, version: ModelVersion, precision: Precision, on: Seque
     elif version.data or any(text.startswith(("data.name=", "data=")) for text in sets):
         file["data"] = {"name": version.data, "label": card.label, "features": list(card.inputs.features if card.inputs else ())}
     elif precision != "float32" or card.model.get("exits"):
-        raise ConfigError(f"{version.ref} was pushed, so its data is unknown; name a data set of the nodes: --set data.name=NAME")
+        lack = "was trained without a data set" if version.job else "was pushed, so its data is unknown"
+        plain = "" if card.model.get("exits") else "; `--precision float32` needs none"
+        raise ConfigError(f"{version.ref} {lack}; name a data set of the nodes: --set data.name=NAME{plain}")
     if not on and (online := sorted({node.node for node in client.ask(ListNodes()).nodes if node.state == ONLINE}.intersection(nodes))):
         on = [f"node={online[0]}"]
     return job_spec(changed_job(with_selection(config.Document(file, ""), on), sets=sets))

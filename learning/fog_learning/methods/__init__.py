@@ -27,8 +27,8 @@ from fog_learning.methods.base import Method, Section
 GROUP: Final = "foglearn.methods"
 OF_JOBS: Final = {"", *(metric.name for metric in METRICS if metric.labels == ("job",))}
 """Metrics that a headline number may have; '' = `fog_job_headline` alone."""
-OF_TRAINING: Final = ("loss", "privacy", "seed")
-"""Keys of the job file that hold for all methods but those that serve."""
+OF_DATA: Final = ("loss", "privacy")
+"""Keys of the job file that hold for all methods with a data set."""
 
 
 class Methods(Mapping[str, Method]):
@@ -172,7 +172,7 @@ def _check_grants(job: JobFile, method: Method) -> None:
 
 def _refuse_unread(job: JobFile, method: Method) -> None:
     """ConfigError if a section that the method does not read differs from its default, because it would have no effect."""
-    for section in (*get_args(Section), *(OF_TRAINING if method.serves else ())):
+    for section in (*get_args(Section), *(() if method.reads_data else OF_DATA), *(("seed",) if method.serves else ())):
         if section not in method.sections and getattr(job, section) != getattr(_PLAIN, section):
             raise ConfigError(f"{section}: method {method.name} does not read this section; remove it")
     if job.models is not None and not method.models_differ:

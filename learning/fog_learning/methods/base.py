@@ -83,7 +83,8 @@ class Role(Struct, frozen=True):
     insight: bool = False
     """free, tree: its tasks get samples, activations or labels of other nodes: only nodes with the right `see_samples` run them and keep their Saves."""
     heritable: bool = False
-    """slot: a node that leaves may hand its task with its Save to a peer of its site, if the job lets samples leave their nodes."""
+    """slot: a node that leaves may hand its task with its Save to a peer of its site, if the job lets samples leave their nodes.
+    Without a data set, and with `stateful`, the task moves to any node that `nodes.select` admits when its own drains or is gone for long."""
     rates: bool = False
     """free: its task rates in place of the root (`evaluation.by`). It runs on a node with data, and has no state."""
     light: bool = False

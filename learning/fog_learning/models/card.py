@@ -18,8 +18,10 @@ from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD, ModelCard
 from fog_common.wire.inputs import Inputs, Scale
 from fog_common.wire.own_models import overlaid
+from fog_learning.data.scaling import AS_STORED
 from fog_learning.job.sections import JobFile
 from fog_learning.job.views import View
+from fog_learning.methods import method_of
 from fog_learning.models import resolve_model
 from fog_learning.models.layers import Shape
 from fog_learning.models.sources import JointSpec, branch, check_ours
@@ -31,7 +33,10 @@ LARGEST_OFFSET: Final = 32.0
 
 
 def job_card(name: str, job: JobFile, outputs: int | None, inputs: Inputs | None) -> ModelCard:
-    """The card of a job's model as far as each of its nodes knows it. inputs: of the job's data set."""
+    """The card of a job's model as far as each of its nodes knows it. inputs: of the job's data set; without one the model takes values as they are."""
+    if "registry" not in job.model and not method_of(job).reads_data:
+        plain = Inputs(tuple(job.model["input_shape"]), AS_STORED.shift, AS_STORED.divide)
+        return ModelCard(job=name, model=job.model, outputs=job.model["classes"], inputs=plain, scale="none")
     return ModelCard(
         job=name,
         model=job.model,
