@@ -146,6 +146,10 @@ class Simulation:
             self._specs[desired.job] = (desired.spec, desired.submitted_at)
         return self._prepared[desired.job]
 
+    def shared(self, job: str) -> SharedBackend:
+        """Of a job for which a worker has prepared."""
+        return self._prepared[job]
+
     def saved(self, node: str, record: Record, replica: bool) -> None:
         self.trace("copy" if replica else "save", node, f"{record.task} {record.label} {zlib.crc32(record.machine):08x}")
         self.on_saved(node, record, replica)

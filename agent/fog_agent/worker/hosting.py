@@ -18,6 +18,7 @@ from fog_common.runtime.collecting import MESSAGES, OwnTerms
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.gate import RowGate
 from fog_common.runtime.host import Host
+from fog_common.runtime.machine import OpNumbers, Peer
 from fog_common.runtime.refs import BlobTable, Codec, Disk, Refs
 from fog_common.runtime.saves import Codebook, Program
 from fog_common.runtime.shelf import Shelf
@@ -189,8 +190,11 @@ def disclosed(examples: ExampleSet | None, setup: WorkerSetup, desired: DesiredJ
 
 def numbers_of(host: Host, compute: Compute) -> dict[str, Any]:
     """The numbers of an op, with the group of its task."""
-    peer = host.table.peers.get(compute.task)
-    return {**compute.numbers, GROUP: peer.model} if peer is not None and peer.model else dict(compute.numbers)
+    return grouped(compute.numbers, host.table.peers.get(compute.task))
+
+
+def grouped(numbers: OpNumbers, peer: Peer | None) -> dict[str, Any]:
+    return {**numbers, GROUP: peer.model} if peer is not None and peer.model else dict(numbers)
 
 
 def run(
