@@ -99,7 +99,7 @@ class DirectTasks:
             if row.log:
                 inputs["log"] = self.logs[task]
             if argued := isinstance(run, RunOn) and run.argument is not None:
-                inputs["argument"] = run.argument  # type: ignore[attr-defined]
+                inputs["argument"] = run.argument
             outputs, numbers = self._backend.run(run.op, task, inputs, grouped(run.numbers, self._peers[task]))
             made: dict[str, Ref] = {}
             for name in {**run.into, **outputs}:

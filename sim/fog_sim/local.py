@@ -115,6 +115,8 @@ def hand_in(world: Simulation, job: JobFile, run: LocalRun) -> None:
     slots = range(len(coordinator.core.book[job.name].job.roster)) if terms is not None else ()
     files = ResultFiles(weights if method_of(job).gives_model else None, own={slot: own(slot) for slot in slots})
     kept = {number: stored(model).digest for number, model in run.kept.items()}
+    coordinator.results[job.name] = bytes(coordinator.files.contents[weights.digest]) if weights else b""
+    coordinator.kept[job.name] = {number: bytes(coordinator.files.contents[digest]) for number, digest in kept.items()}
     coordinator.core.on_result(world.kernel.now, job.name, run.numbers, weights.digest if weights else "", "", run.history, kept, files)
 
 

@@ -147,12 +147,17 @@ class Watch:
         return Group(*parts)
 
 
+def learning_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
+    """The rows of `summary` that say how good the model is."""
+    known = [(figure, status.metrics.get(figure.name)) for figure in status.headline]
+    rows = [(figure.title, figure_text(value, figure.unit)) for figure, value in known if value is not None]
+    return [*rows, *node_rows(status), *source_rows(status.sources, status.headline, details), *adaptation_rows(status)]
+
+
 def summary(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
     """Figures of a job as (name, text) pairs for a table. details: include predictions, bytes by formula and by the paper's count, places of sources."""
     sent = status.bytes
-    known = [(figure, status.metrics.get(figure.name)) for figure in status.headline]
-    rows = [(figure.title, figure_text(value, figure.unit)) for figure, value in known if value is not None]
-    rows += [*node_rows(status), *source_rows(status.sources, status.headline, details), *adaptation_rows(status)]
+    rows = learning_rows(status, details)
     if (serving := status.serving) is not None:
         rows += [("model", f"{serving.model}:{serving.version}, {serving.precision}"), ("requests", f"{serving.requests}, {serving.errors} failed")]
     elif status.rounds:

@@ -18,10 +18,10 @@ from fog_common.errors import ConfigError, Refused, TimedOut
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.states import ENDED
 from fog_common.wire.api.verbs import FetchResult, ReadJob
-from fog_learning.job.sections import MAX_NODES
+from fog_learning.job.sections import MAX_NODES, JobFile
 from fogctl.jobfile import NameOption, SetOption, read_spec, refuse_registered
 from fogctl.session import Session, command
-from fogctl.show.output import duration, figure_text, label, listing, size
+from fogctl.show.output import aligned, duration, figure_text, label, listing, size
 from fogctl.show.progress import ProgressView
 from fogctl.show.radio import radio_cells, radio_data, radio_lines
 from fogctl.stopping import stoppable
@@ -34,6 +34,7 @@ class Level(StrEnum):
     MESSAGE = "message"
 
 
+LINKS: Final = "wifi"
 CHUNK_BYTES: Final = {Level.CHUNK: 256 * 1024, Level.MESSAGE: 1 << 31}
 
 
@@ -52,6 +53,7 @@ class SimSetting(Struct, frozen=True):
     methods: tuple[str, ...]
     out: str = ""
     """Folder for the result; '': it is not written."""
+    local: bool = False
 
 
 class SimResult(Struct, frozen=True):
@@ -79,7 +81,7 @@ def register(app: typer.Typer) -> None:
         ] = None,
         links: Annotated[
             str, typer.Option("--links", metavar="NAME|FILE", help="lan, wifi, lte, lte-cell, fog, sites, or a YAML file of links and node models.")
-        ] = "wifi",
+        ] = LINKS,
         level: Annotated[
             Level,
             typer.Option("--level", help="chunk: frames as live, 256 KiB each; message: a message is one frame, for large models on many nodes."),
@@ -87,6 +89,9 @@ def register(app: typer.Typer) -> None:
         faults: Annotated[Path | None, typer.Option("--faults", metavar="FILE", help="Fault schedule (YAML).")] = None,
         trace: Annotated[Path | None, typer.Option("--trace", metavar="FILE", help="Write the event log, one JSON object a line.")] = None,
         out: Annotated[Path | None, typer.Option("--out", metavar="DIR", help="Write the result there, as `fogctl job result` does.")] = None,
+        local: Annotated[
+            bool, typer.Option("--local", help="Only compute: the same learning in less time, without links, times, bytes and joules.")
+        ] = False,
         seed: Annotated[int, typer.Option("--seed", help="Seed of the fleet's spread, jitter and losses (the job has its own).")] = 0,
         seeds: Annotated[
             int, typer.Option("--seeds", min=1, max=1000, metavar="K", help="Run K times, each with the next seed of the fleet and of the job.")
@@ -106,18 +111,20 @@ def register(app: typer.Typer) -> None:
             raise ConfigError("--out writes the result of one run; leave out --seeds")
         if parallel > 1 and seeds == 1:
             raise ConfigError("--parallel runs seeds side by side, one simulation uses one core; add --seeds K")
+        if local and (faults or trace or links != LINKS or level != Level.CHUNK):
+            raise ConfigError("--local has no links, faults or event log; leave it out, or leave out --links, --level, --faults and --trace")
         session.allow_methods()
         spec = read_spec(job, name=name, sets=sets)
         refuse_registered(spec)
         count = nodes or spec["nodes"]["count"] or 4
         allowed = tuple(allow_model or ()), tuple(session.methods())
         setting = SimSetting(
-            spec, count, str(topology or ""), links, level, str(faults or ""), seed, limit, *allowed, str(out.expanduser()) if out else ""
+            spec, count, str(topology or ""), links, level, str(faults or ""), seed, limit, *allowed, str(out.expanduser()) if out else "", local
         )
         with stoppable(), ProgressView() as view, open(trace, "w", encoding="utf-8") if trace else contextlib.nullcontext() as file:
             show = partial(view.show, spec["name"])
             results = [simulate(setting, show, file)] if seeds == 1 else _by_seed(setting, seeds, parallel, show)
-        head = f"simulated, with links {links} at level {level}:"
+        head = "in one process, without links:" if local else f"simulated, with links {links} at level {level}:"
         if seeds == 1:
             session.out.result(results[0].data, [head, *results[0].lines])
         else:
@@ -154,6 +161,7 @@ def simulate(setting: SimSetting, show: Callable[..., None], trace: TextIO | Non
     from fog_sim.costs import torch_backend
     from fog_sim.faults import load_schedule
     from fog_sim.links import fleet
+    from fog_sim.local import fleet_for
     from fog_sim.shape import load_shape, shape_for
     from fog_sim.world import Simulation
     from fogctl.following import checked_end
@@ -174,6 +182,8 @@ def simulate(setting: SimSetting, show: Callable[..., None], trace: TextIO | Non
     check_folder(Path(setting.out))
     show(0.0, "the nodes start")
     backend = partial(torch_backend, allow_models=setting.allow_models)
+    if setting.local:
+        return _local(setting, job, fleet_for(job, places, backend), show)
     world = Simulation(places, models, backend, seed=setting.seed, trace=trace, chunk_bytes=CHUNK_BYTES[setting.level])
     world.start(setting.limit_s)
     name = world.submit(setting.spec, after_s=0.0)
@@ -191,8 +201,41 @@ def simulate(setting: SimSetting, show: Callable[..., None], trace: TextIO | Non
     return _result(setting, world, checked_end(status), time.perf_counter() - began)
 
 
-def _result(setting: SimSetting, world: Any, status: JobStatus, real_s: float) -> SimResult:
+def _local(setting: SimSetting, job: JobFile, world: Any, show: Callable[..., None]) -> SimResult:
+    from fog_sim.local import hand_in, run_on
+    from fogctl.show.heat_map import heat_map_lines
+    from fogctl.show.watch import learning_rows
+
+    began = time.perf_counter()
+    run = run_on(world, job, lambda closed, rounds: show(closed / max(1, rounds), f"round {closed} of {rounds}"))
+    real_s = time.perf_counter() - began
+    hand_in(world, job, run)
+    status = world.coordinator.ask(ReadJob(job.name))
+    data: dict[str, Any] = {"job": status.job, **{figure.name: status.metrics.get(figure.name) for figure in status.headline}}
+    data |= {"rounds": status.round, "nodes": len(world.nodes) - 1, "local": True, "real_s": round(real_s, 3), "job_seed": job.seed}
+    data["history"] = [{"round": entry.round, **entry.numbers} for entry in status.history]
+    rows = [*learning_rows(status, details=False), ("rounds", f"{status.round} of {status.rounds}"), ("real time", duration(real_s))]
+    lines = [*aligned(rows), *heat_map_lines(status.pairs), *_written(setting, world, status, data)]
+    return SimResult(data, lines, {"job seed": str(job.seed), **_learning_cells(status)})
+
+
+def _written(setting: SimSetting, world: Any, status: JobStatus, data: dict[str, Any]) -> list[str]:
+    """Write the result if the setting says so, and note that in `data`; returns the lines about it."""
     from fogctl.result import write_result, written_lines
+
+    if not setting.out:
+        return []
+    body, files = world.coordinator.ask(FetchResult(status.job)), world.coordinator.files.contents
+    data["result"] = write_result(body, lambda digest: memoryview(files[digest]), Path(setting.out))
+    return written_lines(data["result"])
+
+
+def _learning_cells(status: JobStatus) -> dict[str, str]:
+    cells = {label(figure): figure_text(status.metrics.get(figure.name), figure.unit) for figure in status.headline}
+    return cells | ({"worst node": figure_text(status.by_node.worst, status.headline[0].unit)} if status.by_node else {})
+
+
+def _result(setting: SimSetting, world: Any, status: JobStatus, real_s: float) -> SimResult:
     from fogctl.show.watch import summary_lines
     from fogctl.verbs.demo import broker_lines, summary
 
@@ -206,15 +249,11 @@ def _result(setting: SimSetting, world: Any, status: JobStatus, real_s: float) -
         data["radio"] = radio_data(radio)
         shown += radio_lines(radio)
     lines = [*shown, *broker_lines(world.broker.bytes), f"{events} events in {real_s:.1f} s of real time; event log {digest}"]
-    if setting.out:
-        body, files = world.coordinator.ask(FetchResult(status.job)), world.coordinator.files.contents
-        data["result"] = write_result(body, lambda digest: memoryview(files[digest]), Path(setting.out))
-        lines += written_lines(data["result"])
+    lines += _written(setting, world, status, data)
     cells = {
         "seed": str(setting.seed),
         "job seed": str(setting.spec["seed"]),
-        **{label(figure): figure_text(status.metrics.get(figure.name), figure.unit) for figure in status.headline},
-        **({"worst node": figure_text(status.by_node.worst, status.headline[0].unit)} if status.by_node else {}),
+        **_learning_cells(status),
         "time": duration(status.wall_s),
         "bytes": size(status.bytes.total),
         **({} if radio is None else radio_cells(radio)),
