@@ -8,6 +8,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from fog_learning.backend.base import OpResult
+from fog_learning.job.sections import JobFile
 from fog_learning.ops.arrays import Arrays
 from fog_learning.ops.row import Arguments, Op, function_of
 
@@ -42,8 +43,11 @@ class OutputBackend(ArrayBackend, Protocol):
         ...
 
 
-class CodeBackend(Protocol):
-    """For ops that import code by a name from the job."""
+class JobBackend(Protocol):
+    """For ops that read the job, and may import code by a name from it."""
+
+    @property
+    def job(self) -> JobFile: ...
 
     @property
     def allow_models(self) -> Sequence[str]:

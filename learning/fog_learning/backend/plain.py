@@ -41,7 +41,7 @@ class PlainBackend:
     def __init__(
         self, job: JobFile, slots: Mapping[str, int], roster_size: int, on_unfit: Callable[[str], None] = lambda why: None, **options: Any
     ) -> None:
-        self._job, self._method, self._options, self._on_unfit = job, method_of(job), options, on_unfit
+        self.job, self._method, self._options, self._on_unfit = job, method_of(job), options, on_unfit
         self._env: Mapping[str, str] = options.get("env", os.environ)
         self.allow_models: Sequence[str] = options.get("allow_models", ())
         self._assigned: tuple[dict[str, int], int, Inputs | None] = (dict(slots), roster_size, None)
@@ -52,13 +52,13 @@ class PlainBackend:
     @property
     def knows_model(self) -> bool:
         """False for a user's own module, unless `model.weights` names a file of `fogctl models init`. ConfigError if that file is missing."""
-        return not is_own(self._job.model) or (self._stored is not None and self._stored.untrained is not None)
+        return not is_own(self.job.model) or (self._stored is not None and self._stored.untrained is not None)
 
     # -- Backend ---------------------------------------------------------------------------
 
     def preflight(self) -> list[str]:
         try:
-            return [lack] if (lack := shape_unsaid(self._job)) else self._inspect()
+            return [lack] if (lack := shape_unsaid(self.job)) else self._inspect()
         except NoData as error:
             return [f"{error}; {SAY_SHAPE}"]
         except FogError as error:
@@ -97,15 +97,15 @@ class PlainBackend:
     def first_arrays(self) -> Arrays:
         """Made anew each time, since a job asks once."""
         stored = self._stored
-        drawn = stored.arrays if stored is not None and is_own(self._job.model) else first_weights(self._spec, seed=self._job.seed)
+        drawn = stored.arrays if stored is not None and is_own(self.job.model) else first_weights(self._spec, seed=self.job.seed)
         state = Arrays.packed({name: (self.dtype_of(name), array.shape) for name, array in drawn.items()})
         for name, array in drawn.items():
             state[name][...] = array
-        return state if stored is None else fitted(self._job.model["weights"], stored, state, self._name, self.untrained)
+        return state if stored is None else fitted(self.job.model["weights"], stored, state, self._name, self.untrained)
 
     def dtype_of(self, name: str) -> np.dtype[Any]:
-        own = self._stored.arrays.get(name) if self._stored is not None and is_own(self._job.model) else None
-        return np.dtype(self._job.train.dtype if own is None or own.dtype.kind == "f" else own.dtype)
+        own = self._stored.arrays.get(name) if self._stored is not None and is_own(self.job.model) else None
+        return np.dtype(self.job.train.dtype if own is None or own.dtype.kind == "f" else own.dtype)
 
     def count_rows(self, slot: int) -> int:
         return int(self._engine("torch").run("init", "", {}, {"slot": slot})[1]["examples"])
@@ -114,20 +114,20 @@ class PlainBackend:
 
     @property
     def _name(self) -> str:
-        return model_name(self._job.model)
+        return model_name(self.job.model)
 
     @cached_property
     def _spec(self) -> ModelSpec:
-        return model_spec(self._job, self._shape, None)
+        return model_spec(self.job, self._shape, None)
 
     @cached_property
     def _stored(self) -> StoredWeights | None:
-        name = self._job.model.get("weights")
+        name = self.job.model.get("weights")
         return load_weights(name, self._options.get("weights") or {}, self._env) if name else None
 
     def _shape(self, slot: int) -> tuple[Shape, int]:
-        data = self._job.data
-        dataset = job_dataset(self._job, load_dataset, self._options.get("paths") or {}, self._env, data.of(slot))
+        data = self.job.data
+        dataset = job_dataset(self.job, load_dataset, self._options.get("paths") or {}, self._env, data.of(slot))
         return data.view(slot).shape(dataset.input_shape), dataset.classes
 
     def _inspect(self) -> list[str]:
@@ -139,8 +139,8 @@ class PlainBackend:
         shapes = self._spec.parameter_shapes() if self._stored is None else {name: array.shape for name, array in self.first_arrays().items()}
         if self._method.segments is not None or any(op.result for op in self._method.ops):  # the workers with torch know cuts and results
             return []
-        self.layout = shared_layout(self._job, {name: (TYPE_NAMES[self.dtype_of(name)], shape) for name, shape in shapes.items()})
-        return method_problems(self._job, self._name, shapes)
+        self.layout = shared_layout(self.job, {name: (TYPE_NAMES[self.dtype_of(name)], shape) for name, shape in shapes.items()})
+        return method_problems(self.job, self._name, shapes)
 
     def _engine(self, name: Engine) -> Backend:
         """The backend of that engine, with the newest assignment. OpError if it cannot run here."""
@@ -153,7 +153,7 @@ class PlainBackend:
 
     def _open(self, name: Engine) -> Backend:
         try:
-            engine = open_backend(name, self._job, *self._assigned[:2], **self._options)
+            engine = open_backend(name, self.job, *self._assigned[:2], **self._options)
             why = "; ".join(engine.preflight())
         except ConfigError as error:
             why = str(error)

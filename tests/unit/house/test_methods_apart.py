@@ -22,8 +22,9 @@ FREE: Final = (
     "fog_learning.movement",
     "fog_learning.sharing",
     "fog_learning.rater",
+    "fog_learning.reinforcement",
 )
-"""Experiments of a paper are about its method; `joint`, `star`, `buffered`, `movement`, `sharing` and `rater` are the common parts of several methods, whose roles they name."""
+"""Experiments of a paper are about its method; `joint`, `star`, `buffered`, `movement`, `sharing`, `rater` and `reinforcement` are parts of methods, whose roles they name."""
 TIERS: Final[dict[str, int]] = {
     "common/fog_common/ids.py": 1,
     "common/fog_common/wire/topics.py": 3,
@@ -40,8 +41,8 @@ TIERS: Final[dict[str, int]] = {
 """`fog` as the name of a tier (thing, edge, fog, cloud) or as the first level of a topic, which equals a method's name by chance: file -> how often."""
 CHANCE: Final = {"learning/fog_learning/data/parts.py": 2, "learning/fog_learning/ops/__init__.py": 23}
 """`split` as the name of a stream of random numbers or a family of ops, which equals a method's name by chance: file -> how often."""
-ORDINARY: Final = {"entry", "front", "junction", "keeper", "peer", "segment", "server", "source", "trunk"}
-"""Roles whose names mean something else, too (a broker's server, the other end of a link, a part of a cut model): only the distinctive ones count."""
+ORDINARY: Final = {"agent", "entry", "front", "junction", "keeper", "peer", "segment", "server", "source", "trunk", "world"}
+"""Roles whose names mean something else, too (a node's daemon, a broker's server, the other end of a link, a part of a cut model): only the distinctive ones count."""
 KNOWN: Final[dict[tuple[str, str], int]] = {
     ("coordinator/fog_coordinator/reading/topology.py", "aggregator"): 1,
     ("fogctl/fogctl/verbs/serving.py", "serve"): 1,  # the name of the command

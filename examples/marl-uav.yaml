@@ -1,0 +1,11 @@
+# Three UAVs learn where to fly so that they serve as many requests of 40 users as they can. Each trains its own network on its own node;
+# per update 512 bytes go to the mixer and 512 come back (value decomposition).   fogctl demo --job examples/marl-uav.yaml
+name: marl-uav
+method:
+  name: marl
+  mix: vdn
+  agents: 3
+  environment: {name: uav}
+  updates: 50
+model: {name: mlp, hidden: [64, 64]}
+train: {rounds: 101, batch_size: 128, optimizer: adam, lr: 0.001}

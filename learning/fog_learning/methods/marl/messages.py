@@ -1,0 +1,151 @@
+"""Messages between mixer, agents and world (protocol: fog_learning.methods.marl.mixer).
+
+Each names its attempt, and counts once within it; one of another attempt is ignored.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+from fog_common.runtime.machine import Frequent, Ref
+from fog_common.wire.types import Finite, Ratio, Round, Text, Whole
+
+Attempt = tuple[Whole, Whole]
+"""(a number for the instance of the mixer, its calls so far): one try to play a round."""
+NO_ATTEMPT: Final = (0, 0)
+ReplayCursor = tuple[Round, Whole, Whole, Whole]
+"""The end of the replay: (the last round in it, the id after its last transition, the attempt in which that round was played)."""
+BEGINNING: Final = (0, 0, *NO_ATTEMPT)
+MOST_BYTES: Final = 64 << 20
+BodyBytes = Annotated[bytes, Meta(max_length=MOST_BYTES)]
+"""See fog_learning.reinforcement.payloads."""
+
+
+def outdoes(attempt: Attempt, known: Attempt) -> bool:
+    """Whether an attempt is newer. A host delivers nothing of an instance after the first message of its successor."""
+    return attempt[0] != known[0] or attempt[1] > known[1]
+
+
+class Muster(Struct, frozen=True, tag="Muster"):
+    """Mixer -> agents: stand at the end of the cursor's round, and answer Mustered."""
+
+    attempt: Attempt
+    cursor: ReplayCursor
+
+
+class Mustered(Struct, frozen=True, tag="Mustered"):
+    """Agent -> mixer. first: its replay holds the ids from there to the cursor. learned: the last round of which its network has learned."""
+
+    attempt: Attempt
+    first: Whole
+    learned: Round
+
+
+class Uncalled(Struct, frozen=True, tag="Uncalled"):
+    """Agent -> mixer: it has gone back to a Save, which does not know the Muster."""
+
+
+class Draw(Struct, frozen=True, tag="Draw"):
+    """Mixer -> agents: the round's batches are drawn from the ids from `first` to the cursor. done: the job's updates so far."""
+
+    attempt: Attempt
+    first: Whole
+    done: Whole
+
+
+class QValues(Frequent, frozen=True, tag="QValues"):
+    """Agent -> mixer, for the round's update of this index. vdn: its part of the team's error; qmix: q and max q'."""
+
+    attempt: Attempt
+    index: Round
+    values: BodyBytes
+
+
+class QSlopes(Frequent, frozen=True, tag="QSlopes"):
+    """Mixer -> agent: dloss/dq."""
+
+    attempt: Attempt
+    index: Round
+    slopes: BodyBytes
+
+
+class Practised(Struct, frozen=True, tag="Practised"):
+    """Agent -> mixer: the round's updates are done. loss: their mean, if the agent learns alone. weights: if the agents share them."""
+
+    attempt: Attempt
+    loss: Finite = 0.0
+    weights: Ref | None = None
+
+
+class SharedNetwork(Struct, frozen=True, tag="SharedNetwork"):
+    """Mixer -> agents: the mean of their networks."""
+
+    attempt: Attempt
+    weights: Ref
+
+
+class Play(Struct, frozen=True, tag="Play"):
+    """Mixer -> world: play the episodes of this round."""
+
+    attempt: Attempt
+    round: Round
+
+
+class Sight(Frequent, frozen=True, tag="Sight"):
+    """World -> agent: its observations in all copies before the step of this index."""
+
+    attempt: Attempt
+    index: Round
+    observations: BodyBytes
+
+
+class Moves(Frequent, frozen=True, tag="Moves"):
+    """Agent -> world: its actions."""
+
+    attempt: Attempt
+    index: Round
+    actions: BodyBytes
+
+
+class EpisodesOver(Struct, frozen=True, tag="EpisodesOver"):
+    """World -> agents and mixer. transitions: of the exploring episodes. report: the receiver's rewards and what it has not seen yet
+    (fog_learning.reinforcement.replay); empty for a mixer without a replay. gain, served: return and served fraction, for the mixer."""
+
+    attempt: Attempt
+    transitions: Round
+    report: BodyBytes
+    gain: Finite = 0.0
+    served: Ratio | None = None
+
+
+class Remembered(Struct, frozen=True, tag="Remembered"):
+    """Agent -> mixer: its replay has the round's transitions, and its Save of the round is durable."""
+
+    attempt: Attempt
+
+
+class CannotGoOn(Struct, frozen=True, tag="CannotGoOn"):
+    """Agent or world -> mixer: an op has failed. why: the reason, for a person."""
+
+    attempt: Attempt
+    why: Text
+
+
+MESSAGES: Final = (
+    Muster,
+    Mustered,
+    Uncalled,
+    Draw,
+    QValues,
+    QSlopes,
+    Practised,
+    SharedNetwork,
+    Play,
+    Sight,
+    Moves,
+    EpisodesOver,
+    Remembered,
+    CannotGoOn,
+)

@@ -1,0 +1,113 @@
+"""Multi-agent deep Q-learning: independent learners, value decomposition (VDN) and QMIX, each agent on a node of its own.
+
+The protocol is in `mixer`, the ops are in fog_learning.reinforcement.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from math import prod
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError
+from fog_common.runtime.machine import Machine, Peer
+from fog_learning.job.sections import Evaluation, JobFile
+from fog_learning.methods.base import LOSS, Headline, Method, OwnKind, Role
+from fog_learning.methods.marl.agent import AgentTask
+from fog_learning.methods.marl.messages import MESSAGES, MOST_BYTES
+from fog_learning.methods.marl.mixer import MixerTask
+from fog_learning.methods.marl.rows import OPS, SHARING_OPS, STEP_FLOPS
+from fog_learning.methods.marl.state import AGENT, MIXER, WORLD
+from fog_learning.methods.marl.world import WorldTask
+from fog_learning.models import Shape
+from fog_learning.reinforcement.plan import TeamPlan
+from fog_learning.rounds.ledger import Ledger
+
+
+def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
+    assert isinstance(plan, TeamPlan)
+    if peer.role == MIXER:
+        state = spaces.state if (spaces := plan.spaces()) else plan.agents * prod(job.model["input_shape"])
+        flops, ledger = 2 * state * plan.mixer_width * (plan.agents + 3), Ledger(job.train.rounds, Evaluation(where="none"))
+        return MixerTask(plan=plan, batch_size=job.train.batch_size, mixer_flops=flops, ledger=ledger)
+    if peer.role == WORLD:
+        return WorldTask(slots=plan.slots, step_flops=STEP_FLOPS * plan.copies * plan.agents)
+    return AgentTask(slot=peer.slot, updates=plan.updates, copies=plan.copies, coupled=plan.coupled, share=plan.share)
+
+
+def check(job: JobFile, plan: Struct) -> None:
+    assert isinstance(plan, TeamPlan)
+    if plan.mix != "independent" and plan.reward != "own":
+        raise ConfigError(f"method.reward: only mix: independent reads it, this is {plan.mix}; remove the key")
+    if plan.mix != "qmix" and "mixer_width" in job.method:
+        raise ConfigError(f"method.mixer_width: only mix: qmix reads it, this is {plan.mix}; remove the key")
+    if plan.share and plan.slots == 1:
+        raise ConfigError("method.share: there is one network, and none to average it with; remove the key")
+    if plan.replay < job.train.batch_size:
+        raise ConfigError(f"method.replay: {plan.replay} transitions never fill a batch of {job.train.batch_size} (train.batch_size); say more")
+    before_last = (job.train.rounds - 1) * plan.episodes * plan.environment.steps
+    if before_last < job.train.batch_size:
+        raise ConfigError(
+            f"train.rounds: the rounds before the last play at most {before_last} transitions, too few for a batch of {job.train.batch_size}, "
+            "so that nothing would be learned; say more rounds, or more method.episodes"
+        )
+    if job.nodes.device == "cuda":
+        raise ConfigError("nodes.device: the agents' networks compute on the CPU; say auto or cpu")
+    if (spaces := plan.spaces()) is not None:
+        states = spaces.state * plan.episodes * (spaces.steps + 1) if plan.mix == "qmix" else 0
+        if (size := 4 * max(prod(spaces.observation) * plan.copies, states)) > MOST_BYTES // 2:
+            raise ConfigError(f"method.episodes: one message would have {size >> 20} MB, at most {MOST_BYTES >> 21} are possible; say fewer")
+
+
+def shape(job: JobFile, plan: Struct) -> tuple[Shape, int] | None:
+    assert isinstance(plan, TeamPlan)
+    return None if (spaces := plan.spaces()) is None else (spaces.observation, spaces.actions)
+
+
+def slots(job: JobFile, plan: Struct) -> int:
+    assert isinstance(plan, TeamPlan)
+    return plan.slots
+
+
+def own(plan: Struct) -> OwnKind:
+    assert isinstance(plan, TeamPlan)
+    return "none" if plan.share else "held"
+
+
+def variant(job: JobFile) -> Method:
+    return _variant(job.method.get("mix") == "qmix", job.method.get("share") is True)
+
+
+@cache
+def _variant(qmix: bool, share: bool) -> Method:
+    """The mixer of qmix needs torch, and agents that share their network give one model."""
+    method = replace(METHOD, roles=tuple(replace(role, light=False) if qmix and role.name == MIXER else role for role in METHOD.roles))
+    return replace(method, ops=(*OPS, *SHARING_OPS), gives_model=True) if share else method
+
+
+METHOD = Method(
+    name="marl",
+    title="Multi-agent reinforcement learning: independent learners, VDN, QMIX",
+    source="Sunehag et al. 2018; Rashid et al. 2018; Chen et al. 2021, Distributed Learning in Wireless Networks",
+    plan=TeamPlan,
+    roles=(
+        Role(MIXER, MixerTask, bound="free", talks_to=(AGENT, WORLD), casts_to=(AGENT,), stateful=True, insight=True, light=True),
+        Role(WORLD, WorldTask, bound="free", talks_to=(AGENT, MIXER), insight=True, light=True, trial="try_world"),
+        Role(AGENT, AgentTask, bound="slot", talks_to=(MIXER, WORLD), stateful=True, heritable=True),
+    ),
+    messages=MESSAGES,
+    ops=OPS,
+    root=MIXER,
+    build=build,
+    sections=("train",),
+    shape=shape,
+    slots=slots,
+    headline=(Headline("return", "return of the team"), Headline("served", "served fraction of the requests", most=1.0), LOSS),
+    check=check,
+    gives_model=False,
+    own=own,
+    lockstep=True,
+    variant=variant,
+)

@@ -1,0 +1,88 @@
+"""The `method` section of a team that learns to act. Imports no numpy."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+from fog_common.wire.types import Ratio
+from fog_learning.environments.settings import EnvironmentSettings, joint
+from fog_learning.environments.spaces import Spaces
+from fog_learning.job.sections import JobFile
+
+MOST_AGENTS: Final = 256
+MOST_COPIES: Final = 1024
+
+
+class Exploring(Struct, frozen=True, forbid_unknown_fields=True):
+    """The chance of a random action (epsilon), which falls linearly."""
+
+    first: Ratio = 1.0
+    last: Ratio = 0.05
+    over: Annotated[float, Meta(gt=0, le=1)] = 0.5
+    """Share of the rounds after which the chance is `last`."""
+
+    def chance(self, number: int, rounds: int) -> float:
+        """In the round with this number, from 1."""
+        return self.first + (self.last - self.first) * min(1.0, (number - 1) / (self.over * rounds))
+
+
+class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    environment: EnvironmentSettings
+    """`name: uav | blocks | gymnasium | pettingzoo | own`, and its keys (docs/environments.md)."""
+    agents: Annotated[int, Meta(ge=1, le=MOST_AGENTS)]
+    """Agents of the environment. Each has a node, but with `mix: single` one node acts for all."""
+    mix: Literal["single", "independent", "team", "vdn", "qmix"] = "vdn"
+    """single: one network chooses the joint action. independent: each agent learns from a reward of its own. team: each learns alone from the
+    team's reward. vdn: the team's value is the sum of the agents' values. qmix: a monotone function of them and of the global state."""
+    reward: Literal["own", "split"] = "own"
+    """independent: what an agent would earn alone, or its part of the team's reward."""
+    episodes: Annotated[int, Meta(ge=1, le=MOST_COPIES)] = 8
+    """Episodes of a round in which the agents explore; they are played side by side."""
+    rated_episodes: Annotated[int, Meta(ge=1, le=MOST_COPIES)] = 16
+    """Further episodes of a round, without exploration and with the same seeds in each round. They give the return, and nobody learns from them."""
+    updates: Annotated[int, Meta(ge=1, le=10_000)] = 50
+    """Optimiser steps of a round, before its episodes. A round has none while the replay is smaller than a batch, as the first one."""
+    discount: Ratio = 0.95
+    target_every: Annotated[int, Meta(ge=1)] = 100
+    """Updates between two copies of a network to its target network."""
+    replay: Annotated[int, Meta(ge=1, le=100_000_000)] = 20_000
+    """Batches are drawn from so many of the newest transitions."""
+    explore: Exploring = Exploring()
+    share: bool = False
+    """The agents' networks are averaged after each round's updates, and the job's result is that one network."""
+    mixer_width: Annotated[int, Meta(ge=1, le=4096)] = 32
+    """qmix: hidden units of the mixing network."""
+
+    @property
+    def joint(self) -> bool:
+        """One network acts for all agents."""
+        return self.mix == "single"
+
+    @property
+    def slots(self) -> int:
+        return 1 if self.joint else self.agents
+
+    @property
+    def coupled(self) -> bool:
+        """Each update passes the mixer."""
+        return self.mix in ("vdn", "qmix")
+
+    @property
+    def copies(self) -> int:
+        """Episodes that are played side by side, the exploring ones first."""
+        return self.episodes + self.rated_episodes
+
+    def spaces(self) -> Spaces | None:
+        """As a slot's network sees them; None if only a node that opens the environment can know. ConfigError if the agents do not fit."""
+        spaces = self.environment.spaces(self.agents)
+        return joint(spaces) if spaces is not None and self.joint else spaces
+
+
+def team_plan(job: JobFile) -> TeamPlan:
+    from fog_learning.methods import plan_of
+
+    plan = plan_of(job)[1]
+    assert isinstance(plan, TeamPlan)
+    return plan
