@@ -37,8 +37,8 @@ from fog_learning.methods.marl.messages import (
     Practised,
     QSlopes,
     QValues,
-    Remembered,
     ReplayCursor,
+    RoundKept,
     SharedNetwork,
     Sight,
     Uncalled,
@@ -170,7 +170,7 @@ class AgentTask(Machine, kw_only=True):
                 self.index += 1
                 return [Send(WORLD, Moves(self.attempt, self.index - 1, ran.result))]
         self.phase, self.changed, self.learned = "idle", False, self.cursor[0]
-        return [Save(self.learned), Send(MIXER, Remembered(self.attempt))]
+        return [Save(self.learned), Send(MIXER, RoundKept(self.attempt))]
 
     def _mustered(self) -> Send:
         return Send(MIXER, Mustered(self.attempt, self.first, self.learned))

@@ -120,7 +120,7 @@ class EpisodesOver(Struct, frozen=True, tag="EpisodesOver"):
     served: Ratio | None = None
 
 
-class Remembered(Struct, frozen=True, tag="Remembered"):
+class RoundKept(Struct, frozen=True, tag="RoundKept"):
     """Agent -> mixer: its replay has the round's transitions, and its Save of the round is durable."""
 
     attempt: Attempt
@@ -146,6 +146,6 @@ MESSAGES: Final = (
     Sight,
     Moves,
     EpisodesOver,
-    Remembered,
+    RoundKept,
     CannotGoOn,
 )

@@ -10,7 +10,7 @@
       world -> agents   Sight         observations                        for each step of all copies
       agents -> world   Moves         actions
     world -> all      EpisodesOver  rewards; for the mixer the return, and for qmix the states
-    agents -> mixer   Remembered    behind the agent's Save of the round
+    agents -> mixer   RoundKept     behind the agent's Save of the round
 
 The mixer then closes the round and saves. If a task begins anew before that, the mixer goes back to its own Save and makes a new attempt, to which
 the agents go back too. So an update or a transition counts once, and the result is that of an undisturbed run unless a replay was lost (ADR 49).
@@ -65,8 +65,8 @@ from fog_learning.methods.marl.messages import (
     Practised,
     QSlopes,
     QValues,
-    Remembered,
     ReplayCursor,
+    RoundKept,
     SharedNetwork,
     Uncalled,
 )
@@ -74,7 +74,7 @@ from fog_learning.methods.marl.state import AGENT, LEARNED, MIXER, PRACTICE, REP
 from fog_learning.reinforcement.plan import TeamPlan
 from fog_learning.rounds.ledger import Ledger
 
-Answer = Mustered | QValues | Practised | Remembered
+Answer = Mustered | QValues | Practised | RoundKept
 
 
 class MixerTask(Machine, kw_only=True):
@@ -218,7 +218,7 @@ class MixerTask(Machine, kw_only=True):
                 return self.phase == "mustering"
             case Practised(self.attempt):
                 return self.phase == "practising" and not self.busy
-            case Remembered(self.attempt):
+            case RoundKept(self.attempt):
                 return self.phase == "playing"
         return False
 

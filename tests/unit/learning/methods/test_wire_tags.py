@@ -21,7 +21,7 @@ TAGS = {
     "centralized": "Ask Samples Trouble",
     "fpl": "Return Here Begin Forward Backward Parameters MeanBranch Trouble",
     "split": "Return Here Begin Forward Backward Parameters MeanBranch Trouble",
-    "marl": "Muster Mustered Uncalled Draw QValues QSlopes Practised SharedNetwork Play Sight Moves EpisodesOver Remembered CannotGoOn",
+    "marl": "Muster Mustered Uncalled Draw QValues QSlopes Practised SharedNetwork Play Sight Moves EpisodesOver RoundKept CannotGoOn",
 }
 
 
