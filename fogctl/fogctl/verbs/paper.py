@@ -57,6 +57,7 @@ def run(
         int, typer.Option("--parallel", min=1, max=256, metavar="N", help="Run seeds and settings in N processes; the results are the same.")
     ] = 1,
     fresh: Annotated[bool, typer.Option("--fresh", help="Do not resume from the runs of a command that was stopped.")] = False,
+    gif: Annotated[bool, typer.Option("--gif", help="Write animations as GIF too, beside the SVG; without --out to the folder NAME.")] = False,
 ) -> None:
     """Run experiments: the papers' figures, ours with their standard deviation, bytes measured and by formula, all assumptions.
 
@@ -73,7 +74,9 @@ def run(
         settings = replace(settings, testbed=_testbed)
     for one in chosen:
         one.check(settings)
-    flags = {"--quick": quick, f"--seeds {seeds}": seeds, "--live": live, f"--parallel {parallel}": parallel > 1}
+    if gif:
+        _check_gif(chosen)
+    flags = {"--quick": quick, "--gif": gif, f"--seeds {seeds}": seeds, "--live": live, f"--parallel {parallel}": parallel > 1}
     typed = " ".join(["fogctl paper run", *names, *(flag for flag, given in flags.items() if given)])
     folder = out or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "foglearn" / "paper"
     try:
@@ -85,12 +88,23 @@ def run(
         settings = replace(settings, runner=Runner(store, pool, fresh))
         for one in chosen:
             outcome, data = _perform(session, one, settings, typed, folder)
-            lines = _report(session, one, outcome, data, out)
+            lines = _report(session, one, outcome, data, out or (Path(one.name) if gif and one.animated else None), gif)
             if not session.out.json:
                 session.out.result(data, ["", *lines] if reports else lines)
             reports.append(data)
     session.out.result(reports[0] if len(reports) == 1 else {"reports": reports})
     store.discard(settings.runner.finished)
+
+
+def _check_gif(chosen: list[Experiment]) -> None:
+    """ConfigError before anything runs."""
+    from fog_learning.environments.film.files import check_format
+    from fog_sim.experiments import EXPERIMENTS
+
+    if not any(one.animated for one in chosen):
+        animated = ", ".join(name for name, one in EXPERIMENTS.items() if one.animated)
+        raise ConfigError(f"--gif: {chosen[0].name} has no animation; experiments with one: {animated}")
+    check_format(".gif")
 
 
 def _perform(session: Session, one: Experiment, settings: ExperimentSettings, typed: str, folder: Path) -> tuple[Outcome, dict[str, Any]]:
@@ -122,7 +136,7 @@ def _show(view: ProgressView, name: str, runs: RunsProgress) -> None:
     view.show(f"{name}, {runs.title}" if runs.title else name, runs.fraction, count, running)
 
 
-def _report(session: Session, one: Experiment, outcome: Outcome, data: dict[str, Any], out: Path | None) -> list[str]:
+def _report(session: Session, one: Experiment, outcome: Outcome, data: dict[str, Any], out: Path | None, gif: bool) -> list[str]:
     """The report as lines for a person. With `out` its files are written there, and added to `data`."""
     from fog_sim.experiments import report
 
@@ -137,7 +151,7 @@ def _report(session: Session, one: Experiment, outcome: Outcome, data: dict[str,
     for title, sentences in (("what holds", outcome.findings), ("simulated", outcome.simulated), ("assumptions", outcome.assumptions)):
         lines += ["", title, *(f"- {sentence}" for sentence in sentences)] if sentences else []
     if out is not None:
-        files, why = report.write(out, one, outcome, data)
+        files, why = report.write(out, one, outcome, data, gif)
         data["files"] = [str(file) for file in files]
         lines += ["", *(f"wrote {file}" for file in files)]
         if why:

@@ -87,7 +87,7 @@ class ParallelCopies:
             terminated = self._of_each(terminations, "termination")
             ended = [bool(over or cut) for over, cut in zip(terminated, self._of_each(truncations, "truncation"), strict=True)]
             if any(ended) and not all(ended):
-                raise OpError(f"agent {self._names[ended.index(True)]} left while others go on; keep it until the end with a wrapper")
+                raise OpError(f"agent {self._names[ended.index(True)]} has ended while others go on; keep it until the end with a wrapper")
             self._terminated[copy], self._truncated[copy] = all(terminated), all(ended) and not all(terminated)
         return Stepped(observed, own.sum(1), own, own, self._terminated, self._truncated)
 

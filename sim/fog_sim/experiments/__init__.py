@@ -124,10 +124,11 @@ def data_places(env: Mapping[str, str]) -> list[Path]:
 
 
 def experiment(name: str) -> Experiment:
-    """ConfigError (exit 2) for an unknown name."""
+    """By its name or its short name. ConfigError (exit 2) for an unknown name."""
     from fog_common.config import suggest
     from fog_common.errors import ConfigError
 
-    if name not in EXPERIMENTS:
+    named = {each.short: each for each in EXPERIMENTS.values() if each.short} | EXPERIMENTS
+    if name not in named:
         raise ConfigError(f"{name!r}: {suggest(name, list(EXPERIMENTS), 'experiment')}")
-    return EXPERIMENTS[name]
+    return named[name]

@@ -17,6 +17,7 @@ from fog_common.wire.api.slots import PairsShown
 from fog_sim.runs.runner import Runner
 
 if TYPE_CHECKING:
+    from fog_learning.environments.film.flight import FlightRecord
     from fog_sim.experiments.split_setting import OpenTestbed
 
 _Case = TypeVar("_Case")
@@ -113,12 +114,20 @@ class HeatMap(Struct, frozen=True):
         return self.pairs.title
 
 
+class Animation(Struct, frozen=True):
+    name: str
+    """Part of the file's name."""
+    title: str
+    flight: FlightRecord
+
+
 class Outcome(Struct, kw_only=True):
     """Content of a report. Every sentence is for a person."""
 
     rows: list[TableRow] = []
     tables: list[ResultTable] = []
     plots: list[Plot | HeatMap] = []
+    animations: list[Animation] = []
     setting: dict[str, Any] = {}
     """Sizes, steps, rates and seeds of the run."""
     assumptions: list[str] = []
@@ -140,6 +149,10 @@ class Experiment(Struct, frozen=True):
     """Groups of data sets; the experiment needs the files of one set of each group."""
     live: bool = False
     """A part of the experiment can also run live, see `ExperimentSettings.live`."""
+    short: str = ""
+    """A further name by which it is run."""
+    animated: bool = False
+    """Its outcome has animations."""
 
     def check(self, settings: ExperimentSettings) -> None:
         """ConfigError for missing data files, or a live run that does not exist."""

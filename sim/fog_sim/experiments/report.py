@@ -56,6 +56,7 @@ def as_markdown(experiment: Experiment, outcome: Outcome, data: dict[str, Any]) 
     for title, lines in (("What holds", outcome.findings), ("What is simulated", outcome.simulated), ("Assumptions", outcome.assumptions)):
         parts += [f"## {title}", "\n".join(f"- {line}" for line in lines)] if lines else []
     parts += [f"![{plot.title}]({experiment.name}-{plot.name}.png)" for plot in outcome.plots]
+    parts += [f"![{film.title}]({experiment.name}-{film.name}.svg)" for film in outcome.animations]
     return "\n\n".join(parts) + "\n"
 
 
@@ -88,8 +89,11 @@ def _grid(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     return "\n".join([line(columns), "|" + " --- |" * len(columns), *(line(row) for row in rows)])
 
 
-def write(folder: Path, experiment: Experiment, outcome: Outcome, data: dict[str, Any]) -> tuple[list[Path], str]:
-    """Write NAME.md, NAME.json and NAME-PLOT.png to `folder`, which is made if it is missing; returns (files, reason without plots or '')."""
+def write(folder: Path, experiment: Experiment, outcome: Outcome, data: dict[str, Any], gif: bool = False) -> tuple[list[Path], str]:
+    """Write NAME.md, NAME.json, NAME-PLOT.png and NAME-ANIMATION.svg to `folder`, which is made if it is missing. gif: each animation as .gif too.
+
+    Returns (files, reason without plots or '').
+    """
     folder.mkdir(parents=True, exist_ok=True)
     markdown, table = folder / f"{experiment.name}.md", folder / f"{experiment.name}.json"
     table.write_text(json.dumps(finite(data), indent=1, ensure_ascii=False, default=str) + "\n", encoding="utf-8")
@@ -99,6 +103,10 @@ def write(folder: Path, experiment: Experiment, outcome: Outcome, data: dict[str
     else:
         for plot in outcome.plots:
             written.append(draw(plot, folder / f"{experiment.name}-{plot.name}.png"))
+    for film in outcome.animations:
+        from fog_learning.environments.film.files import write_flight
+
+        written += [write_flight(film.flight, film.title, folder / f"{experiment.name}-{film.name}.{kind}") for kind in ("svg", "gif")[: 1 + gif]]
     shown = outcome if not why else Outcome(**{name: getattr(outcome, name) for name in outcome.__struct_fields__ if name != "plots"})
     markdown.write_text(as_markdown(experiment, shown, data), encoding="utf-8")
     return written, why

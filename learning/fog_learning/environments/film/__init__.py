@@ -1,0 +1,1 @@
+"""An episode of `uav` as an animation: `flight` records it, `scene` lays it out, `svg` and `gif` draw it."""

@@ -1,0 +1,91 @@
+"""Environments of a user's own, sound and broken."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from os import getcwd  # noqa: F401  # A function of another package, which a job must not reach through this module.
+
+import numpy as np
+
+from fog_learning.environments.base import Observed, Stepped
+from fog_learning.environments.spaces import Spaces
+
+
+class Signals:
+    """Each agent sees one of two signals and earns 1 by repeating it. fault: what goes wrong in step `at`, in the last copy and agent."""
+
+    def __init__(self, agents: int, steps: int, fault: str = "", at: int = 2, **spaces: object) -> None:
+        self.spaces = Spaces(**{"agents": agents, "observation": (2,), "actions": 2, "state": 1, "steps": steps} | spaces)
+        self.fault, self.at = fault, at
+        if fault == "exits at once":
+            sys.exit(3)
+
+    def reset(self, seeds: Sequence[int]) -> Observed:
+        self.signals = np.stack([np.random.default_rng(seed).integers(2, size=(self.spaces.steps + 1, self.spaces.agents)) for seed in seeds], 1)
+        self.now = 0
+        return self._observed()
+
+    def step(self, actions: np.ndarray) -> Stepped:
+        own = (actions == self.signals[self.now]).astype(float)
+        self.now += 1
+        never = np.zeros(len(own), bool)
+        stepped = Stepped(self._observed(), own.sum(1), own, own.copy(), never, never.copy())
+        match self.fault if self.now == self.at else "":
+            case "infinity":
+                stepped.own[-1, -1] = np.inf
+            case "ends":
+                stepped.terminated[-1] = True
+            case "loses an agent":
+                return stepped._replace(own=own[:, :-1])
+            case "list":
+                return stepped._replace(team=stepped.team.tolist())
+            case "flags of numbers":
+                return stepped._replace(truncated=stepped.team)
+            case "served alone":
+                return stepped._replace(served=stepped.team)
+            case "tuple":
+                return tuple(stepped)
+            case "raises":
+                raise ValueError("the radio\nis off")
+            case "exits":
+                sys.exit(3)
+        return stepped
+
+    def _observed(self) -> Observed:
+        observations = np.eye(2)[self.signals[self.now]]
+        if (self.fault, self.at) == ("nan", self.now):
+            observations[-1, -1, 0] = np.nan
+        return Observed(observations, np.ones((len(observations), 1)))
+
+
+def corridor(fault: str = "") -> object:
+    """A parallel environment: two agents walk from cell 0, by the actions -1, 0 and 1, until both are in cell 2."""
+    from gymnasium.spaces import Box, Discrete
+    from pettingzoo import ParallelEnv
+
+    class Corridor(ParallelEnv):
+        possible_agents = ("left", "right")
+        state_space = Box(0, 2, (2,))
+
+        def observation_space(self, agent: str) -> Discrete:
+            return Discrete(4 if (fault, agent) == ("unequal", "right") else 3)
+
+        def action_space(self, agent: str) -> Discrete:
+            return Discrete(3, start=-1)
+
+        def state(self) -> np.ndarray:
+            return np.array(list(self.cells.values()))
+
+        def reset(self, seed: int | None = None, options: object = None) -> tuple[dict, dict]:
+            self.cells = dict.fromkeys(self.possible_agents, 0)
+            return self.cells, {}
+
+        def step(self, actions: dict[str, int]) -> tuple[dict, ...]:
+            self.cells = {name: min(2, max(0, cell + actions[name])) for name, cell in self.cells.items()}
+            there = {name: cell == 2 for name, cell in self.cells.items()}
+            ends = there if fault == "leaves" else dict.fromkeys(there, all(there.values()))
+            seen = {"left": self.cells["left"]} if fault == "vanishes" else self.cells
+            return seen, {name: float(is_there) for name, is_there in there.items()}, ends, dict.fromkeys(there, False), {}
+
+    return Corridor()
