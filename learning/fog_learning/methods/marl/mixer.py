@@ -74,7 +74,7 @@ from fog_learning.methods.marl.state import AGENT, LEARNED, MIXER, PRACTICE, REP
 from fog_learning.reinforcement.plan import TeamPlan
 from fog_learning.rounds.ledger import Ledger
 
-Answer = Mustered | QValues | Practised | RoundKept
+_Answer = Mustered | QValues | Practised | RoundKept
 
 
 class MixerTask(Machine, kw_only=True):
@@ -99,7 +99,7 @@ class MixerTask(Machine, kw_only=True):
     phase: Literal["saved", "mustering", "updating", "practising", "playing"] = "saved"
     busy: bool = False
     """An op runs."""
-    answers: dict[int, Answer] = field(default_factory=dict)
+    answers: dict[int, _Answer] = field(default_factory=dict)
     """By slot, in this phase or update."""
     first: int = 0
     """The first id that all replays hold."""
