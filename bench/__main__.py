@@ -1,6 +1,6 @@
 """All figures, side by side in one run: a table here, bench/results/latest.json for machines.
 
-python -m bench [--rounds N] [--only rounds|sealing|fleet|workers|averaging|codecs|split|simulation|observability|movement|serving|cut]
+python -m bench [--rounds N] [--only rounds|sealing|fleet|workers|averaging|codecs|split|simulation|observability|movement|serving|cut|marl]
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from bench import compressing, observability, sealing, sim_scale, workers
+from bench import compressing, observability, sealing, sim_scale, teams, workers
 from bench.movement import scale
 from bench.serving import bars
 from fog_common.errors import FogError
@@ -44,6 +44,7 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
     **observability.BARS,
     **scale.BARS,
     **bars.BARS,
+    **teams.BARS,
 }
 
 
@@ -65,9 +66,10 @@ def main() -> int:
             "movement",
             "serving",
             "cut",
+            "marl",
         ),
         default=None,
-        help="a part: round time, the same with TLS and sealing, bytes and memory, workers, the op, the codecs, split training, the simulator, what it costs to be seen, planning of data movement, serving, serving with a cut",
+        help="a part: round time, the same with TLS and sealing, bytes and memory, workers, the op, the codecs, split training, the simulator, what it costs to be seen, planning of data movement, serving, serving with a cut, a team in one process",
     )
     options = parser.parse_args()
     results: dict[str, Any] = {}
@@ -107,6 +109,8 @@ def main() -> int:
         from bench.serving import cut
 
         results |= cut.measure()
+    if options.only in (None, "marl"):
+        results |= teams.measure()
     about = {
         "machine": platform.machine(),
         "cores": os.cpu_count(),

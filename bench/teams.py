@@ -1,0 +1,68 @@
+"""The job of examples/marl-uav.yaml in `local` mode and in the simulator, in turns with a plain loop of the same work. CPU seconds of one thread.
+
+Each turn is a whole run, with its setup. The simulator's nodes are wired; it still carries every frame.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+from statistics import median
+from typing import Any, Final
+
+import yaml
+
+from fog_learning.job.reading import job_from
+from fog_learning.job.sections import JobFile, job_spec
+
+BARS: Final[dict[str, tuple[str, float, str]]] = {
+    "marl_local": ("at most", 2.0, "CPU of vdn, 3 agents: local mode / a plain loop"),
+    "marl_sim": ("at most", 6.0, "the same: the simulator / a plain loop"),
+}
+EXAMPLE: Final = Path(__file__).parents[1] / "examples" / "marl-uav.yaml"
+
+
+def measure(rounds: int = 11, turns: int = 7) -> dict[str, dict[str, float]]:
+    """Each with `value`, the median of the turns' ratios, and the milliseconds of an update with its share of the episodes."""
+    import torch
+
+    from bench import team_loop
+
+    torch.set_num_threads(1)
+    runs: dict[str, Callable[[JobFile], int]] = {"plain": lambda job: team_loop.train(job)[0], "marl_local": _local, "marl_sim": _simulated}
+    for run in runs.values():
+        run(_job(2))  # imports and first calls
+    job, updates = _job(rounds), set()
+    seconds: dict[str, list[float]] = {name: [] for name in runs}
+    for _ in range(turns):
+        for name, run in runs.items():
+            began = time.process_time()
+            updates.add(run(job))
+            seconds[name].append(time.process_time() - began)
+    (count,) = updates  # all have done the same work
+    figures = {}
+    for name in BARS:
+        ratios = [ours / plain for ours, plain in zip(seconds[name], seconds["plain"], strict=True)]
+        each = {"ms": 1e3 * median(seconds[name]) / count, "plain_ms": 1e3 * median(seconds["plain"]) / count}
+        figures[name] = {"value": median(ratios), "least": min(ratios), "most": max(ratios), **each, "updates": count}
+    return figures
+
+
+def _job(rounds: int) -> JobFile:
+    spec: dict[str, Any] = yaml.safe_load(EXAMPLE.read_text())
+    return job_from({**spec, "train": {**spec["train"], "rounds": rounds}})
+
+
+def _local(job: JobFile) -> int:
+    from fog_sim.local import run_local
+
+    return sum(record.updates for record in run_local(job).history)
+
+
+def _simulated(job: JobFile) -> int:
+    from fog_sim.costs import torch_backend
+    from fog_sim.local import fleet_for
+
+    world = fleet_for(job, None, torch_backend)
+    return sum(record["updates"] for record in world.run(world.submit(job_spec(job)), 3600.0)["history"])

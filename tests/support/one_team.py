@@ -1,0 +1,175 @@
+"""A team's networks trained in one process on recorded transitions, with ordinary modules, autograd and torch.optim.Adam.
+
+Of the method it takes only what a run is given: the first weights, the ids of the batches, and the entries of the logs.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from copy import deepcopy
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import elu, mse_loss
+
+from fog_learning.backend.base import OpResult
+from fog_learning.job.sections import JobFile, job_spec
+from fog_learning.ops.arrays import Arrays
+from fog_learning.reinforcement.mixing import first_mixer
+from fog_learning.reinforcement.plan import team_plan
+from fog_learning.reinforcement.replay import drawn
+from fog_sim.costs import torch_backend
+from fog_sim.links import PRESETS
+from fog_sim.world import Simulation
+
+State = dict[str, Tensor]
+
+
+class TeamRun:
+    """A job in the simulator, and what its ops did."""
+
+    def __init__(self, job: JobFile) -> None:
+        self.job = job
+        self.entries: dict[str, list[Arrays]] = defaultdict(list)
+        """Task -> the entry of each round, as its log had it."""
+        self.states: dict[str, list[State]] = defaultdict(list)
+        """Task -> its network after each op that has updated it."""
+        self.losses: list[float] = []
+        """Of each update that has passed the mixer."""
+        self.world = Simulation(job.nodes.count or 0, PRESETS["lan"], self._open)
+        self.status = self.world.run(self.world.submit(job_spec(job)), 600.0)
+        assert self.status["state"] == "finished", self.status["line"]
+
+    def _open(self, *arguments: Any) -> Any:
+        backend, costs = torch_backend(*arguments)
+        self.backend: Any = backend
+        self._run, self.backend.run = backend.run, self._noted
+        return backend, costs
+
+    def _noted(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+        outputs, measured = self._run(op, task, inputs, numbers)
+        if op == "remember":
+            self.entries[task].append(Arrays.decode(inputs["log"].read(inputs["log"].numbers()[-1])))
+        if op in ("learn", "learn_alone", "mix"):
+            self.states[task].append(deepcopy(dict(outputs.get("weights") or inputs["practice"].weights)))
+        if op in ("add_errors", "mix"):
+            self.losses.append(measured["loss"])
+        return outputs, measured
+
+
+class Recorded(NamedTuple):
+    """All transitions of one task, by id."""
+
+    seen: Tensor
+    following: Tensor
+    action: Tensor
+    reward: Tensor
+    last: Tensor
+
+    @classmethod
+    def of(cls, entries: list[Arrays], dtype: torch.dtype) -> Recorded:
+        rows = [
+            (
+                entry["seen"][step, copy].tolist(),
+                entry["seen"][step + 1, copy].tolist(),
+                [int(entry["actions"][step, copy]) if "actions" in entry else 0],
+                float(entry["rewards"][step, copy]),
+                bool(entry["terminal"][copy] and step + 1 == length),
+            )
+            for entry in entries
+            for step in range(len(entry["rewards"]))
+            for copy, length in enumerate(entry["lengths"])
+            if step < length
+        ]
+        kinds = (dtype, dtype, torch.int64, dtype, torch.bool)
+        return cls(*(torch.tensor(column, dtype=kind) for column, kind in zip(zip(*rows, strict=True), kinds, strict=True)))
+
+    def at(self, ids: Tensor) -> Recorded:
+        return Recorded(*(column[ids] for column in self))
+
+
+class Hypernetworks(nn.Module):
+    """The mixer of Rashid et al. 2018. textbook: with batched matrix products, as their code has it."""
+
+    def __init__(self, agents: int, state: int, width: int, textbook: bool) -> None:
+        super().__init__()
+        self.w1, self.b1, self.w2 = nn.Linear(state, agents * width), nn.Linear(state, width), nn.Linear(state, width)
+        self.v1, self.v2 = nn.Linear(state, width), nn.Linear(width, 1)
+        self.textbook = textbook
+
+    def forward(self, q: Tensor, state: Tensor) -> Tensor:
+        first, second, value = self.w1(state).abs().unflatten(1, (q.shape[1], -1)), self.w2(state).abs(), self.v2(self.v1(state).relu())
+        if self.textbook:
+            return (torch.bmm(elu(torch.bmm(q[:, None], first) + self.b1(state)[:, None]), second[..., None])[:, 0] + value)[:, 0]
+        return (elu((q[..., None] * first).sum(1) + self.b1(state)) * second).sum(1) + value[:, 0]
+
+
+class TeamStep(NamedTuple):
+    loss: float
+    """The mean of the agents' losses, if each learns alone."""
+    states: dict[str, State]
+    """By task, after the update and before any averaging; valid until the next one."""
+
+
+class OneTeam:
+    """textbook: the loss as the papers write it; otherwise with the order of the nodes' sums."""
+
+    def __init__(self, run: TeamRun, textbook: bool) -> None:
+        self.run, self.plan, self.textbook, dtype = run, team_plan(run.job), textbook, run.backend.dtype
+        self.agents = [f"agent-{slot}" for slot in range(self.plan.slots)]
+        self.recorded = {task: Recorded.of(entries, dtype) for task, entries in run.entries.items()}
+        self.networks = nn.ModuleDict({task: run.backend.models.built() for task in self.agents})
+        if self.plan.mix == "qmix":
+            sizes = self.plan.agents, self.recorded["mixer"].seen.shape[1], self.plan.mixer_width
+            self.networks["mixer"] = Hypernetworks(*sizes, textbook).to(dtype)
+            self.networks["mixer"].load_state_dict(first_mixer(run.job.seed, *sizes, dtype))
+        self.targets = deepcopy(self.networks).requires_grad_(False)
+
+    def updates(self) -> Iterator[TeamStep]:
+        job, plan, end, done = self.run.job, self.plan, 0, 0
+        adam = torch.optim.Adam(self.networks.parameters(), lr=job.train.lr)
+        for number, entry in enumerate(self.run.entries["agent-0"], 1):
+            batches = drawn(job.seed, number, max(0, end - plan.replay), end, plan.updates, job.train.batch_size) if end else ()
+            for ids in batches if end >= job.train.batch_size else ():
+                losses = self._losses({task: rows.at(torch.from_numpy(ids)) for task, rows in self.recorded.items()})
+                adam.zero_grad()
+                torch.autograd.backward(losses)
+                adam.step()
+                if (done := done + 1) % plan.target_every == 0:
+                    self.targets.load_state_dict(self.networks.state_dict())
+                states = {task: network.state_dict() for task, network in self.networks.items()}
+                yield TeamStep(sum(loss.item() for loss in losses) / len(losses), states)
+            if plan.share and done:
+                self._average()
+            end += int(entry["lengths"].sum())
+
+    def _losses(self, batch: dict[str, Recorded]) -> list[Tensor]:
+        q = [self.networks[task](batch[task].seen).gather(1, batch[task].action).squeeze(1) for task in self.agents]
+        best = [self.targets[task](batch[task].following).max(1).values for task in self.agents]
+        team = batch.get("mixer", batch["agent-0"])
+
+        def later(value: Tensor) -> Tensor:
+            return torch.where(team.last, 0.0, self.plan.discount * value)
+
+        if self.plan.mix == "qmix":
+            wanted = team.reward + later(self.targets["mixer"](torch.stack(best, 1), team.following))
+            return [self._error(self.networks["mixer"](torch.stack(q, 1), team.seen), wanted)]
+        if self.plan.mix != "vdn":
+            return [self._error(own, batch[task].reward + later(most)) for task, own, most in zip(self.agents, q, best, strict=True)]
+        if self.textbook:
+            return [mse_loss(torch.stack(q).sum(0), team.reward + later(torch.stack(best).sum(0)))]
+        error = team.reward + later(best[0]) - q[0]
+        for own, most in zip(q[1:], best[1:], strict=True):
+            error = error + (later(most) - own)
+        return [error.square().mean()]
+
+    def _error(self, value: Tensor, wanted: Tensor) -> Tensor:
+        return mse_loss(value, wanted) if self.textbook else (wanted - value).square().mean()
+
+    def _average(self) -> None:
+        states = [self.networks[task].state_dict() for task in self.agents]
+        mean = {name: torch.stack([state[name].double() for state in states]).mean(0) for name in states[0]}
+        for task in self.agents:
+            self.networks[task].load_state_dict(mean)
