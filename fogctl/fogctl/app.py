@@ -29,6 +29,7 @@ from fogctl.verbs import (
     plan,
     predict,
     registry,
+    replay,
     rollout,
     serving,
     top,
@@ -56,6 +57,7 @@ app.add_typer(models.app, name="models")
 enroll.register(app)
 validate.register(app)
 predict.register(app)
+replay.register(app)
 infer.register(app)
 serving.register(app)
 rollout.register(app)

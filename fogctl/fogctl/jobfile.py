@@ -16,6 +16,9 @@ NameOption = Annotated[str | None, typer.Option("--name", metavar="NAME", help="
 SetOption = Annotated[
     list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Change a key of the job file, like train.lr=0.05; repeat it for more.")
 ]
+AllowOption = Annotated[
+    list[str] | None, typer.Option(metavar="MODULE", help="Python module of your own that the job may run here, as its model or its environment.")
+]
 
 
 def read_job(path: Path, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None) -> JobFile:

@@ -7,7 +7,7 @@ import math
 import shutil
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -17,7 +17,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.shown import shown
 from fog_common.wire.api.verbs import SubmitJob
-from fogctl.jobfile import NameOption, SetOption, read_spec, refuse_registered
+from fogctl.jobfile import AllowOption, NameOption, SetOption, read_spec, refuse_registered
 from fogctl.session import Session, command
 from fogctl.stopping import stoppable
 
@@ -54,6 +54,7 @@ def register(app: typer.Typer) -> None:
         stay: Annotated[
             bool, typer.Option("--stay", help="Leave the fleet running until Ctrl-C, to try other commands on it and its model.")
         ] = False,
+        allow_model: AllowOption = None,
     ) -> None:
         """Train on several agents on this machine, through a real MQTT broker."""
         from fog_agent.config import text_path
@@ -68,7 +69,8 @@ def register(app: typer.Typer) -> None:
             session.allow_methods()
             spec = read_spec(job or (FOG if sites else DIGITS), name=name, sets=sets, seed=seed)
             refuse_registered(spec)
-            with stoppable(), run_demo(session, folder, spec, agents or spec["nodes"]["count"] or 4, broker, sites, details, unequal) as ran:
+            count = agents or spec["nodes"]["count"] or 4
+            with stoppable(), run_demo(session, folder, spec, count, broker, sites, details, unequal, allow_model or ()) as ran:
                 fleet, data, lines = ran
                 if out is not None:
                     with fleet.patient_client(session.out.note) as client:
@@ -99,7 +101,15 @@ def _stay(session: Session, fleet: LocalFleet, model: str, data: dict[str, Any],
 
 @contextlib.contextmanager
 def run_demo(
-    session: Session, folder: Path, spec: dict[str, Any], agents: int, broker: str, sites: int = 0, details: bool = False, unequal: bool = False
+    session: Session,
+    folder: Path,
+    spec: dict[str, Any],
+    agents: int,
+    broker: str,
+    sites: int = 0,
+    details: bool = False,
+    unequal: bool = False,
+    allowed: Sequence[str] = (),
 ) -> Iterator[tuple[LocalFleet, dict[str, Any], list[str]]]:
     """Run a job on a local fleet; gives (the fleet, data for --json, closing table for a person). JobFailed with the job's reason, ConfigError for a
     job or options that the fleet cannot serve."""
@@ -118,7 +128,8 @@ def run_demo(
     methods = {"methods": list(session.methods())}
     if unequal and agents < 3:
         raise ConfigError(f"--unequal: expected 3 agents or more, got {agents}")
-    fleet = (UnequalFleet if unequal else LocalFleet)(folder, agents, broker=broker, sites=sites, agent_options=methods, coordinator_options=methods)
+    options = methods | {"allow_models": list(allowed)}
+    fleet = (UnequalFleet if unequal else LocalFleet)(folder, agents, broker=broker, sites=sites, agent_options=options, coordinator_options=methods)
     check_nodes(spec, fleet.places())
     check_fleet(job_from(spec), fleet.places())
     with fleet:

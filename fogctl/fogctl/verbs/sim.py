@@ -19,7 +19,7 @@ from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.states import ENDED
 from fog_common.wire.api.verbs import FetchResult, ReadJob
 from fog_learning.job.sections import MAX_NODES, JobFile
-from fogctl.jobfile import NameOption, SetOption, read_spec, refuse_registered
+from fogctl.jobfile import AllowOption, NameOption, SetOption, read_spec, refuse_registered
 from fogctl.session import Session, command
 from fogctl.show.output import aligned, duration, figure_text, label, listing, size
 from fogctl.show.progress import ProgressView
@@ -100,9 +100,7 @@ def register(app: typer.Typer) -> None:
             int, typer.Option("--parallel", min=1, max=256, metavar="N", help="Run the seeds in N processes; the results are the same.")
         ] = 1,
         limit: Annotated[float, typer.Option("--limit", min=1, metavar="SECONDS", help="Virtual seconds until the run is given up.")] = 86_400.0,
-        allow_model: Annotated[
-            list[str] | None, typer.Option(metavar="MODULE", help="Python module of your own that the job may run here, if its model is one.")
-        ] = None,
+        allow_model: AllowOption = None,
     ) -> None:
         """Run JOB in virtual time on modelled machines and links. All times, bytes and joules are simulated; accuracy is real."""
         if trace and seeds > 1:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -26,6 +26,11 @@ class EpisodeSums(NamedTuple):
         """Over all episodes; None without requests."""
         return float(self.served.sum() / self.asked.sum()) if self.asked.any() else None
 
+    def numbers(self) -> dict[str, float]:
+        """return: the mean over the episodes; served: `served_ratio`, if there is one."""
+        served = self.served_ratio
+        return {"return": float(self.returns.mean())} | ({} if served is None else {"served": served})
+
 
 def steps_of(environment: Environment, policy: ActingPolicy, seeds: Sequence[int]) -> Iterator[Stepped]:
     """One episode for each seed, until all have ended."""
@@ -38,10 +43,15 @@ def steps_of(environment: Environment, policy: ActingPolicy, seeds: Sequence[int
         observed = stepped.observed
 
 
-def play_episodes(environment: Environment, policy: ActingPolicy, seeds: Sequence[int]) -> EpisodeSums:
-    """The team's reward and the requests of one episode for each seed."""
-    sums = np.zeros((3, len(seeds)))
-    for stepped in steps_of(environment, policy, seeds):
+def sums_of(steps: Iterable[Stepped], copies: slice = slice(None)) -> EpisodeSums:
+    """The team's reward and the requests of these copies, over one step or more."""
+    sums: list[Any] = [0.0] * 3
+    for stepped in steps:
         for row, values in enumerate((stepped.team, stepped.served, stepped.asked)):
-            sums[row] += 0 if values is None else values
+            sums[row] += (np.zeros_like(stepped.team) if values is None else values)[copies].astype(np.float64)
     return EpisodeSums(*sums)
+
+
+def play_episodes(environment: Environment, policy: ActingPolicy, seeds: Sequence[int]) -> EpisodeSums:
+    """One episode for each seed."""
+    return sums_of(steps_of(environment, policy, seeds))

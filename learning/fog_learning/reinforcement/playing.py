@@ -13,6 +13,7 @@ from fog_learning.backend.base import OpResult
 from fog_learning.data.streams import stream
 from fog_learning.environments.base import Environment, Observed, Stepped
 from fog_learning.environments.opening import open_environment
+from fog_learning.environments.playing import sums_of
 from fog_learning.ops.arrays import Array, Arrays
 from fog_learning.ops.row import Arguments
 from fog_learning.reinforcement.payloads import action_type, unpacked
@@ -78,16 +79,9 @@ def step_episodes(backend: JobBackend, task: str, inputs: dict[str, Any], number
     if not (step.terminated | step.truncated).all():
         return {"result": _by_slot(step.observed)}, {}
     lengths: Array = 1 + np.array([~(each.terminated | each.truncated) for each in playing.steps], np.int64).sum(axis=0)
-    told = {"transitions": float(lengths[: playing.plan.episodes].sum()), **rating(playing.steps, slice(playing.plan.episodes, None))}
+    rated = sums_of(playing.steps, slice(playing.plan.episodes, None))
+    told = {"transitions": float(lengths[: playing.plan.episodes].sum()), **rated.numbers()}
     return {"result": _reports(playing, lengths)}, told
-
-
-def rating(steps: list[Stepped], copies: slice = slice(None)) -> dict[str, float]:
-    """return: the mean sum of the team's reward in these copies; served: their served requests by all their requests, if they had any."""
-    numbers = {"return": float(np.sum([step.team[copies] for step in steps], axis=0, dtype=np.float64).mean())}
-    if asked := sum(float(step.asked[copies].sum()) for step in steps if step.asked is not None):
-        numbers["served"] = sum(float(step.served[copies].sum()) for step in steps if step.served is not None) / asked
-    return numbers
 
 
 def _by_slot(observed: Observed) -> tuple[bytes, ...]:

@@ -6,8 +6,13 @@ import json
 from functools import partial
 from pathlib import Path
 
+import numpy as np
 import pytest
 
+from fog_learning.environments.film.flight import record_flight
+from fog_learning.environments.uav_settings import UavSettings
+from fog_sim.experiments import EXPERIMENTS, Experiment, Outcome
+from fog_sim.experiments.base import Animation
 from support.cli import data_of, run
 from support.runs import stopped_once
 
@@ -41,7 +46,17 @@ def test_without_a_folder_the_cache_keeps_the_runs(diary: Path, capsys: pytest.C
     assert diary.read_text() == "012" + again
 
 
-@pytest.mark.parametrize("wrong", [("fcddt-table2",), ("--out", f"{__file__}/out")])
+@pytest.mark.parametrize("wrong", [("fcddt-table2",), ("--gif",), ("--out", f"{__file__}/out")])
 def test_missing_data_or_a_bad_folder_is_told_before_the_first_run(diary: Path, capsys: pytest.CaptureFixture[str], wrong: tuple[str, ...]):
     assert run(capsys, *COMMAND, *wrong)[0] == 2
     assert not diary.exists()
+
+
+def test_a_short_name_with_gif_writes_both_animations(diary: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
+    flight = record_flight(UavSettings(steps=1), 1, lambda seen: np.array([[1]]), 0)
+    monkeypatch.chdir(diary.parent)
+    monkeypatch.setitem(EXPERIMENTS, "long-name", Experiment("long-name", "", "", "", short="short", animated=True))
+    monkeypatch.setattr(Experiment, "run", lambda *_: Outcome(animations=[Animation("flight", "they fly", flight)]))
+    assert run(capsys, "paper", "run", "short", "--gif")[0] == run(capsys, "paper", "run", "short", "--out", "plain")[0] == 0
+    assert [sorted(file.suffix for file in Path(folder).glob("*-flight.*")) for folder in ("long-name", "plain")] == [[".gif", ".svg"], [".svg"]]
+    assert "![they fly](long-name-flight.svg)" in Path("plain/long-name.md").read_text()

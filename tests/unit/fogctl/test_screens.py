@@ -5,6 +5,7 @@ The fleet is simulated and its ops are stand-ins, so the figures show the layout
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from collections.abc import Callable, Iterator
@@ -198,7 +199,14 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
         findings=[f"Made up for the layout, with {note}."],
     )
     monkeypatch.setattr(Experiment, "run", lambda *_: outcome)
-    terminal.type("doctor", "predict digits.safetensors rows.csv", "paper run fcddt-table4")
+    team = {
+        "name": "team",
+        "method": {"name": "marl", "agents": 2, "environment": {"name": "uav", "radius": 99, "requests": 1}},
+        "model": {"name": "mlp"},
+    }
+    Path("team.json").write_text(json.dumps({"status": {"spec": team}}))
+    monkeypatch.setattr("fogctl.team._policy", lambda *_: lambda seen: (0 * seen[..., 0]).astype(int))
+    terminal.type("doctor", "predict digits.safetensors rows.csv", "replay team.json --episodes 4 --out team.svg", "paper run fcddt-table4")
 
 
 @pytest.mark.parametrize("width", [80, 120])
