@@ -61,6 +61,11 @@ def unit_of(number: Headline) -> str:
     return "percentunit" if number.most == 1 and not number.unit else UNITS[number.unit]
 
 
+def bottom_of(number: Headline) -> float | None:
+    """A number that grows without a limit may be negative."""
+    return None if number.better == "more" and number.most is None else 0
+
+
 def fleet() -> Json:
     return dashboard(
         "foglearn-fleet",
@@ -160,8 +165,11 @@ def job() -> Json:
             ),
             stat("Time", "s", f"fog_job_wall_seconds{J}", "Since training began.", legend="{{job}}"),
             stat("No progress for", "s", f"time() - fog_job_progress_timestamp_seconds{J}", legend="{{job}}", red_above=300),
-            *(series(each.title.capitalize(), unit_of(each), (f"{each.metric}{J}", "{{job}}"), top=each.most) for each in HEADLINES),
-            series("Headline numbers of the method", "short", (f"fog_job_headline{J}", "{{job}} {{name}}")),
+            *(
+                series(each.title.capitalize(), unit_of(each), (f"{each.metric}{J}", "{{job}}"), top=each.most, bottom=bottom_of(each))
+                for each in HEADLINES
+            ),
+            series("Headline numbers of the method", "short", (f"fog_job_headline{J}", "{{job}} {{name}}"), bottom=None),
             series("Duration of rounds", "s", (f"fog_job_round_seconds{J}", "{{job}}")),
             series(
                 "What each source adds",

@@ -184,6 +184,10 @@ class Frequent(Struct, frozen=True, gc=False):
     """Base of messages that come with each request. Their acknowledgement waits a little, so that several share one (ADR 33)."""
 
 
+class Carrying(Struct, frozen=True, gc=False):
+    """Base of messages whose fields of bytes hold tensors, which count as those of refs do."""
+
+
 class Catching(Struct, frozen=True):
     """Base of messages that may bring a full model to a task that has joined or fallen behind. Such bytes are counted apart."""
 

@@ -7,12 +7,13 @@ from functools import partial
 from typing import Any
 
 import msgspec
+from msgspec.structs import astuple
 
 from fog_common.errors import FogError
 from fog_common.runtime.acks import Acks
 from fog_common.runtime.collecting import Handing
 from fog_common.runtime.effects import HOST, HostMessage, Replica
-from fog_common.runtime.machine import Blob, Cast, Catching, Frequent, Send
+from fog_common.runtime.machine import Blob, Carrying, Cast, Catching, Frequent, Send
 from fog_common.runtime.saves import Codebook
 from fog_common.runtime.walk import refs_in
 from fog_common.transfer.endpoint import Address, BlobMeta, Content, Endpoint
@@ -116,12 +117,13 @@ class Mail:
         blobs = {ref.digest: ref for ref in refs_in(message) if isinstance(ref, Blob)}
         size = 0 if deferred else sum(blob.size for blob in blobs.values())
         handed = isinstance(message, Handing)
-        self.ideal_bytes += 0 if handed else size
+        inside = sum(len(field) for field in astuple(message) if type(field) is bytes) if isinstance(message, Carrying) else 0
+        self.ideal_bytes += 0 if handed else size + inside
         if not isinstance(message, Frequent):  # the time of its acknowledgement is not that of the link
             self.acks.sent(now, key, size)
         metas = tuple(BlobMeta(blob.digest, blob.size) for blob in blobs.values())
         whole = isinstance(message, Catching) and message.catches_up
-        return Content(sender, to, self._codebook.encode_message(message), metas, "joiners" if whole else "result" if handed else "payload")
+        return Content(sender, to, self._codebook.encode_message(message), metas, "joiners" if whole else "result" if handed else "payload", inside)
 
     # -- obsolete --------------------------------------------------------------------------
 

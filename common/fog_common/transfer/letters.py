@@ -94,6 +94,8 @@ class Content(Struct, frozen=True):
     blobs: tuple[BlobMeta, ...] = ()
     use: ByteUse = "payload"
     """The use for which the blobs are counted."""
+    tensor_bytes: int = 0
+    """Bytes of the body that count as those of blobs do; 0 in a received letter."""
 
 
 class Letter(Struct, frozen=True):

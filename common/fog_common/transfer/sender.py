@@ -310,5 +310,5 @@ class Sender:
 
 
 def _inside(sending: Sending) -> int:
-    """Bytes of the blobs that travel inside the letter's offer."""
-    return sum(parcel.size for parcel in sending.parcels) if sending.inline else 0
+    """Bytes of the tensors that travel inside the letter's offer. The body of a long letter is one of its parcels."""
+    return (sum(parcel.size for parcel in sending.parcels) if sending.inline else 0) + (0 if sending.long else sending.content.tensor_bytes)

@@ -174,7 +174,8 @@ def step_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> StepB
     """
     if (count := _by_formula(job, file, records)) is None:
         return None
-    body = StepBytes(steps=count.steps, formula=count.formula / count.steps, paper=count.paper / count.steps)
+    paper, compared = count.paper and count.paper / count.steps, {title: sent / count.steps for title, sent in count.compared.items()}
+    body = StepBytes(steps=count.steps, formula=count.formula / count.steps, paper=paper, step=count.step, compared=compared)
     if job.state != FINISHED:
         return body
     measured = job.sent().payload

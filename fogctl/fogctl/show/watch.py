@@ -178,8 +178,8 @@ def summary(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
     rows.append(("bytes in all", size(sent.total) + ratio))
     if details or status.byte_parts.dense:
         rows += part_rows(status.byte_parts, sent.total)
-    if details:
-        rows += _step_bytes(status.step_bytes)
+    if (step := status.step_bytes) is not None and (details or step.compared):
+        rows += _step_bytes(step, status.wall_s)
     for use in status.budgets:
         amount = joules_text if "joules" in use.budget else size if "bytes" in use.budget else duration
         used = "unknown" if use.used is None else f"{amount(use.used)} of {amount(use.limit)} ({use.ratio or 0.0:.0%})"
@@ -201,16 +201,17 @@ def predicted_lines(plan: PlanReport | None) -> list[tuple[str, str]]:
     return [("plan", plan.predicted.title), ("time a step", text)]
 
 
-def _step_bytes(step: StepBytes | None) -> list[tuple[str, str]]:
-    """('bytes a step', '81.0 kB measured, 74.5 kB by formula, +8.7 % (tensors alone +2.2 %); the paper counts 41.2 kB')."""
-    if step is None:
-        return []
+def _step_bytes(step: StepBytes, wall_s: float) -> list[tuple[str, str]]:
+    """('bytes a step', '81.0 kB measured, 74.5 kB by formula, +8.7 % (tensors alone +2.2 %); the paper counts 41.2 kB'), and the comparisons."""
     formula = f"{size(step.formula)} by formula"
     if step.measured is not None:
         formula = f"{size(step.measured)} measured, {formula}"
     if step.error is not None and step.tensors is not None:
         formula += f", {100 * step.error:+.1f} % (tensors alone {100 * (step.tensors / step.formula - 1):+.1f} %)"
-    return [("bytes a step", f"{formula}; the paper counts {size(step.paper)}")]
+    formula += "" if step.paper is None else f"; the paper counts {size(step.paper)}"
+    pace = [(f"{step.step}s", f"{step.steps:.0f}, {step.steps / wall_s:.1f} a second")] if step.compared and wall_s else []
+    compared = [(f"  {title}", f"{size(sent)} by formula") for title, sent in step.compared.items()]
+    return [*pace, (f"bytes {'an' if step.step[:1] in 'aeiou' else 'a'} {step.step}", formula), *compared]
 
 
 def summary_lines(status: JobStatus, details: bool = True, *more: tuple[str, str]) -> list[str]:

@@ -42,12 +42,13 @@ def show(session: Session, name: Annotated[str, typer.Argument(metavar="NAME", h
     headline = [msgspec.to_builtins(each) for each in method.judged_by()]
     data = {"name": name, "title": method.title, "source": method.source, "root": method.root, "roles": roles, "keys": keys}
     data |= {"sections": list(method.sections), "headline": headline}
+    places = _PLACES | ({} if method.reads_data else {"slot": _SERVING["slot"]})
     lines = [f"{name}: {method.title}", f"  {method.source}", "", "roles"]
     lines += [
         "  " + line
         for line in aligned(
             [
-                (role.name, _SERVING[role.bound] if method.serves else _PLACES[role.bound] + ", the root" * (role.name == method.root))
+                (role.name, _SERVING[role.bound] if method.serves else places[role.bound] + ", the root" * (role.name == method.root))
                 for role in method.roles
             ]
         )

@@ -40,5 +40,9 @@ class Count(Struct, frozen=True):
     steps: int
     formula: float
     """Bytes of this implementation."""
-    paper: float
-    """Bytes by the paper's formula: its number of values, each as wide as the job's dtype."""
+    paper: float | None
+    """Bytes by the paper's formula: its number of values, each as wide as the job's dtype. None: it has no formula."""
+    step: str = "step"
+    """The method's word for a step."""
+    compared: dict[str, float] = {}
+    """Title -> bytes of a part of `formula`, or of another way to learn. A job with these shows them in each summary."""

@@ -41,7 +41,10 @@ def test_a_headline_number_with_a_metric_of_its_own_has_a_panel_and_a_column(mon
     fedavg = METHODS["fedavg"]
     module = generator()
     known = fedavg.judged_by("cross_entropy")
-    assert known == module.HEADLINES  # numbers without a metric of their own stand in the panel of fog_job_headline
+    assert (
+        *known,
+        *METHODS["marl"].judged_by()[:2],
+    ) == module.HEADLINES  # numbers without a metric of their own stand in the panel of fog_job_headline
     monkeypatch.setattr(module, "HEADLINES", module.headlines([fedavg, replace(fedavg, headline=(LOSS, Headline("pi", "pi"), slow))]))
     assert (*known, slow) == module.HEADLINES
     (panel,) = [panel for panel in module.job()["panels"] if panel["title"] == "Delay of an answer"]

@@ -69,14 +69,18 @@ class StepBytes(Struct, frozen=True, kw_only=True):
     steps: float
     formula: float
     """Tensors alone, as built."""
-    paper: float
-    """As the paper counts."""
+    paper: float | None
+    """As the paper counts; null if it does not."""
     measured: float | None = None
     """With headers, acknowledgements and copies of Saves."""
     tensors: float | None = None
     """Of what was measured, the tensors alone."""
     error: float | None = None
     """(measured - formula) / formula."""
+    step: str = "step"
+    """The method's word for a step."""
+    compared: dict[str, float] = {}
+    """Title -> bytes by formula of a part of `formula`, or of another way to learn."""
 
 
 class PlannedTask(Struct, frozen=True, kw_only=True):

@@ -9,7 +9,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from fog_common.runtime.machine import Frequent, Ref
+from fog_common.runtime.machine import Carrying, Frequent, Ref
 from fog_common.wire.types import Finite, Ratio, Round, Text, Whole
 
 Attempt = tuple[Whole, Whole]
@@ -55,7 +55,7 @@ class Draw(Struct, frozen=True, tag="Draw"):
     done: Whole
 
 
-class QValues(Frequent, frozen=True, tag="QValues"):
+class QValues(Frequent, Carrying, frozen=True, tag="QValues"):
     """Agent -> mixer, for the round's update of this index. vdn: its part of the team's error; qmix: q and max q'."""
 
     attempt: Attempt
@@ -63,7 +63,7 @@ class QValues(Frequent, frozen=True, tag="QValues"):
     values: BodyBytes
 
 
-class QSlopes(Frequent, frozen=True, tag="QSlopes"):
+class QSlopes(Frequent, Carrying, frozen=True, tag="QSlopes"):
     """Mixer -> agent: dloss/dq."""
 
     attempt: Attempt
@@ -93,7 +93,7 @@ class Play(Struct, frozen=True, tag="Play"):
     round: Round
 
 
-class Sight(Frequent, frozen=True, tag="Sight"):
+class Sight(Frequent, Carrying, frozen=True, tag="Sight"):
     """World -> agent: its observations in all copies before the step of this index."""
 
     attempt: Attempt
@@ -101,7 +101,7 @@ class Sight(Frequent, frozen=True, tag="Sight"):
     observations: BodyBytes
 
 
-class Moves(Frequent, frozen=True, tag="Moves"):
+class Moves(Frequent, Carrying, frozen=True, tag="Moves"):
     """Agent -> world: its actions."""
 
     attempt: Attempt
@@ -109,7 +109,7 @@ class Moves(Frequent, frozen=True, tag="Moves"):
     actions: BodyBytes
 
 
-class EpisodesOver(Struct, frozen=True, tag="EpisodesOver"):
+class EpisodesOver(Carrying, frozen=True, tag="EpisodesOver"):
     """World -> agents and mixer. transitions: of the exploring episodes. report: the receiver's rewards and what it has not seen yet
     (fog_learning.reinforcement.replay); empty for a mixer without a replay. gain, served: return and served fraction, for the mixer."""
 

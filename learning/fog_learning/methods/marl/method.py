@@ -16,6 +16,7 @@ from fog_common.runtime.machine import Machine, Peer
 from fog_learning.job.sections import Evaluation, JobFile
 from fog_learning.methods.base import LOSS, Headline, Method, OwnKind, Role
 from fog_learning.methods.marl.agent import AgentTask
+from fog_learning.methods.marl.costs import demands, mixer_flops, traffic
 from fog_learning.methods.marl.messages import MESSAGES, MOST_BYTES
 from fog_learning.methods.marl.mixer import MixerTask
 from fog_learning.methods.marl.rows import OPS, SHARING_OPS, STEP_FLOPS
@@ -29,8 +30,7 @@ from fog_learning.rounds.ledger import Ledger
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     assert isinstance(plan, TeamPlan)
     if peer.role == MIXER:
-        state = spaces.state if (spaces := plan.spaces()) else plan.agents * prod(job.model["input_shape"])
-        flops, ledger = 2 * state * plan.mixer_width * (plan.agents + 3), Ledger(job.train.rounds, Evaluation(where="none"))
+        flops, ledger = mixer_flops(job, plan), Ledger(job.train.rounds, Evaluation(where="none"))
         return MixerTask(plan=plan, batch_size=job.train.batch_size, mixer_flops=flops, ledger=ledger)
     if peer.role == WORLD:
         return WorldTask(slots=plan.slots, step_flops=STEP_FLOPS * plan.copies * plan.agents)
@@ -104,8 +104,14 @@ METHOD = Method(
     sections=("train",),
     shape=shape,
     slots=slots,
-    headline=(Headline("return", "return of the team"), Headline("served", "served fraction of the requests", most=1.0), LOSS),
+    headline=(
+        Headline("return", "return of the team", metric="fog_job_return"),
+        Headline("served", "served fraction of the requests", most=1.0, metric="fog_job_served_ratio"),
+        LOSS,
+    ),
     check=check,
+    demands=demands,
+    traffic=traffic,
     gives_model=False,
     own=own,
     lockstep=True,

@@ -18,6 +18,7 @@ from fog_coordinator.core import Core
 from fog_coordinator.reading.exporter import Exporter
 from fog_coordinator.reading.status import LINGER_S
 from fog_coordinator.state.rules import Rules
+from fog_learning.methods import METHODS
 from fog_learning.methods.base import ACCURACY, LOSS, Headline
 from support.reports import GAUGES, MeasuringNode, beat, profile
 from support.stand_ins import World
@@ -73,13 +74,14 @@ def test_every_metric_of_the_table_is_exported():
         world.train()
         world.run(1.0)
     assert world.core is not None
-    judged(world, Headline("examples_s", "examples a second"))
+    judged(world, Headline("examples_s", "examples a second"), *METHODS["marl"].headline[:2])
     for name in ("stopped", "crashed"):
         world.core.on_announce(world.now, Announce(name, "n1", profile("fog")))
         world.core.on_presence(world.now, Presence(name, "n1", online=False, stopped=name == "stopped"))
     samples = collected(Exporter(world.core), world.now, rejected={"malformed": 3}, traffic={"sent": 5, "received": 7})
     assert samples["fog_node_stopped"] == {("stopped", "home"): 1.0}
-    assert samples["fog_job_headline"] == {("digits", "accuracy"): 0.03, ("digits", "loss"): 1 / 3, ("digits", "examples_s"): 12.5}
+    added = {("digits", name): 12.5 for name in ("examples_s", "return", "served")}
+    assert samples["fog_job_headline"] == {("digits", "accuracy"): 0.03, ("digits", "loss"): 1 / 3, **added}
     assert {name for metric in METRICS for name in samples if name.startswith(metric.name)} == samples.keys()
     missing = [metric.name for metric in METRICS if not samples.get(metric.name) and not samples.get(f"{metric.name}_bucket")]
     assert missing == [metric.name for metric in SERVING]
