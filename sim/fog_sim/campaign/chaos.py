@@ -20,6 +20,7 @@ Ops are exact numbers (fog_sim.campaign.books), so that what is counted can be c
 - a node's own state has each round at most once, and each of its trainings that counts; held-out nodes never train, and rate the result;
 - where nodes exchange outputs, a consensus is the sum that it names, and a node's model has each round once and loses none that counted;
 - the models of multi-task learning are those of the duals that the history names, and the dual objective does not fall;
+- agents that learn to act draw the same transitions by the same ids, and learn of each round once (fog_sim.campaign.teams);
 - the states of the hosts and of the coordinator break none of their invariants, looked at every second.
 
 Scenarios take turns: a star that drops late updates, one with a quorum that takes them and with a second cloud node, trees over sites with
@@ -64,6 +65,7 @@ from fog_sim.campaign.rows import RowBook
 from fog_sim.campaign.sampled import unlike_the_draw
 from fog_sim.campaign.shared import SharedBook
 from fog_sim.campaign.superposed import AirBook
+from fog_sim.campaign.teams import TeamBook
 from fog_sim.costs import Costs, nominal_costs
 from fog_sim.faults import ON_FLEET, ON_NODES, Kind, Schedule, random_schedule
 from fog_sim.links import AirModel, CellModel, Fleet, LinkModel, NodeModel, SchedulerModel
@@ -207,6 +209,12 @@ PERSONAL: Final = tuple(
 )
 DISTILLED = Scenario("distilled", read(JOBS / "distilled.yaml").root, (*uniform(4), CLOUD_2), CODING, OutputBook)
 RELATED = Scenario("related", read(JOBS / "related.yaml").root, (*uniform(4), CLOUD_2), UNEQUAL, DualBook, LOSING)
+TEAM: Final[dict[str, Any]] = read(JOBS / "team.yaml").root
+QUICK = Fleet(link=replace(STEPPING.link, latency_s=0.02), node=NodeModel(op_overhead_s=0.08), cloud=NodeModel(op_overhead_s=0.04))
+TEAMS: Final = tuple(
+    Scenario(name, {**TEAM, "method": {**TEAM["method"], **keys}}, (*uniform(4), CLOUD_2), QUICK, TeamBook, LOSING, slots=3)
+    for name, keys in (("team-summed", {}), ("team-mixed", {"mix": "qmix", "mixer_width": 2}), ("team-sharing", {"mix": "team", "share": True}))
+)
 SCENARIOS: Final = (
     *(STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE),
     *(BUFFERED, BUFFERED_CODED, AROUND_CODED, UPWARDS_CODED, SIDEWAYS_CODED, CODED, CODED_LATE, CODED_SAMPLED, CODED_AUTO),
@@ -215,6 +223,7 @@ SCENARIOS: Final = (
     *PERSONAL,
     DISTILLED,
     RELATED,
+    *TEAMS,
 )
 SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[..., serving.ServingRun]]]] = {
     serving.NAME: (serving.serving_schedule, serving.ServingRun),
