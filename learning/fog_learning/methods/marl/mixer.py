@@ -200,6 +200,8 @@ class MixerTask(Machine, kw_only=True):
         return [Save(self.cursor[0]), *(self._finish() if self.ledger.last else [WakeAt(now)])]
 
     def _finish(self) -> list[Command]:
+        if not self.done:
+            return self.ledger.fail(f"no round had {self.batch_size} transitions for a batch; say more method.episodes or train.rounds")
         self.ledger.over = True
         return [Finish({} if self.weights is None else {"weights": self.weights}, self.ledger.numbers)]
 

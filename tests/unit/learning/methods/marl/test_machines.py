@@ -138,6 +138,12 @@ def test_ids_that_one_replay_lacks_are_not_drawn(task: str):
     assert team.machines["mixer"].note() == f"round 2 began: {task} with an empty replay"
 
 
+def test_a_job_without_any_update_fails_and_gives_no_untrained_networks():
+    team = Team()
+    team.firsts["agent-0"] = 10**9
+    assert "no round had 4 transitions" in team.run().done["mixer"][-1].why
+
+
 def test_the_mixer_says_for_whom_it_waits():
     team = Team().run(until=QValues)
     team.give(*team.mail.pop(0))
