@@ -209,11 +209,12 @@ PERSONAL: Final = tuple(
 )
 DISTILLED = Scenario("distilled", read(JOBS / "distilled.yaml").root, (*uniform(4), CLOUD_2), CODING, OutputBook)
 RELATED = Scenario("related", read(JOBS / "related.yaml").root, (*uniform(4), CLOUD_2), UNEQUAL, DualBook, LOSING)
-TEAM: Final[dict[str, Any]] = read(JOBS / "team.yaml").root
-QUICK = Fleet(link=replace(STEPPING.link, latency_s=0.02), node=NodeModel(op_overhead_s=0.08), cloud=NodeModel(op_overhead_s=0.04))
+QUICK = Fleet(
+    link=LinkModel(up_bytes_s=1e6, down_bytes_s=1e6, latency_s=0.02), node=NodeModel(op_overhead_s=0.08), cloud=NodeModel(op_overhead_s=0.04)
+)
 TEAMS: Final = tuple(
-    Scenario(name, {**TEAM, "method": {**TEAM["method"], **keys}}, (*uniform(4), CLOUD_2), QUICK, TeamBook, LOSING, slots=3)
-    for name, keys in (("team-summed", {}), ("team-mixed", {"mix": "qmix", "mixer_width": 2}), ("team-sharing", {"mix": "team", "share": True}))
+    Scenario(name, read(JOBS / f"{name}.yaml").root, (*uniform(4), CLOUD_2), QUICK, TeamBook, LOSING, slots=3)
+    for name in ("team-summed", "team-mixed", "team-sharing")
 )
 SCENARIOS: Final = (
     *(STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE),

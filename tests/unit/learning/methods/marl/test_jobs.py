@@ -20,9 +20,11 @@ from fog_sim.faults import Fault, Schedule
 from fog_sim.local import run_local
 from support.few import few
 
+TEAM = chaos.TEAMS[0].job
+
 
 def spec(method: dict[str, Any], **sections: Any) -> dict[str, Any]:
-    return {**chaos.TEAM, "method": {**chaos.TEAM["method"], **method}, "train": {**chaos.TEAM["train"], "rounds": 6}, **sections}
+    return {**TEAM, "method": {**TEAM["method"], **method}, "train": {**TEAM["train"], "rounds": 6}, **sections}
 
 
 @pytest.mark.parametrize(
