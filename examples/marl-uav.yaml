@@ -7,5 +7,8 @@ method:
   agents: 3
   environment: {name: uav}
   updates: 50
+  discount: 0.9
+  replay: 4000   # short, because old transitions tell of teammates that have changed since
+  explore: {last: 0.1, over: 0.3}
 model: {name: mlp, hidden: [64, 64]}
-train: {rounds: 101, batch_size: 128, optimizer: adam, lr: 0.001}
+train: {rounds: 101, batch_size: 128, optimizer: adam, lr: 0.002}

@@ -15,6 +15,8 @@ CANDIDATES: Final = 16
 """A cluster's centre is that of so many random cells which is farthest from the earlier centres."""
 DOCK: Final = 0.75
 """A UAV recharges within this distance of the base."""
+SPAN: Final = 3.0
+"""An agent sees place, charge and time so many times as large as the state has them, because small networks then tell cells apart sooner."""
 _DIAGONAL: Final = 0.5**0.5
 MOVES: Final = np.array([(0, 0), (1, 0), (0, 1), (-1, 0), (0, -1), *((x * _DIAGONAL, y * _DIAGONAL) for x in (1, -1) for y in (1, -1))])
 """(9, 2): the step in x and y of each action. The grid has the first five."""
@@ -93,16 +95,16 @@ class UavField:
         return loss <= fading
 
     def _observed(self, own: Array) -> Observed:
-        """Places and the time are from -1 to 1, a charge is a share of the battery, and requests are a share of the largest cluster's users."""
+        """The state has places and time from -1 to 1, and charges from 0 to 1. Requests are a share of the largest cluster's users."""
         settings, (copies, agents) = self.settings, own.shape
-        uavs = self.positions * (2 / (settings.side - 1)) - 1
+        uavs = 2 * self.positions / (settings.side - 1) - 1
         if settings.battery is not None:
             uavs = np.dstack([uavs, self.charges / settings.battery])
         time, width = 2 * self._step / settings.steps - 1, uavs.shape[2]
         observations = np.empty((copies, agents, *self.spaces.observation), np.float32)
-        observations[..., :width] = uavs
+        observations[..., :width] = SPAN * uavs
         observations[..., width] = own / max(settings.clusters)
-        observations[..., width + 1] = time
+        observations[..., width + 1] = SPAN * time
         observations[..., width + 2 :] = np.eye(agents)
         state = np.full((copies, self.spaces.state), time, np.float32)
         state[:, :-1] = uavs.reshape(copies, agents * width)

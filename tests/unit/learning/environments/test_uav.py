@@ -40,7 +40,7 @@ def test_moves_and_rewards_are_those_of_a_plain_loop(settings: UavSettings) -> N
         assert stepped.terminated[0] == (step == 25) and not stepped.truncated[0]
         scaled, time = 2 * np.array(places) / (settings.side - 1) - 1, 2 * step / 25 - 1
         heard = sum(1 in uavs for uavs in servers) / settings.clusters[0]
-        assert stepped.observed.observations[0, 1] == pytest.approx([*scaled[1], heard, time, 0, 1, 0])
+        assert stepped.observed.observations[0, 1] == pytest.approx([*3 * scaled[1], heard, 3 * time, 0, 1, 0])
         assert stepped.observed.state[0] == pytest.approx([*scaled.ravel(), time])
     assert shared
 
