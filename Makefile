@@ -83,6 +83,7 @@ bench-scale: $(READY)
 chaos: $(READY)
 	$(BIN)/python -m fog_sim.campaign.chaos --schedules 5000
 	$(BIN)/python -m bench.chaos --minutes 25 $(ARGS)
+	$(BIN)/python -m bench.chaos --team --singles 1
 	$(BIN)/python -m bench.chaos.serving
 	$(BIN)/python -m pytest -n auto --dist worksteal -m slow tests/unit
 	$(BIN)/python -m pytest -m slow $(TESTS)

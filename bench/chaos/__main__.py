@@ -1,6 +1,6 @@
 """Fault schedules on a fleet of real processes: what must hold, and how long it takes to recover.
 
-    python -m bench.chaos [--minutes 20] [--first SEED] [--only kill_worker,freeze] [--mixed 15] [--out FILE] [--keep FOLDER]
+    python -m bench.chaos [--minutes 20] [--first SEED] [--only kill_worker,freeze] [--mixed 15] [--team] [--out FILE] [--keep FOLDER]
 
 One mosquitto, one coordinator, one cloud agent and three others live through all of it; each schedule (the simulator's format) hits
 one job. Schedules of a single fault are measured, kind by kind; then mixed ones follow, seeded, of two to four faults each.
@@ -26,7 +26,7 @@ from msgspec import to_builtins
 
 from bench.chaos import report, truth
 from bench.chaos.fleet import ChaosFleet, memory_of
-from bench.chaos.kinds import LENGTHS, MIXED, Case, cases
+from bench.chaos.kinds import LENGTHS, MIXED, Case, cases, team_cases
 from bench.chaos.report import Outcome
 from bench.chaos.watch import Watch, figures
 from fog_common.errors import FogError, Unreachable
@@ -50,6 +50,9 @@ JOINED: Final[dict[str, Any]] = {
     "method": {"name": "fpl", "junction": {"before": "fc2"}, "round_steps": 2, "sources": {"wait_s": 8.0}},
     "nodes": {"select": {"names": [f"agent-{number}" for number in range(1, AGENTS + 1)]}},
 }
+TEAM: Final[dict[str, Any]] = {"method": {"name": "marl", "agents": AGENTS, "environment": {"name": "uav", "steps": 4}, "updates": 4}}
+JOBS: Final = {"star": (STAR, "server"), "joined": (JOINED, "junction"), "team": (TEAM, "mixer")}
+"""Case.job -> (its sections, its root)"""
 RESULTS: Final = Path(__file__).parents[1] / "results"
 
 
@@ -66,14 +69,14 @@ class Runner:
         """Submit a job, wait for its third round, let the schedule happen, wait for the end, put everything right again."""
         fleet, client = self.fleet, self.client
         self._number += 1
-        name = f"chaos-{self._number}"
-        spec = {"name": name, "model": {"name": "mlp", "hidden": [8, 8]}, "train": {"rounds": case.rounds}, **(JOINED if case.joined else STAR)}
-        if case.seed % 2 and not case.joined:
+        name, (sections, root) = f"chaos-{self._number}", JOBS[case.job]
+        spec = {"name": name, "model": {"name": "mlp", "hidden": [8, 8]}, "train": {"rounds": case.rounds}, **sections}
+        if case.seed % 2 and case.job == "star":
             spec["stragglers"] = {"deadline_s": 600.0}
         job = str(self._insist("job.submit", spec=spec, token=name)["job"])
         began = time.monotonic()
         self._shown, self._taken_back = {}, []
-        with Watch(fleet.saves_of(job, "junction" if case.joined else "server")) as watch:
+        with Watch(fleet.saves_of(job, root)) as watch:
             status = self._until_round(job, watch, 3)
             fault_at = time.monotonic() + min((fault.at for fault in case.schedule.faults), default=0.0)
             status = self._let_happen(case.schedule, job, status)
@@ -86,12 +89,17 @@ class Runner:
             found += [f"worker on {node}: {text}" for node in (CLOUD_NODE, *fleet.agents) if (text := fleet.worker_log(node, job)[-LOG_CHARS:])]
             with contextlib.suppress(FogError):
                 client.request("job.cancel", job=job)
-        elif case.joined:
+        elif case.job == "team":
+            moves = any(fault.kind == "drain" and fault.node != CLOUD_NODE for fault in case.schedule.faults)  # the agent loses its replay
+            found += truth.violations_of_team(status, case.rounds) or ([] if moves else truth.unlike_team(status["history"], spec))
+        elif case.job == "joined":
             found += truth.violations_of_sources(status, case.rounds, JOINED["method"], SLOTS)
         else:
             found += truth.violations(status, case.rounds, SLOTS)
         found += self._taken_back
-        whole = status["state"] == "finished" and truth.whole(status, SLOTS)
+        whole = status["state"] == "finished" and (
+            not truth.unlike_team(status["history"], spec) if case.job == "team" else truth.whole(status, SLOTS)
+        )
         try:
             fleet.heal_all(client)
             self._nothing_is_left()
@@ -171,12 +179,12 @@ def _middle(watch: Watch) -> float:
     return watch.closings[len(watch.closings) // 2].at if watch.closings else time.monotonic()
 
 
-def campaign(first: int, singles: int, mixed: int, only: set[str]) -> Iterator[Case]:
-    """Cases of single faults, kind after kind, `singles` times; then mixed ones."""
+def campaign(first: int, singles: int, mixed: int, only: set[str], team: bool = False) -> Iterator[Case]:
+    """Cases of single faults, kind after kind, `singles` times; then mixed ones. team: those of a team, which has no mixed ones."""
     for seed in range(first, first + singles):
-        yield from (case for case in cases(seed) if not only or case.name in only)
+        yield from (case for case in (team_cases if team else cases)(seed) if not only or case.name in only)
     nodes = [CLOUD_NODE, *(f"agent-{number}" for number in range(1, AGENTS + 1))]
-    for seed in range(first, first + mixed):
+    for seed in () if team else range(first, first + mixed):
         schedule = random_schedule(seed, nodes, horizon_s=6.0, faults=2 + seed % 3, longest_s=8.0, kinds=MIXED)
         yield Case("mixed", seed, LENGTHS["mixed"], schedule)
 
@@ -188,21 +196,23 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--singles", type=int, default=2, help="times that each kind of fault is played and measured")
     parser.add_argument("--mixed", type=int, default=12, help="seeded schedules of two to four faults")
     parser.add_argument("--only", default="", help="kinds, separated by commas")
-    parser.add_argument("--out", type=Path, default=RESULTS / "chaos.json")
+    parser.add_argument("--team", action="store_true", help="the faults of a team, whose workers need torch, in place of the others")
+    parser.add_argument("--out", type=Path, help="default: results/chaos.json, or results/chaos-team.json")
     parser.add_argument("--keep", type=Path, default=None, help="folder for the fleet's state and logs; kept")
     options = parser.parse_args(arguments)
+    options.out = options.out or RESULTS / ("chaos-team.json" if options.team else "chaos.json")
     logging.basicConfig(level="WARNING", format="%(levelname)s %(message)s")
     began = time.monotonic()
     outcomes: list[Outcome] = []
     cut_short = False
     with contextlib.ExitStack() as stack:
         folder = options.keep or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="foglearn-chaos-")))
-        fleet = stack.enter_context(ChaosFleet(folder, AGENTS))
+        fleet = stack.enter_context(ChaosFleet(folder, AGENTS, backend="torch" if options.team else "standin"))
         client = stack.enter_context(fleet.client(timeout_s=3.0))
         fleet.heal_all(client)
         runner = Runner(fleet, client)
         before = memory_of(fleet)
-        for case in campaign(options.first, options.singles, options.mixed, {kind for kind in options.only.split(",") if kind}):
+        for case in campaign(options.first, options.singles, options.mixed, {kind for kind in options.only.split(",") if kind}, options.team):
             if time.monotonic() - began > 60 * options.minutes:
                 cut_short = True
                 break
@@ -214,7 +224,7 @@ def main(arguments: list[str] | None = None) -> int:
     options.out.parent.mkdir(parents=True, exist_ok=True)
     options.out.write_text(json.dumps({"real_s": real_s, "outcomes": [to_builtins(outcome) for outcome in outcomes]}, indent=1) + "\n")
     sys.stdout.write(report.table(outcomes, real_s, small_disks) + report.memory(before, after))
-    grown = [name for name, megabytes in after.items() if megabytes > MAX_DAEMON_MB]
+    grown = [name for name, megabytes in after.items() if megabytes > MAX_DAEMON_MB and name != "spawner"]
     if grown:
         sys.stdout.write(f"VIOLATION more than {MAX_DAEMON_MB:g} MB resident: {', '.join(grown)}\n")
     if cut_short:

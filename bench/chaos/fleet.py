@@ -34,8 +34,8 @@ CLOCKS: Final = Path(__file__).parent / "clock"
 class ChaosFleet(LocalFleet):
     """`with ChaosFleet(folder, agents=3) as fleet: fleet.strike(fault); …; fleet.heal(fault)`. Stand-in ops, mosquitto, real processes."""
 
-    def __init__(self, folder: Path, agents: int, log_level: str = "INFO") -> None:
-        super().__init__(folder, agents, broker="mosquitto", backend="standin", log_level=log_level)
+    def __init__(self, folder: Path, agents: int, log_level: str = "INFO", backend: str = "standin") -> None:
+        super().__init__(folder, agents, broker="mosquitto", backend=backend, log_level=log_level)
         self.proxy = Proxy()
         self.links: dict[str, ProxyLink] = {}
         self.small_disks = os.geteuid() == 0

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import random
-from typing import Final
+from typing import Final, Literal
 
 from msgspec import Struct
 
 from fog_sim.faults import Fault, Kind, Schedule
 from fogctl.fleet.local_fleet import CLOUD_NODE
 
-LENGTHS: Final = {"": 60, "long": 250, "mixed": 100, "joined": 40}
+LENGTHS: Final = {"": 60, "long": 250, "mixed": 100, "joined": 40, "team": 25}
 """Rounds of a job, so that it lasts longer than its fault."""
 MIXED: Final[tuple[Kind, ...]] = (
     "kill_worker",
@@ -39,8 +39,8 @@ class Case(Struct, frozen=True):
     seed: int
     rounds: int
     schedule: Schedule
-    joined: bool = False
-    """The job has one model over several sources; otherwise it is a star."""
+    job: Literal["star", "joined", "team"] = "star"
+    """joined: one model over several sources. team: agents that learn to act, with real ops."""
 
 
 def cases(seed: int) -> list[Case]:
@@ -49,8 +49,29 @@ def cases(seed: int) -> list[Case]:
     for name, length, *faults in _faults(random.Random(f"live-{seed}")):
         made.append(Case(name, seed, LENGTHS[length], Schedule(list(faults))))
     for name, *faults in _faults_of_sources(random.Random(f"sources-{seed}")):
-        made.append(Case(f"several sources: {name}", seed, LENGTHS["joined"], Schedule(list(faults)), joined=True))
+        made.append(Case(f"several sources: {name}", seed, LENGTHS["joined"], Schedule(list(faults)), "joined"))
     return made
+
+
+def team_cases(seed: int) -> list[Case]:
+    """As `cases`, for a team. Mixer and world are on the cloud's node."""
+    rng = random.Random(f"team-{seed}")
+    agent = f"agent-{rng.randint(1, 3)}"
+    faults: dict[str, tuple[Kind, str, float]] = {
+        "kill -9 an agent's worker": ("kill_worker", agent, 0.0),
+        "kill -9 the mixer's worker": ("kill_worker", CLOUD_NODE, 0.0),
+        "kill -9 the coordinator": ("kill_coordinator", "", 1.0),
+        "kill -9 the broker": ("restart_broker", "", 1.0),
+        "pause and resume": ("pause", "", 3.0),
+        "power loss of an agent's node": ("power_loss", agent, 3.0),
+        "power loss of the mixer's node for long": ("power_loss", CLOUD_NODE, 30.0),
+        "link of an agent cut": ("cut", agent, 3.0),
+        "disk full at an agent's node": ("disk_full", agent, 3.0),
+        "drain of the mixer's node": ("drain", CLOUD_NODE, 5.0),
+        "drain of an agent's node": ("drain", agent, 5.0),
+    }
+    schedules = {name: Schedule([Fault(round(rng.uniform(0.05, 1.0), 3), *fault)]) for name, fault in faults.items()}
+    return [Case(f"team: {name}", seed, LENGTHS["team"], schedule, "team") for name, schedule in schedules.items()]
 
 
 def _faults(rng: random.Random) -> list[tuple]:  # type: ignore[type-arg]

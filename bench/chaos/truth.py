@@ -1,16 +1,21 @@
-"""What must hold of a job whose ops are the stand-in's whole numbers: its weights follow from its history, number by number."""
+"""What must hold of a job after faults. With the stand-in's whole numbers its weights follow from its history, number by number."""
 
 from __future__ import annotations
 
+import json
 from array import array
 from collections.abc import Collection, Mapping, Sequence
+from functools import cache
 from itertools import combinations
 from typing import Any
 
 from blake3 import blake3
 
+from fog_common.runtime.machine import RoundRecord
 from fog_learning.backend.standin import SIZE, StandinBackend, Value, examples, gain
+from fog_learning.job.reading import job_from
 from fog_sim.campaign.books import unlike_one_process
+from fog_sim.local import run_local
 
 Tree = tuple["int | Tree", ...]
 """Slots, and clusters whose mean is taken before that of the whole."""
@@ -55,10 +60,7 @@ def digest_of(rounds: Sequence[tuple[int, Sequence[int]]]) -> str:
 def violations(status: Mapping[str, Any], rounds: int, slots: Sequence[int]) -> list[str]:
     """Of a finished job: rounds missing or out of order, a slot counted twice, weights that are not those of the history."""
     history = status["history"]
-    found = []
-    numbers = [record["round"] for record in history]
-    if numbers != list(range(1, rounds + 1)):
-        found.append(f"closed rounds {numbers[:3]}…{numbers[-3:]}, expected 1 to {rounds}")
+    found = _out_of_order(history, rounds)
     members = []
     for record in history:
         chosen = slots_of(record["examples"], slots)
@@ -73,10 +75,36 @@ def violations(status: Mapping[str, Any], rounds: int, slots: Sequence[int]) -> 
 
 def violations_of_sources(status: Mapping[str, Any], rounds: int, method: Mapping[str, Any], slots: Sequence[int]) -> list[str]:
     """Of a finished job with one model over several sources. method: its `method` section."""
-    numbers = [record["round"] for record in status["history"]]
-    if numbers != list(range(1, rounds + 1)):
-        return [f"closed rounds {numbers[:3]}…{numbers[-3:]}, expected 1 to {rounds}"]
-    return unlike_one_process(status["history"], status["digest"], method, slots)
+    return _out_of_order(status["history"], rounds) or unlike_one_process(status["history"], status["digest"], method, slots)
+
+
+def violations_of_team(status: Mapping[str, Any], rounds: int) -> list[str]:
+    """Of an ended job of a team: rounds missing or out of order, an update or a transition counted twice, no update in the last round."""
+    history, updates, transitions = status["history"], 0, 0
+    found = _out_of_order(history, rounds)
+    for record in history:
+        updates, transitions = updates + record["updates"], transitions + record["examples"]
+        if (told := (record["updates_so_far"], record["transitions_so_far"])) != (updates, transitions):
+            found.append(f"round {record['round']} tells {told} updates and transitions so far, the rounds have {(updates, transitions)}")
+    return found or ([] if history[-1]["updates"] else ["the last round has no update"])
+
+
+def unlike_team(history: Sequence[Mapping[str, Any]], spec: Mapping[str, Any]) -> list[str]:
+    """The first of these rounds whose numbers are not those of the same job in one process."""
+    for record, wanted in zip(history, _undisturbed(json.dumps({**spec, "name": "team"})), strict=False):
+        if (numbers := {name: record.get(name) for name in wanted.numbers}) != wanted.numbers:
+            return [f"round {record['round']} has {numbers}, without faults {wanted.numbers}"]
+    return []
+
+
+@cache
+def _undisturbed(spec: str) -> tuple[RoundRecord, ...]:
+    return run_local(job_from(json.loads(spec))).history
+
+
+def _out_of_order(history: Sequence[Mapping[str, Any]], rounds: int) -> list[str]:
+    numbers = [record["round"] for record in history]
+    return [] if numbers == list(range(1, rounds + 1)) else [f"closed rounds {numbers[:3]}…{numbers[-3:]}, expected 1 to {rounds}"]
 
 
 def whole(status: Mapping[str, Any], slots: Sequence[int]) -> bool:
