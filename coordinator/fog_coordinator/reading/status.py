@@ -104,6 +104,7 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         bytes=SentBytes(up=sent.up, down=sent.down, d2d=sent.d2d, cast=sent.cast, ctl=sent.ctl, total=sent.payload, ideal=job.ideal_bytes()),
         byte_parts=_byte_parts(core, job),
         energy_j=energy(job),
+        slots_move=any(seat.roams for seat in job.seats),
         step_bytes=_step_bytes(core, job),
         plan=plans.report(job, entry.history, sums),
         sources=sources(entry),

@@ -70,7 +70,8 @@ def picture(status: JobStatus) -> Picture:
         return bool(points)
 
     handles = []
-    for axes, (index, figure_) in zip(_axes(learning, len(status.headline)), enumerate(status.headline), strict=True):
+    shown = [each for index, each in enumerate(status.headline) if not index or any(value is not None for value in figures[each.name])]
+    for axes, (index, figure_) in zip(_axes(learning, len(shown)), enumerate(shown), strict=True):
         text = f"{figure_.title} ({figure_.unit})" if figure_.unit else figure_.title
         if line(axes, figure_.name, f"C{index}{'o-' if index == 0 else '.--'}", text):
             handles += axes.get_legend_handles_labels()[0]

@@ -58,6 +58,8 @@ def register(app: typer.Typer) -> None:
     ) -> None:
         """Train on several agents on this machine, through a real MQTT broker."""
         from fog_agent.config import text_path
+        from fog_learning.job.reading import job_from
+        from fog_learning.methods import method_of
         from fogctl.result import check_folder, fetch, written_lines
 
         if broker not in {"auto", "mosquitto", "embedded"}:
@@ -78,7 +80,7 @@ def register(app: typer.Typer) -> None:
                     lines += written_lines(data["result"])
                 lines += [f"kept in {folder}"] if keep else []
                 if stay:
-                    _stay(session, fleet, spec["name"], data, lines)
+                    _stay(session, fleet, spec["name"] if method_of(job_from(spec)).gives_model else "", data, lines)
                     return
             session.out.result(data, lines)
         finally:
@@ -87,11 +89,11 @@ def register(app: typer.Typer) -> None:
 
 
 def _stay(session: Session, fleet: LocalFleet, model: str, data: dict[str, Any], lines: list[str]) -> None:
-    """Print the result, and wait for a signal. JobFailed if a process of the fleet ends."""
+    """Print the result, and wait for a signal. model: '' if the job gives none to the registry. JobFailed if a process of the fleet ends."""
     from fogctl.verbs.serving import VERB
 
     address = f"{fleet.broker_config.host}:{fleet.broker_config.port}"
-    commands = [f"  export FOGLEARN_BROKER={address}", f"  fogctl {VERB} {model} --on tier=edge"]
+    commands = [f"  export FOGLEARN_BROKER={address}", f"  fogctl {VERB} {model} --on tier=edge" if model else f"  fogctl job result {data['job']}"]
     with contextlib.suppress(KeyboardInterrupt):
         session.out.result({**data, "broker_address": address}, [*lines, "", "the fleet runs until Ctrl-C; in another terminal:", *commands])
         while True:

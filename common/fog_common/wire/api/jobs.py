@@ -232,6 +232,8 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     slots: tuple[SlotShown, ...] = ()
     by_node: NodeRatings | None = None
     """Null unless nodes have rated a model on their own rows."""
+    slots_move: bool = False
+    """The slots are bound to no data."""
     own_models: tuple[OwnModelShown, ...] = ()
     """In the order of the slots; () before the end, and for a job that collects none."""
     pairs: PairsShown | None = None

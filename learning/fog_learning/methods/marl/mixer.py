@@ -125,9 +125,9 @@ class MixerTask(Machine, kw_only=True):
             return Waiting("the episodes", who=(WORLD,), since=self.since)
         if self.busy or self.phase == "saved":
             return None
-        what = {"mustering": "the agents", "updating": f"the values of update {self.index + 1}", "practising": "the agents' updates"}
+        what = {"mustering": "agents ready", "updating": f"answers in update {self.index + 1}", "practising": "agents done with their updates"}
         missing = tuple(task for task, slot in self.agents.items() if slot not in self.answers)
-        return Waiting(what.get(self.phase, "the agents' Saves"), len(self.answers), self.plan.slots, missing, self.since)
+        return Waiting(what.get(self.phase, "Saves"), len(self.answers), self.plan.slots, missing, self.since)
 
     def note(self) -> str:
         return self.remark

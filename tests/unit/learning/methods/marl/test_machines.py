@@ -148,7 +148,7 @@ def test_the_mixer_says_for_whom_it_waits():
     team = Team().run(until=QValues)
     team.give(*team.mail.pop(0))
     waiting = team.machines["mixer"].waiting(0.0)
-    assert (waiting.what, waiting.have, waiting.need, waiting.who) == ("the values of update 1", 1, 2, ("agent-1",))
+    assert (waiting.what, waiting.have, waiting.need, waiting.who) == ("answers in update 1", 1, 2, ("agent-1",))
     team.give("mixer", Left(PEERS["world"]))
     assert team.machines["mixer"].waiting(0.0).who == ("world",)
 
