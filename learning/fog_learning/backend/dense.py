@@ -1,10 +1,11 @@
-"""The cross entropy of a network of linear layers and ReLUs, and its gradients, without a graph.
+"""The passes of a network of linear layers and ReLUs, and the gradients of its cross entropy, without a graph.
 
 These are the kernels that autograd calls, so that the results are bit-equal; on a small model its bookkeeping costs more than they do.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 import torch
@@ -19,25 +20,31 @@ _relu_backward = torch.ops.aten.threshold_backward.default
 
 
 class DenseNetwork:
-    """Linear layers with a ReLU between each two, in the memory of their module."""
+    """Linear layers with a ReLU between each two, in the memory of `parameters`: weight and bias of each layer in turn."""
 
-    def __init__(self, linears: list[nn.Linear]) -> None:
-        self._layers = [(each.weight.detach(), each.weight.detach().t(), each.bias.detach()) for each in linears]
-        self._one = linears[0].weight.new_ones(())
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        detached = [each.detach() for each in parameters]
+        self._layers = [(weight, weight.t(), bias) for weight, bias in zip(detached[::2], detached[1::2], strict=True)]
+        self._one = detached[0].new_ones(())
 
     @classmethod
     def of(cls, module: nn.Module) -> DenseNetwork | None:
         """None if this module of the zoo has other layers."""
         layers = [each for each in module.modules() if type(each) not in (nn.Sequential, nn.Flatten)]
-        return cls(layers[::2]) if [*map(type, layers)] == [nn.Linear, nn.ReLU] * (len(layers) // 2) + [nn.Linear] else None
+        return cls([*module.parameters()]) if [*map(type, layers)] == [nn.Linear, nn.ReLU] * (len(layers) // 2) + [nn.Linear] else None
 
-    def gradients(self, x: Tensor, y: Tensor) -> tuple[Tensor, list[Tensor | None]]:
-        """(mean loss, its gradients in the order of the module's parameters). x (B, *input_shape), y (B,) int64, or (B, classes): the
-        weight of each class."""
+    def forward(self, x: Tensor) -> tuple[Tensor, list[Tensor]]:
+        """(output (B, classes), the input of each layer) for x (B, *input_shape)."""
         inputs: list[Tensor] = []
         for _, transposed, bias in self._layers:
             inputs.append(x.relu_() if inputs else x.flatten(1))
             x = torch.addmm(bias, inputs[-1], transposed)
+        return x, inputs
+
+    def gradients(self, x: Tensor, y: Tensor) -> tuple[Tensor, list[Tensor | None]]:
+        """(mean loss, its gradients in the order of the module's parameters). x (B, *input_shape), y (B,) int64, or (B, classes): the
+        weight of each class."""
+        x, inputs = self.forward(x)
         logs = x.log_softmax(1)
         if y.dim() == 2:
             slope = y / -len(y)
@@ -45,11 +52,14 @@ class DenseNetwork:
         else:
             loss, rows = _nll(logs, y, None, _MEAN, _IGNORED)
             slope = _nll_backward(self._one, logs, y, None, _MEAN, _IGNORED, rows)
-        slope = torch._log_softmax_backward_data(slope, logs, 1, logs.dtype)
+        return loss, self.backward(inputs, torch._log_softmax_backward_data(slope, logs, 1, logs.dtype))
+
+    def backward(self, inputs: list[Tensor], slope: Tensor) -> list[Tensor | None]:
+        """The gradients in the order of the parameters. inputs: of `forward`; they are used up. slope: dloss/doutput."""
         gradients: list[Tensor | None] = []
         for weight, _, _ in reversed(self._layers):
             x = inputs.pop()
             gradients += slope.sum(0), slope.t().mm(x)
             if inputs:
                 slope = _relu_backward(slope.mm(weight), x, 0)
-        return loss, gradients[::-1]
+        return gradients[::-1]

@@ -13,6 +13,8 @@ from fog_learning.job.sections import Train
 from fog_learning.ops.values import Weights
 
 BETA1, BETA2, EPS = 0.9, 0.999, 1e-8
+FEW_VALUES: Final = 1 << 16
+"""Adam takes so many values in one call for each operation; more go tensor by tensor, which needs less memory and stays in the cache."""
 
 State = dict[str, Tensor]
 """`momentum/NAME`, or `m/NAME` and `v/NAME`: same shape and dtype as the parameter. Empty before the first step."""
@@ -42,8 +44,9 @@ def update(parameters: Iterable[tuple[str, Tensor]], gradients: Iterable[Tensor 
         if train.weight_decay:
             slopes = torch._foreach_add(slopes, weights, alpha=train.weight_decay)
         if train.optimizer == "adam":
-            for name, parameter, gradient in zip(names, weights, slopes, strict=True):
-                _adam(name, parameter, gradient, state, lr, step)
+            together = len(names) if sum(map(Tensor.numel, weights)) <= FEW_VALUES else 1
+            for at in range(0, len(names), together):
+                _adam(names[at : at + together], weights[at : at + together], slopes[at : at + together], state, lr, step)
         else:
             torch._foreach_add_(weights, _momenta(names, slopes, state, train.momentum) if train.momentum else slopes, alpha=-lr)
 
@@ -58,9 +61,17 @@ def _momenta(names: Sequence[str], gradients: Sequence[Tensor], state: State, mo
     return [state[key] for key in by_key]
 
 
-def _adam(name: str, parameter: Tensor, gradient: Tensor, state: State, lr: float, step: int) -> None:
-    m, v = (state[key] if key in state else state.setdefault(key, torch.zeros_like(parameter)) for key in (f"m/{name}", f"v/{name}"))
-    m.lerp_(gradient, 1 - BETA1)
-    v.mul_(BETA2).addcmul_(gradient, gradient, value=1 - BETA2)
-    size = (v.sqrt() / sqrt(1 - BETA2**step)).add_(EPS)
-    parameter.addcdiv_(m, size, value=-lr / (1 - BETA1**step))
+def _adam(names: Sequence[str], weights: Sequence[Tensor], gradients: Sequence[Tensor], state: State, lr: float, step: int) -> None:
+    m: list[Tensor] = []
+    v: list[Tensor] = []
+    for name, parameter in zip(names, weights, strict=True):
+        for moments, key in ((m, f"m/{name}"), (v, f"v/{name}")):
+            moments.append(state[key] if key in state else state.setdefault(key, torch.zeros_like(parameter)))
+    slopes = tuple(gradients)
+    torch._foreach_lerp_(m, slopes, 1 - BETA1)
+    torch._foreach_mul_(v, BETA2)
+    torch._foreach_addcmul_(v, slopes, slopes, 1 - BETA2)
+    sizes = torch._foreach_sqrt(v)
+    torch._foreach_div_(sizes, sqrt(1 - BETA2**step))
+    torch._foreach_add_(sizes, EPS)
+    torch._foreach_addcdiv_(tuple(weights), m, sizes, -lr / (1 - BETA1**step))

@@ -6,6 +6,7 @@ A row names its function; the simulator and placement read its FLOPs, the worker
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import cache
 from importlib import import_module
 from typing import Any, Final, Literal
 
@@ -90,10 +91,13 @@ def counted_steps(numbers: Arguments) -> float:
     return float(numbers.get("steps", 1))
 
 
+_imported = cache(import_module)
+
+
 def function_of(name: str) -> Any:
     """The function that a row names as 'package.module:function'; its module is imported now."""
     module, _, function = name.partition(":")
-    return getattr(import_module(module), function)
+    return getattr(_imported(module), function)
 
 
 class Op(Struct, frozen=True, kw_only=True):

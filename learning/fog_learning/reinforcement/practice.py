@@ -25,7 +25,7 @@ class Practice:
     """
 
     def __init__(self, backend: TensorBackend, inputs: dict[str, Any], numbers: Arguments, untrained: frozenset[str] = frozenset()) -> None:
-        self.plan, self.train, self._dtype = team_plan(backend.job), backend.job.train, backend.dtype
+        self.plan, self.train = team_plan(backend.job), backend.job.train
         self._replay: Replay = inputs["replay"]
         first, end = int(numbers["first"]), self._replay.end
         if not self._replay.first <= first < end:
@@ -50,11 +50,12 @@ class Practice:
 
     def batch(self) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor]:
         """(seen (B, …), following (B, …), actions (B, 1) int64, rewards (B,), discounts (B,): 0 after a terminal step) of the next update."""
-        seen, following, actions, rewards, goes_on = map(torch.from_numpy, self._replay.rows(self._ids[self.index]))
-        dtype = self._dtype
-        return seen.to(dtype), following.to(dtype), actions[:, None], rewards.to(dtype), self.plan.discount * goes_on.to(dtype)
+        rows = self._replay.rows(self._ids[self.index])
+        seen, following, rewards, goes_on = (each.astype(self.train.dtype, copy=False) for each in (*rows[:2], rows.rewards, rows.goes_on))
+        tensor = torch.from_numpy
+        return tensor(seen), tensor(following), tensor(rows.actions[:, None]), tensor(rewards), tensor(goes_on * self.plan.discount)
 
-    def step(self, gradients: Iterable[Tensor]) -> None:
+    def step(self, gradients: Iterable[Tensor | None]) -> None:
         """gradients: in the order of `trained`."""
         self.index += 1
         optimise.update(self.trained.items(), gradients, self.opt, self.train, self.train.lr, int(self.opt[optimise.STEPS].add_(1)))

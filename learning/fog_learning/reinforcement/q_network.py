@@ -5,6 +5,7 @@ B rows of a batch. Networks compute on the CPU, a user's own module in evaluatio
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,6 +15,7 @@ from torch import Tensor
 
 from fog_common.errors import OpError
 from fog_learning.backend.base import OpResult
+from fog_learning.backend.dense import DenseNetwork
 from fog_learning.backend.tensors import TensorBackend
 from fog_learning.data.streams import stream
 from fog_learning.ops import passes
@@ -26,9 +28,34 @@ from fog_learning.reinforcement.practice import Practice
 from fog_learning.reinforcement.replay import Lived
 
 
-def _forward(backend: TensorBackend, tensors: dict[str, Tensor], seen: Tensor) -> passes.Graph:
-    module = backend.models.module()
-    return passes.forward(backend, module.eval() if module.training else module, tensors, seen)
+class QNetwork:
+    """The job's model in the memory of `weights`. trained: those of them that get gradients, as leaves of a graph."""
+
+    def __init__(self, backend: TensorBackend, weights: Mapping[str, Tensor], trained: Mapping[str, Tensor] = {}) -> None:
+        self._backend, self._module = backend, backend.models.module().eval()
+        self._tensors, self._trained = {**weights, **trained}, dict(trained)
+        own = backend.models.tensors(self._module)
+        self._names = list(own.state)
+        self._dense = own.dense and DenseNetwork([weights[name] for name in self._names])
+        self._values = torch.empty(0)
+        self._inputs: list[Tensor] = []
+        """Both of the last forward pass."""
+
+    def values(self, seen: Tensor) -> Tensor:
+        """(B, actions), without a graph."""
+        if self._dense is None:
+            self._values = passes.forward(self._backend, self._module, self._tensors, seen).output
+            return self._values.detach()
+        self._values, self._inputs = self._dense.forward(seen)
+        return self._values
+
+    def gradients(self, actions: Tensor, slopes: Tensor) -> list[Tensor | None]:
+        """Of the last `values`, in the order of `trained`. slopes: dloss/dq of these actions, (B, 1) each."""
+        slope = torch.zeros_like(self._values).scatter_add_(1, actions, slopes)
+        if self._dense is None:
+            return [*passes.backward(passes.Graph(self._values, self._trained), self._values, slope)[1].take().values()]
+        by_name = dict(zip(self._names, self._dense.backward(self._inputs, slope), strict=True))
+        return [by_name[name] for name in self._trained]
 
 
 class QPractice(Practice):
@@ -36,26 +63,24 @@ class QPractice(Practice):
 
     def __init__(self, backend: TensorBackend, inputs: dict[str, Any], numbers: Arguments) -> None:
         super().__init__(backend, inputs, numbers, backend.models.untrained)
-        self._backend, self._tensors = backend, {**self.weights, **self.trained}
+        self._network, self._target = QNetwork(backend, self.weights, self.trained), QNetwork(backend, self.target)
         self._adds_reward = not self.plan.coupled or int(numbers["slot"]) == 0
-        self._chosen = torch.empty(0)
-        """q (B,) of the present batch, with its graph."""
+        self._actions = torch.empty(0)
+        """(B, 1), of the present batch."""
 
     def estimate(self) -> Array:
         """The forward passes of the next update. qmix: q and max q', (2, B); otherwise this agent's part of the error, (B,)."""
-        seen, following, actions, rewards, discounts = self.batch()
-        best = _forward(self._backend, self.target, following).output.amax(1)
-        self._chosen = _forward(self._backend, self._tensors, seen).output.gather(1, actions)[:, 0]
+        seen, following, self._actions, rewards, discounts = self.batch()
+        best, chosen = self._target.values(following).amax(1), self._network.values(seen).gather(1, self._actions).view(-1)
         if self.plan.mix == "qmix":
-            values = torch.stack([self._chosen.detach(), best])
+            values = torch.stack([chosen, best])
         else:
-            values = (rewards + discounts * best if self._adds_reward else discounts * best) - self._chosen.detach()
+            values = (rewards + discounts * best if self._adds_reward else discounts * best) - chosen
         return np.asarray(values.numpy())
 
     def learn(self, slopes: Array) -> None:
         """The backward pass and the optimiser's step. slopes: dloss/dq (B,)."""
-        graph = passes.Graph(self._chosen, self.trained)
-        self.step(passes.backward(graph, self._chosen, torch.from_numpy(slopes))[1].take().values())
+        self.step(self._network.gradients(self._actions, torch.from_numpy(slopes[:, None])))
 
 
 def estimate(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
@@ -87,21 +112,25 @@ def learn_alone(backend: TensorBackend, task: str, inputs: dict[str, Any], numbe
 @dataclass(slots=True, kw_only=True)
 class Acting(Lived):
     plan: TeamPlan
+    network: QNetwork
     chance: float
     random: np.random.RandomState
 
 
 def act(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """result: the best actions by `weights` for the observations in `argument`, in exploring episodes now and then a random one. Both are added to
-    `lived`, in place, which `step` 0 of a `round` begins. The random numbers are a function of the job's seed, `slot` and the round."""
+    `lived`, in place, which `step` 0 of a `round` begins with its `weights`. The random numbers are a function of the job's seed, `slot` and the round."""
     job, spec, lived = backend.job, backend.models.spec, inputs["lived"]
     if not numbers["step"]:
         plan, number = team_plan(job), int(numbers["round"])
         lived = Acting(
-            plan=plan, chance=plan.explore.chance(number, job.train.rounds), random=stream("explore", job.seed, int(numbers["slot"]), number)
+            plan=plan,
+            network=QNetwork(backend, inputs["weights"]),
+            chance=plan.explore.chance(number, job.train.rounds),
+            random=stream("explore", job.seed, int(numbers["slot"]), number),
         )
     seen = unpacked(inputs["argument"], np.float32, (lived.plan.copies, *spec.input_shape), "the world's observations")
-    actions = _forward(backend, inputs["weights"], torch.from_numpy(seen).to(backend.dtype)).output.argmax(1).numpy()
+    actions = lived.network.values(torch.from_numpy(seen).to(backend.dtype)).argmax(1).numpy()
     exploring = lived.plan.episodes
     random = lived.random.rand(exploring) < lived.chance
     np.copyto(actions[:exploring], lived.random.randint(spec.classes, size=exploring), where=random)

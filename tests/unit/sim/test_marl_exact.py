@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 
+from fog_learning.backend.dense import DenseNetwork
 from fog_learning.environments.opening import open_environment
 from fog_learning.job.reading import job_from
 from fog_learning.reinforcement.plan import team_plan
@@ -101,3 +102,10 @@ def test_a_local_run_has_the_bits_of_the_simulator(mix: str):
     local = run_local(run.job)
     assert all(same(local.own[slot], run.states[f"agent-{slot}"][-1]) for slot in range(3))
     assert [record.numbers["return"] for record in local.history] == [record["return"] for record in run.status["history"]]
+
+
+def test_a_model_that_needs_autograd_has_the_same_bits(monkeypatch: pytest.MonkeyPatch):
+    run = team_run("vdn", updates=3, batch_size=20)
+    monkeypatch.setattr(DenseNetwork, "of", lambda module: None)
+    local = run_local(run.job)
+    assert all(same(local.own[slot], run.states[f"agent-{slot}"][-1]) for slot in range(3))
