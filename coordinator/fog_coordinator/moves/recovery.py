@@ -47,7 +47,7 @@ def recovery(job: Job, seat: Seat, since: float, registry: Registry, rules: Rule
     """Recovery of a task whose node is gone since `since`.
 
     A head may begin anew after `move_after_s`: its members keep the inputs that they gave it. So may the rater, which has no state.
-    Any other task that ran needs a copy of its Save; if none was ever made, it begins anew after `orphan_after_s`.
+    Any other task that ran needs a copy of its Save; if none was ever made, it begins anew, a stateful one only after `orphan_after_s`.
     The task of a slot always waits so long, because its log stays on its node.
     """
     head = seat.bound == "tree" or seat.role == job.rating
@@ -57,7 +57,7 @@ def recovery(job: Job, seat: Seat, since: float, registry: Registry, rules: Rule
         if not source and not head:
             return Recovery(None)
         return Recovery(since + (rules.orphan_after_s if seat.roams else rules.move_after_s), source, copies.get(source, 0))
-    return Recovery(since + (rules.orphan_after_s if seat.ran and not head else rules.move_after_s))
+    return Recovery(since + (rules.orphan_after_s if seat.ran and seat.stateful and not head else rules.move_after_s))
 
 
 def inherited_at(seat: Seat, since: float, rules: Rules) -> float | None:

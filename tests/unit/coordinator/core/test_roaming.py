@@ -79,6 +79,13 @@ def test_a_lost_agent_goes_on_from_the_copy_also_after_a_restart_of_the_coordina
     assert any(table.fetch == {"agent-0": buddy} for node, table in world.told if node == "pi-3")
 
 
+def test_a_task_without_state_leaves_a_lost_node_as_soon_as_one_with_a_copy():
+    world = team(3)
+    world.kill("cloud-1")
+    world.run(8.0)
+    assert world.live().keys() == {"mixer", "world", "agent-0", "agent-1"}
+
+
 def test_without_a_free_node_two_agents_share_one():
     world = team(2)
     world.body("node.drain", node="pi-1")
