@@ -110,6 +110,8 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             "distill",
             (("mnist",),),
         ),
+        Experiment("marl-uav", "requests that UAVs serve, by how they learn together", "Chen et al. 2021", "marl_uav", short="uav", animated=True),
+        Experiment("marl-agents", "2 to 6 UAVs: one agent for all, or one each", "Chen et al. 2021", "marl_agents"),
         Experiment("split-inference", "latency, energy and bytes by cut and link", "Neurosurgeon", "split_inference", live=True),
     )
 }
