@@ -102,6 +102,11 @@ class Models:
                 self._first = Weights({name: tensor.detach() for name, tensor in state.items()}, frozen=True)
         return self._first
 
+    def named_weights(self, name: str) -> Weights:
+        """The first weights, with those in their place that this node has under the name. ConfigError if the file is missing or does not fit."""
+        stored = load_weights(name, self._files, self._env)
+        return as_weights(fitted(name, stored, as_arrays(self.first_weights()), self.spec.name, self._untrained))
+
     @property
     def untrained(self) -> frozenset[str]:
         """Names of the model's tensors that no optimiser changes: buffers (running statistics, masks, counters) and frozen parameters."""

@@ -5,10 +5,13 @@ from __future__ import annotations
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
+from fog_common.ids import Id
 from fog_common.wire.types import Ratio
 from fog_learning.environments.settings import EnvironmentSettings, joint
 from fog_learning.environments.spaces import Spaces
+from fog_learning.environments.uav_settings import UavSettings
 from fog_learning.job.sections import JobFile
 
 MOST_AGENTS: Final = 256
@@ -26,6 +29,15 @@ class Exploring(Struct, frozen=True, forbid_unknown_fields=True):
     def chance(self, number: int, rounds: int) -> float:
         """In the round with this number, from 1."""
         return self.first + (self.last - self.first) * min(1.0, (number - 1) / (self.over * rounds))
+
+
+class MetaLearning(Struct, frozen=True, forbid_unknown_fields=True):
+    """Reptile (Nichol et al. 2018). A trial learns one layout from the start weights, as a job of its own would; then the start moves."""
+
+    rounds: Annotated[int, Meta(ge=2)]
+    """Of a trial. Its first one only plays."""
+    step: Annotated[float, Meta(gt=0, le=1)] = 0.3
+    """Share of the way from the start to a trial's last weights that the start moves."""
 
 
 class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -54,6 +66,12 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The agents' networks are averaged after each round's updates, and the job's result is that one network."""
     mixer_width: Annotated[int, Meta(ge=1, le=4096)] = 32
     """qmix: hidden units of the mixing network."""
+    layouts: Annotated[int, Meta(ge=1, le=1_000_000)] = 1
+    """uav: so many layouts from `environment.layout` on take turns, each for a round, or with `meta` for a trial."""
+    meta: MetaLearning | None = None
+    """The job's result is a start from which other layouts are learned (docs/meta-learned-starts.md)."""
+    starts: Annotated[tuple[Id, ...], Meta(max_length=MOST_AGENTS)] = ()
+    """For each agent the name of its first weights, in place of one `model.weights` for all."""
 
     @property
     def joint(self) -> bool:
@@ -73,6 +91,22 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     def copies(self) -> int:
         """Episodes that are played side by side, the exploring ones first."""
         return self.episodes + self.rated_episodes
+
+    @property
+    def trial_rounds(self) -> int:
+        """0 without `meta`."""
+        return self.meta.rounds if self.meta else 0
+
+    def chance(self, number: int, rounds: int) -> float:
+        """Of a random action in the round with this number, from 1, of the job's `rounds`. Each trial explores anew."""
+        rounds = self.trial_rounds or rounds
+        return self.explore.chance((number - 1) % rounds + 1, rounds)
+
+    def environment_in(self, number: int) -> EnvironmentSettings:
+        """With the layout of the round with this number, from 1."""
+        if not isinstance(self.environment, UavSettings):
+            return self.environment
+        return replace(self.environment, layout=self.environment.layout + (number - 1) // (self.trial_rounds or 1) % self.layouts)
 
     def spaces(self) -> Spaces | None:
         """As a slot's network sees them; None if only a node that opens the environment can know. ConfigError if the agents do not fit."""

@@ -14,6 +14,7 @@ from fog_learning.data.streams import stream
 from fog_learning.environments.base import Environment, Observed, Stepped
 from fog_learning.environments.opening import open_environment
 from fog_learning.environments.playing import sums_of
+from fog_learning.environments.settings import EnvironmentSettings
 from fog_learning.ops.arrays import Array, Arrays
 from fog_learning.ops.row import Arguments
 from fog_learning.reinforcement.payloads import action_type, unpacked
@@ -25,6 +26,7 @@ class Playing:
     """An open environment, and the episodes of one round so far."""
 
     plan: TeamPlan
+    settings: EnvironmentSettings
     environment: Environment
     first: Observed | None = None
     steps: list[Stepped] = field(default_factory=list)
@@ -36,10 +38,11 @@ def episode_seeds(plan: TeamPlan, seed: int, number: int) -> list[int]:
     return [*exploring.randint(2**31, size=plan.episodes).tolist(), *rated.randint(2**31, size=plan.rated_episodes).tolist()]
 
 
-def opened(backend: JobBackend) -> Playing:
-    """ConfigError or Refused if the job's environment cannot be opened here, or does not fit the job's model."""
+def opened(backend: JobBackend, number: int = 1) -> Playing:
+    """For the round with this number. ConfigError or Refused if the job's environment cannot be opened here, or does not fit the job's model."""
     plan, model = team_plan(backend.job), backend.job.model
-    environment = open_environment(plan.environment, plan.agents, plan.joint, backend.allow_models)
+    settings = plan.environment_in(number)
+    environment = open_environment(settings, plan.agents, plan.joint, backend.allow_models)
     spaces = environment.spaces
     if (spaces.observation, spaces.actions) != (tuple(model["input_shape"]), model["classes"]):
         raise ConfigError(
@@ -47,7 +50,7 @@ def opened(backend: JobBackend) -> Playing:
             f"{list(model['input_shape'])} and has {model['classes']} outputs; say model.input_shape: {list(spaces.observation)} and "
             f"model.classes: {spaces.actions}"
         )
-    return Playing(plan, environment)
+    return Playing(plan, settings, environment)
 
 
 def try_world(backend: JobBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
@@ -58,8 +61,10 @@ def try_world(backend: JobBackend, task: str, inputs: dict[str, Any], numbers: A
 
 def begin_episodes(backend: JobBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """Begin the episodes of `round` in `playing`, in place. result: each slot's observations, float32 (copies, …)."""
-    playing = inputs["playing"] or opened(backend)
-    playing.first, playing.steps = playing.environment.reset(episode_seeds(playing.plan, backend.job.seed, int(numbers["round"]))), []
+    playing, number = inputs["playing"], int(numbers["round"])
+    if playing is None or (playing.plan.layouts > 1 and playing.settings != playing.plan.environment_in(number)):
+        playing = opened(backend, number)
+    playing.first, playing.steps = playing.environment.reset(episode_seeds(playing.plan, backend.job.seed, number)), []
     return {"playing": playing, "result": _by_slot(playing.first)}, {}
 
 

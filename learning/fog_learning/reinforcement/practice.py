@@ -20,7 +20,7 @@ from fog_learning.reinforcement.replay import Replay, drawn
 class Practice:
     """inputs: weights, replay; target and opt, which are missing before the first update. It changes these three in place, or its copies of them.
 
-    numbers: round; first: the first id that all tasks hold; done: the job's updates so far. untrained: names of tensors without a gradient.
+    numbers: round; first: the first id that all tasks hold; done: updates so far, as in Draw. untrained: names of tensors without a gradient.
     OpError if the replay lacks these ids.
     """
 

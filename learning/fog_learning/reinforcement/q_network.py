@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fog_common.errors import OpError
+from fog_common.errors import ConfigError, OpError
 from fog_learning.backend.base import OpResult
 from fog_learning.backend.dense import DenseNetwork
 from fog_learning.backend.tensors import TensorBackend
@@ -83,6 +83,14 @@ class QPractice(Practice):
         self.step(self._network.gradients(self._actions, torch.from_numpy(slopes[:, None])))
 
 
+def own_start(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """weights: those that the node has under `name`, frozen. OpError if the file is missing or does not fit the model."""
+    try:
+        return {"weights": backend.models.named_weights(str(numbers["name"]))}, {}
+    except ConfigError as error:
+        raise OpError(str(error).replace("model.weights", "method.starts:")) from None
+
+
 def estimate(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """Begin a round's updates (QPractice). result: the values of the first one."""
     practice = QPractice(backend, inputs, numbers)
@@ -126,7 +134,7 @@ def act(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Argu
         lived = Acting(
             plan=plan,
             network=QNetwork(backend, inputs["weights"]),
-            chance=plan.explore.chance(number, job.train.rounds),
+            chance=plan.chance(number, job.train.rounds),
             random=stream("explore", job.seed, int(numbers["slot"]), number),
         )
     seen = unpacked(inputs["argument"], np.float32, (lived.plan.copies, *spec.input_shape), "the world's observations")

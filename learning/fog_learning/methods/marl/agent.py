@@ -58,6 +58,12 @@ class AgentTask(Machine, kw_only=True):
     """Episodes that are played side by side."""
     coupled: bool
     share: bool
+    trial_rounds: int = 0
+    """0 without `meta`."""
+    start_name: str = ""
+    """Of its first weights; '': those of the job."""
+    start: Ref | None = None
+    """With `meta`: the weights with which a trial begins."""
     learning: QLearning = field(default_factory=QLearning)
     learned: int = 0
     """The round of the last Save."""
@@ -86,6 +92,7 @@ class AgentTask(Machine, kw_only=True):
                 commands = self._from_mixer(message) if sender == MIXER else self._from_world(message)
             case Ran(("first",), refs):
                 self.learning.weights = refs["weights"]
+                self.start = refs["weights"] if self.trial_rounds else None
                 commands = [Send(MIXER, Uncalled())]
             case Ran((op, life, era)) if (life, era) == self.attempt:
                 self.busy = False
@@ -95,7 +102,7 @@ class AgentTask(Machine, kw_only=True):
             case Failed((_, life, era), why) if (life, era) == self.attempt:
                 commands = [Send(MIXER, CannotGoOn(self.attempt, why))]
             case Started():
-                commands = [Run("init", {}, ("first",))]
+                commands = [Run("own_start", {}, ("first",), {"name": self.start_name}) if self.start_name else Run("init", {}, ("first",))]
             case Rewound():
                 commands = [Send(MIXER, Uncalled())]
             case _:
@@ -111,7 +118,7 @@ class AgentTask(Machine, kw_only=True):
         return self.cursor[0] + (self.phase != "idle")
 
     def own_model(self, shared: Ref | None) -> Ref | None:
-        return self.learning.weights
+        return self.start or self.learning.weights
 
     def _muster(self, muster: Muster) -> list[Command]:
         if self.learning.weights is None:
@@ -169,6 +176,10 @@ class AgentTask(Machine, kw_only=True):
             case "act":
                 self.index += 1
                 return [Send(WORLD, Moves(self.attempt, self.index - 1, ran.result))]
+            case "remember" if self.start and self.learning.weights and self.cursor[0] % self.trial_rounds == 0:
+                return self._run("move_start", {"start": self.start, "weights": self.learning.weights}, {}, {})
+            case "move_start":
+                self.start, self.learning = ran.refs["start"], QLearning(ran.refs["start"])
         self.phase, self.changed, self.learned = "idle", False, self.cursor[0]
         return [Save(self.learned), Send(MIXER, RoundKept(self.attempt))]
 

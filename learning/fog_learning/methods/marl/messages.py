@@ -48,7 +48,7 @@ class Uncalled(Struct, frozen=True, tag="Uncalled"):
 
 
 class Draw(Struct, frozen=True, tag="Draw"):
-    """Mixer -> agents: the round's batches are drawn from the ids from `first` to the cursor. done: the job's updates so far."""
+    """Mixer -> agents: the round's batches are drawn from the ids from `first` to the cursor. done: updates so far (`meta`: in this trial)."""
 
     attempt: Attempt
     first: Whole

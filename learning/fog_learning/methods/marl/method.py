@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
+from fog_learning.environments.uav_settings import UavSettings
 from fog_learning.job.sections import Evaluation, JobFile
 from fog_learning.methods.base import LOSS, Headline, Method, OwnKind, Role
 from fog_learning.methods.marl.agent import AgentTask
@@ -34,7 +35,16 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         return MixerTask(plan=plan, batch_size=job.train.batch_size, mixer_flops=flops, ledger=ledger)
     if peer.role == WORLD:
         return WorldTask(slots=plan.slots, step_flops=STEP_FLOPS * plan.copies * plan.agents)
-    return AgentTask(slot=peer.slot, updates=plan.updates, copies=plan.copies, coupled=plan.coupled, share=plan.share)
+    name = plan.starts[peer.slot] if plan.starts else ""
+    return AgentTask(
+        slot=peer.slot,
+        updates=plan.updates,
+        copies=plan.copies,
+        coupled=plan.coupled,
+        share=plan.share,
+        trial_rounds=plan.trial_rounds,
+        start_name=name,
+    )
 
 
 def check(job: JobFile, plan: Struct) -> None:
@@ -47,10 +57,13 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError("method.share: there is one network, and none to average it with; remove the key")
     if plan.replay < job.train.batch_size:
         raise ConfigError(f"method.replay: {plan.replay} transitions never fill a batch of {job.train.batch_size} (train.batch_size); say more")
-    before_last = (job.train.rounds - 1) * plan.episodes * plan.environment.steps
+    _check_layouts(job, plan)
+    _check_starts(job, plan)
+    key, rounds = ("method.meta.rounds", plan.meta.rounds) if plan.meta else ("train.rounds", job.train.rounds)
+    before_last = (rounds - 1) * plan.episodes * plan.environment.steps
     if before_last < job.train.batch_size:
         raise ConfigError(
-            f"train.rounds: the rounds before the last play at most {before_last} transitions, too few for a batch of {job.train.batch_size}, "
+            f"{key}: the rounds before the last play at most {before_last} transitions, too few for a batch of {job.train.batch_size}, "
             "so that nothing would be learned; say more rounds, or more method.episodes"
         )
     if job.nodes.device == "cuda":
@@ -59,6 +72,31 @@ def check(job: JobFile, plan: Struct) -> None:
         states = spaces.state * plan.episodes * (spaces.steps + 1) if plan.mix == "qmix" else 0
         if (size := 4 * max(prod(spaces.observation) * plan.copies, states)) > MOST_BYTES // 2:
             raise ConfigError(f"method.episodes: one message would have {size >> 20} MB, at most {MOST_BYTES >> 21} are possible; say fewer")
+
+
+def _check_layouts(job: JobFile, plan: TeamPlan) -> None:
+    key = "meta" if plan.meta else "layouts"
+    if (plan.meta or plan.layouts > 1) and not isinstance(plan.environment, UavSettings):
+        raise ConfigError(f"method.{key}: environment {plan.environment.title} has no layouts, only uav has; remove the key")
+    if plan.meta and plan.layouts == 1:
+        raise ConfigError("method.meta: a start is learned over several layouts; say how many in method.layouts")
+    turns, rest = divmod(job.train.rounds, plan.trial_rounds or 1)
+    if rest:
+        raise ConfigError(
+            f"train.rounds: the last {rest} of {job.train.rounds} rounds would not finish a trial of {plan.trial_rounds} (method.meta.rounds), "
+            f"and so not move the start; say {(turns + 1) * plan.trial_rounds}"
+        )
+    if plan.layouts > turns:
+        raise ConfigError(f"method.layouts: {job.train.rounds} rounds reach only {turns} of {plan.layouts} layouts; say fewer, or more train.rounds")
+
+
+def _check_starts(job: JobFile, plan: TeamPlan) -> None:
+    if not plan.starts:
+        return
+    if plan.share or plan.slots == 1:
+        raise ConfigError("method.starts: this job has one network; name its first weights in model.weights")
+    if len(plan.starts) != plan.slots:
+        raise ConfigError(f"method.starts has {len(plan.starts)} names for {plan.slots} agents; give one for each")
 
 
 def shape(job: JobFile, plan: Struct) -> tuple[Shape, int] | None:

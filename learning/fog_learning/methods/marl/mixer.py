@@ -87,6 +87,10 @@ class MixerTask(Machine, kw_only=True):
     """Of the mixing network of qmix."""
     weights: Ref | None = None
     """The network that the agents share."""
+    start: Ref | None = None
+    """With `meta`: the shared network with which a trial begins."""
+    earlier: tuple[int, int] = (0, 0)
+    """With `meta`: (transitions, updates) of the finished trials."""
     cursor: ReplayCursor = BEGINNING
     done: int = 0
     """Updates of the closed rounds."""
@@ -139,6 +143,8 @@ class MixerTask(Machine, kw_only=True):
         return self.ledger.numbers
 
     def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
+        if self.plan.meta and not self.earlier[1]:
+            return self.ledger.fail(f"{why}; no trial has moved the start yet")
         return self._finish() if self.done else self.ledger.fail(f"{why}; there was no update yet")
 
     def _react(self, event: Event, now: float) -> list[Command]:
@@ -203,7 +209,7 @@ class MixerTask(Machine, kw_only=True):
         if not self.done:
             return self.ledger.fail(f"no round had {self.batch_size} transitions for a batch; say more method.episodes or train.rounds")
         self.ledger.over = True
-        return [Finish({} if self.weights is None else {"weights": self.weights}, self.ledger.numbers)]
+        return [Finish({} if self.weights is None else {"weights": self.start or self.weights}, self.ledger.numbers)]
 
     def _muster(self) -> list[Command]:
         self.ledger.open()
@@ -237,6 +243,8 @@ class MixerTask(Machine, kw_only=True):
                 return self._draw(answers)
             case "practising":
                 return self._practised(answers)
+        if self.start and self.weights and self._ends_trial():
+            return [self._run("move_start", {"start": self.start, "weights": self.weights})]
         return self._close(now)
 
     def _ran(self, op: str, ran: Ran, now: float) -> list[Command]:
@@ -247,7 +255,11 @@ class MixerTask(Machine, kw_only=True):
                 self.first = int(ran.numbers["first"])
             case "init":
                 self.weights = ran.refs["weights"]
+                self.start = self.weights if self.plan.meta else None
                 return self._save(now)
+            case "move_start":
+                self.weights = self.start = ran.refs["start"]
+                return self._close(now)
             case "accumulate_all":
                 return [self._run("mean", {"sum": ran.refs["sum"]})]
             case "mean":
@@ -270,16 +282,22 @@ class MixerTask(Machine, kw_only=True):
         behind = [f"{task} with its network of round {answers[slot].learned}" for task, slot in self.agents.items() if answers[slot].learned < number]
         if lost or behind:
             self.remark = f"round {number + 1} began: {', '.join([*(f'{task} with an empty replay' for task in lost), *behind])}"
-        self.first = min(end, max(self.first, *(answer.first for answer in answers)))
+        self.first = min(end, max(self.first, self.earlier[0], *(answer.first for answer in answers)))
         if end - self.first < self.batch_size:
             return self._play()
         self.phase = "updating" if self.plan.coupled else "practising"
-        return [Cast(AGENT, Draw(self.attempt, self.first, self.done))]
+        return [Cast(AGENT, Draw(self.attempt, self.first, self.done - self.earlier[1]))]
 
     def _mix(self, values: tuple[bytes, ...]) -> Command:
         if self.plan.mix == "vdn":
             return self._run("add_errors", argument=values)
-        numbers = {"index": self.index, "round": self.ledger.round, "first": self.first, "done": self.done, "cost": self.mixer_flops}
+        numbers = {
+            "index": self.index,
+            "round": self.ledger.round,
+            "first": self.first,
+            "done": self.done - self.earlier[1],
+            "cost": self.mixer_flops,
+        }
         return self._run("mix", {"practice": PRACTICE} if self.index else self.learning.inputs(), numbers, LEARNED, values)
 
     def _mixed(self, ran: Ran) -> list[Command]:
@@ -312,12 +330,17 @@ class MixerTask(Machine, kw_only=True):
     def _following(self, played: EpisodesOver) -> ReplayCursor:
         return (self.ledger.round, self.cursor[1] + played.transitions, *self.attempt)
 
+    def _ends_trial(self) -> bool:
+        return self.plan.meta is not None and self.ledger.round % self.plan.meta.rounds == 0
+
     def _close(self, now: float) -> list[Command]:
         played, number = self.played, self.ledger.round
         assert played is not None
         numbers = {"return": played.gain} | ({} if played.served is None else {"served": played.served})
         numbers |= {"loss": self.loss / self.index} if self.index else {}
-        numbers |= {"explore": self.plan.explore.chance(number, self.ledger.rounds), "replay": float(self.cursor[1] - self.first)}
+        numbers |= {"explore": self.plan.chance(number, self.ledger.rounds), "replay": float(self.cursor[1] - self.first)}
         self.cursor, self.done = self._following(played), self.done + self.index
         numbers |= {"updates_so_far": float(self.done), "transitions_so_far": float(self.cursor[1])}
+        if self._ends_trial():
+            self.earlier, self.learning = (self.cursor[1], self.done), QLearning()
         return [*self.ledger.close(RoundRecord(number, now, self.index, played.transitions, numbers)), *self._save(now)]

@@ -22,6 +22,8 @@ def _told(work: Work, numbers: Arguments) -> float:
 
 OPS: Final = (
     *rows("init"),
+    Op(name="own_start", function=f"{_AT}.q_network:own_start", family="train"),
+    Op(name="move_start", function=f"{_AT}.reptile:move_start", family="average", engine="plain"),
     Op(name="try_world", function=f"{_AT}.playing:try_world", family="other", engine="plain", flops=_told),
     Op(name="begin_episodes", function=f"{_AT}.playing:begin_episodes", family="other", engine="plain", flops=_told),
     Op(name="step_episodes", function=f"{_AT}.playing:step_episodes", family="other", engine="plain", flops=_told),
