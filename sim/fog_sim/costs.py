@@ -72,15 +72,17 @@ OpenBackend = Callable[[JobFile, dict[str, int], int], tuple[Backend, Costs]]
 """(job, slots by task, slots of the whole job) -> the backend that all nodes of a simulated job share, and the costs of its ops."""
 
 
-def torch_backend(job: JobFile, slots: dict[str, int], roster_size: int, allow_models: tuple[str, ...] = ()) -> tuple[Backend, Costs]:
-    """The real ops and their costs. allow_models: modules and factories that `model.import` may name."""
+def torch_backend(
+    job: JobFile, slots: dict[str, int], roster_size: int, allow_models: tuple[str, ...] = (), weights: Mapping[str, str] | None = None
+) -> tuple[Backend, Costs]:
+    """The real ops and their costs. allow_models: modules and factories that `model.import` may name. weights: as an agent's `weights:`."""
     if method_of(job).serves:
         return open_backend("onnx", job, slots, roster_size, simulated=True), nominal_costs(job, 0)
     if method_of(job).gives_exports:
         return open_backend("exports", job, slots, roster_size, allow_models=allow_models), nominal_costs(job, 0)
     from fog_sim.exact import ExactBackend
 
-    backend = ExactBackend(job, slots, roster_size, device="cpu", threads=1, evaluates=True, allow_models=allow_models)
+    backend = ExactBackend(job, slots, roster_size, device="cpu", threads=1, evaluates=True, allow_models=allow_models, weights=weights)
     return backend, model_costs(job, backend.models.spec, backend.rows.test_count() if method_of(job).reads_data else 0, roster_size)
 
 

@@ -84,6 +84,7 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             "wireless_scheduling",
             (("mnist",),),
         ),
+        Experiment("marl-starts", "served fraction on unseen layouts: meta-learned, trained and random starts", "Hu et al. 2021", "marl_starts"),
         Experiment("fedbuff", "time to an accuracy on unequal nodes: asynchronous and synchronous", "Nguyen et al. 2022", "fedbuff", (("mnist",),)),
         Experiment(
             "early-exit",

@@ -20,9 +20,9 @@ from fog_sim.local import run_local
 META, POOLED, RANDOM = "meta-learned", "simply trained", "random"
 LAYOUTS: Final = 1000
 """Each seed has so many layouts of its own: the first half for training, the second one unseen."""
-TRIAL: Final = {"lr": 0.01, "target_every": 5}
+TRIAL: Final[dict[str, Any]] = {"lr": 0.01, "target_every": 5}
 """In the trials of meta-learning, and on an unseen layout from each start."""
-LONG: Final = {"lr": 0.003, "target_every": 30}
+LONG: Final[dict[str, Any]] = {"lr": 0.003, "target_every": 30}
 """For the start that is simply trained."""
 Curves = Mapping[str, Sequence[Sequence[float]]]
 """Start -> for each seed, the served fraction after each round."""
@@ -59,12 +59,12 @@ class StartsTrial(Struct, frozen=True, kw_only=True):
         with TemporaryDirectory() as folder:
             files = {}
             if start != RANDOM:
-                trained = run_local(training[start](seed, 0, layouts=self.layouts))
+                trained = run_local(training[start](seed=seed, layout=0, layouts=self.layouts))
                 for slot, weights in sorted(trained.own.items()):
                     files[f"start-{slot}"] = file = f"{folder}/{slot}.safetensors"
                     Path(file).write_bytes(trained.backend.encode(weights))
             job = partial(self.job, seed, rounds=self.rounds, rated_episodes=self.episodes, starts=list(files), **TRIAL)
-            runs = [run_local(job(LAYOUTS // 2 + at), backend=partial(torch_backend, weights=files)) for at in range(self.unseen)]
+            runs = [run_local(job(layout=LAYOUTS // 2 + at), backend=partial(torch_backend, weights=files)) for at in range(self.unseen)]
         return [fmean(run.history[index].numbers["served"] for run in runs) for index in range(self.rounds)]
 
 

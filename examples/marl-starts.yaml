@@ -1,0 +1,16 @@
+# Three UAVs go through 24 layouts of users, and each learns a start from which it learns a further layout quickly (Reptile).
+# The result is the three starts (docs/meta-learned-starts.md).   fogctl sim examples/marl-starts.yaml --local --out .
+name: marl-starts
+method:
+  name: marl
+  mix: vdn
+  agents: 3
+  environment: {name: uav}
+  layouts: 24
+  meta: {rounds: 6, step: 0.2}
+  episodes: 32
+  updates: 30
+  discount: 0.8
+  target_every: 5
+model: {name: mlp, hidden: [64, 64]}
+train: {rounds: 144, batch_size: 128, optimizer: adam, lr: 0.01}
