@@ -7,7 +7,7 @@ method:
   agents: 3
   environment: {name: uav}
   layouts: 24
-  meta: {rounds: 6, step: 0.2}
+  meta: {rounds: 6, step: 0.1}
   episodes: 32
   updates: 30
   discount: 0.8

@@ -36,7 +36,7 @@ class MetaLearning(Struct, frozen=True, forbid_unknown_fields=True):
 
     rounds: Annotated[int, Meta(ge=2)]
     """Of a trial. Its first one only plays."""
-    step: Annotated[float, Meta(gt=0, le=1)] = 0.3
+    step: Annotated[float, Meta(gt=0, le=1)] = 0.1
     """Share of the way from the start to a trial's last weights that the start moves."""
 
 

@@ -20,10 +20,8 @@ from fog_sim.local import run_local
 META, POOLED, RANDOM = "meta-learned", "simply trained", "random"
 LAYOUTS: Final = 1000
 """Each seed has so many layouts of its own: the first half for training, the second one unseen."""
-TRIAL: Final[dict[str, Any]] = {"lr": 0.01, "target_every": 5}
-"""In the trials of meta-learning, and on an unseen layout from each start."""
-LONG: Final[dict[str, Any]] = {"lr": 0.003, "target_every": 30}
-"""For the start that is simply trained."""
+RATES: Final = {META: 0.01, POOLED: 0.003, RANDOM: 0.01}
+"""Start -> the learning rate, in its training and on an unseen layout."""
 Curves = Mapping[str, Sequence[Sequence[float]]]
 """Start -> for each seed, the served fraction after each round."""
 
@@ -36,41 +34,40 @@ class StartsTrial(Struct, frozen=True, kw_only=True):
     """Of a trial, and on an unseen layout."""
     updates: int = 30
     """Of each of these rounds but the first."""
-    step: float = 0.2
+    step: float = 0.1
     episodes: int = 32
     """Of a round that explore, and as many that are rated on an unseen layout."""
     steps: int = 25
     """Of an episode."""
 
-    def job(self, seed: int, layout: int, rounds: int, lr: float, **keys: Any) -> JobFile:
+    def job(self, start: str, seed: int, layout: int, rounds: int, **keys: Any) -> JobFile:
         method = {"name": "marl", "mix": "vdn", "agents": 3, "environment": {"name": "uav", "layout": LAYOUTS * seed + layout, "steps": self.steps}}
         method |= {"episodes": self.episodes, "rated_episodes": 1, "updates": self.updates, "discount": 0.8, "replay": 20_000}
-        method |= {"explore": {"first": 1.0, "last": 0.05, "over": 0.5}, **keys}
-        train = {"rounds": rounds, "batch_size": 128, "optimizer": "adam", "lr": lr}
+        method |= {"target_every": 5, "explore": {"first": 1.0, "last": 0.05, "over": 0.5}, **keys}
+        train = {"rounds": rounds, "batch_size": 128, "optimizer": "adam", "lr": RATES[start]}
         return job_from({"name": "starts", "method": method, "model": {"name": "mlp", "hidden": [64, 64]}, "train": train, "seed": seed})
 
     def served(self, start: str, seed: int) -> list[float]:
         """After each round, in the mean of the unseen layouts. The trained starts have had the same number of updates."""
-        meta = {"rounds": self.rounds, "step": self.step}
-        training = {
-            META: partial(self.job, rounds=self.layouts * self.rounds, meta=meta, **TRIAL),
-            POOLED: partial(self.job, rounds=self.layouts * (self.rounds - 1) + 1, **LONG),
+        training: dict[str, dict[str, Any]] = {
+            META: {"rounds": self.layouts * self.rounds, "meta": {"rounds": self.rounds, "step": self.step}},
+            POOLED: {"rounds": self.layouts * (self.rounds - 1) + 1, "target_every": 30},
         }
         with TemporaryDirectory() as folder:
             files = {}
             if start != RANDOM:
-                trained = run_local(training[start](seed=seed, layout=0, layouts=self.layouts))
+                trained = run_local(self.job(start, seed, 0, layouts=self.layouts, **training[start]))
                 for slot, weights in sorted(trained.own.items()):
                     files[f"start-{slot}"] = file = f"{folder}/{slot}.safetensors"
                     Path(file).write_bytes(trained.backend.encode(weights))
-            job = partial(self.job, seed, rounds=self.rounds, rated_episodes=self.episodes, starts=list(files), **TRIAL)
-            runs = [run_local(job(layout=LAYOUTS // 2 + at), backend=partial(torch_backend, weights=files)) for at in range(self.unseen)]
+            job = partial(self.job, start, seed, rounds=self.rounds, rated_episodes=self.episodes, starts=list(files))
+            runs = [run_local(job(LAYOUTS // 2 + at), backend=partial(torch_backend, weights=files)) for at in range(self.unseen)]
         return [fmean(run.history[index].numbers["served"] for run in runs) for index in range(self.rounds)]
 
 
 def run(settings: ExperimentSettings, trial: StartsTrial | None = None) -> Outcome:
     """trial: for tests."""
-    trial = trial or (StartsTrial(layouts=6, unseen=2, step=0.5) if settings.quick else StartsTrial())
+    trial = trial or (StartsTrial(layouts=6, unseen=2, step=0.3) if settings.quick else StartsTrial())
     seeds, updates = settings.repeat(full=6, quick=1), [index * trial.updates for index in range(trial.rounds)]
     curves = settings.by_seed({start: partial(trial.served, start) for start in (META, POOLED, RANDOM)}, seeds)
     means = {start: [fmean(curve[1:]) for curve in each] for start, each in curves.items()}
@@ -81,7 +78,7 @@ def run(settings: ExperimentSettings, trial: StartsTrial | None = None) -> Outco
         rows=[_row(start, column, values[start]) for start in curves for column, values in columns.items()],
         tables=[_gains(columns)],
         plots=[Plot(name="served", title="Layouts that no start has seen", x="updates", y="served fraction", lines=lines)],
-        setting={name: getattr(trial, name) for name in trial.__struct_fields__} | {"seeds": list(seeds)},
+        setting={name: getattr(trial, name) for name in trial.__struct_fields__} | {"learning rates": RATES, "seeds": list(seeds)},
         findings=[
             above(f"the {META} start serves more than the {other} one, in the {span}", means[META], means[other]) for other in (RANDOM, POOLED)
         ],
