@@ -12,6 +12,8 @@ import pytest
 import torch
 
 from fog_common.errors import ConfigError, JobFailed
+from fog_common.runtime.gate import MayMove
+from fog_common.runtime.machine import Finish
 from fog_learning.environments.uav import UavField
 from fog_learning.environments.uav_settings import UavSettings
 from fog_learning.job.reading import job_from
@@ -20,6 +22,7 @@ from fog_learning.reinforcement.plan import team_plan
 from fog_learning.reinforcement.playing import episode_seeds
 from fog_learning.reinforcement.replay import drawn
 from fog_sim.costs import torch_backend
+from fog_sim.direct import DirectTasks
 from fog_sim.links import PRESETS
 from fog_sim.local import run_local
 from fog_sim.world import Simulation
@@ -123,6 +126,24 @@ def test_a_task_that_is_killed_around_each_move_of_the_start_changes_no_bit(mix:
     assert status["state"] == "finished" and not blows and seen.count("move_start") > 3
     assert starts_of(world, share) == starts_of(calm.world, share)
     assert [record["return"] for record in status["history"]] == [record["return"] for record in calm.status["history"]]
+
+
+@pytest.mark.parametrize("share", [False, True])
+def test_a_job_that_is_stopped_within_a_trial_gives_the_start(share: bool):
+    stopped = job(share=share)
+    backend = torch_backend(stopped, {}, 2)[0]
+    peers = team_run("vdn", False).world.coordinator.core.book["team"].job.seats  # type: ignore[union-attr]
+    results = {}
+
+    def closed(number: int) -> None:
+        [end] = [each for each in deepcopy(tasks.machines["mixer"]).stop("time", (), 0.0) if isinstance(each, Finish)]
+        task, ref = ("mixer", end.refs.get("weights")) if share else ("agent-0", tasks.machines["agent-0"].own_model(None))
+        results[number] = end.why or (ref and bytes(backend.encode(tasks.refs.value(task, ref))))
+
+    tasks = DirectTasks(stopped, backend, [seat.peer() for seat in peers], "mixer", MayMove(stopped.privacy.share_samples, {}), closed)
+    tasks.run()
+    assert "no trial has moved the start" in str(results[2])
+    assert results[3] == results[5] != results[6]
 
 
 def test_each_agent_of_a_further_job_begins_with_its_own_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

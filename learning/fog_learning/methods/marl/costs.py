@@ -69,7 +69,7 @@ def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_exampl
     )
     states = SEEN_BYTES * state_values(job, plan)
     memory = {
-        AGENT: role_bytes(job, spec, COPIES, trains=True) + plan.replay * (2 * seen + ROW_BYTES),
+        AGENT: role_bytes(job, spec, COPIES + bool(plan.meta), trains=True) + plan.replay * (2 * seen + ROW_BYTES),
         MIXER: role_bytes(job, spec, plan.share * (slots + 3), light=not qmix) + qmix * plan.replay * (2 * states + ROW_BYTES),
         WORLD: role_bytes(job, spec, 0, light=True) + steps * plan.copies * (slots * seen + states),
     }
