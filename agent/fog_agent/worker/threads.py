@@ -64,6 +64,8 @@ log = logging.getLogger(__name__)
 
 MEMORY_S: Final = 1.0
 """Seconds between two reads of the resident memory: reports of short rounds are frequent, and the read is their most expensive part."""
+SHORT_BYTES: Final = 16 << 10
+"""Frames up to this sum are written by the thread that has made them: waking the bus's thread takes longer."""
 CONGESTED_BYTES: Final = 4_000_000
 """While so much waits for the broker, replies to devices are dropped."""
 
@@ -204,7 +206,7 @@ class Worker:
     # -- effects ---------------------------------------------------------------------------
 
     def _perform(self, lender: Lender | None = None) -> None:
-        published = False
+        published_bytes = 0
         while effects := self.core.take():
             for effect in effects:
                 match effect:
@@ -213,7 +215,7 @@ class Worker:
                     case PublishFrame(topic, payload, _):
                         with contextlib.suppress(TooLarge):  # the broker takes less since it is back: its `Connected` follows
                             self._connection.queue(topic, payload)
-                        published = True
+                        published_bytes += len(topic) + len(payload)
                     case Compute():
                         self._ops.put(effect, lender)
                     case Respond():
@@ -243,8 +245,8 @@ class Worker:
                         self._prepare(desired)
                     case Connect(filters):
                         self._connect(filters)
-        if published:
-            self._connection.flush(here=bool(self.offering.model))
+        if published_bytes:
+            self._connection.flush(here=published_bytes <= SHORT_BYTES or bool(self.offering.model))
 
     @property
     def _connection(self) -> MqttBus:

@@ -66,6 +66,19 @@ def test_agents_that_learn_alone_have_the_bits_of_one_process_after_each_round(m
     assert [record["loss"] for record in run.status["history"][1:]] == pytest.approx(np.reshape(losses, (4, 3)).mean(1), rel=1e-6)
 
 
+@pytest.mark.thorough
+def test_episodes_that_end_at_different_steps_give_the_bits_of_one_process():
+    pytest.importorskip("gymnasium")
+    method = {"name": "marl", "mix": "qmix", "agents": 1, "environment": {"name": "gymnasium", "id": "CartPole-v1", "steps": 16}}
+    method |= {"episodes": 8, "rated_episodes": 1, "updates": 5}
+    model, train = {"name": "mlp", "hidden": [8], "input_shape": [4], "classes": 2}, {"rounds": 3, "batch_size": 64, "optimizer": "adam"}
+    run = TeamRun(job_from({"name": "pole", "method": method, "model": model, "train": train}))
+    first = run.entries["agent-0"][0]
+    assert len(set(first["lengths"])) > 1 and set(first["terminal"]) == {True, False}
+    *_, last = OneTeam(run, textbook=False).updates()
+    assert all(same(run.states[task][-1], last.states[task]) for task in ("agent-0", "mixer"))
+
+
 @pytest.mark.parametrize("mix", few(["vdn", "team", "qmix"], 1, 1))
 def test_agents_that_share_end_with_the_mean_network_of_one_process(mix: str):
     run = team_run(mix, "float64", updates=3, batch_size=20, share=True)
