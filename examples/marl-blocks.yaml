@@ -7,5 +7,7 @@ method:
   agents: 3
   environment: {name: blocks}
   discount: 0.5
+  replay: 2000
+  explore: {last: 0.02, over: 0.3}
 model: {name: mlp, hidden: [64, 64]}
 train: {rounds: 41, batch_size: 128, optimizer: adam, lr: 0.001}
