@@ -56,7 +56,7 @@ def test_the_losses_of_100_updates_are_those_of_the_textbook(mix: str, dtype: st
 ALONE = [("team", {}), ("independent", {"reward": "split"}), ("single", {}), ("independent", {"reward": "own"})]
 
 
-@pytest.mark.parametrize(("mix", "more"), few(ALONE, 1))
+@pytest.mark.parametrize(("mix", "more"), few(ALONE, 1, 3))
 def test_agents_that_learn_alone_have_the_bits_of_one_process_after_each_round(mix: str, more: dict[str, str]):
     run = team_run(mix, updates=3, batch_size=20, **more)
     losses = []
@@ -89,7 +89,7 @@ def test_agents_that_share_end_with_the_mean_network_of_one_process(mix: str):
     )
 
 
-@pytest.mark.parametrize(("mix", "more"), few([("qmix", {}), *ALONE], 2))
+@pytest.mark.parametrize(("mix", "more"), few([("qmix", {}), *ALONE], 2, 3))
 def test_the_logs_hold_what_the_environment_gives_for_the_recorded_actions(mix: str, more: dict[str, str]):
     run = team_run(mix, "float32") if mix == "qmix" else team_run(mix, updates=3, batch_size=20, **more)
     plan = team_plan(run.job)
@@ -109,7 +109,7 @@ def test_the_logs_hold_what_the_environment_gives_for_the_recorded_actions(mix: 
             assert np.array_equal(entries["mixer"]["rewards"], [step.team for step in steps])
 
 
-@pytest.mark.parametrize("mix", few(["vdn", "qmix"], 1))
+@pytest.mark.parametrize("mix", few(["vdn", "qmix"], 1, 1))
 def test_a_local_run_has_the_bits_of_the_simulator(mix: str):
     run = team_run(mix, "float32")
     local = run_local(run.job)
