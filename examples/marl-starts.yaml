@@ -1,4 +1,4 @@
-# Three UAVs go through 24 layouts of users, and each learns a start from which it learns a further layout quickly (Reptile).
+# Three UAVs go through 24 layouts of users, and each learns a start for further layouts (Reptile).
 # The result is the three starts (docs/meta-learned-starts.md).   fogctl sim examples/marl-starts.yaml --local --out .
 name: marl-starts
 method:
