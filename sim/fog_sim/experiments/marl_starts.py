@@ -83,7 +83,7 @@ def run(settings: ExperimentSettings, trial: StartsTrial | None = None) -> Outco
             above(f"the {META} start serves more than the {other} one, in the {span}", means[META], means[other]) for other in (RANDOM, POOLED)
         ],
         assumptions=[
-            "The paper has policy gradients, MAML and another field; ours is deep Q-learning with VDN and Reptile, which is of first order. "
+            "The paper has MAML and another field; ours is deep Q-learning with VDN and Reptile, which is of first order. "
             "Its figure, up to 53.8 % faster convergence, does not compare.",
             f"Both trained starts have had {trial.layouts * updates[-1]} updates on the same {trial.layouts} layouts. "
             "Simply trained: the next layout in each round, one replay for all, and one optimiser.",
