@@ -13,11 +13,11 @@ import fog_learning
 from fog_common.errors import ConfigError
 from fog_common.wire.api.slots import OwnModelShown
 from fog_common.wire.text import printable
+from fog_learning.environments.episodes import ActingPolicy, play_episodes
 from fog_learning.environments.film.files import check_format, write_flight
 from fog_learning.environments.film.flight import record_flight
 from fog_learning.environments.greedy import greedy_policy
 from fog_learning.environments.opening import open_environment
-from fog_learning.environments.playing import ActingPolicy, play_episodes
 from fog_learning.environments.spaces import Spaces
 from fog_learning.environments.uav_settings import UavSettings
 from fog_learning.job.sections import JobFile

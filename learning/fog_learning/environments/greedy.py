@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from fog_learning.environments.playing import ActingPolicy
+from fog_learning.environments.episodes import ActingPolicy
 from fog_learning.ops.arrays import Array
 
 

@@ -12,8 +12,8 @@ from fog_learning.backend.arrays import JobBackend
 from fog_learning.backend.base import OpResult
 from fog_learning.data.streams import stream
 from fog_learning.environments.base import Environment, Observed, Stepped
+from fog_learning.environments.episodes import sums_of
 from fog_learning.environments.opening import open_environment
-from fog_learning.environments.playing import sums_of
 from fog_learning.environments.settings import EnvironmentSettings
 from fog_learning.ops.arrays import Array, Arrays
 from fog_learning.ops.row import Arguments

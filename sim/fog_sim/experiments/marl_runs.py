@@ -13,10 +13,10 @@ from msgspec.structs import asdict, replace
 from fog_common.wire.planes import ByteUse
 from fog_learning.backend.torch import TorchBackend
 from fog_learning.data.streams import stream
+from fog_learning.environments.episodes import play_episodes
 from fog_learning.environments.film.flight import FlightRecord, record_flight
 from fog_learning.environments.greedy import greedy_policy
 from fog_learning.environments.opening import open_environment
-from fog_learning.environments.playing import play_episodes
 from fog_learning.environments.uav_settings import UavSettings
 from fog_learning.job.reading import job_from
 from fog_learning.methods import resolve_method

@@ -10,11 +10,11 @@ import pytest
 from PIL import Image
 
 from fog_common.errors import ConfigError
+from fog_learning.environments.episodes import play_episodes
 from fog_learning.environments.film.files import write_flight
 from fog_learning.environments.film.flight import record_flight
 from fog_learning.environments.film.scene import Sprite, scene_of
 from fog_learning.environments.opening import open_environment
-from fog_learning.environments.playing import play_episodes
 from fog_learning.environments.uav_settings import UavSettings
 
 FIELD = UavSettings(side=5, steps=3, clusters=(6, 3), base=(0, 0), battery=2, radius=3.0)

@@ -12,8 +12,8 @@ import pytest
 from fog_common import config
 from fog_common.errors import ConfigError, OpError, Refused
 from fog_learning.environments.base import Environment
+from fog_learning.environments.episodes import play_episodes, steps_of
 from fog_learning.environments.opening import open_environment
-from fog_learning.environments.playing import play_episodes, steps_of
 from fog_learning.environments.settings import EnvironmentSettings, joint
 
 SIGNALS = "support.environments:Signals"
