@@ -173,9 +173,8 @@ def test_the_page_is_clean_complete_and_on_loopback(watched: Watched):
     checked = promtool("check", "metrics", stdin=text.encode())
     assert (checked.returncode, checked.stdout, checked.stderr) == (0, b"", b"")
     families = {family.name: family for family in text_string_to_metric_families(text)}
-    assert {metric.name.removesuffix("_total") for metric in METRICS if metric not in SERVING} - {
-        "fog_node_stopped"
-    } == families.keys()  # all agents run
+    absent = {"fog_node_stopped", "fog_job_return", "fog_job_served_ratio"}  # all agents run, and the job is not a team's
+    assert {metric.name.removesuffix("_total") for metric in METRICS if metric not in SERVING} - absent == families.keys()
     assert watched.page("/nothing")[0] == 404
     import psutil
 

@@ -30,6 +30,13 @@ VIEWS = {
     "method": {"name": "fpl", "round_steps": 5, "sources": {"worth_every": 1}},
     "data": {"name": "digits", "views": {"front": "none", "mirrored": "horizontal_flip", "turned": "vertical_flip"}},
 }
+TEAM = {
+    "name": "team",
+    "method": {"name": "marl", "agents": 2, "environment": {"name": "uav", "steps": 8}, "updates": 2},
+    "model": {"name": "mlp", "hidden": [8]},
+    "train": {"rounds": 100_000, "lr": 0.01},
+}
+OF_TEAMS = {"fog_job_return", "fog_job_served_ratio"}
 BUDGETS = {"time_s": 3600, "bytes": 10**12, "joules": 1e9, "node_cpu_s": 1e6, "node_bytes": 10**12, "node_joules": 1e9}
 
 
@@ -77,13 +84,19 @@ def test_every_panel_has_data_of_a_fleet_that_learns(tmp_path: Path):
         second = client.request("job.submit", spec=job("ring", **GOSSIP))["job"]
         fleet.in_round(client, second, 3)
         of_sources = [one for one in left if "fog_job_source" in one.expression]
-        assert not without_data(server, [one for one in left if one not in of_sources], 25.0)
+        of_teams = [one for one in left if metric_names(one.expression) & OF_TEAMS]
+        assert not without_data(server, [one for one in left if one not in of_sources + of_teams], 25.0)
         server.until("fog_job_consensus_error")
         seen |= {series["metric"]["__name__"] for series in server.query('{__name__=~"fog_.*"}')}
         third = client.request("job.submit", spec=job("sources", **VIEWS))["job"]
         client.request("job.cancel", job=second)
         fleet.in_round(client, third, 3)
         assert not without_data(server, of_sources, 25.0)
+        seen |= {series["metric"]["__name__"] for series in server.query('{__name__=~"fog_.*"}')}
+        fourth = client.request("job.submit", spec=TEAM)["job"]
+        client.request("job.cancel", job=third)
+        fleet.in_round(client, fourth, 3)
+        assert not without_data(server, of_teams, 25.0)
         seen |= {series["metric"]["__name__"] for series in server.query('{__name__=~"fog_.*"}')}
         names = {name.removesuffix("_bucket") for name in seen}
         assert not {metric.name for metric in METRICS if metric not in SERVING} - names - SENSORS - {"fog_node_stopped"}  # all agents run

@@ -26,6 +26,8 @@ NOT_HERE = {
     "fog_job_source_adds": "fedavg has one model for all nodes",
     "fog_job_source_share": "fedavg has one model for all nodes",
     "fog_job_codec_nodes": "the job does not compress; test_dashboards.py has one that does",
+    "fog_job_return": "fedavg has no agents that act; test_dashboards.py has a team",
+    "fog_job_served_ratio": "fedavg has no agents that act; test_dashboards.py has a team",
     "fog_coordinator_rejected_messages_total": "nobody says nonsense",
 }
 
