@@ -30,7 +30,7 @@ unexport PYTHONDONTWRITEBYTECODE
 help:
 	@echo "make setup   build .venv with what is tested (constraints.txt)"
 	@echo "make demo    train a classifier on four agents over a real broker (ARGS=... for fogctl demo)"
-	@echo "make check   format, lint, types, import rules, unit tests but for campaigns and matrices: about a minute on two cores, no broker"
+	@echo "make check   format, lint, types, import rules, unit tests but for campaigns and matrices: about six minutes on two cores, no broker"
 	@echo "make test    all unit tests, then contract, broker and end-to-end tests"
 	@echo "make screens record the screens of fogctl anew in tests/golden/screens, after a change of what it prints"
 	@echo "make bench   measure against a bare MQTT loop, numpy and torch; writes bench/results/latest.json"

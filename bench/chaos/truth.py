@@ -1,4 +1,4 @@
-"""What must hold of a job after faults. With the stand-in's whole numbers its weights follow from its history, number by number."""
+"""The conditions that a job fulfils after faults. With the stand-in's whole numbers its weights follow from its history, number by number."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the settings of every environment have. Imports no numpy."""
+"""The base of every environment's settings. Imports no numpy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the broker carries for a team of vdn with batches of 128."""
+"""The frames on the broker for a team of vdn with batches of 128."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a flight looks like, for any format. Lengths are in pixels, y points down.
+"""The shapes of a flight's picture, for any format. Lengths are in pixels, y points down.
 
 A track has one value for each step of the flight, or a single one that stays. Places glide from step to step; colours and texts change halfway.
 """

@@ -22,7 +22,7 @@ BACKEND: Any = SimpleNamespace(job=job_from({"name": "t", "method": METHOD, "mod
 
 
 def report(mark: int, lengths: tuple[int, int] = (3, 2)) -> Arrays:
-    """What is seen is mark + step / 8 + copy / 64. The first episode is cut off, the second is terminal."""
+    """An observation is mark + step / 8 + copy / 64. The first episode is cut off, the second is terminal."""
     steps = max(lengths)
     seen = mark + np.arange(steps + 1, dtype=np.float32)[:, None, None] / 8 + np.arange(2, dtype=np.float32)[:, None] / 64
     return Arrays({"seen": seen, "rewards": -seen[1:, :, 0], "lengths": np.array(lengths), "terminal": np.array([False, True])})
