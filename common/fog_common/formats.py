@@ -1,0 +1,38 @@
+"""The format version of everything that foglearn stores. docs/upgrading.md lists the formats and where each is converted.
+
+Versions 1 and 2 carry no mark, so a reader tells them apart by their fields. From version 3 on, every record names its version.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from fog_common.errors import ConfigError
+
+FORMAT: Final = 3
+"""The version that this release writes, and the newest that it reads."""
+
+
+class FormatError(ConfigError):
+    """Stored data has a format version that this release cannot read. Whoever catches it leaves the data as it is."""
+
+
+def check_format(what: str, found: object) -> int:
+    """Check the version that a stored record names.
+
+    Args:
+        what: The record and where it is, for the message.
+        found: Its mark, as it was decoded.
+
+    Returns:
+        The version.
+
+    Raises:
+        FormatError: The version is newer than `FORMAT`, or is no version at all.
+    """
+    if type(found) is not int or not 1 <= found <= FORMAT:
+        raise FormatError(
+            f"{what} has format version {found!r:.40}, and this foglearn reads versions 1 to {FORMAT}. "
+            "It is left as it is; open it with the release that wrote it, or a later one"
+        )
+    return found
