@@ -97,8 +97,3 @@ def circles(edges: dict[str, set[str]]) -> list[list[str]]:
         if node not in index:
             visit(node)
     return sorted(components)
-
-
-def docstrings(tree: ast.Module) -> set[int]:
-    """The identities of the constants that stand alone as a statement: docstrings of modules, classes, functions and names."""
-    return {id(node.value) for node in ast.walk(tree) if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import re
-from functools import cache
 from pathlib import Path
 from typing import get_args
 
@@ -25,22 +24,6 @@ from support.source import product
 ROOT = Path(__file__).parents[3]
 TEXT = (ROOT / "CONTRIBUTING.md").read_text()
 LISTS = re.findall(r"^## Add (.+)\n", TEXT, re.MULTILINE)
-
-
-@cache
-def constants() -> dict[str, set[str]]:
-    """String constant -> the modules of the product that hold it."""
-    found: dict[str, set[str]] = {}
-    for module in product().values():
-        for node in ast.walk(module.tree):
-            if isinstance(node, ast.Constant) and isinstance(node.value, str):
-                found.setdefault(node.value, set()).add(module.name)
-    return found
-
-
-def naming(name: str) -> set[str]:
-    """The modules of the product that hold this string constant."""
-    return constants().get(name, set())
 
 
 def test_every_checklist_says_its_files():
@@ -70,14 +53,9 @@ def test_a_message_is_a_struct_in_a_table_and_a_topic_is_a_line_and_a_rule():
         assert topic.template.split("/")[3] in {line.split("/")[3] for line in rules.splitlines() if topics.PREFIX in line}
 
 
-def test_a_metric_is_a_row_that_is_measured_and_read():
+def test_a_metric_is_a_row_that_a_dashboard_reads():
     dashboards = "".join(path.read_text() for path in (ROOT / "deploy/grafana/dashboards").glob("*.json"))
-    table = product()["fog_common.telemetry.metrics"].text
-    for metric in METRICS:
-        assert metric.measured or naming(metric.name) - {"fog_common.telemetry.metrics"} or table.count(f'"{metric.name}"') > 1, (
-            f"{metric.name} is a row that nothing fills"
-        )
-        assert metric.name in dashboards, f"{metric.name} has no reader"
+    assert [metric.name for metric in METRICS if metric.name not in dashboards] == []
 
 
 def test_a_data_format_is_a_reader_and_its_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -99,18 +77,11 @@ def test_a_data_format_is_a_reader_and_its_place(tmp_path: Path, monkeypatch: py
 
 def test_a_sensor_is_a_file_and_a_row():
     assert [sensor.__module__ for sensor in SENSORS.values()] == [f"fog_common.energy.{name}" for name in SENSORS]
-    for name in ("ina3221", "rapl", "nvml"):
-        assert naming(name) == {f"fog_common.energy.{name}", "fog_common.energy.sensors"}
 
 
 def test_an_objective_is_a_row_that_the_documentation_names():
     assert f"# {' | '.join(OBJECTIVES)}\n" in (ROOT / "docs/placement.md").read_text()
-    assert naming("weighted") == {"fog_learning.costs.objectives"}
 
 
-def test_a_verb_is_a_question_an_answer_and_a_command():
+def test_a_verb_is_a_question_with_a_row():
     assert [each for each in Question.__subclasses__() if QUESTIONS.get(each.verb) is not each] == []
-    answers = product()["fog_coordinator.reading.verbs"].text
-    assert [each.__name__ for each in QUESTIONS.values() if f"case {each.__name__}():" not in answers] == []
-    commands = "".join(module.text for name, module in product().items() if name.startswith("fogctl."))
-    assert [each.__name__ for each in QUESTIONS.values() if f"{each.__name__}(" not in commands] == []

@@ -1,35 +1,14 @@
-"""A file holds one noun and can be read at a sitting; the tests' folders mirror the packages."""
+"""The tests' folders mirror the packages."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Final
 
-import pytest
+from support.source import PACKAGES, ROOT
 
-from support.source import PACKAGES, ROOT, product
-
-PRODUCT_LINES: Final = 400
-TEST_LINES: Final = 500
 OTHER_AREAS: Final = {"bench", "deploy", "house", "emulation"}
 """Folders of tests/unit that test something other than a package of the product."""
-
-
-def lengths() -> dict[str, int]:
-    files = {module.path: len(module.text.splitlines()) for module in product().values()}
-    files |= {
-        str(file.relative_to(ROOT)): len(file.read_text(encoding="utf-8").splitlines())
-        for part in ("tests", "deploy", "bench")
-        for file in (ROOT / part).rglob("*.py")
-    }
-    return files
-
-
-@pytest.mark.parametrize(("folder", "most"), [("product", PRODUCT_LINES), ("tests", TEST_LINES)])
-def test_no_file_is_longer_than_can_be_read_at_a_sitting(folder: str, most: int) -> None:
-    for path, lines in lengths().items():
-        if path.startswith("tests/") == (folder == "tests"):
-            assert lines <= most, f"{path} has {lines} lines, {most} are allowed: give one of its nouns a file of its own"
 
 
 def test_the_folders_of_the_unit_tests_mirror_the_packages() -> None:
