@@ -2,10 +2,13 @@
 
 import gc
 import os
+import signal
 import tempfile
 
+import pytest
 from hypothesis import settings
 
+from support import few
 from support.broker import broker
 
 __all__ = ["broker"]
@@ -13,16 +16,38 @@ __all__ = ["broker"]
 os.environ.pop("FOGLEARN_DATA", None)  # otherwise agents open these data sets as well
 _CACHE = tempfile.TemporaryDirectory(prefix="foglearn-tests-")
 os.environ["XDG_CACHE_HOME"] = _CACHE.name  # otherwise experiments resume from the runs of the person who tests
+for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
+    os.environ.setdefault(_name, "1")  # the tests run in parallel already, and idle threads of these libraries spin
 
-settings.register_profile("foglearn", deadline=None)  # how long an example takes says more of the machine than of the code
-settings.load_profile("foglearn")
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--tier", choices=list(few.LEFT_OUT), default="test", help="run the cases of make check, make test (default) or make chaos")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    few.tier = config.getoption("--tier")
+    fixed = few.tier != "chaos" or bool(os.environ.get("CI"))
+    # no deadline: how long an example takes says more of the machine than of the code
+    settings.register_profile("foglearn", deadline=None, derandomize=fixed, max_examples=few.draws(100))
+    settings.load_profile("foglearn")
+    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+        # A shell starts a background job so. Children inherit an ignored signal, and tests stop some of theirs with it.
+        signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_collection() -> None:
     gc.disable()
 
 
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Deselect the tests of later tiers."""
+    later = {item for item in items if any(mark.name in few.LEFT_OUT[few.tier] for mark in item.iter_markers())}
+    config.hook.pytest_deselected(items=list(later))
+    items[:] = [item for item in items if item not in later]
+
+
 def pytest_collection_finish() -> None:
     """Modules and collected tests live to the end, so the garbage collector need not walk over them again and again."""
     gc.freeze()
+    gc.set_threshold(50_000)
     gc.enable()

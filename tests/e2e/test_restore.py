@@ -27,7 +27,7 @@ def _known(client: Client, job: str) -> None:
             assert time.monotonic() < end
 
 
-@pytest.mark.parametrize("backup", few([False, True], 1, 1), ids=["nothing", "backup"])
+@pytest.mark.parametrize("backup", few([False, True], 1, 1), ids=lambda backup: "backup" if backup else "nothing")
 def test_a_job_goes_on_with_a_new_coordinator(fleet: Fleet, client: Client, tmp_path: Path, backup: bool):
     state, copy = tmp_path / "coordinator", tmp_path / "backup"
     job = fleet.submit(client, train={"rounds": 100_000})

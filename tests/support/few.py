@@ -1,18 +1,42 @@
-"""Parameters of a campaign: the first ones run in `make check`, more in `make test`, the rest in `make chaos`."""
+"""The tiers of the suite, and how many cases of a campaign each of them runs.
+
+A tier runs all that the tier before it runs. `check` leaves out what is marked `thorough` or `slow`, `test` what is marked `slow`, and `chaos` nothing.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
 
 import pytest
 
+LEFT_OUT: Final = {"check": {"thorough", "slow"}, "test": {"slow"}, "chaos": set()}
+"""Tier -> the marks of the tests that it leaves out."""
+_SHARE: Final = {"check": 0.1, "test": 0.25, "chaos": 1.0}
+_FEWEST_EXAMPLES: Final = 10
+
+tier = "test"
+"""The tier that runs; tests/conftest.py sets it from `--tier` before any test is collected."""
+
 
 def few(values: Iterable[Any], count: int, most: int | None = None) -> list[Any]:
-    """The values as parameters, tuples as the values of several names; those behind the first `count` are marked `thorough`, those behind the first
-    `most` are marked `slow`."""
-    marked = []
+    """Return the values that the running tier takes, as parameters; a tuple holds the values of several names.
+
+    Args:
+        values: All cases, the most telling ones first.
+        count: How many of them `check` takes. The others are marked `thorough`.
+        most: How many of them `test` takes; None for all. The others are marked `slow`.
+    """
+    cases: list[Any] = []
     for at, value in enumerate(values):
-        marks = [pytest.mark.thorough] * (at >= count) + [pytest.mark.slow] * (most is not None and at >= most)
-        marked.append(pytest.param(*(value if isinstance(value, tuple) else (value,)), marks=marks) if marks else value)
-    return marked
+        marks = ["thorough"] * (at >= count) + ["slow"] * (most is not None and at >= most)
+        if cases and LEFT_OUT[tier].intersection(marks):  # the first case stays to be deselected: pytest reports a test without cases as skipped
+            break
+        arguments = value if isinstance(value, tuple) else (value,)
+        cases.append(pytest.param(*arguments, marks=[getattr(pytest.mark, mark) for mark in marks]) if marks else value)
+    return cases
+
+
+def draws(most: int) -> int:
+    """Return how many examples hypothesis draws in the running tier, for a property of which `chaos` draws `most`."""
+    return min(most, max(_FEWEST_EXAMPLES, round(most * _SHARE[tier])))

@@ -16,7 +16,6 @@ from hashlib import blake2s
 from typing import Any
 
 import msgspec
-from tests.support.seats import Faults, Letter, Seat
 
 from fog_common.errors import OpError
 from fog_common.runtime.machine import (
@@ -51,6 +50,7 @@ from fog_common.runtime.walk import map_refs, refs_in
 from fog_common.telemetry.metrics import refused
 from fog_learning.job.sections import JobFile
 from fog_learning.methods import resolve_method
+from support.seats import Faults, Letter, Seat
 
 Op = Callable[[str, dict[str, Any], dict[str, Any]], tuple[dict[str, Any], dict[str, float]]]
 """(task, inputs, numbers) -> (outputs, numbers). OpError fails it."""

@@ -5,8 +5,6 @@ from __future__ import annotations
 import queue
 import socket
 import ssl
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -122,8 +120,3 @@ def test_a_certificate_of_another_ca_holder_or_key_or_an_older_one_is_not_stored
         with pytest.raises(WireError):
             checker.renew(files, certificate)
     assert certificate_in(files.certificate, "") == own.certificate
-
-
-def test_the_daemon_does_not_import_cryptography():
-    program = "import sys, fog_agent.app, fog_common.bus.mqtt; print('fog_agent.identity.renewer' in sys.modules, 'cryptography' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60).stdout == "True False\n"

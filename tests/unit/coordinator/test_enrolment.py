@@ -19,6 +19,7 @@ from fog_common.wire.enrolment import EnrolAnswer, Renewal
 from fog_coordinator.enrolment import OFFER_S, REMEMBERED_S
 from fog_coordinator.state.effects import JournalRecord, Tell
 from support.enrolling import START, Office, request_of
+from support.few import draws
 from support.identities import keyring
 
 DAY = 86_400.0
@@ -40,7 +41,7 @@ def test_a_line_gives_a_certificate_and_a_record_after_the_journal_has_them():
     assert office.ask(ReadAudit()).body.entries[0].what.startswith("pi-1 tier=fog site=hall ")
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=draws(25))
 @given(st.lists(st.sampled_from(["a", "b", "a stored", "b stored", "restart", "asked again"]), max_size=10))
 def test_only_the_first_key_is_ever_answered(events: list[str]):
     office, keys, first = Office(), {"a": new_key(), "b": new_key()}, ""

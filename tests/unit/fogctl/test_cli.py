@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -175,18 +173,6 @@ def test_no_word_of_the_help_is_taken_for_markup() -> None:
     found = list(texts(typer.main.get_command(fogctl.app)))
     assert len(found) > 100
     assert [text for text in found if Text.from_markup(text).plain != text] == []
-
-
-def test_the_process_exits_with_the_code_and_imports_nothing_heavy(tmp_path: Path) -> None:
-    path = tmp_path / "job.yaml"
-    path.write_text(JOB + "sead: 3\n")
-    program = "import sys; from fogctl.app import run; code = run(sys.argv[1:]); print([m for m in ('torch', 'numpy', 'paho', 'sklearn') if m in sys.modules], file=sys.stderr); sys.exit(code)"
-    ended = subprocess.run([sys.executable, "-c", program, "validate", str(path), "--json"], capture_output=True, text=True, check=False, timeout=30)
-    assert ended.returncode == 2
-    assert error_of(ended.stdout)["message"].startswith(f"{path}:4: sead: unknown key, did you mean 'seed'?")
-    assert ended.stderr == "[]\n"
-    ended = subprocess.run([sys.executable, "-c", program, "--help"], capture_output=True, text=True, check=False, timeout=30)
-    assert (ended.returncode, ended.stderr) == (0, "[]\n")
 
 
 # -- output --------------------------------------------------------------------------------

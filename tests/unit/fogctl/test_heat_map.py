@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
-import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -12,13 +9,10 @@ from hypothesis import strategies as st
 from fog_common.program.heat_map import grouped
 from fog_common.wire.api.slots import PairsShown
 from fog_common.wire.pairs import packed_pairs, pair_matrix
-from fog_learning.ops.arrays import Arrays
 from fogctl.show import heat_map
 from fogctl.show.plot import picture
-from support.cli import data_of, run
 from support.statuses import status_of
 
-EXAMPLE = str(Path(__file__).parents[3] / "examples" / "multi-task.yaml")
 VALUES = ((1.0, -0.2, 0.8, 0.1), (-0.2, 1.0, 0.0, 0.5), (0.8, 0.0, 1.0, 0.3), (0.1, 0.5, 0.3, 1.0))
 PAIRS = PairsShown(title="alike", round=7, nodes=("pump", "fan", "pump-2", "fan-2"), values=VALUES)
 
@@ -56,13 +50,3 @@ def test_the_picture_names_the_nodes() -> None:
     (axes,) = [axes for axes in picture(status_of("finished", 3, pairs=PAIRS)).axes if axes.images]
     assert [each.get_text() for each in axes.get_yticklabels()] == list(grouped(PAIRS).nodes)
     assert axes.images[0].get_array()[0, 1] == 0.8
-
-
-def test_the_example_ends_with_its_heat_map(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    code, out, _ = run(capsys, "sim", EXAMPLE, "--nodes", "5", "--out", str(tmp_path), "--json")
-    data = data_of(out)
-    assert code == 0 and data["accuracy"] > 0.95 and data["history"][-1]["gap"] < data["history"][0]["gap"] / 100
-    assert (data["pairs"]["round"], data["pairs"]["nodes"]) == (30, [f"node-{number}" for number in range(1, 6)])
-    covariance = np.linalg.inv(Arrays.decode((tmp_path / "multi-task.safetensors").read_bytes())["omega"])
-    assert covariance[0, 1] / np.sqrt(covariance[0, 0] * covariance[1, 1]) == pytest.approx(data["pairs"]["values"][0][1], abs=0.005)
-    assert len({file.read_bytes()[-100:] for file in (tmp_path / "multi-task.nodes").glob("*.safetensors")}) == 5

@@ -5,15 +5,18 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
+import pytest
+
 from support.source import PACKAGES, ROOT
 
 OTHER_AREAS: Final = {"bench", "deploy", "house", "emulation"}
-"""Folders of tests/unit that test something other than a package of the product."""
+"""Folders that test something other than a package of the product."""
 
 
-def test_the_folders_of_the_unit_tests_mirror_the_packages() -> None:
-    for area in sorted(path for path in (ROOT / "tests" / "unit").iterdir() if path.is_dir() and path.name != "__pycache__"):
-        assert area.name in PACKAGES or area.name in OTHER_AREAS, f"tests/unit/{area.name}: no such package, expected one of {', '.join(PACKAGES)}"
+@pytest.mark.parametrize("suite", ["unit", "integration"])
+def test_the_folders_of_the_tests_mirror_the_packages(suite: str) -> None:
+    for area in sorted(path for path in (ROOT / "tests" / suite).iterdir() if any(path.rglob("test_*.py"))):
+        assert area.name in PACKAGES or area.name in OTHER_AREAS, f"tests/{suite}/{area.name}: no such package, expected one of {', '.join(PACKAGES)}"
         if area.name not in PACKAGES:
             continue
         package = ROOT / area.name / PACKAGES[area.name]

@@ -14,6 +14,7 @@ from fog_common.wire.messages import (
     WorkerState,
 )
 from support.agent_core import COORDINATOR, PROFILE, desired, wanted
+from support.few import draws
 
 JOBS = ("a", "b", "c")
 
@@ -166,4 +167,4 @@ def test_any_order() -> None:
 
 @pytest.mark.thorough
 def test_any_order_many_times() -> None:
-    run_state_machine_as_test(Orders, settings=settings(CALM, max_examples=150))
+    run_state_machine_as_test(Orders, settings=settings(CALM, max_examples=draws(150)))

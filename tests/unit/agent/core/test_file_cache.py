@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import subprocess
-import sys
 
 from msgspec.structs import replace
 
@@ -139,8 +137,3 @@ def test_the_policy_holds_for_files():
     node = Serving(Policy(day=DayLimits(bytes=1.5 * SIZE)))
     assert node.deploy(1, 2).wait(DAY_S / 2).held == [1]
     assert node.wait(DAY_S).held == [1, 2]
-
-
-def test_an_agent_without_files_imports_nothing_for_them():
-    script = "import sys, fog_agent.app; sys.exit(' '.join({'fog_agent.file_cache', 'fog_common.files', 'fog_common.transfer.endpoint'} & {*sys.modules}) or 0)"
-    subprocess.run([sys.executable, "-c", script], check=True)

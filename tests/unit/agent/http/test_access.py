@@ -3,7 +3,6 @@
 import datetime
 import socket
 import ssl
-import subprocess
 import sys
 from contextlib import closing
 from http.client import HTTPSConnection
@@ -128,13 +127,3 @@ def test_a_node_without_starlette_says_so(monkeypatch):
     frontend.open()
     assert "starlette is not installed" in frontend.reported(REPORT, True).tasks[0].serving.why_no_url
     assert "over the broker only" in check._http(agent(""))
-
-
-def test_no_server_is_imported_while_http_is_off():
-    code = """
-import sys, fog_agent.app, fog_agent.worker.threads
-from fog_agent.http.frontend import HttpConfig, HttpFrontend
-HttpFrontend(None, HttpConfig(enabled=False)).open()
-assert not {"starlette", "uvicorn", "httptools"} & sys.modules.keys()
-"""
-    subprocess.run([sys.executable, "-c", code], check=True)

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from fog_agent.http.errors import HttpError
 from fog_agent.http.request import JSON_LENGTH, parse_request
 from fog_common.runtime.requests import Offering
+from support.few import draws
 from support.mirror import INFER, body, fetch, mirror
 
 BINARY = body(data=None, parameters={"binary_data_size": 8})
@@ -145,7 +146,7 @@ def test_json_takes_a_few_times_its_length(change):
         tracemalloc.stop()
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=draws(150))
 @given(
     st.recursive(st.integers(0, 9) | st.text("[],1", max_size=2), lambda inner: st.lists(inner, max_size=3), max_leaves=6),
     st.lists(st.integers(1, 3), max_size=3),

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from fog_common.runtime.machine import Save, Send
 from fog_common.runtime.sessions import UNACKNOWLEDGED
 from fog_common.wire import topics
+from support.few import draws
 from support.puppets import Asker, Puppets, Word, gone, peer
 
 SERVER, HEAD, OTHER = peer("server", "n"), peer("head-0", "n"), peer("server-1", "m")
@@ -142,7 +143,7 @@ def test_what_it_says_of_saves_frees_no_spool():
     assert puppets.hosts["n"].root_saved == -1 and puppets.hosts["n"]._hosted.tasks["server"].kept
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=draws(400))
 @given(
     ingress=st.dictionaries(st.sampled_from(["gateway", "portal", "server"]), st.lists(st.sampled_from(["server", "head"]), max_size=2).map(tuple)),
     name=st.sampled_from(["gateway", "portal", "mallory", "m"]),

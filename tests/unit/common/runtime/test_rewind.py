@@ -6,11 +6,11 @@ import random
 from typing import Any
 
 import pytest
-from tests.support.puppets import Puppet, Puppets, Word, gone, moved, peer
 
 from fog_common.runtime.machine import Close, Command, Delivered, Finish, Handle, Ref, Rewind, RoundRecord, Run, Save, Send
 from fog_common.runtime.sweep import sweep
 from support.few import few
+from support.puppets import Puppet, Puppets, Word, gone, moved, peer
 
 ROOT, LEAF, NEAR = peer("root", "n"), peer("leaf", "m"), peer("near", "n")
 

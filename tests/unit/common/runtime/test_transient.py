@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.puppets import Asker, Puppet, Puppets, Word, moved, peer
 
 from fog_common.errors import WireError
 from fog_common.runtime.machine import Cast, Command, Delivered, Finish, Handle, Ref, Rewind, Run, RunOn, Save, Send
 from fog_common.runtime.saves import Codebook, Program
 from fog_common.runtime.sweep import sweep
+from support.puppets import Asker, Puppet, Puppets, Word, moved, peer
 
 ROOT, LEAF = peer("root", "n"), peer("leaf", "m")
 CACHE = Handle("~cache")

@@ -14,6 +14,7 @@ from fog_common.runtime.past import MESSAGE_BYTES, Past
 from fog_common.runtime.silence import EVERY
 from fog_common.wire import topics
 from fog_common.wire.messages import DesiredJob, Placement
+from support.few import draws
 from support.puppets import Asker, Puppet, Puppets, Word, peer
 
 ROOT, LEAF, NEAR = peer("root", "n"), peer("leaf-0", "m"), peer("near", "n")
@@ -147,7 +148,7 @@ def test_a_refused_copy_stops_no_job():
     assert puppets.hosts["n"].problems == ("m keeps no copies of root's Saves: malformed",)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=draws(60))
 @given(data=st.data(), loses=st.booleans())
 def test_tables_in_any_order_and_letters_lost_doubled_or_late_lose_no_update(data: st.DataObject, loses: bool) -> None:
     """The root moves to another node and back while leaves send what is to be kept. Unless frames are lost, all comes while time stands still."""

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from tests.support.puppets import Puppets, Word, gone, peer
 
 from fog_common.runtime.machine import Cast, Send
+from support.puppets import Puppets, Word, gone, peer
 
 ROOT, LEAF, NEAR = peer("root", "n"), peer("leaf-0", "m"), peer("near", "n")
 PINGS = pytest.mark.parametrize("ping", [Send("leaf-0", Word("ping")), Cast("leaf", Word("ping"))], ids=["send", "cast"])

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from typing import get_args
 
@@ -20,6 +17,7 @@ from fog_common.sealing.sealer import FrameKey, Sealer, user_key
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.transfer.endpoint import Address, Content, Endpoint, PublishFrame, TransferLimits
 from fog_common.wire import topics
+from support.few import draws
 from support.letternet import KIND, new_key, sealer
 
 KEY = new_key()
@@ -106,7 +104,7 @@ STEPS = ("send", "cast", "answer", "silence", "reconnect", "crash", "crash as th
 
 
 @given(st.lists(st.sampled_from(STEPS), max_size=40))
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=draws(100))
 def test_no_nonce_comes_twice_under_one_subkey(steps: list[str]) -> None:
     recorder, keys, now, incarnation, frames = Recorder(), [KEY], 0.0, 1, 0
     ada, bob = Address("ada", "hall", "edge", KIND), Address("bob", "hall", "edge", KIND)
@@ -152,26 +150,6 @@ def test_threads_share_no_nonce() -> None:
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda _: [own.seal(TOPIC, b"x", 1) for _ in range(500)], range(4)))
     assert len(set(recorder.used)) == 2000
-
-
-FORKS = """
-import os
-from fog_common.sealing.primitives import PRIMITIVES
-from fog_common.sealing.sealer import Sealer, job_key
-key = job_key(PRIMITIVES, bytes(32))
-for _ in range(3):
-    if os.fork() == 0:
-        sealer = Sealer(PRIMITIVES, "ada", "bulk~digits", 1)
-        sealer.use(key, "aes-gcm")
-        os.write(1, sealer.seal("fog/v1/main/d2d/hall/bob/ada/bulk~digits", bytes(16), 1)[-32:-16].hex().encode() + b" ")
-        os._exit(0)
-    os.wait()
-"""
-
-
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
-def test_forks_of_one_spawner_share_no_key_stream() -> None:
-    assert len(set(subprocess.run([sys.executable, "-c", FORKS], capture_output=True, check=True).stdout.split())) == 3
 
 
 def test_subkeys_are_bounded_and_forged_frames_displace_none(monkeypatch: pytest.MonkeyPatch) -> None:

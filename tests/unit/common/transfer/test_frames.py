@@ -21,6 +21,7 @@ from fog_common.transfer.endpoint import PublishFrame, TransferLimits
 from fog_common.transfer.frames import Ack, BlobPart, BlobState, Chunk, LetterState, Offer, StateProbe
 from fog_common.transfer.window import Ranges, beyond_bytes, bits, mask_of
 from fog_common.wire import topics
+from support.few import draws
 from support.letternet import JOB, KIND, Net, Site, content
 
 ROUTE = topics.Route("d2d", "hall", "bob", "ada", KIND)
@@ -282,7 +283,7 @@ chunks = st.builds(
 
 
 @pytest.mark.thorough
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=draws(300))
 @given(st.lists(st.one_of(messages.map(lambda message: bytes(frames.encode(message))), chunks, st.binary(max_size=60)), max_size=20), st.data())
 @example([b""], None)
 def test_nothing_that_a_peer_sends_raises(payloads: list[bytes], data: Any) -> None:

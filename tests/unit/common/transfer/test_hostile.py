@@ -19,6 +19,7 @@ from fog_common.transfer.frames import BlobPart, Chunk, Offer, StateProbe
 from fog_common.transfer.incoming import REMEMBERED
 from fog_common.wire import topics
 from support.endpoints import SMALL, noise
+from support.few import draws
 from support.letternet import KIND, Net, Site, content
 
 PLACES = {node: Address(node, "hall", "edge", KIND) for node in ("ada", "bob", "eve")}
@@ -247,7 +248,7 @@ def test_strangers_fill_their_own_room_only():
     assert any(not isinstance(output, PublishFrame) for output in site.endpoint.take())
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=draws(60))
 @given(st.integers(0, 1 << 32), st.integers(0, 3), st.sampled_from([0, 3000, 60_000, 400_000]))
 @example(1214972, 2, 400_000)
 def test_tables_reach_members_in_any_order(seed: int, views: int, size: int):
@@ -291,7 +292,7 @@ def test_tables_reach_members_in_any_order(seed: int, views: int, size: int):
 
 
 @pytest.mark.thorough
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=draws(150))
 @given(st.integers(0, 1 << 32))
 def test_mutated_frames_of_a_member_and_a_stranger_disturb_nobody(seed: int):
     """Frames of a real sender, with fields changed and a right crc, while an honest node sends."""

@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fog_common.transfer.endpoint import BlobMeta, TransferLimits
+from support.few import draws
 from support.letternet import KIND, Net, Site, Weather, content
 
 pytestmark = pytest.mark.thorough
@@ -136,7 +137,7 @@ def all_is_well(story: Story) -> None:
             assert not any(memory.waiting or memory.parked for memory in source.streams.values())
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=draws(150))
 @given(
     st.integers(0, 10**9),
     weathers,
@@ -153,7 +154,7 @@ def test_every_letter_arrives_once_and_nothing_is_left(
     all_is_well(story)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=draws(60))
 @given(st.integers(0, 10**9), weathers, limits, st.lists(st.sampled_from(BLIPS), max_size=2, unique=True))
 def test_windows_hold_in_any_weather(seed: int, weather: Weather, limits: TransferLimits, mishaps: list[str]) -> None:
     story = play(seed, weather, limits, nodes=2, letters=10, mishaps=mishaps, casts=False)
@@ -167,7 +168,7 @@ def test_windows_hold_in_any_weather(seed: int, weather: Weather, limits: Transf
     all_is_well(story)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=draws(60))
 @given(st.integers(0, 10**9), weathers, limits, st.booleans())
 def test_peers_that_send_the_same_blobs_to_each_other(seed: int, weather: Weather, limits: TransferLimits, restart: bool) -> None:
     """Every node is sender and receiver, and one blob may come from several sides at once."""
@@ -206,7 +207,7 @@ def test_peers_that_send_the_same_blobs_to_each_other(seed: int, weather: Weathe
         assert len(letters) == len(set(letters))
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=draws(30))
 @given(st.integers(0, 10**9), st.sampled_from([0.0, 0.01, 0.05]))
 def test_loss_costs_what_was_lost(seed: int, loss: float) -> None:
     """A connection keeps the order of its frames, so a gap is a loss: repairs are those chunks that were lost, and a part of one window where

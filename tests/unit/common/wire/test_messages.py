@@ -14,6 +14,7 @@ from fog_common.errors import TooLarge, WireError
 from fog_common.wire import messages, topics
 from fog_common.wire.logs import LogPiece, LogQuery
 from fog_common.wire.messages import Announce, Desired, Goodbye, Heartbeat, Identify, Presence, Profile, Reply, Request
+from support.few import draws
 
 
 def packed(value: Any) -> bytes:
@@ -85,7 +86,7 @@ def test_deep_nesting_is_refused(opening: bytes) -> None:
     assert reason(body) == "malformed"
 
 
-@settings(max_examples=500)
+@settings(max_examples=draws(500))
 @given(
     st.one_of(
         st.binary(max_size=200),

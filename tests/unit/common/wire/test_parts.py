@@ -16,6 +16,7 @@ from fog_common.runtime.machine import Peer
 from fog_common.wire import messages, parts
 from fog_common.wire.messages import Control, Desired, DesiredJob, Goodbye, MessagePart, Placement, Probe, Request
 from fog_common.wire.parts import MAX_MESSAGE_BYTES, MAX_SENDERS, MAX_WAITING_BYTES, PART_BYTES, ControlCodec
+from support.few import draws
 
 
 def probe(size: int, number: int = 1) -> Probe:
@@ -52,7 +53,7 @@ def test_a_table_of_six_thousand_tasks_goes_through(broker: int) -> None:
     limit=st.integers(2000, 6000),
     seed=st.integers(0, 2**32 - 1),
 )
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=draws(60))
 def test_a_message_comes_whole_and_once_or_not_at_all(sizes: list[int], limit: int, seed: int) -> None:
     """Parts come twice, are lost, and come in any order within a message."""
     rng = random.Random(seed)
@@ -162,7 +163,7 @@ def test_what_is_remembered_of_finished_messages_is_bounded(monkeypatch: pytest.
     )
 )
 @pytest.mark.thorough
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=draws(100))
 def test_any_parts_are_a_message_or_refused(given_parts: list[MessagePart]) -> None:
     receiver = ControlCodec("n")
     for part in given_parts:

@@ -15,6 +15,7 @@ from safetensors.numpy import load, save
 
 from fog_common.errors import TooLarge, WireError
 from fog_common.wire import tensors
+from support.few import draws
 
 DTYPES: dict[str, Any] = {"F64": np.float64, "F32": np.float32, "F16": np.float16, "I64": np.int64, "I32": np.int32, "I16": np.int16, "I8": np.int8}
 DTYPES |= {"U8": np.uint8, "BOOL": np.bool_}
@@ -38,7 +39,7 @@ def entry(dtype: str = "F32", shape: Any = (1,), offsets: Any = (0, 4)) -> dict[
     return {"dtype": dtype, "shape": shape, "data_offsets": offsets}
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=draws(60))
 @given(tables)
 def test_the_safetensors_package_reads_what_we_write(table: dict[str, tuple[str, tuple[int, ...]]]) -> None:
     arrays = {name: array(*kind) for name, kind in table.items()}
@@ -50,7 +51,7 @@ def test_the_safetensors_package_reads_what_we_write(table: dict[str, tuple[str,
         np.testing.assert_array_equal(loaded[name], value)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=draws(60))
 @given(tables)
 def test_we_read_what_the_safetensors_package_writes(table: dict[str, tuple[str, tuple[int, ...]]]) -> None:
     arrays = {name: array(*kind, seed=1) for name, kind in table.items()}
@@ -147,7 +148,7 @@ def test_limits_hold() -> None:
     assert len(tensors.unpack(packed, tensors.TensorLimits(max_bytes=len(packed), max_tensors=2))) == 2
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=draws(300))
 @given(st.binary(max_size=200))
 def test_random_bytes_are_read_or_refused(content: bytes) -> None:
     try:
@@ -158,7 +159,7 @@ def test_random_bytes_are_read_or_refused(content: bytes) -> None:
 
 
 @pytest.mark.thorough
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=draws(300))
 @given(st.integers(0, 400), st.integers(0, 255), tables)
 def test_a_changed_byte_is_refused_or_read_as_the_safetensors_package_reads_it(at: int, value: int, table: Any) -> None:
     packed = tensors.pack((name, dtype, shape, array(dtype, shape).tobytes()) for name, (dtype, shape) in table.items())

@@ -17,6 +17,7 @@ from fog_learning.costs.place import Place
 from fog_learning.job.reading import job_from
 from fog_learning.job.sections import Placing
 from fog_learning.methods import METHODS
+from support.few import draws
 from support.places import altered, place
 
 pytestmark = pytest.mark.thorough
@@ -76,7 +77,7 @@ def everything(file: Any, owners: list[Place], candidates: list[Place]) -> list[
     return sorted(found, key=lambda way: way[0])
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=draws(100))
 @given(
     fleet=fleets(),
     objective=st.sampled_from(list(OBJECTIVES)),

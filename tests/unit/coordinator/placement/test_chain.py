@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from fog_coordinator.placement.chain import Segment, Way, best_chains
 from fog_coordinator.placement.greedy import greedy
 from fog_coordinator.placement.steady import Steady
+from support.few import draws
 
 pytestmark = pytest.mark.thorough
 
@@ -74,7 +75,7 @@ def instances(draw) -> Instance:
     )
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=draws(400))
 @given(instances(), st.integers(1, 4))
 def test_dynamic_programming_equals_brute_force(instance: Instance, keep: int):
     """The cheapest plan and the runners-up, for prices that depend on the place before and do not add up over blocks."""
@@ -91,7 +92,7 @@ def test_an_impossible_chain_has_no_plan():
     assert best_chains(1, [["a"], ["b"]], lambda segment, before: 1.0, required=(0, 1)) == []
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=draws(200))
 @given(st.lists(st.integers(1, 9), min_size=1, max_size=4), st.lists(st.integers(1, 9), min_size=1, max_size=4), st.integers(5, 30))
 def test_greedy_gives_what_fits_and_for_one_task_the_best(needs: list[int], costs: list[int], room: int):
     places = list(range(len(costs)))

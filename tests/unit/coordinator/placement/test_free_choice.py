@@ -30,6 +30,7 @@ from fog_learning.methods import METHODS
 from fog_learning.methods.base import Method, Role
 from fog_learning.models import ModelSpec
 from support.extension import offer
+from support.few import draws
 from support.places import altered
 from support.places import place as place_with
 
@@ -175,7 +176,7 @@ def check_allowed(file: JobFile, plan: Plan, owners: Sequence[Place], candidates
 
 
 @pytest.mark.thorough
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=draws(150))
 @given(fleet=fleets(), memory=MEMORY, objective=st.sampled_from(["latency", "energy", "bytes"]))
 def test_the_choice_of_few_assignments_is_the_best_of_all(
     fleet: tuple[list[Place], list[Place], int, dict[str, frozenset[str]]], memory: dict[str, int], objective: str
@@ -209,7 +210,7 @@ def test_of_many_assignments_a_plan_respects_memory_even_where_the_greedy_one_fi
 
 
 @pytest.mark.thorough
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=draws(25))
 @given(kinds=st.lists(st.tuples(figures, ROOMS), min_size=6, max_size=7), memory=MEMORY)
 def test_the_choice_of_many_assignments_is_possible_and_no_worse_than_the_greedy_one(
     kinds: list[tuple[dict[str, float], int | None]], memory: dict[str, int]
@@ -249,7 +250,7 @@ def tasks_of(**counts: int) -> list[FreeTask]:
     return list(free_tasks(job(1, {"junction": 300}), replace(MANY, roles=tuple(roles))))
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=draws(150))
 @given(
     rooms=st.lists(st.tuples(st.sampled_from([0, 240, 300, 350, 400, 450, 500]), st.sampled_from(["edge", "cloud"])), min_size=1, max_size=4),
     counts=st.fixed_dictionaries({"a": st.integers(1, 2), "b": st.integers(1, 2), "c": st.just(1)}),
@@ -298,7 +299,7 @@ def test_a_task_without_room_anywhere_is_named_with_what_it_needs_there():
     assert found == {} and why == "c needs 400 MB, largest free is 390 MB on n1"
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=draws(200))
 @given(sizes=st.lists(st.integers(1, 6), min_size=1, max_size=5), rooms=st.lists(st.integers(0, 9), min_size=1, max_size=4))
 def test_the_search_for_room_is_exact_where_there_are_few_assignments(sizes: list[int], rooms: list[int]) -> None:
     def fit(chosen: Mapping[int, int]) -> bool:

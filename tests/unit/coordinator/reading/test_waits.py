@@ -12,10 +12,6 @@ from fog_common.wire.messages import Announce, Heartbeat, TaskState, WorkerState
 from fog_coordinator.lifecycle.preflight import lacking, preflight
 from fog_coordinator.moves.waits import waits_of
 from fog_coordinator.state.rules import Rules
-from fog_sim.campaign import chaos
-from fog_sim.costs import standin_backend
-from fog_sim.faults import Fault, Schedule
-from fog_sim.world import Simulation
 from fogctl.show.watch import details
 from support.stand_ins import StandIn, World
 
@@ -55,19 +51,6 @@ def test_a_full_disk_is_a_wait_of_its_node_with_the_next_try():
     assert status["problems"] == [], "said once"
 
 
-def test_a_full_disk_in_virtual_time():
-    world = Simulation(2, chaos.SLOW, standin_backend, seed=1)
-    name = world.submit(chaos.JOB)
-    world.inject(Schedule([Fault(3.0, "disk_full", "cloud-1", 9.0)]))
-    world.kernel.run(world.kernel.now + 9.0)
-    found = wait(world.status(name), "cloud-1: cannot save")
-    assert found["since_s"] > 2.0
-    assert found["until_s"] is not None
-    assert found["until_s"] <= 2.0
-    assert world.run(name, 100.0)["state"] == "finished"
-    assert not world.status(name)["waits"]
-
-
 def test_a_task_that_is_not_the_root_says_what_it_waits_for_but_not_in_the_one_line():
     world = running()
     status = world.status()
@@ -99,18 +82,6 @@ def test_no_task_waits_for_a_round_while_the_round_waits_for_a_node(awaited_s: f
         state = TaskState(task["task"], task["since"], waiting=waiting, now=4.0)
         report(world, task["node"], WorkerState("digits", 1, "ready", status["view"], tasks=(state,)))
     assert [wait["what"] for wait in world.status()["waits"]] == ["1 of 2 updates, waiting for pi-1", *more]
-
-
-def test_an_ended_task_is_in_the_last_round_in_which_it_counted():
-    world = Simulation(2, chaos.SLOW, standin_backend, seed=1)
-    name = world.submit(chaos.JOB)
-    while len(world.status(name)["history"]) < 2:
-        world.kernel.run(world.kernel.now + 0.2)
-    world.inject(Schedule([Fault(0.0, "leave", "node-2")]))
-    status = world.run(name, 300.0)
-    both = max(entry["round"] for entry in status["history"] if entry["updates"] == 2)
-    assert both < status["rounds"]
-    assert {task["node"]: task["round"] for task in status["tasks"]} == {"cloud-1": status["rounds"], "node-1": status["rounds"], "node-2": both}
 
 
 def test_a_drain_says_since_when():

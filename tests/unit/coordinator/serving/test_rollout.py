@@ -15,6 +15,7 @@ from fog_common.wire.serving import ServingState, ShadowCounts
 from fog_common.wire.types import LARGEST
 from fog_coordinator.serving.gates import failed_gates, pooled
 from fog_coordinator.serving.rollout import FORWARD, IDLE_S, LOST_S, Assignment, NodeReport, Rollout
+from support.few import draws
 
 GOOD = ShadowCounts(requests=200, agreed=196, active_p95_s=0.010, standby_p95_s=0.012)
 
@@ -171,7 +172,7 @@ NAMES = st.sampled_from(["n0", "n1", "n2"])
 EVENTS = st.tuples(st.sampled_from([*["wait"] * 4, "away", "away", "deaf", "crash", "good", "good", "bad", "promote", "back"]), NAMES)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=draws(150))
 @given(st.sets(NAMES, max_size=1), st.lists(EVENTS, min_size=8, max_size=30))
 def test_whatever_happens_no_node_switches_unchecked_and_the_fleet_settles(broken: set[str], events: list[tuple[str, str]]):
     nodes, cleared = Nodes(3, load_timeout_s=4.0), False

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
 
 from fog_learning.backend.base import BACKENDS, open_backend
@@ -13,38 +10,6 @@ from fog_learning.job.sections import JobFile
 JOB = JobFile("j", {"name": "fedavg"}, {"name": "mlp"})
 TRAINING = [name for name in BACKENDS if name not in ("onnx", "standin_sessions", "exports")]
 """The others take a model of the registry, and are tested with the methods that use them."""
-
-
-@pytest.mark.thorough
-def test_a_process_imports_only_what_it_uses():
-    """torch.optim's first use and the meta device each import hundreds of modules: more than a second and 35 MB or more per worker."""
-    code = """
-import sys
-from fog_learning.backend.base import open_backend
-from fog_learning.job.sections import JobFile
-
-def loaded(*names):
-    print(*(name for name in names if name in sys.modules), sep=",")
-
-def opened(name, **more):
-    loaded("torch", "numpy", "fog_learning.backend.standin", "fog_learning.backend.shares")
-    return open_backend(name, JobFile("j", {"name": "fedavg"}, {"name": "cnn"}), {"t": 0}, 4, **more)
-
-opened("standin")
-opened("shares")
-backend = opened("torch", env={}, evaluates=True)
-loaded("torch", "numpy")
-assert backend.preflight() == []
-weights = backend.run("init", "s", {}, {})[0]["weights"]
-weights = backend.run("train", "t", {"weights": weights}, {"round": 1, "steps": 2})[0]["weights"]
-total = backend.run("accumulate", "s", {"sum": None, "add": weights}, {"n": 2})[0]["sum"]
-backend.run("evaluate", "s", backend.run("mean", "s", {"sum": total}, {})[0], {})
-loaded("sympy", "torch._dynamo", "sklearn", "scipy", "pandas")
-"""
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    standin, shares = "fog_learning.backend.standin", "fog_learning.backend.shares"
-    assert done.stdout.splitlines() == ["", standin, f"{standin},{shares}", "torch,numpy", ""], done.stderr
-    assert done.stderr == ""
 
 
 @pytest.mark.parametrize("name", TRAINING)

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -20,10 +17,8 @@ from fog_common.wire.serving import ShadowCounts, Signature, TensorSpec
 from fog_learning.export.trial import TrialSession
 from fog_learning.inference.messages import InferRequest, InferTensor
 from fog_learning.inference.session import feed_of
-from fog_sim.costs import torch_backend
 from support.entry import SIGNATURE, HandWorker, request
 from support.exported import small_export
-from support.serving import REQUEST, ServingWorld
 
 
 def model(body: str, ends: str = "(float[N,3] x) => (float[N,3] y)") -> bytes:
@@ -128,21 +123,6 @@ def test_an_equal_model_of_microseconds_is_timed_as_equal_and_a_slower_one_is_no
     assert 1 / 1.2 <= same.standby_p95_s / same.active_p95_s <= 1.2
     slow = shadowed(model("h0 = Sin(x) " + " ".join(f"h{n + 1} = Sin(h{n})" for n in range(100)) + " y = Sin(h100)"), count=20)
     assert slow.standby_p95_s > 1.2 * slow.active_p95_s
-
-
-def test_the_simulator_serves_with_the_real_runtime():
-    files, world = small_export(), ServingWorld(1, torch_backend)
-    world.serve(world.add_model(files.whole, signature=files.export.signature))
-    assert world.infer("node-1").outputs[0].data == TrialSession(files.whole).run(feed_of(REQUEST.inputs))[0].tobytes()
-
-
-def test_the_worker_needs_neither_torch_nor_onnx_and_turns_the_runtimes_telemetry_off():
-    code = (
-        "import os, sys, fog_agent.worker.threads; from support.entry import HandWorker; HandWorker('onnx');"
-        "print(*{'torch', 'onnx', 'onnxruntime', 'starlette'} & set(sys.modules), os.environ['ORT_DISABLE_TELEMETRY'])"
-    )
-    env = {name: value for name, value in os.environ.items() if name != "ORT_DISABLE_TELEMETRY"}
-    assert subprocess.check_output([sys.executable, "-c", code], cwd=Path(__file__).parents[3], env=env, text=True) == "onnxruntime 1\n"
 
 
 def test_scores_that_overflow_name_no_class_and_spare_their_batch():

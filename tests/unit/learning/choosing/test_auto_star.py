@@ -9,10 +9,6 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_learning.choosing.chooser import SchemeChooser
-from fog_sim.experiments import compression_auto
-from fog_sim.experiments.base import ExperimentSettings
-from fog_sim.experiments.compression_runs import LeanStar
-from fog_sim.links import LAN
 from support.coded_schedules import REAL, CodedSchedule, job
 from support.few import few
 from support.schedules import Faults
@@ -62,12 +58,3 @@ def test_the_books_balance_if_any_node_gets_any_scheme_in_any_round(seed: int, m
     assert max(schedule.imbalances().values(), default=0.0) <= 1e-6
     assert not [name for name in schedule.measured if "bad" in name]
     assert max(map(len, mixes)) > 1
-
-
-@pytest.mark.thorough
-def test_the_experiment_finds_auto_faster_than_dense_updates_over_a_slow_link():
-    setting, fleets = LeanStar(data="digits", rounds=3, steps=5), {"two": (LAN, compression_auto.FAR_LTE)}
-    outcome = compression_auto.run(ExperimentSettings(quick=True), setting, 2.0, fleets)
-    seconds = {row.row: row.ours or 0.0 for row in outcome.rows if row.column == "seconds"}
-    assert seconds["two: auto"] < seconds["two: none"] / 5
-    assert outcome.findings[0].startswith("DOES NOT HOLD")  # no run reaches the target

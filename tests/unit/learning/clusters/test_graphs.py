@@ -29,6 +29,7 @@ from fog_learning.clusters.graphs import (
     without,
 )
 from fog_learning.clusters.mixing import Epoch, Mixing, Share
+from support.few import draws
 from support.mixing import error_bound, transfer
 
 pytestmark = pytest.mark.thorough
@@ -221,7 +222,7 @@ inputs_of = st.lists(st.tuples(st.floats(-10, 10), st.integers(1, 500).map(float
 
 
 @given(inputs_of, st.sampled_from(["full", "ring", "geometric", "small_world"]), st.integers(0, 10_000))
-@settings(deadline=None, max_examples=60)
+@settings(max_examples=draws(60))
 def test_with_enough_turns_all_reach_the_weighted_mean_in_any_order_of_events(inputs: dict[str, tuple[float, float]], kind: Any, seed: int):
     graph, names = make_graph(kind, len(inputs), seed), list(inputs)
     cluster = Cluster(inputs, seed)
@@ -234,7 +235,7 @@ def test_with_enough_turns_all_reach_the_weighted_mean_in_any_order_of_events(in
 
 
 @given(inputs_of, st.integers(0, 10_000), st.integers(0, 60))
-@settings(deadline=None, max_examples=60)
+@settings(max_examples=draws(60))
 def test_a_new_epoch_in_the_middle_begins_from_the_inputs(inputs: dict[str, tuple[float, float]], seed: int, when: int):
     cluster, names = Cluster(inputs, seed), list(inputs)
     cluster.begin((1, 1), full(len(names)), names, 40)

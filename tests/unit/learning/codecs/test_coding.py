@@ -16,6 +16,7 @@ from fog_learning.codecs.coding import decode, encode, scheme_of
 from fog_learning.codecs.scheme import Scheme
 from fog_learning.codecs.sizes import payload_bytes, size_of
 from fog_learning.codecs.sparse import SAMPLE_STRIDE, largest
+from support.few import draws
 
 SHAPES = [(40, 3, 5, 5), (40,), (), (0, 3), (10, 130), (10,)]
 SIZE = size_of(SHAPES)
@@ -91,7 +92,7 @@ def test_the_largest_are_those_of_a_stable_sort(count: int, kind: str) -> None:
 TAILS = arrays(np.float32, 36, elements=st.just(0.0) | st.floats(-(2.0**20), 2.0**20, width=32).filter(lambda value: abs(value) > 1e-12))
 
 
-@settings(max_examples=40)
+@settings(max_examples=draws(40))
 @given(TAILS, st.integers(1, 20))
 def test_nearest_rounding_is_a_contraction_for_any_values(values: Any, repeats: int) -> None:
     values = np.concatenate([values, np.tile(values[-1:], 36 * (repeats - 1))])

@@ -22,6 +22,7 @@ from fog_learning.job.compression import CodecChoice
 from fog_learning.job.reading import job_from
 from fog_learning.methods import resolve_method
 from fog_learning.ops.cut import packed, unpacked
+from support.few import draws
 from support.serving import serving_job
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
@@ -57,7 +58,7 @@ def test_rows_without_a_negative_value_spend_no_bit_on_signs(bits: int, signed: 
 TABLES = arrays(np.float32, st.tuples(st.integers(1, 3), st.integers(1, 40)), elements=st.just(0.0) | st.integers(-999, 999).map(float))
 
 
-@settings(max_examples=60)
+@settings(max_examples=draws(60))
 @given(TABLES, st.floats(0.01, 1))
 def test_topk_and_ternary_keep_the_largest_of_each_row(rows: Any, fraction: float) -> None:
     count = max(1, round(float(f"{fraction:.3f}") * rows.shape[1]))

@@ -14,6 +14,7 @@ from fog_common.errors import WireError
 from fog_learning.codecs.coding import NUMBERED, decode, encode
 from fog_learning.codecs.fields import varint
 from fog_learning.codecs.scheme import Scheme
+from support.few import draws
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 
@@ -73,7 +74,7 @@ HEADED = st.builds(lambda name, rest: CONTENTS[name][:2] + rest, st.sampled_from
 HOSTILE = st.builds(edited, st.sampled_from(NAMES), EDITS) | HEADED | st.binary(max_size=20)
 
 
-@settings(max_examples=200)
+@settings(max_examples=draws(200))
 @given(HOSTILE)
 def test_edited_and_random_contents(content: bytes) -> None:
     survives(content)

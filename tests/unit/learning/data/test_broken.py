@@ -17,6 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fog_learning.data import Columns, DataError, arrays, load_dataset
+from support.few import draws
 
 ROOM: int = 4_000_000
 
@@ -99,7 +100,7 @@ def edited(files: dict[str, bytes], changes: list[Edit]) -> dict[str, bytes]:
 
 
 @pytest.mark.filterwarnings("ignore")
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=draws(400))
 @given(files=st.sampled_from(FOLDERS), changes=edits, wanted=columns)
 def test_a_damaged_file_is_read_or_refused_in_a_sentence(files: dict[str, bytes], changes: list[Edit], wanted: Columns):
     try:
@@ -118,7 +119,7 @@ dtypes = st.sampled_from(
 shapes = st.lists(st.integers(0, 4), max_size=4).map(tuple)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=draws(300))
 @given(x=dtypes, x_shape=shapes, y=dtypes, y_shape=shapes, fill=st.integers(0, 255), numbers=st.booleans())
 def test_arrays_of_any_kind_are_read_or_refused_in_a_sentence(x: str, x_shape: Any, y: str, y_shape: Any, fill: int, numbers: bool):
     def array(kind: str, shape: tuple[int, ...]) -> np.ndarray:

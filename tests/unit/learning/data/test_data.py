@@ -15,6 +15,7 @@ from fog_common.errors import ConfigError
 from fog_learning.data import DATASETS, DataError, Scale, known_shape, load_dataset, partition
 from fog_learning.data.streams import stream
 from fog_learning.job.sections import Partition
+from support.few import draws
 
 # -- partitions ----------------------------------------------------------------------------
 
@@ -25,7 +26,7 @@ HOW = st.one_of(
 )
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=draws(150))
 @given(labels=st.lists(st.integers(0, 9), min_size=1, max_size=200), slots=st.integers(1, 40), how=HOW, seed=st.integers(0, 2**31 - 1))
 def test_parts_are_disjoint_complete_and_never_empty(labels: list[int], slots: int, how: Partition, seed: int):
     pieces = slots * how.shards_per_node if how.kind == "shards" else slots

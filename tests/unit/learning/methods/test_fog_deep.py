@@ -13,10 +13,6 @@ from fog_learning.backend.shares_ops import SLOTS, examples, gain, shares
 from fog_learning.clusters.messages import Call, Contribution
 from fog_learning.job.sections import JobFile, Stragglers, Topology, Train
 from fog_learning.methods import resolve_method
-from fog_sim.costs import torch_backend
-from fog_sim.links import Fleet, LinkModel
-from fog_sim.shape import Group, places
-from fog_sim.world import Simulation
 from support.few import few
 from support.schedules import Faults, Schedule, Seat
 from support.trees import star, tree
@@ -331,42 +327,6 @@ def test_a_job_that_is_stopped_between_whole_rounds_hands_out_a_whole_model():
         schedule.run()
     assert found[0]["shallow"][0] == pytest.approx(by_hand(5, rounds=5)[0])
     assert found[0]["fc1"][0] == pytest.approx(by_hand(5, rounds=3)[1])
-
-
-# -- with torch, on links -----------------------------------------------------------------------------------------------------
-
-
-def simulated(**method: Any) -> tuple[float, dict[str, int], bytes]:
-    """(accuracy, bytes by plane, the model) of 12 rounds on digits: 6 things at 2 sites, an edge node each, the cloud."""
-    shape = places([Group("thing", 2, 3), Group("edge", 2)])
-    world = Simulation(shape, Fleet(link=LinkModel(up_bytes_s=1e5, down_bytes_s=1e5, latency_s=0.1)), torch_backend, seed=2)
-    spec = {
-        "name": "deep",
-        "method": {"name": "fog", "mode": "vertical", "local_steps": 20, **method},
-        "model": {"name": "mlp", "hidden": [64]},
-        "data": {"name": "digits", "partition": {"kind": "dirichlet", "alpha": 0.5}},
-        "train": {"rounds": 12, "lr": 0.1},
-        "nodes": {"select": {"tier": ["thing"]}},
-        "evaluation": {"every": 4},
-        "seed": 7,
-    }
-    name = world.submit(spec)
-    status = world.run(name, 3000.0)
-    assert status["state"] == "finished", status["line"]
-    return status["history"][-1]["accuracy"], status["bytes"], world.coordinator.results[name]
-
-
-def test_with_torch_a_large_block_that_is_averaged_every_fourth_round_saves_its_bytes():
-    """fc1 has 4160 of 4810 parameters: per 4 rounds 1 + 3·650/4810 models instead of 4, which is 35 %, and some for the protocol."""
-    ordinary, bytes_, model = simulated()
-    same, _, model_of_one = simulated(deep=["fc1"], deep_every=1)
-    assert (same, model_of_one) == (ordinary, model)
-    seldom, fewer, _ = simulated(deep=["fc1"], deep_every=4)
-    share = (1 + 3 * 650 / 4810) / 4
-    assert fewer["ideal"] / bytes_["ideal"] == pytest.approx(share, rel=0.03)
-    assert fewer["d2d"] < 0.5 * bytes_["d2d"]
-    assert fewer["up"] < 0.5 * bytes_["up"]
-    assert seldom > ordinary - 0.03
 
 
 # -- what is refused ------------------------------------------------------------------------------------------------------------

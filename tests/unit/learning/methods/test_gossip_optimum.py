@@ -22,10 +22,6 @@ from fog_learning.job.sections import Evaluation, JobFile, Train
 from fog_learning.methods import resolve_method
 from fog_learning.methods.gossip.peer import GossipPeer
 from fog_learning.ops.losses import Loss, hits
-from fog_sim.costs import torch_backend
-from fog_sim.links import Fleet, LinkModel
-from fog_sim.shape import Group, places
-from fog_sim.world import Simulation
 from support.few import few
 from support.inline import Inline
 from support.schedules import Faults, Schedule, Seat
@@ -246,32 +242,6 @@ def test_the_corrections_cancel_out_whatever_crashes(seed: int):
         weights, corrections = models(schedule)
         assert sum(examples(slot) * c for slot, c in enumerate(corrections)) == pytest.approx(0.0, abs=1e-8)
         assert all(math.isfinite(x) for x in weights)
-
-
-@pytest.mark.thorough
-def test_with_torch_tracking_doubles_what_an_exchange_carries():
-    def simulated(tracking: bool) -> tuple[float, dict[str, int]]:
-        world = Simulation(
-            places([Group("thing", 1, 4)]), Fleet(link=LinkModel(up_bytes_s=1e6, down_bytes_s=1e6, latency_s=0.01)), torch_backend, seed=2
-        )
-        spec = {
-            "name": "tracking",
-            "method": {"name": "gossip", "local_steps": 10, "tracking": tracking, "consensus": {"graph": "full", "turns": 1}},
-            "model": {"name": "mlp", "hidden": [64]},
-            "data": {"name": "digits", "partition": {"kind": "shards", "shards_per_node": 3}},
-            "train": {"rounds": 30, "lr": 0.1},
-            "nodes": {"select": {"tier": ["thing"]}},
-            "evaluation": {"every": 10},
-        }
-        name = world.submit(spec)
-        status = world.run(name, 3000.0)
-        assert status["state"] == "finished", status["line"]
-        return status["history"][-1]["accuracy"], status["bytes"]
-
-    plain, once = simulated(False)
-    corrected, twice = simulated(True)
-    assert twice["d2d"] / once["d2d"] == pytest.approx(2.0, rel=0.15)
-    assert corrected > plain - 0.02
 
 
 def test_tracking_needs_plain_gradient_steps():

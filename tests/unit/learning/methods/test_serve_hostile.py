@@ -18,6 +18,7 @@ from fog_learning.inference.messages import InferRefusal
 from fog_learning.inference.passing import FLIGHTS, WHOLE, Declined, LinkPing, LinkPong, Onward, PackedRows, RowEnds, Scores
 from fog_learning.methods.serve import segment, split_entry, ways
 from support.chain import BLOCKS, CHAIN, ENTRY, FIRST, LAST, SPARE, HandChain, answers, rows_request
+from support.few import draws
 
 REQUEST = rows_request(rows=2)
 OPERATOR = "ann~1"
@@ -182,7 +183,7 @@ MESSAGES = st.one_of(
 )
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=draws(40))
 @given(st.booleans(), st.lists(st.tuples(st.permutations([ENTRY, FIRST, LAST, SPARE]), MESSAGES), max_size=12))
 def test_no_message_of_a_task_makes_another_raise_or_leaves_a_request_without_its_end(fallback: bool, letters: list[Any]) -> None:
     chain, ticket, onward = on_its_way(fallback=fallback)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -144,13 +142,3 @@ def test_a_users_module_needs_the_allow_list(tmp_path: Path, monkeypatch: pytest
     ):
         with pytest.raises(ConfigError, match=message):
             build(resolve_model(model, (1, 8, 8), 10, ("theirs",)))
-
-
-def test_tables_import_neither_numpy_nor_torch():
-    code = (
-        "import sys, fog_learning.models, fog_learning.data, fog_learning.data.partition, fog_learning.ops, fog_learning.backend.standin\n"
-        "fog_learning.models.resolve_model({'name': 'vgg16'}, (3, 32, 32), 10)\n"
-        "print(*(m for m in ('numpy', 'torch', 'sklearn', 'PIL') if m in sys.modules))"
-    )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert (done.stdout.strip(), done.stderr) == ("", "")

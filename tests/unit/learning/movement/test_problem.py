@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from typing import Any
 
 import numpy as np
@@ -59,21 +57,6 @@ def test_moving_nothing_is_a_plan_too() -> None:
 def test_what_cannot_be_planned_is_refused(change: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         movement_problem(**PAIR | change)
-
-
-def test_solvers_are_loaded_when_a_problem_needs_one() -> None:
-    program = (
-        "import sys\n"
-        "from fog_learning.movement.planning import cheapest_plan\n"
-        "from fog_learning.movement.problem import movement_problem\n"
-        "heavy = lambda: [name for name in ('torch', 'scipy', 'ortools') if name in sys.modules]\n"
-        "cheapest_plan(movement_problem([[3]], compute_cost=1, error_cost=2))\n"
-        "before = heavy()\n"
-        "cheapest_plan(movement_problem([[3]], compute_cost=1, error_cost=2, compute_capacity=1))\n"
-        "print(before, heavy())"
-    )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
-    assert done.stdout == "[] ['ortools']\n"
 
 
 def test_a_missing_solver_is_replaced_or_named(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,6 +20,7 @@ from fog_learning.job.sections import Train
 from fog_learning.ops.average import BLOCK, COUNT, add_multiple
 from fog_learning.ops.values import Weights
 from support.backends import JOB, backend_for, equal, first_of, gridded
+from support.few import draws
 
 
 def models(count: int, size: int, seed: int = 0, dtype: torch.dtype = torch.float32) -> list[Weights]:
@@ -58,7 +59,7 @@ def test_the_mean_is_the_exact_one_to_the_grid():
     assert torch.equal(mean["b"], torch.ones(2, 3))
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=draws(60))
 @given(
     values=st.lists(st.floats(-50, 50, width=32), min_size=1, max_size=6),
     ns=st.lists(st.one_of(st.integers(1, 5000), st.floats(0.01, 5000)), min_size=6, max_size=6),

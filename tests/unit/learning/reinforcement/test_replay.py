@@ -15,6 +15,7 @@ from fog_common.runtime.task_log import MemoryLog
 from fog_learning.job.reading import job_from
 from fog_learning.ops.arrays import Arrays
 from fog_learning.reinforcement.replay import Replay, drawn, recall, remember, transitions_of
+from support.few import draws
 
 CAPACITY = 12
 METHOD = {"name": "marl", "agents": 1, "environment": {"name": "uav"}, "episodes": 2, "replay": CAPACITY}
@@ -51,7 +52,7 @@ def test_an_episode_that_ends_early_has_no_further_transitions_and_only_a_termin
     assert rows.goes_on.tolist() == [1, 1, 1, 0, 1]
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=draws(60))
 @given(st.lists(st.tuples(st.integers(1, 9), st.integers(1, 9), st.sampled_from(["kept", "crash", "again"])), min_size=1, max_size=10))
 def test_it_holds_the_newest_transitions_of_the_rounds_that_count_each_once(rounds: list[tuple[int, int, str]]):
     """crash: the memory is lost after the round. again: the round is played anew."""

@@ -21,8 +21,6 @@ from fog_learning.job.participation import EXPLORE_EVERY, Participation
 from fog_learning.rounds.conduct import Conduct
 from fog_learning.rounds.importance import chances, draw, gains
 from fog_learning.rounds.sampling import ClientSampler, Showing
-from fog_sim.experiments import participation
-from fog_sim.experiments.base import ExperimentSettings
 from support import fedavg_steps, fog_runs
 from support.few import few
 from support.schedules import Faults, Schedule
@@ -163,10 +161,3 @@ def test_the_first_rounds_call_every_slot_once(shape: str, by: str):
     schedule = Schedule(job, 0, OPS, 1, peers=peers)
     schedule.run()
     assert len({slot for record in schedule.seats["root"].history[:4] for slot in Slots.from_bits(record.slots)}) == 7
-
-
-def test_the_experiment_finds_fast_rounds_shorter_and_fair_waits_bounded():
-    fleet = participation.SampledFleet(nodes=4, count=1, rounds=12, target=2.0)
-    rows = {(row.row, row.column): row.ours or 0.0 for row in participation.run(ExperimentSettings(quick=True), fleet).rows}
-    assert rows["iid, fast", "seconds to the target"] < 0.8 * rows["iid, fair", "seconds to the target"]
-    assert rows["iid, fair", "longest wait"] == 3

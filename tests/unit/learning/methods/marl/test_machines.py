@@ -33,6 +33,7 @@ from fog_common.runtime.machine import (
 from fog_learning.job.reading import job_from
 from fog_learning.methods import resolve_method
 from fog_learning.methods.marl.messages import CannotGoOn, Draw, Moves, Muster, Mustered, QSlopes, QValues, RoundKept, Sight, Uncalled
+from support.few import draws
 
 STEPS, UPDATES, ROUNDS, TRANSITIONS = 2, 2, 3, 10
 PEERS = {
@@ -104,7 +105,7 @@ class Team:
 KINDS = [{"mix": "vdn"}, {"mix": "qmix"}, {"mix": "team"}, {"mix": "vdn", "share": True}, {"mix": "independent", "share": True}]
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=draws(40))
 @given(st.sampled_from(KINDS), st.integers(0, 2**32))
 def test_messages_in_any_order_and_several_times_lead_to_the_same_ops_saves_and_rounds(keys: dict[str, Any], seed: int):
     orderly, shuffled = Team(**keys).run(), Team(random.Random(seed), **keys).run()

@@ -1,0 +1,42 @@
+"""The waits that `job status` shows for a simulated fleet."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from fog_sim.campaign import chaos
+from fog_sim.costs import standin_backend
+from fog_sim.faults import Fault, Schedule
+from fog_sim.world import Simulation
+
+
+def wait(status: dict[str, Any], words: str) -> dict[str, Any]:
+    found = [wait for wait in status["waits"] if words in wait["what"]]
+    assert len(found) == 1, (words, status["waits"])
+    assert 0 < found[0]["since"] <= status["now"]
+    return found[0]
+
+
+def test_a_full_disk_in_virtual_time():
+    world = Simulation(2, chaos.SLOW, standin_backend, seed=1)
+    name = world.submit(chaos.JOB)
+    world.inject(Schedule([Fault(3.0, "disk_full", "cloud-1", 9.0)]))
+    world.kernel.run(world.kernel.now + 9.0)
+    found = wait(world.status(name), "cloud-1: cannot save")
+    assert found["since_s"] > 2.0
+    assert found["until_s"] is not None
+    assert found["until_s"] <= 2.0
+    assert world.run(name, 100.0)["state"] == "finished"
+    assert not world.status(name)["waits"]
+
+
+def test_an_ended_task_is_in_the_last_round_in_which_it_counted():
+    world = Simulation(2, chaos.SLOW, standin_backend, seed=1)
+    name = world.submit(chaos.JOB)
+    while len(world.status(name)["history"]) < 2:
+        world.kernel.run(world.kernel.now + 0.2)
+    world.inject(Schedule([Fault(0.0, "leave", "node-2")]))
+    status = world.run(name, 300.0)
+    both = max(entry["round"] for entry in status["history"] if entry["updates"] == 2)
+    assert both < status["rounds"]
+    assert {task["node"]: task["round"] for task in status["tasks"]} == {"cloud-1": status["rounds"], "node-1": status["rounds"], "node-2": both}

@@ -1,0 +1,35 @@
+"""gossip: the bytes that gradient tracking costs in a simulated fleet."""
+
+from __future__ import annotations
+
+import pytest
+
+from fog_sim.costs import torch_backend
+from fog_sim.links import Fleet, LinkModel
+from fog_sim.shape import Group, places
+from fog_sim.world import Simulation
+
+
+def test_with_torch_tracking_doubles_what_an_exchange_carries():
+    def simulated(tracking: bool) -> tuple[float, dict[str, int]]:
+        world = Simulation(
+            places([Group("thing", 1, 4)]), Fleet(link=LinkModel(up_bytes_s=1e6, down_bytes_s=1e6, latency_s=0.01)), torch_backend, seed=2
+        )
+        spec = {
+            "name": "tracking",
+            "method": {"name": "gossip", "local_steps": 10, "tracking": tracking, "consensus": {"graph": "full", "turns": 1}},
+            "model": {"name": "mlp", "hidden": [64]},
+            "data": {"name": "digits", "partition": {"kind": "shards", "shards_per_node": 3}},
+            "train": {"rounds": 30, "lr": 0.1},
+            "nodes": {"select": {"tier": ["thing"]}},
+            "evaluation": {"every": 10},
+        }
+        name = world.submit(spec)
+        status = world.run(name, 3000.0)
+        assert status["state"] == "finished", status["line"]
+        return status["history"][-1]["accuracy"], status["bytes"]
+
+    plain, once = simulated(False)
+    corrected, twice = simulated(True)
+    assert twice["d2d"] / once["d2d"] == pytest.approx(2.0, rel=0.15)
+    assert corrected > plain - 0.02

@@ -1,0 +1,33 @@
+"""A compressed tree on real hosts: the copies of Saves hold no models, and tasks go on from them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from fog_learning.compression.messages import CHANGES
+from fog_sim.campaign import chaos
+from fog_sim.campaign.carried import CarryBook
+from fog_sim.costs import nominal_costs
+from fog_sim.faults import Fault, Schedule
+from fog_sim.world import Simulation
+
+
+@pytest.mark.parametrize(("role", "at"), [("aggregator", 3), ("server", CHANGES + 3)])
+def test_a_task_whose_node_is_lost_goes_on_from_its_copy_and_the_history_names_its_residual(role: str, at: int):
+    books: list[CarryBook] = []
+
+    def backend(job: Any, slots: dict[str, int], roster_size: int) -> Any:
+        books.append(CarryBook(job, slots, roster_size))
+        return books[-1], nominal_costs(job, 256)
+
+    world = Simulation((*chaos.CAMPUS, chaos.CLOUD_2), chaos.SITES, backend, seed=1)
+    name = world.submit({**chaos.CODED_TREE, "train": {"rounds": at + 4}, "stragglers": {}})
+    while (status := world.run(name, 1.0))["round"] < at:
+        assert world.kernel.now < chaos.LIMIT_S
+    world.inject(Schedule([Fault(0.0, "power_loss", next(task["node"] for task in status["tasks"] if task["role"] == role), 10_000.0)]))
+    status = world.run(name, chaos.LIMIT_S)
+    assert status["state"] == "finished", status["line"]
+    assert books[-1].verify(status, world.coordinator.results[name], range(6)) == ([], True, frozenset(), frozenset())
+    assert "lost_norm" not in status["history"][at - 2] and status["history"][-1]["lost_norm"] > 0
