@@ -38,7 +38,10 @@ def show(session: Session, name: Annotated[str, typer.Argument(metavar="NAME", h
         raise ConfigError(METHODS.refusal(name))
     method = METHODS[name]
     keys = _keys(method.plan)
-    roles = [{"name": role.name, "bound": role.bound, "stateful": role.stateful, "talks_to": list(role.talks_to)} for role in method.roles]
+    roles = [
+        {"name": role.name, "bound": role.bound, "where": _WHERE[role.bound], "stateful": role.stateful, "talks_to": list(role.talks_to)}
+        for role in method.roles
+    ]
     headline = [msgspec.to_builtins(each) for each in method.judged_by()]
     data = {"name": name, "title": method.title, "source": method.source, "root": method.root, "roles": roles, "keys": keys}
     data |= {"sections": list(method.sections), "headline": headline}
@@ -62,6 +65,8 @@ def show(session: Session, name: Annotated[str, typer.Argument(metavar="NAME", h
     session.out.result(data, lines if keys else [*lines, "  none"])
 
 
+_WHERE = {"slot": "data", "free": "cloud", "tree": "layer"}
+"""`bound` in the words of the older key `where`, which programs still read."""
 _PLACES = {"slot": "on every node with data", "free": "where placement puts it", "tree": "on the inner nodes of the job's tree"}
 _SERVING = {"slot": "on every chosen node", "free": "with a cut: on the nodes that help them"}
 
