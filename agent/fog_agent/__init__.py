@@ -1,0 +1,5 @@
+"""The agent of a node: its daemon and its workers. Start with app.py."""
+
+from fog_common import deprecation
+
+deprecation.install()

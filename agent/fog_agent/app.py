@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import logging
 import secrets
 import sys
 import time
+import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
@@ -29,10 +31,14 @@ from fog_common.program.version import version
 from fog_common.wire import topics
 from fog_common.wire.messages import Profile
 
+log = logging.getLogger(__name__)
 
-def run(config: AgentConfig) -> int:
-    """Run the daemon until SIGTERM; returns its exit code."""
+
+def run(config: AgentConfig, deprecated: Sequence[str] = ()) -> int:
+    """Run the daemon until SIGTERM; returns its exit code. deprecated: warnings about the configuration's file, for the log."""
     log_to_stderr(config.log_level, f"agent {config.node}")
+    for text in deprecated:
+        log.warning("%s", text)
     from fog_common.bus.mqtt import MqttBus
 
     inbox: Inbox[Item] = Inbox()
@@ -96,7 +102,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         arguments = _parser().parse_args(given)
         if arguments.command == "run":
-            return run(load_config(arguments.config))
+            with warnings.catch_warnings(record=True) as caught:  # the log begins only once the file is read
+                config = load_config(arguments.config)
+            return run(config, [str(warning.message) for warning in caught])
         if arguments.command == "check":
             from fog_agent.check import check
 

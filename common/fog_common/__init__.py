@@ -1,0 +1,5 @@
+"""What all programs share: bus, transfer, runtime, wire types, configuration. Importing it makes the old module names importable."""
+
+from fog_common import deprecation
+
+deprecation.install()

@@ -4,7 +4,8 @@
     convert(section, Plan, key="method")   # method.local_stepz: unknown key, did you mean 'local_steps'? …
 
 The reader takes a part of YAML: one document, a mapping at the root, no anchors, aliases, tags, merge keys, duplicate keys, NaN
-or infinity. Plain scalars follow YAML 1.2 (`1e-3` is a number, `no` and `on` are text).
+or infinity. Plain scalars follow YAML 1.2 (`1e-3` is a number, `no` and `on` are text). A deprecated key (`fog_common.aliases`) is read
+as today's, with a FutureWarning.
 """
 
 from __future__ import annotations
@@ -19,8 +20,9 @@ from typing import Any, Final, NoReturn, TypeVar
 
 import msgspec
 
+from fog_common.deprecation import warn_operator
 from fog_common.errors import ConfigError
-from fog_common.mismatch import Path, describe, problems, shown, suggest
+from fog_common.mismatch import Path, describe, problems, sections, shown, suggest
 
 __all__ = ["Document", "Path", "assignment", "compose", "convert", "describe", "dotted", "load", "parse", "read", "suggest"]
 
@@ -289,8 +291,10 @@ class _Composer:
 def _converted(document: Document, value: Any, type: type[T], path: Path) -> T:
     if (deep := _too_deep(value)) is not None:
         raise document.error((*path, *deep), f"nested deeper than {DEEPEST} levels")
-    for where, text in problems(value, type, path):
-        raise document.error(where, text)
+    if any(problems(value, type, path)):
+        value = _without_old_keys(document, value, type, path)
+        for where, text in problems(value, type, path):
+            raise document.error(where, text)
     try:
         return msgspec.convert(value, type)
     except msgspec.ValidationError as error:  # raised by a __post_init__, or by a type that problems() does not check
@@ -302,6 +306,43 @@ def _converted(document: Document, value: Any, type: type[T], path: Path) -> T:
         _fail(document, (*path, *inner), text or str(error))
     except ConfigError as error:
         raise document.located(error) from None
+
+
+def _without_old_keys(document: Document, value: Any, type: Any, path: Path) -> Any:
+    """A copy of the value with today's keys in place of deprecated ones. Warns of each; ConfigError for one that cannot be rewritten."""
+    from fog_common.aliases import KEYS
+
+    value = _copied(value)
+    for place, struct, section in sections(value, type, path):
+        for key, rewrite in KEYS.get(struct, {}).items():
+            if key not in section:
+                continue
+            if isinstance(rewrite, str) and rewrite in section:
+                _fail(document, (*place, key), f"{rewrite} replaces this deprecated key; remove one of the two")
+            try:
+                new = {rewrite: section.pop(key)} if isinstance(rewrite, str) else rewrite(section.pop(key), section)
+            except ValueError as error:
+                _fail(document, (*place, key), str(error))
+            section.update(new)
+            instead = rewrite if isinstance(rewrite, str) else ", ".join(f"{name}: {_flow(item)}" for name, item in new.items())
+            warn_operator(str(document.error((*place, key), f"this key is deprecated; write `{instead}` instead")))
+    return value
+
+
+def _copied(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _copied(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        items = [_copied(item) for item in value]
+        return items if isinstance(value, list) else tuple(items)
+    return value
+
+
+def _flow(value: Any) -> str:
+    """The value as YAML on one line."""
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{key}: {_flow(item)}" for key, item in value.items()) + "}"
+    return f"{value:.12g}" if isinstance(value, float) else msgspec.json.encode(value).decode()
 
 
 def _too_deep(value: Any) -> Path | None:

@@ -26,6 +26,11 @@ def problems(value: Any, type: Any, path: Path = ()) -> Iterator[tuple[Path, str
     return _problems(value, _kind(type), path)
 
 
+def sections(value: Any, type: Any, path: Path = ()) -> Iterator[tuple[Path, str, dict[str, Any]]]:
+    """(place, full name of the struct, mapping) of each mapping that stands for a struct. The caller may change one before it is entered."""
+    return _sections(value, _kind(type), path)
+
+
 def suggest(found: str, allowed: list[str], what: str = "key") -> str:
     """'unknown key, did you mean 'rounds'? allowed: …' in one line, for a name that is not allowed."""
     close = difflib.get_close_matches(found, allowed, n=1, cutoff=0.6)
@@ -88,6 +93,27 @@ def _problems(value: Any, kind: kinds.Type, path: Path) -> Iterator[tuple[Path, 
         case _:
             if not _fits(value, kind):
                 yield path, f"expected {_words(kind)}, got {_got(path, value)}"
+
+
+def _sections(value: Any, kind: kinds.Type, path: Path) -> Iterator[tuple[Path, str, dict[str, Any]]]:
+    match kind, value:
+        case kinds.StructType(), dict() if kind.tag_field is None or value.get(kind.tag_field) == kind.tag:
+            yield path, f"{kind.cls.__module__}.{kind.cls.__qualname__}", value
+            for entry in kind.fields:
+                yield from _sections(value.get(entry.encode_name), entry.type, (*path, entry.encode_name))
+        case kinds.DictType(), dict():
+            for key, item in value.items():
+                yield from _sections(item, kind.value_type, (*path, str(key)))
+        case kinds.CollectionType(), list() | tuple():
+            for index, item in enumerate(value):
+                yield from _sections(item, kind.item_type, (*path, index))
+        case kinds.UnionType(), _:
+            for option in kind.types:
+                yield from _sections(value, option, path)
+        case kinds.Metadata(), _:
+            yield from _sections(value, kind.type, path)
+        case _:
+            pass
 
 
 def _tagged(kind: kinds.UnionType) -> dict[str, kinds.StructType]:

@@ -1,0 +1,5 @@
+"""The coordinator of a fleet. Start with core.py; shell/ runs it."""
+
+from fog_common import deprecation
+
+deprecation.install()

@@ -7,8 +7,12 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fog_common import deprecation
+
 if TYPE_CHECKING:
     from fog_learning.models.loaded import LoadedModel
+
+deprecation.install()
 
 # onnxruntime reports to its maker unless this is set before its import.
 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")

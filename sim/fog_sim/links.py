@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from pathlib import Path
-from typing import Annotated, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
 from fog_common.config import load
+from fog_common.deprecation import old_names
 from fog_common.energy.hardware import LTE, BoardName, Radio, RadioName, radio_of
 from fog_common.errors import ConfigError
 from fog_common.facts import NodeLink
@@ -209,3 +210,7 @@ def fleet(name: str) -> Fleet:
     if Path(name).is_file():
         return load(Path(name), Fleet)
     raise ConfigError(f"links {name!r}: neither a preset ({', '.join(PRESETS)}) nor a file")
+
+
+if not TYPE_CHECKING:
+    __getattr__ = old_names(__name__)

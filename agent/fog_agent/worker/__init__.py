@@ -1,0 +1,8 @@
+"""The worker process, which runs the tasks of one job on one node. Start with core.py; threads.py runs it."""
+
+from typing import TYPE_CHECKING
+
+from fog_common.deprecation import old_names
+
+if not TYPE_CHECKING:
+    __getattr__ = old_names(__name__)
