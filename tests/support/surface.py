@@ -1,0 +1,210 @@
+"""The public surface of the programs as lines of text, and its record in tests/compat/surface (docs/compatibility.md).
+
+`PYTHONPATH=tests python -m support.surface` adds what is new to the record. It never removes a line.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+from collections.abc import Callable, Iterator
+from enum import EnumType
+from typing import Any, Final
+from unittest import mock
+
+import msgspec.inspect as kinds
+import typer
+
+from support import surface_imports, surface_json
+from support.paths import TESTS
+
+RECORD: Final = TESTS / "compat" / "surface"
+COMMAND: Final = "PYTHONPATH=tests .venv/bin/python -m support.surface"
+
+
+def typer_lines(name: str, command: Any, parent: Any = None) -> Iterator[str]:
+    """The command, its flags, arguments, choices and environment variables, and those of the commands below it."""
+    context = command.context_class(command, parent=parent, **command.context_settings)
+    yield name
+    parameters = command.get_params(context)
+    for place, argument in enumerate((each for each in parameters if each.param_type_name == "argument"), 1):
+        yield from _argument(name, place, optional=not argument.required, many=argument.nargs == -1)
+    for option in (each for each in parameters if each.param_type_name == "option"):
+        for flag in (*option.opts, *option.secondary_opts):
+            yield f"{name} {flag}" if option.is_flag else f"{name} {flag} VALUE"
+        yield from [f"{name} {option.opts[0]} VALUE (repeated)"] if option.multiple else []
+        yield from (f"{name} {option.opts[0]}={choice}" for choice in _choices(option))
+        yield from (f"{name} ${variable}" for variable in ([option.envvar] if isinstance(option.envvar, str) else option.envvar or ()))
+    for word, below in getattr(command, "commands", {}).items():
+        yield from typer_lines(f"{name} {word}", below, context)
+
+
+def _choices(option: Any) -> list[str]:
+    if hasattr(option, "type"):  # versions of typer that build on click
+        return list(getattr(option.type, "choices", ()))
+    annotation = option.type_descriptor.annotation
+    return [member.value for member in annotation] if isinstance(annotation, EnumType) else []
+
+
+def argparse_lines(name: str, parser: argparse.ArgumentParser) -> Iterator[str]:
+    """As `typer_lines`."""
+    yield name
+    for place, action in enumerate((each for each in parser._actions if not each.option_strings), 1):
+        if isinstance(action, argparse._SubParsersAction):
+            yield from (line for word, below in action.choices.items() for line in argparse_lines(f"{name} {word}", below))
+        else:
+            yield from _argument(name, place, optional=not action.required, many=action.nargs in ("*", "+"))
+    for action in parser._actions:
+        for flag in action.option_strings:
+            yield f"{name} {flag}" if action.nargs == 0 else f"{name} {flag} VALUE"
+            yield from (f"{name} {flag}={choice}" for choice in action.choices or ())
+
+
+def _argument(name: str, place: int, optional: bool, many: bool) -> list[str]:
+    return [f"{name} <{place}>", *[f"{name} <{place}> (optional)"] * optional, *[f"{name} <{place}> (repeated)"] * many]
+
+
+def commands() -> Iterator[str]:
+    from fog_agent.app import _parser
+    from fog_coordinator.shell.app import app as coordinator
+    from fog_sim.experiments import EXPERIMENTS
+    from fog_sim.links import PRESETS
+    from fogctl.app import app as fogctl
+
+    yield from typer_lines("fogctl", typer.main.get_command(fogctl))
+    yield from typer_lines("fog-coordinator", typer.main.get_command(coordinator))
+    yield from argparse_lines("fog-agent", _parser())
+    yield from (f"fogctl sim --links={name}" for name in PRESETS)
+    yield from (f"fogctl paper run {name}" for name in EXPERIMENTS)
+
+
+def key_lines(path: str, kind: kinds.Type, old_keys: dict[str, Any], inside: tuple[type, ...] = ()) -> Iterator[str]:
+    """The keys and enumerated values below `path`. old_keys: struct -> its deprecated keys."""
+    match kind:
+        case kinds.StructType() if kind.cls not in inside:
+            if kind.tag_field is not None:
+                path = f"{path}[{kind.tag}]"
+                yield path
+            yield from (f"{path}.{key}" for key in old_keys.get(f"{kind.cls.__module__}.{kind.cls.__qualname__}", ()))
+            for field in kind.fields:
+                yield f"{path}.{field.encode_name}"
+                yield from key_lines(f"{path}.{field.encode_name}", field.type, old_keys, (*inside, kind.cls))
+        case kinds.DictType():
+            yield from (f"{path}.{key}" for key in getattr(kind.key_type, "values", ()))
+            yield from key_lines(f"{path}.*", kind.value_type, old_keys, inside)
+        case kinds.CollectionType():
+            yield from key_lines(f"{path}[]", kind.item_type, old_keys, inside)
+        case kinds.UnionType():
+            yield from (line for option in kind.types for line in key_lines(path, option, old_keys, inside))
+        case kinds.Metadata():
+            yield from key_lines(path, kind.type, old_keys, inside)
+        case kinds.LiteralType():
+            yield from (f"{path}={value}" for value in kind.values)
+        case kinds.EnumType():
+            yield from (f"{path}={member.value}" for member in kind.cls)
+
+
+def _keys(types: dict[str, Any]) -> Iterator[str]:
+    from fog_common.aliases import KEYS
+
+    for path, struct in types.items():
+        yield from (line.removeprefix(".").replace(" .", " ") for line in key_lines(path, kinds.type_info(struct), KEYS))
+
+
+def job_keys() -> Iterator[str]:
+    from fog_learning.costs.objectives import OBJECTIVES
+    from fog_learning.job.registered import RegisteredModel
+    from fog_learning.job.sections import JobFile
+    from fog_learning.methods import METHODS
+    from fog_learning.models import MODELS, check_model
+    from fog_learning.models.exits import ExitKeys
+
+    named = {f"method[{name}]": METHODS[name].plan for name in METHODS if METHODS._targets[name].startswith("fog_learning.")}
+    named |= {f"model[{name}]": entry.parameters for name, entry in MODELS.items()}
+    yield from named
+    yield from _keys({"": JobFile, "model": ExitKeys, **named})
+    yield from _keys({"model": RegisteredModel})
+    yield from (f"placement.objective={name}" for name in OBJECTIVES)
+    # These keys have no struct.
+    for section in ({"name": "mlp", "classes": 2, "input_shape": [4], "weights": "w"}, {"import": "a:B", "arguments": {}}, {"module": "a"}):
+        check_model(section)
+        yield from (f"model.{key}" for key in section)
+
+
+def configuration_keys() -> Iterator[str]:
+    from fog_agent.config import AgentConfig
+    from fog_common.aliases import JOULES_PER_BYTE
+    from fog_common.energy.model import WITHOUT_SENSOR, EnergyConfig
+    from fog_common.energy.sensors import SENSORS
+    from fog_coordinator.shell.config import CoordinatorConfig
+    from fog_sim.faults import Schedule
+    from fog_sim.links import Fleet
+    from fog_sim.shape import Shape
+    from fogctl.settings import Settings
+
+    files = {"agent": AgentConfig, "coordinator": CoordinatorConfig, "fogctl": Settings, "links": Fleet, "topology": Shape, "faults": Schedule}
+    yield from _keys({f"{name} ": struct for name, struct in files.items()})
+    yield from (f"agent energy.reader={name}" for name in (EnergyConfig().reader, *WITHOUT_SENSOR, *SENSORS))
+    yield from (f"agent energy.joules_per_byte.{link}" for link in JOULES_PER_BYTE)
+
+
+def routes() -> Iterator[str]:
+    from fog_agent import scrape as agent
+    from fog_agent.http.app import ENDPOINTS, InferenceApp
+    from fog_agent.http.config import HttpConfig
+    from fog_coordinator.shell import scrape as coordinator
+
+    with mock.patch.object(agent, "Pages") as of_agent, mock.patch.object(coordinator, "Pages") as of_coordinator:
+        agent.serve(mock.Mock(), mock.Mock())
+        coordinator.Scrapes(mock.Mock()).serve("127.0.0.1", 0)
+    yield from (f"agent GET {path}" for path in of_agent.call_args.args[2])
+    yield from (f"coordinator GET {path}" for path in of_coordinator.call_args.args[2])
+    serving = InferenceApp(mock.Mock(), HttpConfig())
+    for path in ENDPOINTS:  # the refusal of another method names those that the path takes
+        send = mock.AsyncMock()
+        asyncio.run(serving({"path": path.format(model="m", version=1), "method": "TRACE", "headers": []}, mock.AsyncMock(), send))
+        allowed = dict(send.call_args_list[0].args[0]["headers"])[b"allow"].decode()
+        yield from (f"serving {method} {path}" for method in allowed.split(", "))
+
+
+def metrics() -> Iterator[str]:
+    from fog_common.telemetry.metrics import METRICS
+
+    for metric in METRICS:
+        yield f"{metric.name} {metric.kind}"
+        yield from (f"{metric.name}{{{label}}}" for label in metric.labels)
+
+
+KINDS: Final[dict[str, Callable[[], Iterator[str]]]] = {
+    "commands": commands,
+    "configuration": configuration_keys,
+    "imports": surface_imports.imports,
+    "job": job_keys,
+    "json": surface_json.json_keys,
+    "metrics": metrics,
+    "routes": routes,
+}
+"""File of the record -> the lines of today's programs."""
+
+
+def recorded(kind: str) -> list[str]:
+    return (RECORD / f"{kind}.txt").read_text(encoding="utf-8").splitlines()
+
+
+def vanished(kind: str, today: set[str]) -> list[str]:
+    """The recorded lines that no longer hold. An import holds as long as it works, whether or not the docs still name it."""
+    missing = [line for line in recorded(kind) if line not in today]
+    return [f"{line} ({why})" for line in missing if (why := surface_imports.broken(line))] if kind == "imports" else missing
+
+
+def record(kind: str, lines: set[str]) -> list[str]:
+    """Add lines to the record; returns those that are new."""
+    before = set(recorded(kind))
+    (RECORD / f"{kind}.txt").write_text("".join(f"{line}\n" for line in sorted(before | lines)), encoding="utf-8")
+    return sorted(lines - before)
+
+
+if __name__ == "__main__":
+    for name, extract in KINDS.items():
+        for added in record(name, set(extract())):
+            print(f"{name}: + {added}")  # noqa: T201

@@ -1,0 +1,273 @@
+"""The keys that commands print with --json, as lines of the record. Each command really runs, against a simulated fleet.
+
+A command that prints a struct has all keys of its type, also those that this run leaves out. `[]` is an item of a list, `*` any name.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+import shlex
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext, redirect_stderr, redirect_stdout
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, Final
+from unittest import mock
+
+import msgspec.inspect as kinds
+import pytest
+from msgspec import Struct
+
+_CHOSEN: Final = re.compile(r"(node|pi|cloud|site|agent|hall)-\d+|\d+|[abc]|.*[/ ].*|ack_seconds_le_.*")
+"""Keys that are data: names of nodes, sites and classes, and counters that a run may or may not have."""
+_BESIDE: Final = ("history[].numbers", "jobs[].recent")
+"""Fields whose entries are printed beside their siblings (`fog_common.wire.api.shown`)."""
+_JOB: Final = "model: {name: mlp}\ndata: {name: digits}\ntrain: {rounds: 2}\n"
+FILES: Final = {
+    "digits.yaml": "name: digits\nmethod: {name: fedavg}\nbudgets: {time_s: 600}\n" + _JOB,
+    "plain.yaml": "name: plain\nmethod: {name: fedavg}\n" + _JOB,
+    "cut.yaml": "name: cut\nmethod: {name: fcddt, cut: auto}\nplacement: {objective: latency}\n" + _JOB.replace("mlp", "cnn"),
+    "fog.yaml": "name: fog\nmethod: {name: fog}\n" + _JOB,
+    "own.yaml": "name: own\nmethod: {name: ditto}\nevaluation: {where: federated}\n" + _JOB,
+    "team.json": json.dumps(
+        {
+            "status": {
+                "spec": {
+                    "name": "team",
+                    "method": {"name": "marl", "agents": 2, "environment": {"name": "uav", "radius": 99, "requests": 1}},
+                    "model": {"name": "mlp"},
+                }
+            }
+        }
+    ),
+    "rows.csv": "1,2,3,4\n",
+    "digit.json": json.dumps([[0] * 64]),
+    "gate.onnx": "standin",
+    "gait.py": "class Net: ...\n",
+    "agent.yaml": "node: pi-1\nstate_dir: agent\nbackend: standin\nenergy: {reader: model}\n",
+}
+
+
+def value_keys(value: Any, path: str = "") -> Iterator[str]:
+    if isinstance(value, dict):
+        for key, item in value.items():
+            yield (below := f"{path}.{'*' if _CHOSEN.fullmatch(key) else key}".removeprefix("."))
+            yield from value_keys(item, below)
+    elif isinstance(value, list):
+        yield from (key for item in value for key in value_keys(item, f"{path}[]"))
+
+
+def type_keys(kind: kinds.Type, path: str = "", inside: tuple[type, ...] = ()) -> Iterator[str]:
+    match kind:
+        case kinds.StructType(array_like=False) if kind.cls not in inside:
+            for field in kind.fields:
+                if not (below := f"{path}.{field.encode_name}".removeprefix(".")).endswith(_BESIDE):
+                    yield below
+                    yield from type_keys(field.type, below, (*inside, kind.cls))
+        case kinds.DictType():
+            yield from type_keys(kind.value_type, f"{path}.*", inside)
+        case kinds.CollectionType():
+            yield from type_keys(kind.item_type, f"{path}[]", inside)
+        case kinds.UnionType():
+            yield from (key for option in kind.types for key in type_keys(option, path, inside))
+        case kinds.Metadata():
+            yield from type_keys(kind.type, path, inside)
+
+
+class Operator:
+    """Types commands, and collects their keys under the command's name."""
+
+    def __init__(self, patch: pytest.MonkeyPatch) -> None:
+        from fogctl.session import Session
+        from fogctl.show.output import Output
+
+        self.patch, self.lines = patch, set[str]()
+        self.client: Any = None
+        self._printed: Any = None
+        result = Output.result
+
+        def watched(output: Output, data: Any, *rest: Any, **options: Any) -> None:
+            self._printed = data
+            result(output, data, *rest, **options)
+
+        patch.setattr(Output, "result", watched)
+        patch.setattr(Session, "client", lambda *_, **__: self.client)
+        patch.setattr("fogctl.following.POLL_S", 0.0)
+        patch.setattr("fogctl.verbs.top._wait", lambda client, seconds: client.wait(6.0))
+
+    def connect(self, world: Any) -> None:
+        from support.terminal import SimClient
+
+        self.client = SimClient(world)
+        self.client.pace_s = 1.0
+
+    def type(self, *commands: str, deep: bool = True, like: Any = None) -> None:
+        """deep: False keeps the outer keys only, of an answer that another command has whole. like: the struct from which the answer is made."""
+        from fogctl import app
+
+        for command in commands:
+            words, self._printed = shlex.split(command), None
+            group = words[0] in {each.name for each in app.app.registered_groups}
+            data = self.data(lambda words=words: app.run([*words, "--json"]), command)
+            struct = type(self._printed) if isinstance(self._printed, Struct) else like
+            keys = {*value_keys(data), *(type_keys(kinds.type_info(struct)) if struct else ())}
+            self.add(" ".join(["fogctl", *words[: 1 + group]]), {key for key in keys if deep or "." not in key})
+
+    def data(self, run: Callable[[], int], what: str) -> Any:
+        with redirect_stdout(io.StringIO()) as out, redirect_stderr(io.StringIO()):
+            code = run()
+        assert code == 0, f"`{what}` ended with {code}: {out.getvalue()}"
+        envelope = json.loads(out.getvalue())
+        self.add("envelope", set(envelope))
+        return envelope["data"]
+
+    def add(self, name: str, keys: set[str]) -> None:
+        self.lines |= {f"{name}: {key}" for key in keys}
+
+
+def _backend(job: Any, slots: dict[str, int], roster_size: int, **_: Any) -> Any:
+    from fog_coordinator.placement.planner import model_of
+    from fog_learning.backend.standin import StandinBackend
+    from fog_sim.costs import model_costs
+
+    spec = model_of(job)
+    return StandinBackend(job, slots, roster_size, size=spec.parameters // 2), model_costs(job, spec, 359, roster_size)
+
+
+def training(operator: Operator) -> None:
+    from fog_common.telemetry.metrics import NODE_COUNTERS, NODE_GAUGES
+    from fog_common.wire.api.fleet import Top
+    from fog_common.wire.api.jobs import JobResult
+    from fog_common.wire.api.logs import WorkerLog
+    from support.operated import Operated
+
+    patch = operator.patch
+    operator.connect(world := Operated(backend=_backend))
+    world.wait(3.0)
+    patch.setattr("fogctl.verbs.logs._fetched", lambda *_: WorkerLog(job="digits", node="node-1", lines=("a line",)))
+    patch.setattr("fogctl.result.described", lambda content, card: (content,))  # stand-in weights are no safetensors
+    patch.setattr("fogctl.show.plot.draw", lambda status, out: None)
+    patch.setattr("fogctl.loggers.base.require", lambda extra: None)
+    patch.setattr("fogctl.loggers.tensorboard.TensorBoardLogger", lambda *_: mock.Mock(place="logs", newest=2))
+    operator.type("topology", "topology fog.yaml", "plan digits.yaml", "plan cut.yaml", "plan fog.yaml")
+    operator.type("submit digits.yaml --wait", "job watch digits", deep=False)
+    operator.type(
+        "job status digits", "job history digits", "job history digits --tensorboard logs", "job nodes digits", "job plot digits --out x.png"
+    )
+    operator.type("job result digits", "job logs digits", "job logs digits --node node-1")
+    file = {*value_keys(json.loads(Path("digits.json").read_text())), *type_keys(kinds.type_info(JobResult))}
+    operator.add("JOB.json", {key for key in file if not re.match(r"status\.\w+\W", key)})
+    operator.type("submit digits.yaml --name long --set train.rounds=1000")
+    world.until(lambda: len(world.status("long")["history"]) >= 2)
+    operator.type("top --once", like=Top)
+    operator.type("job status long", "job list", "node list", "node show node-1", "topology long", "topology --out tree.dot")
+    live = {*(f"gauges.{name}" for name in NODE_GAUGES), *(f"counters.{name}" for name in NODE_COUNTERS)}  # only a real agent measures them
+    operator.add("fogctl node show", live)
+    operator.type("job pause long", "job resume long")
+    operator.type("job stop long", deep=False)
+    operator.type("job compare digits long")
+    operator.type("submit fog.yaml --set train.rounds=1000", "job cancel fog --yes", "job rm long --yes")
+    operator.type("model list", "model show digits", "model pull digits", "model tag digits:1 stable")
+    operator.type("model push gate.onnx", "model export digits --precision float32", deep=False)
+    operator.type("model rm gate:1 --yes", "model key --new --key ada.pem")
+    operator.type("model push --module gait.py --factory Net --key ada.pem")
+    world.nodes["node-2"].stop()
+    world.wait(10.0)
+    operator.type("node drain node-1", "node set node-3 --tier edge --site hall-2", "node rm node-2", "node revoke node-3", "audit")
+
+
+def serving(operator: Operator) -> None:
+    from support.serving import ServingWorld
+
+    operator.connect(world := ServingWorld())
+    world.wait(3.0)
+    world.add_model()
+    operator.type("serve m --on tier=edge", deep=False)
+    operator.type("infer m rows.csv", "rollout m", "device add cam-1 --site hall-1", "device list", "device revoke cam-1")
+    operator.type("job nodes serve-m", deep=False)
+
+
+def certificates(operator: Operator) -> None:
+    """A simulated coordinator has no CA, so its answers are given."""
+    from fog_common.wire.api.verbs import ReadRevoked
+
+    ticket = SimpleNamespace(node="pi-1", tier="edge", site="home", expires_at=0.0)
+    revoked = ReadRevoked.body(pem="", nodes=(), unknown=())
+    operator.client = nullcontext(SimpleNamespace(ask=lambda question: revoked))
+    operator.patch.setattr(
+        "fogctl.verbs.enroll.invite", lambda *_: (SimpleNamespace(tickets=[ticket], password_port=1), [SimpleNamespace(line="line")])
+    )
+    operator.patch.setattr("fogctl.verbs.broker._enterable", lambda folder: None)
+    operator.type("enroll pi-1", "broker crl revoked.crl", "broker init --listen 127.0.0.1 --out broker --node pi-1 --device cam-1")
+
+
+def learning(operator: Operator) -> None:
+    """The commands that need torch."""
+    operator.type("sim own.yaml --nodes 2 --out own", "sim plain.yaml --nodes 2 --local --out plain")
+    operator.type("predict plain/plain.safetensors digit.json", "models init digits.yaml first.safetensors")
+    operator.patch.setattr("fogctl.team._policy", lambda *_: lambda seen: (0 * seen[..., 0]).astype(int))
+    operator.type("replay team.json --episodes 1 --out team.svg")
+
+
+def simulated(operator: Operator) -> None:
+    """`demo` gets a simulated fleet in place of its processes."""
+    from support.operated import Operated
+
+    operator.patch.setattr("fog_sim.costs.torch_backend", _backend)
+    operator.type("sim fog.yaml --links sites")
+    Path("cell.yaml").write_text("cell: {scheduler: {blocks: 2}}\n")
+    operator.type("sim digits.yaml --nodes 3 --links cell.yaml --set participation.grants=true --set participation.count=2")
+    operator.type("sim digits.yaml --nodes 2 --seeds 2", deep=False)
+    operator.connect(world := Operated(backend=_backend))
+    world.wait(3.0)
+    fleet = mock.MagicMock(site_brokers={}, taps={"cloud": SimpleNamespace(bytes={"to": 1}, strays=0)})
+    fleet.broker.name = "simulated"
+    fleet.places.return_value = {name: ("edge", "home") for name in world.nodes}
+    fleet.patient_client.return_value = operator.client
+    fleet.check.side_effect = KeyboardInterrupt
+    operator.patch.setattr("fogctl.fleet.unequal.UnequalFleet", lambda *_, **__: fleet)
+    operator.patch.setattr("fogctl.result.described", lambda content, card: (content,))
+    operator.type("demo --job digits.yaml --unequal --stay --out demo")
+
+
+def local(operator: Operator) -> None:
+    """Commands without a coordinator. Nothing connects, and no experiment runs."""
+    from fog_agent import app as agent
+    from fog_coordinator.shell import app as coordinator
+    from fog_sim.experiments.base import Experiment, Outcome, ResultTable, TableRow
+    from fogctl import app as fogctl
+    from fogctl.verbs.doctor import Check
+
+    patch = operator.patch
+    outcome = Outcome(rows=[TableRow(row="a", column="b", paper=1.0, ours=2.0, std=0.5, unit="ms")], tables=[ResultTable("t", ["a"], [["1"]])])
+    patch.setattr(Experiment, "run", lambda *_: outcome)
+    patch.setattr("fogctl.verbs.doctor.machine", lambda: [Check("python", "ok", "3")])
+    patch.setattr("fogctl.verbs.doctor.fleet", lambda _: [])
+    patch.setattr("fog_agent.check._broker", lambda _: "answers")
+    operator.type("validate digits.yaml", "methods list", "methods show fedavg", "models list", "models show lenet5", "doctor")
+    operator.type("paper list", "paper run fcddt-table4")
+    for name, run in {
+        "fog-agent check": lambda: agent.main(["check", "--config", "agent.yaml", "--json"]),
+        "fog-coordinator check": lambda: coordinator._run(["check", "--state-dir", "coordinator", "--json"]),
+    }.items():
+        operator.add(name, set(value_keys(operator.data(run, name))))
+    with redirect_stdout(io.StringIO()) as out:
+        fogctl.run(["validate", "missing.yaml", "--json"])
+    operator.add("envelope", set(value_keys(json.loads(out.getvalue()))))
+
+
+def json_keys() -> Iterator[str]:
+    for scene in (training, serving, certificates, learning, simulated, local):
+        with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
+            patch.chdir(folder)
+            for variable in ("XDG_CACHE_HOME", "XDG_CONFIG_HOME"):
+                patch.setenv(variable, folder)
+            for variable in ("FOGLEARN_CONFIG", "FOGLEARN_DATA"):
+                patch.delenv(variable, raising=False)
+            for name, content in FILES.items():
+                Path(name).write_text(content)
+            scene(operator := Operator(patch))
+        yield from operator.lines
