@@ -11,6 +11,7 @@ from typing import Annotated
 import typer
 
 from fog_common.program import streams
+from fog_common.program.usage import ProgramGroup
 from fog_common.program.version import version
 from fogctl.show.output import Output
 from fogctl.verbs import (
@@ -39,6 +40,7 @@ from fogctl.verbs import (
 
 app = typer.Typer(
     name="fogctl",
+    cls=ProgramGroup,
     help="Train one model on unequal machines over MQTT: submit jobs, watch them, look after the nodes.",
     epilog="Exit codes: 0 ok, 1 failed, 2 bad input, 3 broker or coordinator not reachable, 4 refused, 5 timed out.",
     no_args_is_help=True,

@@ -23,6 +23,7 @@ from fog_common.program import envelope, guard, streams
 from fog_common.program.broker import address
 from fog_common.program.inbox import Inbox, stop_on_signals
 from fog_common.program.logs import log_to_stderr
+from fog_common.program.usage import ProgramGroup
 from fog_common.program.version import version
 from fog_common.wire import topics
 from fog_common.wire.types import MANY
@@ -43,7 +44,9 @@ log = logging.getLogger(__name__)
 GATHER_S: Final = 0.02
 """Heartbeats within this time are read together: waking up for one costs more than handling it."""
 
-app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False, help="The coordinator of a foglearn fleet.")
+app = typer.Typer(
+    cls=ProgramGroup, no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False, help="The coordinator of a foglearn fleet."
+)
 File = Annotated[Path | None, typer.Option("--config", metavar="FILE", help="Configuration file; without it, all defaults.")]
 Broker = Annotated[str | None, typer.Option("--broker", metavar="HOST[:PORT]", help="In place of the file's.")]
 Fleet = Annotated[str | None, typer.Option("--fleet", help="In place of the file's.")]

@@ -1,0 +1,31 @@
+"""The `--help` of the programs whose command line typer reads."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from typer.core import TyperGroup
+
+
+class ProgramGroup(TyperGroup):
+    """The root of a tree of commands whose flags show no type: newer versions of typer print `<bool>`, as if a value had to follow."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        _hide_flag_types(self, ctx)
+        return super().parse_args(ctx, args)
+
+    def get_command(self, ctx: Any, cmd_name: str) -> Any:
+        command = super().get_command(ctx, cmd_name)
+        for each in () if command is None else _tree(command):
+            _hide_flag_types(each, ctx)
+        return command
+
+
+def _tree(command: Any) -> list[Any]:
+    return [command, *(each for child in getattr(command, "commands", {}).values() for each in _tree(child))]
+
+
+def _hide_flag_types(command: Any, context: Any) -> None:
+    for parameter in command.get_params(context):  # `--help` is among them
+        if getattr(parameter, "is_flag", False):
+            parameter.metavar = ""
