@@ -20,9 +20,8 @@ from starlette.routing import compile_path
 from starlette.types import Receive, Scope, Send
 
 from fog_agent.http.access import bearer_token
-from fog_agent.http.body import FREE_BYTES, BodyBudget, RequestBody
+from fog_agent.http.body import ARRIVED, FREE_BYTES, BodyBudget, RequestBody
 from fog_agent.http.config import HttpConfig
-from fog_agent.http.connection import ARRIVED
 from fog_agent.http.errors import HttpError
 from fog_agent.http.inference import Inference
 from fog_agent.http.request import JSON_LENGTH, parse_request

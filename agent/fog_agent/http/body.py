@@ -20,6 +20,8 @@ FREE_BYTES: Final = 65_536
 WINDOW_BITS: Final = {b"gzip": 31, b"x-gzip": 31, b"deflate": 15}
 """Content-Encoding -> its format as zlib names it."""
 PIECE_BYTES: Final = 262_144
+ARRIVED: Final = "arrived"
+"""Key in the `state` of a request's scope, once its whole body is here."""
 
 
 class BodyBudget:

@@ -1,16 +1,22 @@
-"""One connection: uvicorn's HTTP/1.1 protocol, with the bounds that it lacks and with errors in JSON."""
+"""One connection: uvicorn's HTTP/1.1 protocol, with the bounds that it lacks and with errors in JSON.
+
+That protocol is not part of uvicorn's public API. Importing this module raises ImportError if uvicorn lacks a name that is used here.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import Callable
+from http import HTTPStatus
 from typing import Final
 
 from uvicorn.config import Config
-from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
+from uvicorn.protocols.http.flow_control import FlowControl
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 from uvicorn.server import ServerState
 
+from fog_agent.http.body import ARRIVED
 from fog_agent.http.errors import HttpError
 
 HEAD_BYTES: Final = 16_384
@@ -19,14 +25,34 @@ READ_BYTES: Final = 65_536
 """Of one read. Each connection holds about two beside the budget of the bodies; asyncio's are four times as long."""
 PIPELINED: Final = 8
 """Requests that may wait behind the one that is being answered."""
-ARRIVED: Final = "arrived"
-"""Key in the `state` of a request's scope, once its whole body is here."""
+INTERNALS: Final[dict[type, tuple[str, ...]]] = {
+    HttpToolsProtocol: (
+        *("cycle", "flow", "headers", "parser", "pipeline", "scope", "transport", "url"),
+        *("on_response_complete", "send_400_response", "shutdown"),
+    ),
+    RequestResponseCycle: ("more_body", "response_complete"),
+    FlowControl: ("write_paused",),
+    ServerState: ("connections",),
+}
+"""The attributes and methods of uvicorn's classes that the server relies on."""
+
+
+def _require(kind: type, names: tuple[str, ...]) -> None:
+    """ImportError unless the class has each name, or one of its methods uses it: attributes of instances exist only there."""
+    members = {name: getattr(kind, name, None) for name in dir(kind)}
+    used = {name for member in members.values() if hasattr(member, "__code__") for name in member.__code__.co_names}  # type: ignore[union-attr]
+    if missing := sorted(set(names) - used - members.keys()):
+        raise ImportError(f"uvicorn's {kind.__name__} has no {missing[0]}")
+
+
+for _kind, _names in INTERNALS.items():
+    _require(_kind, _names)
 
 
 def closing_response(error: HttpError) -> bytes:
     """All bytes of a response after which the connection ends."""
     head = b"content-type: application/json\r\ncontent-length: %d\r\nconnection: close\r\n\r\n" % len(error.body)
-    return STATUS_LINE[error.status] + head + error.body
+    return f"HTTP/1.1 {error.status} {HTTPStatus(error.status).phrase}\r\n".encode() + head + error.body
 
 
 class HttpConnection(HttpToolsProtocol):
@@ -53,7 +79,8 @@ class HttpConnection(HttpToolsProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        self._unset_keepalive_if_required()  # after a reset the timer would keep the connection's buffers
+        if hasattr(self, "_unset_keepalive_if_required"):
+            self._unset_keepalive_if_required()  # after a reset the timer would keep the connection's buffers until it ends
         self.lost.set()
 
     def pause_writing(self) -> None:

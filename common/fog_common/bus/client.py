@@ -1,18 +1,23 @@
-"""paho's client with what it does not tell or do by itself: who ended the connection, bulk without copies, and the options of its socket."""
+"""paho's client with what it does not tell or do by itself: who ended the connection, bulk without copies, and the options of its socket.
+
+`PahoClient` overrides private methods of paho. If they are missing, `client_class` gives `PlainClient`, which uses only the public ones.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import io
 import logging
+import select
 import socket
 import ssl
 import time
 from collections.abc import Callable
+from functools import cache
 from typing import Any, Final
 
 import paho.mqtt.client as paho
-from paho.mqtt.enums import MQTTErrorCode
+from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode
 
 from fog_common.bus.base import Received
 from fog_common.bus.packets import PacketReader, publish_head
@@ -33,12 +38,35 @@ _TCP_NOTSENT_LOWAT: Final[int | None] = getattr(socket, "TCP_NOTSENT_LOWAT", Non
 _TCP_CORK: Final[int | None] = getattr(socket, "TCP_CORK", None)
 
 
-class PahoClient(paho.Client):
-    """paho keeps the session; messages with QoS 0 pass it by (fog_common.bus.packets). Call `read` instead of `loop_read`."""
+class PlainClient(paho.Client):
+    """paho reads and writes every packet. It copies payloads several times, and does not report the error that ended a connection."""
 
     hung_up = False
     """The broker closed the connection; paho reports only that it is lost."""
     fault: OSError | WireError | None = None
+
+    @property
+    def amid_packet(self) -> bool:
+        """Whether reading should go on without a pause."""
+        if (sock := self.socket()) is None:
+            return False
+        poll = select.poll()
+        poll.register(sock, select.POLLIN)
+        return (isinstance(sock, ssl.SSLSocket) and sock.pending() > 0) or bool(poll.poll(0))
+
+    def read(self, on_received: Callable[[Received], None]) -> bool:
+        """Read from the socket; all messages go to `on_message`. True if more bytes may wait."""
+        if self.loop_read() == MQTTErrorCode.MQTT_ERR_CONN_LOST:
+            self.hung_up = True
+        return self.amid_packet
+
+    def publish_once(self, topic: str, payload: bytes, retain: bool) -> None:
+        """Queue a message with QoS 0, behind all packets that wait."""
+        self.publish(topic, payload, 0, retain)
+
+
+class PahoClient(PlainClient):
+    """paho keeps the session; messages with QoS 0 pass it by (fog_common.bus.packets). Call `read` instead of `loop_read`."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -136,6 +164,17 @@ class PahoClient(paho.Client):
     def _lose(self, fault: OSError | WireError | None) -> MQTTErrorCode:
         self.fault = fault
         return self._loop_rc_handle(MQTTErrorCode.MQTT_ERR_CONN_LOST)
+
+
+@cache
+def client_class() -> type[PlainClient]:
+    """Return `PahoClient`, or `PlainClient` with a warning if the installed paho lacks a private name that the former needs."""
+    probe = paho.Client(CallbackAPIVersion.VERSION2)
+    keepalive = "_last_msg_in" if hasattr(probe, "_last_msg_in") else "_last_bytes_received"
+    if missing := [name for name in ("_sock_recv", "_sock_send", "_loop_rc_handle", keepalive) if not hasattr(probe, name)]:
+        log.warning("this paho-mqtt has no %s, so large messages cost more CPU; install the version in foglearn's constraints.txt", missing[0])
+        return PlainClient
+    return PahoClient
 
 
 def _cork(sock: socket.socket, option: int, on: bool) -> None:

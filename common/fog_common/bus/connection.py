@@ -25,7 +25,7 @@ from paho.mqtt.reasoncodes import ReasonCode
 from fog_common.bus.access import MQTT_MAX_PAYLOAD, password, payload_limit
 from fog_common.bus.backoff import Ending
 from fog_common.bus.base import BrokerConfig, Connected, Denied, Received, Will
-from fog_common.bus.client import PahoClient, drained_close, opened
+from fog_common.bus.client import PlainClient, client_class, drained_close, opened
 from fog_common.bus.line import BusLine
 from fog_common.bus.seat import SoleSeat
 from fog_common.bus.sendqueue import Queued
@@ -137,9 +137,9 @@ class MqttConnection:
         """Whether the broker closed the connection."""
         return self._client.hung_up
 
-    def _make(self) -> PahoClient:
+    def _make(self) -> PlainClient:
         options, config = self._options, self._options.config
-        client = PahoClient(
+        client = client_class()(
             CallbackAPIVersion.VERSION2,
             client_id=options.client_id,
             clean_session=None if self.version == V5 else True,

@@ -1,12 +1,14 @@
 """The passes of a network of linear layers and ReLUs, and the gradients of its cross entropy, without a graph.
 
 These are the kernels that autograd calls, so that the results are bit-equal; on a small model its bookkeeping costs more than they do.
+The kernels are private to torch. If it lacks one, models train with autograd: the same bits, in more time.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from functools import cache
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -14,9 +16,20 @@ from torch import Tensor, nn
 _MEAN: Final = 1
 _IGNORED: Final = -100
 """`reduction` and `ignore_index` of torch's cross entropy."""
-_nll = torch.ops.aten.nll_loss_forward.default
-_nll_backward = torch.ops.aten.nll_loss_backward.default
-_relu_backward = torch.ops.aten.threshold_backward.default
+
+
+class _Kernels(NamedTuple):
+    nll: Any
+    nll_backward: Any
+    log_softmax_backward: Any
+    relu_backward: Any
+
+
+@cache
+def _kernels() -> _Kernels:
+    """AttributeError if this torch lacks one."""
+    aten = torch.ops.aten
+    return _Kernels(aten.nll_loss_forward.default, aten.nll_loss_backward.default, torch._log_softmax_backward_data, aten.threshold_backward.default)
 
 
 class DenseNetwork:
@@ -26,10 +39,15 @@ class DenseNetwork:
         detached = [each.detach() for each in parameters]
         self._layers = [(weight, weight.t(), bias) for weight, bias in zip(detached[::2], detached[1::2], strict=True)]
         self._one = detached[0].new_ones(())
+        self._kernels = _kernels()
 
     @classmethod
     def of(cls, module: nn.Module) -> DenseNetwork | None:
-        """None if this module of the zoo has other layers."""
+        """None if this module of the zoo has other layers, or torch lacks a kernel."""
+        try:
+            _kernels()
+        except AttributeError:
+            return None
         layers = [each for each in module.modules() if type(each) not in (nn.Sequential, nn.Flatten)]
         return cls([*module.parameters()]) if [*map(type, layers)] == [nn.Linear, nn.ReLU] * (len(layers) // 2) + [nn.Linear] else None
 
@@ -50,9 +68,9 @@ class DenseNetwork:
             slope = y / -len(y)
             loss = (logs * slope).sum()
         else:
-            loss, rows = _nll(logs, y, None, _MEAN, _IGNORED)
-            slope = _nll_backward(self._one, logs, y, None, _MEAN, _IGNORED, rows)
-        return loss, self.backward(inputs, torch._log_softmax_backward_data(slope, logs, 1, logs.dtype))
+            loss, rows = self._kernels.nll(logs, y, None, _MEAN, _IGNORED)
+            slope = self._kernels.nll_backward(self._one, logs, y, None, _MEAN, _IGNORED, rows)
+        return loss, self.backward(inputs, self._kernels.log_softmax_backward(slope, logs, 1, logs.dtype))
 
     def backward(self, inputs: list[Tensor], slope: Tensor) -> list[Tensor | None]:
         """The gradients in the order of the parameters. inputs: of `forward`; they are used up. slope: dloss/doutput."""
@@ -61,5 +79,5 @@ class DenseNetwork:
             x = inputs.pop()
             gradients += slope.sum(0), slope.t().mm(x)
             if inputs:
-                slope = _relu_backward(slope.mm(weight), x, 0)
+                slope = self._kernels.relu_backward(slope.mm(weight), x, 0)
         return gradients[::-1]

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 import torch
 
+from fog_learning.backend import dense as dense_module
 from fog_learning.backend.dense import DenseNetwork
 from fog_learning.backend.torch import TorchBackend
 from fog_learning.data.streams import stream
@@ -33,6 +34,35 @@ def test_gradients_are_those_of_autograd(hidden: list[int], batch: int, dtype: t
 
 def test_a_model_with_other_layers_is_left_to_autograd():
     assert DenseNetwork.of(backend_of({"name": "cnn"}, 1).models.module()) is None
+
+
+class Lacking:
+    """A namespace without one of its names."""
+
+    def __init__(self, whole: Any, name: str) -> None:
+        self._whole, self._name = whole, name
+
+    def __getattr__(self, name: str) -> Any:
+        if name == self._name:
+            raise AttributeError(name)
+        return getattr(self._whole, name)
+
+
+@pytest.mark.parametrize("name", ["_log_softmax_backward_data", "nll_loss_forward", "nll_loss_backward", "threshold_backward"])
+def test_without_a_private_kernel_autograd_trains_to_the_same_bits(name: str, monkeypatch: pytest.MonkeyPatch):
+    def trained(dense: bool) -> Any:
+        backend = backend_of({"name": "mlp"}, 7)
+        weights = backend.run("train", "t", backend.run("init", "t", {}, {})[0], {"steps": 3})[0]["weights"]
+        assert (backend.models.tensors(backend.models.module()).dense is not None) == dense
+        return weights
+
+    expected = trained(dense=True)
+    if name.startswith("_"):
+        monkeypatch.delattr(torch, name)
+    else:
+        monkeypatch.setattr(torch.ops, "aten", Lacking(torch.ops.aten, name))
+    dense_module._kernels.cache_clear()
+    torch.testing.assert_close(trained(dense=False), expected, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("row_values", [64, 3000, 10**6])

@@ -1,0 +1,24 @@
+"""Libraries as a later version might have them: working, but with another name for something private."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+
+def reimported(monkeypatch: pytest.MonkeyPatch, module: ModuleType, *renamed: str) -> ModuleType:
+    """Run a module's source again with these names changed, and let imports find the copy until the test ends."""
+    assert module.__file__ is not None
+    source, copy = Path(module.__file__).read_text(encoding="utf-8"), ModuleType(module.__name__)
+    for name in renamed:
+        source = re.sub(rf"\b{name}\b", f"{name}_renamed", source)
+    package, _, leaf = module.__name__.rpartition(".")
+    copy.__package__ = package
+    monkeypatch.setitem(sys.modules, module.__name__, copy)
+    monkeypatch.setattr(sys.modules[package], leaf, copy)
+    exec(compile(source, module.__file__, "exec"), vars(copy))
+    return copy
