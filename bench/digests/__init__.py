@@ -1,0 +1,29 @@
+"""Seeded jobs of every training method, and the digests of the weights that they end with: what a change of the code may not change by accident.
+
+python -m bench.digests [--base COMMIT] [--live] [--json] [--only NAME ...]
+"""
+
+from __future__ import annotations
+
+from bench.digests.jobs import COMMON, JOBS, NODES, spec_of
+from bench.digests.report import main
+from bench.digests.trees import ROOT, digest_of, run
+
+__all__ = ["COMMON", "JOBS", "NODES", "digest_of", "live", "main", "simulated", "spec_of"]
+
+
+def simulated(name: str) -> bytes:
+    """Return the shared model that a job ends with in the simulator; exit if it fails."""
+    return _shared(name, live=False)
+
+
+def live(name: str) -> bytes:
+    """Return the shared model that a job ends with on a fleet of processes; exit if it fails."""
+    return _shared(name, live=True)
+
+
+def _shared(name: str, live: bool) -> bytes:
+    outcome = run(ROOT, [name], live)[name]
+    if outcome.error:
+        raise SystemExit(f"{name}: {outcome.error}")
+    return outcome.shared

@@ -1,0 +1,5 @@
+import sys
+
+from bench.digests.report import main
+
+sys.exit(main())

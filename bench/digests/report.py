@@ -1,0 +1,87 @@
+"""The command line, and the comparison of two trees."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, Final
+
+from bench.digests.jobs import JOBS, TIMED, spec_of
+from bench.digests.trees import ROOT, Outcome, run, unpack
+
+EQUAL, DIFFERENT, FAILED, NOT_COMPARED = "equal", "DIFFERENT", "FAILED", "not compared"
+SHORT: Final = 12
+"""Hex digits of a digest in the table of a comparison."""
+
+
+def compare(here: Outcome, base: Outcome) -> tuple[str, str]:
+    """Return the verdict on one job, and its reason."""
+    if here.error:
+        return FAILED, here.error
+    if base.error:
+        return NOT_COMPARED, f"the base cannot run it: {base.error}"
+    ours, theirs = here.digests, base.digests
+    if len(ours) != len(theirs):
+        return DIFFERENT, f"{len(here.personalised)} personalised models, the base has {len(base.personalised)}"
+    shared, *personalised = (one != other for one, other in zip(ours, theirs, strict=True))
+    parts = ["the shared model"] * shared + [f"{sum(personalised)} of {len(personalised)} personalised models"] * any(personalised)
+    return DIFFERENT if parts else EQUAL, " and ".join(parts)
+
+
+def passed(verdicts: Sequence[str]) -> bool:
+    """Tell whether some jobs were compared, and none differs or fails in this tree."""
+    return EQUAL in verdicts and not {DIFFERENT, FAILED} & set(verdicts)
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Print the digests, or their comparison with a commit; return the exit code."""
+    parser = argparse.ArgumentParser(prog="python -m bench.digests", description="Digests of the weights of small seeded jobs.")
+    parser.add_argument("--base", metavar="COMMIT", help="run the jobs with that commit too; exit 1 if a job differs, or fails in this tree")
+    parser.add_argument("--live", action="store_true", help="a fleet of processes over a broker, in place of the simulator")
+    parser.add_argument("--json", action="store_true", help="one JSON object: name -> rounds and digest")
+    parser.add_argument("--only", nargs="+", choices=list(JOBS), metavar="NAME", help=", ".join(JOBS))
+    options = parser.parse_args(arguments)
+    names = list(dict.fromkeys(options.only or (name for name in JOBS if not (options.live and name in TIMED))))
+    began = time.perf_counter()
+    with tempfile.TemporaryDirectory(prefix="foglearn-base-") as folder, ThreadPoolExecutor() as pool:
+        trees = [ROOT]
+        if options.base is not None:
+            try:
+                unpack(options.base, Path(folder))
+            except ValueError as error:
+                parser.error(f"--base {options.base}: {error}")
+            trees.append(Path(folder))
+        sys.stderr.write(f"{len(names)} jobs with this tree{'' if options.base is None else f' and with {options.base}'} …\n")
+        here, *bases = pool.map(lambda tree: run(tree, names, options.live), trees)
+    rows = {name: _row(name, here[name], bases[0][name] if bases else None) for name in names}
+    sys.stdout.write((json.dumps(rows, indent=1) if options.json else "\n".join(_table(rows, bool(bases)))) + "\n")
+    verdicts = [row.get("verdict", FAILED if row["error"] else "ran") for row in rows.values()]
+    sys.stderr.write(f"{', '.join(f'{count} {verdict}' for verdict, count in Counter(verdicts).items())}; {time.perf_counter() - began:.0f} s\n")
+    return 0 if (passed(verdicts) if bases else FAILED not in verdicts) else 1
+
+
+def _row(name: str, here: Outcome, base: Outcome | None) -> dict[str, Any]:
+    spec = spec_of(name)
+    row = {"method": spec["method"]["name"], "rounds": spec["train"]["rounds"], "digest": here.digest, "error": here.error}
+    row["models"] = bool(here.shared) + len(here.personalised)
+    if base is not None:
+        row["base"], (row["verdict"], row["why"]) = base.digest, compare(here, base)
+    return row
+
+
+def _table(rows: Mapping[str, Mapping[str, Any]], compared: bool) -> list[str]:
+    width = max(len(name) for name in ("job", *rows))
+    if not compared:
+        return [f"{name:{width}} {row['method']:13} {row['rounds']:3} {row['digest'] or f'{FAILED}: ' + row['error']}" for name, row in rows.items()]
+    lines = [f"{'job':{width}}  {'method':13}  models  {'this tree':{SHORT}}  base"]
+    for name, row in rows.items():
+        digests = "  ".join(f"{row[side][:SHORT] or '-':{SHORT}}" for side in ("digest", "base"))
+        lines.append(f"{name:{width}}  {row['method']:13}  {row['models']:6}  {digests}  {row['verdict']}{': ' * bool(row['why'])}{row['why']}")
+    return lines

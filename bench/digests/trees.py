@@ -1,0 +1,102 @@
+"""Runs the jobs with the code of one source tree, through its own `fogctl sim` or `fogctl demo`, and hashes the files that they write."""
+
+from __future__ import annotations
+
+import json
+import os
+import site
+import subprocess
+import sys
+import tempfile
+import tomllib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from blake3 import blake3
+
+from bench.digests.jobs import TIMED, TIMED_LINKS, nodes_of, spec_of
+from fog_common.wire import tensors
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+DRIVER: Final = Path(__file__).with_name("driver.py")
+
+
+class Outcome(NamedTuple):
+    """What a job ended with: the files of its result, or an error."""
+
+    shared: bytes = b""
+    """The shared model; empty if the method has none."""
+    personalised: tuple[bytes, ...] = ()
+    """The nodes' models, in the order of the nodes' names."""
+    error: str = ""
+
+    @property
+    def digests(self) -> tuple[str, ...]:
+        """Of the shared model ('' without one), then of each node's."""
+        return (digest_of(self.shared) if self.shared else "", *map(digest_of, self.personalised))
+
+    @property
+    def digest(self) -> str:
+        """Of all models. Without personalised models it is that of the shared one."""
+        return str(blake3(" ".join(self.digests).encode()).hexdigest()) if self.personalised else self.digests[0]
+
+
+def digest_of(content: bytes) -> str:
+    """Hash the tensors of a safetensors file with BLAKE3, in the order of their names. The header stays out, because it holds versions."""
+    found = blake3()
+    for tensor in sorted(tensors.unpack(content), key=lambda each: each.name):
+        found.update(json.dumps([tensor.name, tensor.dtype, list(tensor.shape)]).encode())
+        found.update(bytes(tensor.buffer))
+    return str(found.hexdigest())
+
+
+def unpack(commit: str, folder: Path) -> None:
+    """Write the files of a commit of this repository into a folder.
+
+    Raises:
+        ValueError: git does not know the commit.
+    """
+    archive = subprocess.run(["git", "-C", ROOT, "archive", "--end-of-options", commit], capture_output=True, check=False)
+    if archive.returncode:
+        raise ValueError(archive.stderr.decode(errors="replace").strip())
+    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+
+
+def run(tree: Path, names: Sequence[str], live: bool = False) -> dict[str, Outcome]:
+    """Run jobs with the code of a tree and the libraries of this environment.
+
+    Python starts with -S, which skips the .pth file of an editable installation: a module that the tree lacks is not found elsewhere.
+
+    Args:
+        tree: A folder with the project's pyproject.toml.
+        names: Keys of JOBS.
+        live: Use a fleet of processes over a broker instead of the simulator.
+
+    Returns:
+        The outcome of each job. If the process dies, the remaining jobs have its last words as their error.
+    """
+    project = tomllib.loads((tree / "pyproject.toml").read_text(encoding="utf-8"))
+    packages = project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
+    path = [*(str((tree / package).parent) for package in packages), *site.getsitepackages()]
+    with tempfile.TemporaryDirectory(prefix="foglearn-digests-") as folder:
+        environment = {key: value for key, value in os.environ.items() if not key.startswith("FOGLEARN_")}
+        environment |= {"PYTHONPATH": os.pathsep.join(path), "XDG_CONFIG_HOME": folder, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+        Path(folder, "links.json").write_text(json.dumps(TIMED_LINKS))
+        commands = []
+        for name in names:
+            Path(folder, f"{name}.json").write_text(json.dumps(spec_of(name)))  # JSON is YAML
+            verb = ["demo", "--job", f"{name}.json", "--agents"] if live else ["sim", f"{name}.json", "--nodes"]
+            links = ["--links", "links.json"] if name in TIMED and not live else []
+            commands.append([*verb, str(nodes_of(name)), *links, "--out", name])
+        driver = [sys.executable, "-S", "-P", str(DRIVER), project["project"]["scripts"]["fogctl"]]
+        ended = subprocess.run(driver, input=json.dumps(commands), cwd=folder, env=environment, capture_output=True, text=True, check=False)
+        errors = dict(zip(names, map(json.loads, ended.stdout.splitlines()), strict=False))
+        died = f"fogctl ended with {ended.returncode}: {' '.join(ended.stderr.splitlines()[-1:])}"
+        return {name: Outcome(error=error) if (error := errors.get(name, died)) else _written(Path(folder, name)) for name in names}
+
+
+def _written(folder: Path) -> Outcome:
+    shared = b"".join(file.read_bytes() for file in folder.glob("*.safetensors"))
+    personalised = tuple(file.read_bytes() for file in sorted(folder.glob("*/*.safetensors")))
+    return Outcome(shared, personalised, "" if shared or personalised else "the result has no model")
