@@ -1,4 +1,5 @@
-# Targets: setup demo check test screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean. All work in a fresh clone; all use .venv, which `make setup` builds.
+# Targets: setup demo check test test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean.
+# All work in a fresh clone. `make demo` installs only what the demo needs into .venv; `make setup` and the other targets add the rest.
 #
 #   make setup PYTHON=python3.12                 another interpreter (3.11 or newer)
 #   make setup PIP_ARGS="--extra-index-url …"    further arguments for pip, e.g. PyTorch's CPU index (see README)
@@ -10,6 +11,8 @@ SHELL := /bin/bash
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
+# a full installation serves the demo too
+DEMO_READY := $(or $(wildcard $(READY)),$(VENV)/.demo-ready)
 PYTHON ?= $(shell for p in python3.11 python3.12 python3.13 python3; do \
 	"$$p" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1 && { echo "$$p"; break; }; done)
 PIP_ARGS ?=
@@ -17,6 +20,8 @@ TESTS ?= tests/contract tests/broker tests/e2e
 # fleets that run at the same time: they mostly wait
 FLEETS ?= 4
 ARGS ?=
+# the commit that `make digests` compares this tree with
+BASE ?=
 # of the machines that get the Debian packages: architecture, python3, and torch ('' = the tested one, none = no such package)
 ARCH ?= $(shell dpkg --print-architecture 2>/dev/null)
 PY ?= 3.11
@@ -25,13 +30,15 @@ TORCH ?=
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean
+.PHONY: help setup demo lint check test test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean
 
 help:
-	@echo "make setup   build .venv with what is tested (constraints.txt)"
+	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
 	@echo "make demo    train a classifier on four agents over a real broker (ARGS=... for fogctl demo)"
 	@echo "make check   format, lint, types, import rules, unit tests but for campaigns and matrices: about six minutes on two cores, no broker"
 	@echo "make test    all unit tests, then contract, broker and end-to-end tests"
+	@echo "make test-floors  install the oldest versions that pyproject.toml allows into build/floors; train, serve and export with them"
+	@echo "make digests BASE=COMMIT  run small seeded jobs of every method with this tree and that commit, and compare the weights"
 	@echo "make screens record the screens of fogctl anew in tests/golden/screens, after a change of what it prints"
 	@echo "make bench   measure against a bare MQTT loop, numpy and torch; writes bench/results/latest.json"
 	@echo "make bench-peers  install Flower and NVIDIA FLARE into .peers and measure them beside foglearn (ARGS=--help)"
@@ -45,14 +52,16 @@ help:
 
 setup: $(READY)
 
-$(READY): pyproject.toml constraints.txt
+$(READY): EXTRA := dev
+$(VENV)/.demo-ready: EXTRA := demo
+$(READY) $(VENV)/.demo-ready: pyproject.toml constraints.txt
 	@test -n "$(PYTHON)" || { echo "foglearn needs Python 3.11 or newer and found none; install it or say: make setup PYTHON=/path/to/python3" >&2; exit 2; }
 	@"$(PYTHON)" -c 'import sys; sys.exit(sys.maxsize < 2**32)' || { echo "foglearn needs a 64-bit Python; $(PYTHON) is 32-bit" >&2; exit 2; }
 	@test -x $(BIN)/python || "$(PYTHON)" -m venv $(VENV) || { rm -rf $(VENV); echo "could not create $(VENV); on Debian: apt install python3-venv" >&2; exit 2; }
-	$(BIN)/python -m pip install --quiet -c constraints.txt $(PIP_ARGS) -e '.[dev]'
+	$(BIN)/python -m pip install --quiet -c constraints.txt $(PIP_ARGS) -e '.[$(EXTRA)]'
 	@touch $@
 
-demo: $(READY)
+demo: $(DEMO_READY)
 	$(BIN)/fogctl demo $(ARGS)
 
 lint: $(READY)
@@ -67,6 +76,12 @@ check: lint
 test: lint
 	$(BIN)/python -m pytest -n auto --dist worksteal -m "not slow" tests/unit $(ARGS)
 	$(BIN)/python -m pytest -n $(FLEETS) --dist worksteal -m "not slow" $(TESTS) $(ARGS)
+
+test-floors:
+	"$(or $(PYTHON),python3)" tests/floors/run.py --pip-args="$(PIP_ARGS)" -- $(ARGS)
+
+digests: $(READY)
+	$(BIN)/python -m bench.digests $(if $(BASE),--base "$(BASE)") $(ARGS)
 
 screens: $(READY)
 	RECORD_SCREENS=1 $(BIN)/python -m pytest tests/unit/fogctl/test_screens.py
