@@ -5,7 +5,9 @@ Versions 1 and 2 carry no mark, so a reader tells them apart by their fields. Fr
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
+
+import msgspec
 
 from fog_common.errors import ConfigError
 
@@ -36,3 +38,21 @@ def check_format(what: str, found: object) -> int:
             "It is left as it is; open it with the release that wrote it, or a later one"
         )
     return found
+
+
+class _Marked(msgspec.Struct):
+    format: Any = msgspec.UNSET
+
+
+def check_json_format(what: str, text: bytes) -> None:
+    """Check the key `format` of a JSON record before its other keys are read. A text without that key passes, as does one that is no JSON object.
+
+    Raises:
+        FormatError: As of `check_format`.
+    """
+    try:
+        found = msgspec.json.decode(text, type=_Marked).format
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return
+    if found is not msgspec.UNSET:
+        check_format(what, found)

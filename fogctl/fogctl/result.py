@@ -13,8 +13,9 @@ import msgspec
 
 from fog_common.errors import ConfigError, WireError
 from fog_common.files.store import MemoryFiles
+from fog_common.formats import FORMAT
 from fog_common.wire import tensors
-from fog_common.wire.api.jobs import CARD, JobResult, ModelCard
+from fog_common.wire.api.jobs import JobResult, ModelCard
 from fog_common.wire.api.shown import shown
 from fog_common.wire.api.verbs import FetchResult
 from fog_common.wire.own_models import LACKS
@@ -34,14 +35,19 @@ def fetch(client: Client, job: str, folder: Path, round_: str = "") -> dict[str,
 
 def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Path) -> dict[str, Any]:
     """As `fetch`. read: digest -> the bytes of a stored file."""
+    from fog_learning.models.card import own_path
+    from fog_learning.models.result_file import check_replaceable
+
     job = body.job
     name = f"{job}.{body.round}" if body.round else job
     metrics, weights = folder / f"{name}.json", folder / f"{name}.safetensors"
+    for path in (metrics, weights, *(own_path(weights, model.node) for model in body.status.own_models)):
+        check_replaceable(path)
     content = read(body.digest) if body.digest else None
     folder.mkdir(parents=True, exist_ok=True)
     if content is not None:
         write_whole(weights, *described(content, body.model))
-    write_whole(metrics, json.dumps(shown(body), indent=1, ensure_ascii=False).encode() + b"\n")
+    write_whole(metrics, json.dumps({"format": FORMAT, **shown(body)}, indent=1, ensure_ascii=False).encode() + b"\n")
     own = {} if body.round else _write_own(body, read, content if body.overlaid else None, weights)
     return {
         "job": job,
@@ -99,8 +105,10 @@ def check_folder(folder: Path) -> None:
 
 def described(content: memoryview, card: ModelCard | None) -> tuple[bytes | memoryview, ...]:
     """The weights with the description of their model; as they are if they hold no tensors (a backend that stands in for torch)."""
+    from fog_learning.models.card import result_metadata
+
     try:
-        return tensors.labelled(content, {CARD: msgspec.json.encode(card).decode()}) if card is not None else (content,)
+        return tensors.labelled(content, result_metadata(card)) if card is not None else (content,)
     except WireError:
         return (content,)
 

@@ -20,9 +20,15 @@ from fog_learning.job.sections import JobFile
 
 
 def write_model(setup: WorkerSetup, name: str, content: bytes) -> None:
-    """Write STATE_DIR/models/NAME.safetensors, which the agent never deletes. OSError if the disk is full."""
+    """Write STATE_DIR/models/NAME.safetensors, which the agent never deletes. OSError if the disk is full.
+
+    FormatError if a model of an unknown format version has that name.
+    """
+    from fog_learning.models.result_file import check_replaceable
+
     folder = Path(setup.state_dir) / "models"
     folder.mkdir(exist_ok=True)
+    check_replaceable(folder / f"{name}.safetensors")
     write_durably(folder / f"{name}.safetensors", content)
 
 

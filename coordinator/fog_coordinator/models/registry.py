@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError
+from fog_common.formats import FormatError
 from fog_common.wire.api.models import LATEST, ModelVersion, split_reference
 from fog_common.wire.serving import Export, Precision
 from fog_coordinator.models.checks import CheckQueue
@@ -47,12 +48,12 @@ class ModelRegistry:
         self._out = out
         self.checks = CheckQueue(tables, out)
         self._records: dict[str, dict[int, VersionRecord]] = {}
-        self.unreadable: set[tuple[str, int]] = set()
-        """(name, number) of versions whose record is damaged, or of a newer program; it is left as it is."""
+        self.unreadable: dict[tuple[str, int], FormatError | None] = {}
+        """(name, number) of versions whose record has an unknown format version (the error) or is damaged (None); it is left as it is."""
         for name, number, record, differs in loaded_records(tables):
-            self._records.setdefault(name, {})[number] = record or VersionRecord(0, None)
-            if record is None:
-                self.unreadable.add((name, number))
+            self._records.setdefault(name, {})[number] = record if isinstance(record, VersionRecord) else VersionRecord(0, None)
+            if not isinstance(record, VersionRecord):
+                self.unreadable[name, number] = record
             elif differs:
                 out.write(record_row(name, number, record))
 
@@ -74,9 +75,10 @@ class ModelRegistry:
         """The version that `NAME[:N|:TAG]` names now. ConfigError, which says what there is."""
         name, which = split_reference(reference)
         versions = self.versions(name)
+        lost_tag = isinstance(which, str) and which != LATEST and not any(which in version.tags for version in versions)
         for model, number in sorted(self.unreadable):
-            if model == name and (which == number or (which == LATEST and all(version.number < number for version in versions))):
-                raise ConfigError(_unreadable(name, number))
+            if model == name and (which == number or lost_tag or (which == LATEST and all(version.number < number for version in versions))):
+                raise ConfigError(self._why_unreadable(name, number))
         if not versions and name in MODELS:
             raise ConfigError(f"{name} is an architecture (`fogctl models show {name}`); trained models have their job's name (`fogctl model list`)")
         if not versions:
@@ -117,7 +119,7 @@ class ModelRegistry:
 
     def troubles(self) -> list[str]:
         """For a person."""
-        return [f"{_unreadable(*key)}; until then no stored file is deleted" for key in sorted(self.unreadable)]
+        return [f"{self._why_unreadable(*key)}; until then no stored file is deleted" for key in sorted(self.unreadable)]
 
     # -- changes -----------------------------------------------------------------------------
 
@@ -142,11 +144,13 @@ class ModelRegistry:
         self._put(version.name, version.number, version)
 
     def remove(self, name: str, number: int) -> None:
-        """Its files go once nothing else names them."""
+        """Its files go once nothing else names them. FormatError for a record of an unknown format version."""
+        if self.unreadable.get((name, number)) is not None:
+            raise FormatError(self._why_unreadable(name, number))
         for old in [other for other in self._records[name] if self.was_removed(name, other)][:-MOST_REMOVED]:
             del self._records[name][old]
             self._out.write(record_row(name, old, None))
-        self.unreadable.discard((name, number))
+        self.unreadable.pop((name, number), None)
         self._put(name, number, None)
 
     def _last(self, name: str) -> int:
@@ -157,6 +161,9 @@ class ModelRegistry:
         records[number] = VersionRecord(records[number].revision + 1 if number in records else 1, version)
         self._out.write(record_row(name, number, records[number]))
 
-
-def _unreadable(name: str, number: int) -> str:
-    return f"the record of model {name}:{number} cannot be read: restore files/versions/{name}.{number}.json, or `fogctl model rm {name}:{number}`"
+    def _why_unreadable(self, name: str, number: int) -> str:
+        if (error := self.unreadable[name, number]) is not None:
+            return str(error)
+        return (
+            f"the record of model {name}:{number} cannot be read: restore files/versions/{name}.{number}.json, or `fogctl model rm {name}:{number}`"
+        )

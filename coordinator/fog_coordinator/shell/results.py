@@ -1,9 +1,14 @@
 """Results of ended jobs in one folder, durable before a job is shown as ended: `{job}.safetensors` and `{job}.json`, and
-`{job}.{round}.safetensors` for each earlier round that the job keeps."""
+`{job}.{round}.safetensors` for each earlier round that the job keeps.
+
+The weights stay bare, because they are known by their digest; the JSON file names the format version of all files of the job.
+"""
 
 from __future__ import annotations
 
+import logging
 import os
+import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +16,10 @@ import msgspec
 
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
+from fog_common.formats import FORMAT, FormatError, check_json_format
 from fog_common.program.durable import write_durably
+
+log = logging.getLogger(__name__)
 
 
 class Results:
@@ -26,12 +34,14 @@ class Results:
 
     def save(self, job: str, weights: bytes | memoryview | None, figures: dict[str, Any], stored: str = "") -> None:
         """Durable when it returns. stored: digest of the weights, if the store of files has them. OSError if the disk is full."""
+        self._make_room(job)
         if weights is not None and not (stored and self._link(job, stored)):
             write_durably(self.folder / _file(job), weights)
-        write_durably(self.folder / f"{job}.json", msgspec.json.format(msgspec.json.encode(figures), indent=1))
+        write_durably(self.folder / f"{job}.json", msgspec.json.format(msgspec.json.encode({"format": FORMAT, **figures}), indent=1))
 
     def keep(self, job: str, number: int, weights: bytes | memoryview) -> None:
         """The model of an earlier round, durable when it returns. OSError if the disk is full."""
+        self._make_room(job)
         write_durably(self.folder / _file(job, number), weights)
 
     def share(self, job: str, number: int, digest: str) -> None:
@@ -47,9 +57,30 @@ class Results:
                 self._files.put((self.folder / _file(job, number)).read_bytes())
 
     def forget(self, job: str) -> None:
-        """Remove the files of a job, also those that were not written to their end."""
+        """Remove the files of a job, also those that were not written to their end. Those of an unknown format version stay."""
+        if (error := self._unknown_format(job)) is not None:
+            log.warning("a result is not removed job=%s why=%s", job, error)
+            return
         for path in [*self.folder.glob(f"{job}.*"), *self.folder.glob(f".{job}.*")]:
             path.unlink(missing_ok=True)
+
+    def _unknown_format(self, job: str) -> FormatError | None:
+        path = self.folder / f"{job}.json"
+        try:
+            check_json_format(str(path), path.read_bytes())
+        except FormatError as error:
+            return error
+        except OSError:
+            pass
+        return None
+
+    def _make_room(self, job: str) -> None:
+        """Move a result of an unknown format version with this job's name into a folder of its own; its JSON file goes last."""
+        if (error := self._unknown_format(job)) is not None:
+            aside = Path(tempfile.mkdtemp(prefix=f"unknown-format_{job}_", dir=self.folder))
+            for path in sorted(self.folder.glob(f"{job}.*"), key=lambda path: path.suffix == ".json"):
+                path.rename(aside / path.name)
+            log.warning("a new job has the name of a stored result, which is moved job=%s to=%s why=%s", job, aside, error)
 
     def _link(self, job: str, digest: str) -> bool:
         """Whether the weights are a second name of a stored file now; not without that file, or without hard links."""

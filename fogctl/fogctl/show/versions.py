@@ -74,7 +74,10 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
     yield "model", "" if "module" in card.model else model_name(card.model)
     named = card.inputs.classes if card.inputs is not None else ()
     yield "classes", _some(named) or (f"0 to {card.outputs - 1}" if card.outputs and card.loss == "cross_entropy" else "")
-    yield "scaling", card.scale + (f", known of {_some(list(card.scales))}" if card.scales else "")
+    scale = card.scale
+    if card.version1 and scale == "shared":
+        scale = "never stored" + (f"; that of the usual files of {card.version1.name}" if card.inputs is not None else "")
+    yield "scaling", scale + (f", known of {_some(list(card.scales))}" if card.scales else "")
 
 
 def _tensors(specs: Sequence[TensorSpec]) -> str:

@@ -10,6 +10,7 @@ import typer
 
 from fogctl.session import Session, command
 from fogctl.show.answers import answer_lines
+from fogctl.verbs.supplied import ModelOption, ScaleOption, TrainedOnOption, supplied
 
 
 def register(app: typer.Typer) -> None:
@@ -34,6 +35,9 @@ def predict(
             metavar="MODULE", help="Python module of your own that the result may run here, if its model is one; of a shipped module its FILE.py."
         ),
     ] = None,
+    trained_on: TrainedOnOption = "",
+    scale: ScaleOption = "",
+    model: ModelOption = "",
 ) -> None:
     """Ask the model of a finished job about the rows of a file."""
     from fog_common.errors import ConfigError
@@ -42,5 +46,5 @@ def predict(
         raise ConfigError("a model needs torch to answer: pip install 'foglearn[torch]'")
     from fogctl.answers import answers
 
-    found = answers(result.expanduser(), files, node, allow_model or ())
+    found = answers(result.expanduser(), files, node, allow_model or (), supplied(trained_on, scale, model), session.out.note)
     session.out.result(found, answer_lines(found))

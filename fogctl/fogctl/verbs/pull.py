@@ -77,9 +77,11 @@ def _scale(version: ModelVersion, node: str) -> Scale | None:
 
 def _pull_source(client: Client, version: ModelVersion, path: Path) -> Path:
     """The weights of a job get their card; a pushed file stays as it is."""
+    from fog_learning.models.result_file import check_replaceable
     from fogctl.files import download
     from fogctl.result import described, write_whole
 
+    check_replaceable(path)
     download(client, version.source, path)
     if version.job:
         write_whole(path, *described(memoryview(path.read_bytes()), version.card))

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fog_common.errors import ConfigError
+from fog_common.errors import ConfigError, WireError
 from fog_common.ids import checked_id, is_id
 from fog_common.signing import signed
 from fog_common.wire.api.verbs import PushModel, PushModule, ReadPush
@@ -15,6 +15,10 @@ from fog_common.wire.modules import ShippedModule
 from fogctl.completion import model_names
 from fogctl.session import Session
 from fogctl.verbs.key import KeyOption, read_key
+from fogctl.verbs.supplied import ModelOption, ScaleOption, TrainedOnOption, supplied
+
+if TYPE_CHECKING:
+    from fog_learning.models.result_file import Supplied
 
 
 def push(
@@ -25,12 +29,17 @@ def push(
     factory: Annotated[str, typer.Option(metavar="NAME", help="The module's class or function that makes the model.")] = "",
     key: KeyOption = None,
     unsigned: Annotated[bool, typer.Option("--unsigned", help="Do not sign the module: it runs only where its digest is trusted.")] = False,
+    trained_on: TrainedOnOption = "",
+    scale: ScaleOption = "",
+    model: ModelOption = "",
 ) -> None:
     """Add a file as the next version of a model, if it passes the coordinator's check, or of a module."""
     from fogctl.files import upload
     from fogctl.following import poll
 
     file = file.expanduser()
+    if (trained_on or scale or model) and (module or file.suffix != ".safetensors"):
+        raise ConfigError("--trained-on, --scale and --model describe a .safetensors file of format version 1; leave them out")
     if module:
         _push_module(session, file, _name(file, name), factory, key, unsigned)
         return
@@ -41,13 +50,32 @@ def push(
     if not file.is_file():
         raise ConfigError(f"{file}: no such file")
     name = _name(file, name)
+    source = _described(session, file, supplied(trained_on, scale, model)) if file.suffix == ".safetensors" else file
     with session.client() as client:
-        stored = upload(client, file)
+        stored = upload(client, source)
         body = client.ask(PushModel(name, stored))
         if not body.model:
             session.out.note(f"the coordinator checks {file.name}")
             body = poll(client, ReadPush(name, stored), lambda pushed: bool(pushed.model))
     session.out.result(body, [f"{file.name} is {body.model}{' already' if body.repeated else ''}"])
+
+
+def _described(session: Session, file: Path, given: Supplied) -> Path | bytes:
+    """The file itself if it describes its model; otherwise its weights with the card that they lack. Errors as of `file_card`."""
+    from fog_common.wire import tensors
+    from fog_learning.models.card import stored_card
+    from fog_learning.models.result_file import assumptions, file_card, mapped
+    from fogctl.result import described
+
+    try:
+        content = mapped(file)
+        tensors.metadata(content)
+    except (OSError, WireError):  # the upload or the coordinator's check says what is wrong
+        return file
+    card = file_card(file, content, given)
+    for text in assumptions(card):
+        session.out.note(text)
+    return file if card == stored_card(str(file), content) else b"".join(described(content, card))
 
 
 def _push_module(session: Session, file: Path, name: str, factory: str, key: Path | None, unsigned: bool) -> None:

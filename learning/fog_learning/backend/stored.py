@@ -11,7 +11,9 @@ import numpy as np
 from msgspec import Struct
 
 from fog_common.errors import ConfigError, FogError
+from fog_common.formats import FormatError
 from fog_common.wire import tensors
+from fog_learning.models.card import check_mark
 from fog_learning.ops.arrays import Arrays, narrowed, widened
 
 SUFFIX = ".safetensors"
@@ -42,7 +44,7 @@ def places(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> list[
 def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> StoredWeights:
     """The file of that name. paths: the agent's `weights:`; env: for FOGLEARN_DATA.
 
-    ConfigError: the file is missing or malformed.
+    ConfigError: the file is missing or malformed, or has an unknown format version.
     """
     looked = places(name, paths, env)
     file = next((place for place in looked if place.is_file()), None)
@@ -55,8 +57,12 @@ def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) ->
         raise ConfigError(f"model.weights {name} {where}; put the same file on every node of the job")
     try:
         content = file.read_bytes()
-        untrained = msgspec.json.decode(tensors.metadata(content).get(UNTRAINED, "null"), type=frozenset[str] | None)
+        metadata = tensors.metadata(content)
+        check_mark(f"model.weights {name}: {file}", metadata)
+        untrained = msgspec.json.decode(metadata.get(UNTRAINED, "null"), type=frozenset[str] | None)
         return StoredWeights(Arrays.decode(content), hashlib.sha256(content).hexdigest()[:16], untrained)
+    except FormatError:
+        raise
     except (OSError, FogError, msgspec.DecodeError) as error:
         raise ConfigError(f"model.weights {name}: {file} cannot be read as safetensors: {error}") from None
 

@@ -38,6 +38,10 @@ class Columns:
     """Name of the column or array that is learned; None: the usual names, if only one of them is there."""
     features: tuple[str, ...] = ()
     """Names of the columns from which it is learned, in the model's order; (): all others, in the natural order of their names."""
+    by_place: bool = field(default=False, kw_only=True)
+    """Without `features`, a finished model takes the columns of a table in the order of the file, as in format version 1."""
+    with_ids: bool = field(default=True, kw_only=True)
+    """False: the ids of arrays and images are not read, as in format version 1."""
     ignore: tuple[str, ...] = ()
     """Names of columns that are left out."""
     numbers: bool = False

@@ -43,7 +43,7 @@ def load_folders(name: str, place: Path, columns: Columns) -> Dataset | None:
     parts = []
     for root, each, images in zip(roots, classes, files, strict=True):
         labels = _labels(root, each)
-        ids, no_ids = found_ids(f"{root}, names of the images", [file.stem for file in images], named=False)
+        ids, no_ids = found_ids(f"{root}, names of the images", [file.stem for file in images], named=False) if columns.with_ids else (None, "")
         pixels = _pixels(images, shape, dtype)
         parts.append(LabelledRows(root, pixels, values_of(root, labels) if columns.numbers else labels, ids=ids, no_ids=no_ids))
     return assembled(name, place, parts[0], parts[1] if len(parts) > 1 else None)

@@ -77,7 +77,7 @@ def _part(file: Path, kind: str, columns: Columns) -> LabelledRows | None:
             if groups is not None and groups.shape != labels.shape[:1]:
                 groups = None
             inputs = channels_first(for_torch(f"{file}, array {x}", inputs))
-            ids, no_ids = _ids(file, exact.get(f"{columns.id or ID}{suffix}"), len(inputs), columns)
+            ids, no_ids = _ids(file, exact.get(f"{columns.id or ID}{suffix}"), len(inputs), columns) if columns.with_ids else (None, "")
             return LabelledRows(file, inputs, of_array(f"{file}, array {y}", labels, columns.numbers), groups, ids, no_ids)
     return None
 

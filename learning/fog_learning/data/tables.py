@@ -1,4 +1,4 @@
-"""Data sets from CSV files: columns are known by their names, never by their places."""
+"""Data sets from CSV files: columns are known by their names. Only models of format version 1 know them by their places."""
 
 from __future__ import annotations
 
@@ -62,7 +62,10 @@ def load_csv(name: str, place: Path, columns: Columns) -> Dataset | None:
 
 def asked_table(file: Path, columns: Columns) -> tuple[LabelledRows, tuple[str, ...]]:
     """(rows of columns.features, in that order, about which a finished model is asked; with their labels if the file has any; ids or ())."""
-    places, header, _ = _places(file)
+    if columns.by_place and not columns.features:
+        return table_by_place(file)[0], ()
+    header = _places(file)[1]
+    places = _all_places(header)
     if not columns.features:
         raise DataError(f"{file}: the model has not learned from named columns; put the rows into an npz file (array x)")
     if missing := [column for column in columns.features if column not in places]:
@@ -78,7 +81,31 @@ def asked_table(file: Path, columns: Columns) -> tuple[LabelledRows, tuple[str, 
         return part, tuple(row[places[column]].strip() for row in rows if row)
 
 
+def table_by_place(file: Path) -> tuple[LabelledRows, tuple[str, ...], tuple[str, ...]]:
+    """Read all columns but the label in the order of the file, as format version 1 did.
+
+    Returns:
+        The rows, the names of their columns, and each row's label as it is written (() without a label column).
+    """
+    header = _places(file)[1]
+    label = next((at for name in LABEL_COLUMNS for at, column in enumerate(header) if column.lower() == name), None)
+    features = {column: at for column, at in _all_places(header).items() if at != label}
+    if not features:
+        raise DataError(f"{file} has no feature columns beside the label")
+    part = _part(file, _Choice(label, features, len(header), ()), Columns(), "float64")
+    if label is None:
+        return part, tuple(features), ()
+    with _rows(file) as rows:
+        next(rows)
+        return part, tuple(features), tuple(row[label].strip() for row in rows if row)
+
+
 # -- columns -------------------------------------------------------------------------------
+
+
+def _all_places(header: list[str]) -> dict[str, int]:
+    """Name -> place, also of columns without a name, from which a job of format version 1 has learned."""
+    return {column or f"column {at + 1}": at for at, column in enumerate(header)}
 
 
 def _places(file: Path) -> tuple[dict[str, int], list[str], list[str]]:

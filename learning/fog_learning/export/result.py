@@ -19,7 +19,7 @@ from fog_learning.export.heads import side_models
 from fog_learning.export.scale import write_input, write_output
 from fog_learning.export.zoo import joint_flops, write_blocks, write_joint
 from fog_learning.models import resolve_model
-from fog_learning.models.card import check_shapes, class_names, joint_spec, node_inputs, read_card, source_inputs
+from fog_learning.models.card import check_shapes, check_whole, class_names, joint_spec, node_inputs, read_card, source_inputs
 from fog_learning.models.spec import ModelSpec
 from fog_learning.ops.arrays import Array, Arrays, widened
 
@@ -48,6 +48,7 @@ def result_model(content: Buffer, card: ModelCard | None = None, write_module: M
         if spec.input_shape != inputs.shape:
             raise ConfigError(f"{SUBJECT}: its model takes examples of shape {spec.input_shape}, its rows have {inputs.shape}")
         if not spec.factory:
+            check_whole(SUBJECT, card, spec, arrays)
             check_shapes(SUBJECT, spec, spec.parameter_shapes(), arrays)
             weights = _float32(arrays)
             value, flops = write_blocks(writer, value, spec, weights), sum(facts.flops for facts in spec.facts())

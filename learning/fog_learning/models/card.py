@@ -1,5 +1,6 @@
 """The model that the card of a result describes, checked against its tensors. Torch-free.
 
+A result of format version 1 is bare weights, one of version 2 has a card in its metadata, and later ones also name their version there.
 A card may come from anybody. `path` names the result in errors; weights are tensors or arrays by name.
 """
 
@@ -14,15 +15,16 @@ import msgspec
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, WireError
+from fog_common.formats import FORMAT, check_format
 from fog_common.wire import tensors
-from fog_common.wire.api.jobs import CARD, ModelCard
+from fog_common.wire.api.jobs import CARD, FORMAT_KEY, ModelCard, Version1Data
 from fog_common.wire.inputs import Inputs, Scale
 from fog_common.wire.own_models import overlaid
 from fog_learning.data.scaling import AS_STORED
 from fog_learning.job.sections import JobFile
 from fog_learning.job.views import View
 from fog_learning.methods import method_of
-from fog_learning.models import resolve_model
+from fog_learning.models import resolve_model, version1
 from fog_learning.models.layers import Shape
 from fog_learning.models.sources import JointSpec, branch, check_ours
 from fog_learning.models.spec import ModelSpec
@@ -32,11 +34,17 @@ LARGEST_OFFSET: Final = 32.0
 """In deviations. Here float32 rounds a raw value by up to 2e-6 deviations, which a model may amplify 50 times before its answer is off by 1e-4."""
 
 
-def job_card(name: str, job: JobFile, outputs: int | None, inputs: Inputs | None) -> ModelCard:
-    """The card of a job's model as far as each of its nodes knows it. inputs: of the job's data set; without one the model takes values as they are."""
+def job_card(name: str, job: JobFile, outputs: int | None, inputs: Inputs | None, classes: tuple[str, ...] = ()) -> ModelCard:
+    """The card of a job's model as far as each of its nodes knows it. inputs: of the job's data set; without one the model takes values as they are.
+
+    classes: their names, for a job of format version 1, which has no inputs.
+    """
     if "registry" not in job.model and not method_of(job).reads_data:
         plain = Inputs(tuple(job.model["input_shape"]), AS_STORED.shift, AS_STORED.divide)
         return ModelCard(job=name, model=job.model, outputs=job.model["classes"], inputs=plain, scale="none")
+    measured = job.data.scale in ("shared", "per_node")
+    if inputs is None and outputs is not None and measured and "registry" not in job.model and not (job.regression or job.data.views):
+        return version1.job_card(name, job.model, outputs, Version1Data(job.data.name, job.data.local, classes))
     return ModelCard(
         job=name,
         model=job.model,
@@ -53,7 +61,12 @@ def own_file(card: ModelCard, node: str, model: dict[str, Any], own: tensors.Buf
     scale, card = card.scales.get(node), replace(card, model=model, owner=node, scales={})
     if card.scale == "per_node" and card.inputs is not None and scale is not None:
         card = replace(card, scale="given", inputs=replace(card.inputs, shift=scale.shift, divide=scale.divide))
-    return bytes(tensors.pack(overlaid(own, shared), {CARD: msgspec.json.encode(card).decode()}))
+    return bytes(tensors.pack(overlaid(own, shared), result_metadata(card)))
+
+
+def result_metadata(card: ModelCard) -> dict[str, str]:
+    """Return the metadata with which a result is written."""
+    return {CARD: msgspec.json.encode(card).decode(), FORMAT_KEY: str(FORMAT)}
 
 
 def own_path(result: Path, node: str) -> Path:
@@ -61,22 +74,62 @@ def own_path(result: Path, node: str) -> Path:
     return result.with_suffix(".nodes") / f"{node}.safetensors"
 
 
-def read_card(path: str, content: tensors.Buffer, card: ModelCard | None = None) -> tuple[ModelCard, Inputs]:
-    """The card of a result, and its inputs. card: replaces that of the file. ConfigError unless the bytes are a whole result of a job with data."""
+def check_mark(path: str, metadata: Mapping[str, str]) -> None:
+    """Raise FormatError if the metadata of a result names an unknown format version."""
+    if (mark := metadata.get(FORMAT_KEY)) is not None:
+        check_format(path, int(mark) if mark.isdecimal() and len(mark) < 10 else mark)
+
+
+def stored_card(path: str, content: tensors.Buffer, card: ModelCard | None = None) -> ModelCard | None:
+    """Read the card in a result; return None for bare weights. card: replaces that of the file.
+
+    Raises:
+        FormatError: The result has an unknown format version.
+        ConfigError: The bytes are not a whole result.
+    """
     try:
+        metadata = tensors.metadata(content)
+        check_mark(path, metadata)
         tensors.unpack(content)
-        if card is None:
-            text = tensors.metadata(content).get(CARD)
-            if text is None:
-                raise ConfigError(f"{path} does not describe its model; `fogctl job result JOB` writes files that do")
-            card = msgspec.json.decode(text, type=ModelCard)
+        return msgspec.json.decode(metadata[CARD], type=ModelCard) if card is None and CARD in metadata else card
     except (msgspec.MsgspecError, RecursionError, UnicodeError) as error:
-        raise ConfigError(f"{path} describes its model as another version of foglearn does: {error}") from None
+        raise ConfigError(f"{path}: the description of its model is damaged: {error}; fetch the result again") from None
     except WireError:
         raise ConfigError(f"{path} is not the result of a job, or not all of it; give JOB.safetensors as `fogctl job result` wrote it") from None
+
+
+def read_card(path: str, content: tensors.Buffer, card: ModelCard | None = None) -> tuple[ModelCard, Inputs]:
+    """The card of a result, and its inputs. Arguments and errors as of `stored_card`; ConfigError also if either was never stored."""
+    card = stored_card(path, content, card) or version1.weights_card("", tensor_shapes(content))
+    if card is None:
+        raise no_model(path)
     if card.inputs is None:
-        raise ConfigError(f"{path}: its job had no data, so the shape of its inputs is unknown")
+        raise no_scale(path, card)
     return card, card.inputs
+
+
+def tensor_shapes(content: tensors.Buffer) -> dict[str, Shape]:
+    """Return the shapes of a result's tensors by name."""
+    return {tensor.name: tensor.shape for tensor in tensors.unpack(content)}
+
+
+def no_model(path: str) -> ConfigError:
+    """Make the error for bare weights that are no whole model of the zoo."""
+    return ConfigError(
+        f"{path} does not describe its model, and its tensors are not all those of a built-in one. If it is a result of format version 1, give "
+        "the job's model section to `fogctl predict` or `fogctl model push`, as in --model '{import: \"our_models:Net\"}' (in Python model={…})"
+    )
+
+
+def no_scale(path: str, card: ModelCard) -> ConfigError:
+    """Make the error for a result without inputs."""
+    data = card.version1 or Version1Data()
+    files = f"one node's files of {data.name}, since each had its own scale" if data.local else f"the files of data set {data.name}"
+    how = f"PATH ({files})" if data.name else "NAME (digits, mnist …), --trained-on NAME=PATH (the job's data.name and its files)"
+    return ConfigError(
+        f"{path}: the scale of its inputs was never stored (format version 1). Give it to `fogctl predict` or `fogctl model push`: "
+        f"--trained-on {how} or --scale '{{shift: [..], divide: [..]}}'; in Python trained_on= or scale="
+    )
 
 
 def needs_float64(scale: Inputs | Scale) -> bool:
@@ -115,6 +168,15 @@ def joint_spec(path: str, card: ModelCard, sources: Mapping[str, Inputs], weight
     spec = JointSpec(tuple(branches), whole, first, junction="junction" in there)
     check_shapes(path, whole, spec.parameter_shapes(), weights)
     return spec
+
+
+def check_whole(path: str, card: ModelCard, spec: ModelSpec, weights: Mapping[str, Any]) -> None:
+    """Raise ConfigError if a result of format version 1 lacks blocks of a model of the zoo."""
+    if card.version1 and not spec.factory and (lacking := sorted({name.split(".")[0] for name in spec.parameter_shapes().keys() - weights.keys()})):
+        raise ConfigError(
+            f"{path} lacks blocks of model {spec.name}: {', '.join(lacking)}. With method.layers each node had its own, which a result of "
+            "format version 1 does not hold; a new job can begin with the shared blocks (model.weights)"
+        )
 
 
 def check_shapes(path: str, spec: ModelSpec, shapes: Mapping[str, Shape], weights: Mapping[str, Any]) -> None:

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
-import msgspec
 import torch
 from torch import Tensor, nn
 
 from fog_common.errors import ConfigError, Refused, WireError
-from fog_common.wire.api.jobs import CARD, ModelCard
+from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.inputs import Inputs
 from fog_common.wire.modules import ShippedModule
 from fog_learning.models import is_allowed, resolve_model
 from fog_learning.models.build import build
-from fog_learning.models.card import check_shapes, class_names, joint_spec, node_inputs, own_path, read_card, source_inputs
+from fog_learning.models.card import check_shapes, check_whole, class_names, joint_spec, node_inputs, own_path, result_metadata, source_inputs
 from fog_learning.models.joint import network
 from fog_learning.models.layers import Shape
+from fog_learning.models.result_file import Supplied, check_replaceable, file_card
 from fog_learning.models.shipped import admit_module, is_admitted
 from fog_learning.models.spec import ModelSpec
 from fog_learning.ops.values import Weights, as_arrays, decode
@@ -104,16 +104,21 @@ class LoadedModel(nn.Module):
         return outputs.reshape(len(outputs), len(self.target_shift)) * self.target_divide + self.target_shift  # a module may give (B,)
 
     def save(self, path: str | Path) -> None:
-        """Write the weights as they are now, with the description that they came with; `load` reads the file. OSError as of a write."""
-        Path(path).write_bytes(as_arrays(self.model.state_dict()).encode({CARD: msgspec.json.encode(self.card).decode()}))
+        """Write the weights as they are now, with the description that they came with; `load` reads the file.
+
+        OSError as of a write. FormatError if a result of an unknown format version is in the way.
+        """
+        check_replaceable(Path(path))
+        Path(path).write_bytes(as_arrays(self.model.state_dict()).encode(result_metadata(self.card)))
 
 
-def load(path: str | Path, node: str = "", allow_models: Collection[str] = ()) -> LoadedModel:
+def load(path: str | Path, node: str = "", allow_models: Collection[str] = (), supplied: Supplied = Supplied()) -> LoadedModel:
     """The model of JOB.safetensors. node: whose own model it is (JOB.nodes/NODE.safetensors), if the job's nodes have such; otherwise whose scale
     it has, if each node had its own (data.scale: per_node); '': of several sources each has that of its node.
 
     allow_models: "pkg.mod" or "pkg.mod:Factory" that the file may name as its model, or "FILE.py" with the source of its shipped module,
         which stays allowed in this process. Such code runs here with arguments out of the file.
+    supplied: what a result of format version 1 lacks.
     ConfigError: no such file, not a result, a node without a scale, a module of the user's own that cannot be imported here.
     Refused: a module that is not allowed.
     """
@@ -123,10 +128,12 @@ def load(path: str | Path, node: str = "", allow_models: Collection[str] = ()) -
     except OSError as error:
         if not (own.parent.suffix == ".nodes" and own.parent.is_dir()):
             raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
-        return load(_own(own, node), "", allow_models)
-    card, inputs = read_card(path, content)
+        return load(_own(own, node), "", allow_models, supplied)
+    card = file_card(Path(path), content, supplied)
+    inputs = card.inputs
+    assert inputs is not None
     if card.owner == "" and node:
-        return load(_own(own, node), "", allow_models)
+        return load(_own(own, node), "", allow_models, supplied)
     if card.owner and node not in ("", card.owner):
         raise ConfigError(f"{path} is the own model of {card.owner}, not of {node}")
     try:
@@ -139,6 +146,7 @@ def load(path: str | Path, node: str = "", allow_models: Collection[str] = ()) -
         module = network(joint_spec(path, card, sources, weights), dtype)
     else:
         spec = resolve_model(card.model, inputs.shape, card.outputs)
+        check_whole(path, card, spec, weights)
         module, inputs = built_module(path, spec, weights, dtype, allow_models), node_inputs(path, card, inputs, node)
     module.load_state_dict(weights)
     return LoadedModel(module, card, inputs, sources, dtype).eval()

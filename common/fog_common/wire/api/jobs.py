@@ -299,6 +299,19 @@ class JobLog(Struct, frozen=True, kw_only=True):
 
 CARD: Final = "foglearn"
 """Key of the model's card, as JSON, in the metadata of JOB.safetensors."""
+FORMAT_KEY: Final = "foglearn_format"
+"""Key of the file's format version in that metadata."""
+
+
+class Version1Data(Struct, frozen=True):
+    """What a job of format version 1 stored about its data. It stored neither scale nor columns."""
+
+    name: str = ""
+    """The job file's `data.name`; '': unknown."""
+    local: bool = False
+    """Each node had files of its own, and scaled them by their own mean and deviation."""
+    classes: tuple[str, ...] = ()
+    """Names of the outputs; (): they are numbers, or not all were stored."""
 
 
 class SourceInputs(Struct, frozen=True, kw_only=True):
@@ -322,7 +335,7 @@ class ModelCard(Struct, frozen=True, kw_only=True):
     """The job file's `model` section: a name with its parameters, or `arguments` with `import` or `module` (a ShippedModule)."""
     outputs: int | None = None
     inputs: Inputs | None = None
-    """Shape, scale and names of inputs and outputs; null: the job had no data."""
+    """Shape, scale and names of inputs and outputs; null: they were never stored."""
     sources: dict[str, SourceInputs] = {}
     """Sources that see the same examples, by name, in the order of their slots; {}: the model takes the examples themselves."""
     scale: str = "shared"
@@ -336,6 +349,8 @@ class ModelCard(Struct, frozen=True, kw_only=True):
     """Name -> version of foglearn, Python and libraries on the node of the job's root."""
     owner: str | UnsetType = UNSET
     """Of a job whose nodes have models of their own: the node whose model this is; '' for the shared weights."""
+    version1: Version1Data | UnsetType = UNSET
+    """Of a job that stored no inputs. With `scale: shared`, `inputs` are those of the usual files of its data set."""
 
 
 class JobResult(Struct, frozen=True, kw_only=True):

@@ -1,0 +1,37 @@
+"""The options of `predict` and `model push` that supply what a result of format version 1 never stored."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from fog_common.errors import ConfigError
+
+if TYPE_CHECKING:
+    from fog_learning.models.result_file import Supplied
+
+TrainedOnOption = Annotated[
+    str,
+    typer.Option(
+        "--trained-on", metavar="NAME[=PATH]", help="For a result of format version 1: its data set, from which scale, columns and classes follow."
+    ),
+]
+ScaleOption = Annotated[
+    str, typer.Option("--scale", metavar="YAML", help="In place of --trained-on: none, or {shift: [4.88], divide: [6.02]} with your numbers.")
+]
+ModelOption = Annotated[
+    str, typer.Option("--model", metavar="YAML", help="For a result of format version 1: its job's model section, or keys to add to it.")
+]
+
+
+def supplied(trained_on: str, scale: str, model: str) -> Supplied:
+    """Parse the three options. Raises ConfigError, which names the option."""
+    from fog_common import config
+    from fog_learning.models.result_file import Supplied
+
+    numbers = config.assignment(f"scale={scale}", "--scale")[1] if scale else None
+    section = config.assignment(f"model={model}", "--model")[1] if model else None
+    if model and not isinstance(section, dict):
+        raise ConfigError(f"--model: expected keys as in a job file, such as '{{input_shape: [1, 8, 8]}}', got {model[:40]!r}")
+    return Supplied(trained_on, numbers if isinstance(numbers, dict) else scale or None, section)
