@@ -127,7 +127,7 @@ def test_a_pulled_file_keeps_its_names_when_it_is_pushed():
         ({"model": {"name": "mlp", "hidden": [8], "input_shape": [2, 2]}}, r"takes examples of shape \(2, 2\)"),
         ({"model": {"name": "../x"}}, "is unknown"),
         ({"outputs": 10**15}, "do not fit model mlp"),
-        ({"inputs": None}, "had no data"),
+        ({"inputs": None}, "scale of its inputs was never stored"),
         ({"inputs": Inputs((), (0.0,), (1.0,))}, "holds no values"),
         ({"inputs": Inputs((4,), (0.0,), (0.0,))}, "divides by 0"),
         ({"inputs": Inputs((4,), (0.0,), (1e-300,))}, "not finite on a trial input"),

@@ -54,7 +54,7 @@ def test_results_are_files(tmp_path: Path):
     assert load_file(FileFolder.under(tmp_path), stored_file(b"weights")) == b"weights"
     with pytest.raises(FileNotFoundError):
         results.share("b", 0, "b" * 64)
-    assert msgspec.json.decode((tmp_path / "results" / "a.json").read_bytes()) == {"numbers": {"accuracy": 0.5}}
+    assert msgspec.json.decode((tmp_path / "results" / "a.json").read_bytes()) == {"format": 3, "numbers": {"accuracy": 0.5}}
     results.forget("a")
     assert sorted(path.name for path in results.folder.iterdir()) == ["b.json"]
 
