@@ -214,6 +214,12 @@ def test_wrong_arguments_are_explained(options: list[str], said: str, capsys: py
     assert said in " ".join(capsys.readouterr().err.split())
 
 
+def test_a_table_with_tabs_is_refused_with_the_cause(tmp_path: Path):
+    (tmp_path / "tabs.csv").write_text("width\tlabel\n1\toak\n")
+    with pytest.raises(ConfigError, match="must be separated by commas"):
+        measured_inputs("tabs", tmp_path)
+
+
 def test_a_result_of_version_1_is_still_a_file_of_first_weights():
     stored = load_weights("old", {"old": str(V1 / "layers.safetensors")}, {})
     assert {name: array.shape for name, array in stored.arrays.items()} == {"fc1.linear.weight": (4, 64), "fc1.linear.bias": (4,)}
@@ -236,7 +242,8 @@ def test_a_file_of_version_2_opens_whole(file: Path, recorded: dict[str, Any], t
     assert (list(model.classes), list(model.features)) == (recorded["classes"], recorded["features"])
     model.save(tmp_path / "again.safetensors")
     before, after = (tensors.metadata(path.read_bytes()) for path in (file, tmp_path / "again.safetensors"))
-    assert json.loads(after["foglearn"]).items() >= json.loads(before["foglearn"]).items()
+    stored, card = json.loads(before["foglearn"]), json.loads(after["foglearn"])
+    assert {key: card.get(key, "lost") for key in stored} == stored
     assert after["foglearn_format"] == str(FORMAT)
 
 

@@ -111,10 +111,11 @@ def _all_places(header: list[str]) -> dict[str, int]:
 def _places(file: Path) -> tuple[dict[str, int], list[str], list[str]]:
     """(name -> place of the columns, header, notes)."""
     with _rows(file) as rows:
-        header = [" ".join(column.split()) for column in next(rows, [])]
+        written: list[str] = next(rows, [])
+    header = [" ".join(column.split()) for column in written]
     if not header:
         raise DataError(f"{file} is empty; its first line must be the names of the columns")
-    if len(header) == 1 and re.search(r"[;\t|]", header[0]):
+    if len(header) == 1 and re.search(r"[;\t|]", written[0].strip()):
         raise DataError(f"{file}: the columns {header[0][:80]!r} must be separated by commas")
     places = {column: at for at, column in enumerate(header) if not _UNNAMED.fullmatch(column)}
     named = [column for column in header if not _UNNAMED.fullmatch(column)]
