@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import importlib.util
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -60,5 +61,12 @@ def _table(name: str, files: tuple[str, ...], separator: bytes | None, **options
 
         bunch = getattr(datasets, f"load_{name}")(**options)
         return np.column_stack([bunch.data, bunch.target])
-    tables = [[line.split(separator) for line in gzip.decompress(place.read_bytes()).splitlines()] for place in places]
-    return np.column_stack([np.array(table, dtype=np.float64) for table in tables])
+    return np.column_stack([_parsed(place, separator) for place in places])
+
+
+@cache
+def _parsed(place: Path, separator: bytes | None) -> Array:
+    """The numbers of a file, read once: a simulator opens the data set for each job. Callers copy them."""
+    import numpy as np
+
+    return np.array([line.split(separator) for line in gzip.decompress(place.read_bytes()).splitlines()], dtype=np.float64)

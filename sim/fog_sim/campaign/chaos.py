@@ -318,7 +318,8 @@ def _lost(
 
 def campaign(first: int, count: int, *, kinds: tuple[Kind, ...] = (), scenarios: tuple[Scenario, ...] = SCENARIOS) -> list[Played]:
     """`count` seeded schedules of 1 to 4 faults each; the scenarios take turns."""
-    references = {scenario.name: play(first, Schedule(), scenario)[1] for scenario in scenarios}
+    played = (scenarios[seed % len(scenarios)] for seed in range(first, first + min(count, len(scenarios))))
+    references = {scenario.name: play(first, Schedule(), scenario)[1] for scenario in played}
     outcomes = []
     for seed in range(first, first + count):
         scenario = scenarios[seed % len(scenarios)]
