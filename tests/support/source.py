@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Final
 
@@ -28,7 +28,10 @@ class Module:
     name: str
     path: str
     text: str
-    tree: ast.Module
+
+    @cached_property
+    def tree(self) -> ast.Module:
+        return ast.parse(self.text)
 
 
 @cache
@@ -40,7 +43,7 @@ def product() -> dict[str, Module]:
             inside = file.relative_to(ROOT / folder).with_suffix("")
             name = ".".join(inside.parts[:-1] if inside.name == "__init__" else inside.parts)
             text = file.read_text(encoding="utf-8")
-            modules[name] = Module(name, str(file.relative_to(ROOT)), text, ast.parse(text))
+            modules[name] = Module(name, str(file.relative_to(ROOT)), text)
     return modules
 
 
@@ -49,7 +52,7 @@ def deployment() -> dict[str, Module]:
     """Dotted name -> module, for each script of the folder deploy/."""
     paths = sorted((ROOT / "deploy").rglob("*.py"))
     texts = {str(path.relative_to(ROOT)): path.read_text(encoding="utf-8") for path in paths}
-    return {(name := path.removesuffix(".py").replace("/", ".")): Module(name, path, text, ast.parse(text)) for path, text in texts.items()}
+    return {(name := path.removesuffix(".py").replace("/", ".")): Module(name, path, text) for path, text in texts.items()}
 
 
 @cache

@@ -1,0 +1,168 @@
+"""Rules on the product's source. They share a file so that one process parses the source, once."""
+
+from __future__ import annotations
+
+import ast
+import subprocess
+import sys
+import tomllib
+from collections.abc import Iterator
+from typing import Final
+
+from fog_learning.methods import METHODS
+from support.source import ROOT, circles, deployment, imported, imports, product
+
+# -- imports: TYPE_CHECKING blocks and imports inside functions count as edges --
+
+KNOWN: Final[tuple[tuple[str, ...], ...]] = ()
+"""Circles that are still to go. The list only shrinks."""
+EXPERIMENTS: Final = "fog_sim.experiments"
+"""The experiments of a paper are about its method."""
+
+
+def method_at(module: str) -> str:
+    """The method in whose folder the module lies; "" outside."""
+    parts = module.split(".")
+    return parts[2] if parts[:2] == ["fog_learning", "methods"] and len(parts) > 2 and parts[2] in METHODS else ""
+
+
+def test_modules_import_each_other_in_one_direction() -> None:
+    found = circles({module: {name for name, _ in imports(module)} for module in product()})
+    new = [circle for circle in found if tuple(circle) not in KNOWN]
+    assert not new, f"import circle between {' and '.join(new[0])}: move what both need into a module of its own, which both import"
+    gone = [circle for circle in KNOWN if list(circle) not in found]
+    assert not gone, f"the circle {' and '.join(gone[0])} is gone: remove its line from KNOWN in this file"
+
+
+def test_circles_are_found_whatever_their_length() -> None:
+    edges = {"a": {"b"}, "b": {"c"}, "c": {"a", "d"}, "d": set(), "e": {"f", "d"}, "f": {"e"}}
+    assert circles(edges) == [["a", "b", "c"], ["e", "f"]]
+    assert circles({"a": {"b"}, "b": {"c"}, "c": set()}) == []
+
+
+def test_edges_for_type_checkers_and_inside_functions_are_seen() -> None:
+    edges = {module: {name for name, _ in imports(module)} for module in product()}
+    assert "fogctl.fleet.local_fleet" in edges["fogctl.verbs.demo"], "an import inside a function"
+    assert sum(len(names) for names in edges.values()) > 500
+
+
+def test_no_module_outside_a_methods_folder_imports_it() -> None:
+    edges = {module: imports(module) for module in product() if not module.startswith(EXPERIMENTS)}
+    edges |= {name: set(imported(script.tree)) for name, script in deployment().items()}
+    inward = {(module, name) for module, names in edges.items() for name, _ in names if method_at(name)}
+    assert inward, "the files of a method import each other"
+    assert {(module, name) for module, name in inward if method_at(module) != method_at(name)} == set(), "ask the job's `Method` descriptor"
+
+
+# -- purity: deciding code draws with seeds and performs nothing itself --
+
+CONTRACTS: Final = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+PURE: Final = next(contract for contract in CONTRACTS if contract["name"] == "machines are pure")
+SHELL: Final = "fog_coordinator.shell"
+READS: Final = {"common/fog_common/config.py": ["open()"]}
+"""Modules that pure ones import for something else than the call named here (config: the checks of values)."""
+PERFORMS: Final = {"open", "print", "input", "breakpoint", "exec", "eval"}
+
+
+def pure_modules() -> list[str]:
+    sources = PURE["source_modules"]
+    return [name for name in product() if any(name == source or name.startswith(f"{source}.") for source in sources)]
+
+
+def deciding() -> set[str]:
+    """The pure modules and all of the product that they import, directly or not."""
+    found, ahead = set(), set(pure_modules())
+    while ahead:
+        found |= ahead
+        ahead = {name for module in ahead for name, _ in imports(module)} - found
+    return found
+
+
+def impure(tree: ast.Module) -> Iterator[tuple[int, str]]:
+    """(line, what) for each draw without a seed and each call of a builtin that performs."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ImportFrom) and node.module == "random":
+            yield from ((node.lineno, f"random.{alias.name}") for alias in node.names if alias.name != "Random")
+        if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "random" and node.attr != "Random":
+            yield node.lineno, f"random.{node.attr}"
+        if isinstance(node, ast.Call):
+            called = node.func.attr if isinstance(node.func, ast.Attribute) else node.func.id if isinstance(node.func, ast.Name) else ""
+            if called == "Random" and not node.args:
+                yield node.lineno, "Random() without a seed"
+            if isinstance(node.func, ast.Name) and called in PERFORMS:
+                yield node.lineno, f"{called}()"
+
+
+def test_the_contract_names_all_of_the_coordinator_but_its_shell() -> None:
+    parts = {".".join(name.split(".")[:2]) for name in product() if name.startswith("fog_coordinator.")}
+    assert parts - set(PURE["source_modules"]) == {SHELL}
+
+
+def test_the_contract_names_whole_packages_and_follows_imports() -> None:
+    whole = {"fog_common.runtime", "fog_common.transfer", "fog_common.wire", "fog_learning.rounds", "fog_learning.clusters", "fog_learning.methods"}
+    assert whole | {"fog_agent.core", "fog_agent.worker.core"} <= set(PURE["source_modules"])
+    assert not PURE.get("allow_indirect_imports") and not PURE.get("ignore_imports")
+    assert {"torch", "numpy", "socket", "threading", "time"} <= set(PURE["forbidden_modules"])
+
+
+def test_deciding_code_draws_with_a_seed_and_performs_nothing() -> None:
+    names = deciding()
+    assert {"fog_agent.supervisor", "fog_agent.presence", "fog_agent.supervised", "fog_agent.worker.hosting"} <= names
+    modules = [product()[name] for name in sorted(names)]
+    found = {module.path: calls for module in modules if (calls := [what for _, what in impure(module.tree)])}
+    assert found == READS, "draw with a seed; leave files and output to a shell"
+
+
+def test_deciding_code_and_the_shipped_methods_load_without_tensors_or_a_broker() -> None:
+    heavy = ("torch", "numpy", "paho", "sqlalchemy", "safetensors", "sklearn")
+    program = (
+        "import importlib, sys\n"
+        f"for name in {pure_modules()!r}: importlib.import_module(name)\n"
+        "from fog_learning.methods import METHODS\n"
+        "METHODS.load()\n"
+        f"print([name for name in {heavy!r} if name in sys.modules])"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    assert done.stdout.strip() == "[]"
+
+
+def test_what_is_impure_is_seen() -> None:
+    source = "import random\nfrom random import choice\nrandom.shuffle([])\nrandom.Random()\nopen('a')\nrandom.Random(1).shuffle([])\n"
+    assert [line for line, _ in sorted(impure(ast.parse(source)))] == [2, 3, 4, 5]
+
+
+# -- the wall clock: a Pi has no battery for one, so it may be wrong by any amount, or be set at any time --
+
+WALL = {"time.time", "time.time_ns", "time.ctime", "time.localtime", "time.gmtime", "time.strftime"}
+ALLOWED = {
+    "coordinator/fog_coordinator/shell/service.py": {"time.time"},  # Clock: read once, at the start, and never believed against the journal
+    "fogctl/fogctl/verbs/paper.py": {"time.strftime", "time.gmtime"},  # the date on a report
+    "fogctl/fogctl/show/output.py": {"time.strftime", "time.localtime"},  # formats a time of the coordinator
+    "fogctl/fogctl/loggers/base.py": {"datetime"},  # the same, in the name of a run
+    "sim/fog_sim/runs/store.py": {"time.time"},  # the age of files that were left behind
+    "common/fog_common/bus/tls.py": {"time.time", "time.strftime"},  # whether the clock is set; the date in an error
+    "common/fog_common/identity/authority.py": {"datetime"},  # the dates in certificates, which are given
+    "common/fog_common/identity/findings.py": {"time.time", "time.gmtime", "time.strftime"},  # the end of a certificate, in a check
+    "agent/fog_agent/identity/asking.py": {"time.time", "time.gmtime", "time.strftime"},  # the words for a line that the broker refuses
+    "fogctl/fogctl/fleet/identities.py": {"time.time"},  # the end of a new certificate
+    "fogctl/fogctl/verbs/nodes.py": {"time.gmtime", "time.strftime"},  # formats the end of a certificate
+}
+
+
+def reads(tree: ast.Module) -> set[str]:
+    """Names of what reads the wall clock in a source file."""
+    found = set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and f"{node.value.id}.{node.attr}" in WALL:
+            found.add(f"{node.value.id}.{node.attr}")
+        elif isinstance(node, ast.ImportFrom) and node.module == "time":
+            found |= {f"time.{name.name}" for name in node.names} & WALL
+        elif isinstance(node, ast.Import | ast.ImportFrom):
+            names = [node.module or ""] if isinstance(node, ast.ImportFrom) else [name.name for name in node.names]
+            found |= {name for name in names if name == "datetime"}
+    return found
+
+
+def test_only_the_coordinators_clock_reads_the_wall_clock():
+    found = {module.path: read for module in product().values() if (read := reads(module.tree))}
+    assert found == ALLOWED
