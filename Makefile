@@ -16,9 +16,12 @@ DEMO_READY := $(or $(wildcard $(READY)),$(VENV)/.demo-ready)
 PYTHON ?= $(shell for p in python3.11 python3.12 python3.13 python3; do \
 	"$$p" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1 && { echo "$$p"; break; }; done)
 PIP_ARGS ?=
-TESTS ?= tests/contract tests/broker tests/e2e
-# fleets that run at the same time: they mostly wait
-FLEETS ?= 4
+LIVE := tests/contract tests/broker tests/e2e
+TESTS ?= tests/unit tests/integration tests/compat $(LIVE)
+# processes of `make test`: two for each core, as tests with brokers and fleets often wait
+WORKERS ?= $(shell echo $$((2 * $$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN))))
+# one process runs all tests of a file, which share its fleets and simulations; tests/conftest.py orders the files
+PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 ARGS ?=
 # the commit that `make digests` compares this tree with
 BASE ?=
@@ -30,20 +33,20 @@ TORCH ?=
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean
+.PHONY: help setup demo lint check test pytest-check pytest-test test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean
 
 help:
 	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
 	@echo "make demo    train a classifier on four agents over a real broker (ARGS=... for fogctl demo)"
-	@echo "make check   format, lint, types, import rules, unit tests but for campaigns and matrices: about six minutes on two cores, no broker"
-	@echo "make test    all unit tests, then contract, broker and end-to-end tests"
+	@echo "make check   format, lint, types, import rules, and the unit tests with a few seeds of each campaign; no broker"
+	@echo "make test    the same with more seeds, and the integration, compatibility, contract, broker and end-to-end tests"
 	@echo "make test-floors  install the oldest versions that pyproject.toml allows into build/floors; train, serve and export with them"
 	@echo "make digests BASE=COMMIT  run small seeded jobs of every method with this tree and that commit, and compare the weights"
 	@echo "make screens record the screens of fogctl anew in tests/golden/screens, after a change of what it prints"
 	@echo "make bench   measure against a bare MQTT loop, numpy and torch; writes bench/results/latest.json"
 	@echo "make bench-peers  install Flower and NVIDIA FLARE into .peers and measure them beside foglearn (ARGS=--help)"
 	@echo "make bench-scale  the coordinator with 250 to 5 000 stand-in agents, played and live (about six minutes; ARGS=\"--nodes 1000\")"
-	@echo "make chaos   the long tests: 5 000 simulated and more than 50 live schedules of faults, and serving under faults (about half an hour)"
+	@echo "make chaos   5 000 simulated and more than 50 live schedules of faults, serving under faults, then every test with all of its cases (over an hour)"
 	@echo "make attacks mutated messages against fleets with jobs of fedavg and fog, for ten minutes (ARGS=\"--minutes 60 --jobs fog-d2d\")"
 	@echo "make packages  the wheel and the Debian packages, into dist (ARCH=arm64 PY=3.13 for other machines)"
 	@echo "make test-packages  as root: lintian, then the README's commands, upgrade and purge on four Debian machines in namespaces"
@@ -70,12 +73,15 @@ lint: $(READY)
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-check: lint
-	$(BIN)/python -m pytest -n auto --dist loadgroup -m "not slow and not thorough" tests/unit $(ARGS)
+# lint takes one core, so it runs beside the tests
+check test: %: $(READY)
+	@$(MAKE) --no-print-directory -j2 lint pytest-$*
 
-test: lint
-	$(BIN)/python -m pytest -n auto --dist worksteal -m "not slow" tests/unit $(ARGS)
-	$(BIN)/python -m pytest -n $(FLEETS) --dist worksteal -m "not slow" $(TESTS) $(ARGS)
+pytest-check: $(READY)
+	$(PYTEST) -n auto --tier check tests/unit $(ARGS)
+
+pytest-test: $(READY)
+	$(PYTEST) -n $(WORKERS) --tier test $(TESTS) $(ARGS)
 
 test-floors:
 	"$(or $(PYTHON),python3)" tests/floors/run.py --pip-args="$(PIP_ARGS)" -- $(ARGS)
@@ -84,7 +90,7 @@ digests: $(READY)
 	$(BIN)/python -m bench.digests $(if $(BASE),--base "$(BASE)") $(ARGS)
 
 screens: $(READY)
-	RECORD_SCREENS=1 $(BIN)/python -m pytest tests/unit/fogctl/test_screens.py
+	RECORD_SCREENS=1 $(BIN)/python -m pytest tests/integration/fogctl/test_screens.py
 
 bench: $(READY)
 	$(BIN)/python -m bench $(ARGS)
@@ -100,8 +106,8 @@ chaos: $(READY)
 	$(BIN)/python -m bench.chaos --minutes 25 $(ARGS)
 	$(BIN)/python -m bench.chaos --team --singles 1
 	$(BIN)/python -m bench.chaos.serving
-	$(BIN)/python -m pytest -n auto --dist worksteal -m slow tests/unit
-	$(BIN)/python -m pytest -m slow $(TESTS)
+	$(PYTEST) -n auto --tier chaos tests/unit tests/integration tests/compat
+	$(BIN)/python -m pytest --tier chaos $(LIVE)
 
 attacks: $(READY)
 	$(BIN)/python -m bench.attacks $(ARGS)
@@ -114,12 +120,12 @@ packages: build/pip/bin/pip
 	build/pip/bin/python deploy/debian/build.py --arch "$(ARCH)" --python $(PY) $(if $(TORCH),--torch $(TORCH)) --pip-args="$(PIP_ARGS)"
 
 test-packages: $(READY) packages
-	$(BIN)/python -m pytest -s tests/packages --ignore tests/packages/test_arm.py $(ARGS)
+	$(BIN)/python -m pytest --tier chaos -s tests/packages --ignore tests/packages/test_arm.py $(ARGS)
 
 arm: $(READY)
 	$(MAKE) packages PY=3.11
 	$(MAKE) packages ARCH=arm64 TORCH=none
-	BOARD_PYTHON=$(PY) $(BIN)/python -m pytest -s tests/packages/test_arm.py $(ARGS)
+	BOARD_PYTHON=$(PY) $(BIN)/python -m pytest --tier chaos -s tests/packages/test_arm.py $(ARGS)
 
 clean:
 	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache build dist out *.egg-info

@@ -4,12 +4,14 @@ import gc
 import os
 import signal
 import tempfile
+from pathlib import Path
 
 import pytest
 from hypothesis import settings
 
 from support import few
 from support.broker import broker
+from support.paths import TESTS
 
 __all__ = ["broker"]
 
@@ -40,10 +42,21 @@ def pytest_collection() -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect the tests of later tiers."""
+    """Deselect the tests of later tiers, and order the rest for a parallel run."""
     later = {item for item in items if any(mark.name in few.LEFT_OUT[few.tier] for mark in item.iter_markers())}
     config.hook.pytest_deselected(items=list(later))
     items[:] = [item for item in items if item not in later]
+    if hasattr(config, "workerinput"):
+        interleave(items)
+
+
+def interleave(items: list[pytest.Item]) -> None:
+    """Mix the files of all suites evenly, so that tests that compute run beside tests that wait. The short unit tests come last and fill the gaps."""
+    suites: dict[str, list[Path]] = {}
+    for file in dict.fromkeys(item.path for item in items):
+        suites.setdefault(file.resolve().relative_to(TESTS).parts[0], []).append(file)
+    places = {file: (suite == "unit", at / len(files), suite) for suite, files in suites.items() for at, file in enumerate(files)}
+    items.sort(key=lambda item: places[item.path])
 
 
 def pytest_collection_finish() -> None:

@@ -21,7 +21,7 @@ from fog_common.wire.parts import ControlCodec
 FLEET = "main"
 SITE = "home"
 FAKE_WORKER = [sys.executable, str(Path(__file__).with_name("fake_worker.py"))]
-PATIENCE_S = 15.0
+PATIENCE_S = 60.0
 
 
 def job(name: str, view: int = 1, floor: int = 0, **spec: Any) -> DesiredJob:
