@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from bench.chaos.__main__ import Runner
 from bench.chaos.fleet import ChaosFleet
 from bench.chaos.kinds import Case
@@ -24,6 +25,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow
 def test_schedules_of_several_faults_end_with_the_right_weights(tmp_path: Path):
     needs("mosquitto", find_mosquitto())
     with ChaosFleet(tmp_path, 3) as fleet, fleet.client(timeout_s=3.0) as client:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from e2e.conftest import PATIENCE_S, Fleet
 from fogctl.fleet.broker import find_mosquitto
 from fogctl.fleet.local_fleet import CLOUD_NODE
@@ -11,6 +13,7 @@ from fogctl.following import whole_status
 from support.broker import needs
 
 
+@pytest.mark.slow
 def test_the_buddy_rebuilds_the_model_and_the_job_learns_on(tmp_path: Path) -> None:
     needs("mosquitto", find_mosquitto())
     with Fleet(tmp_path, 2, broker="mosquitto", sealed=True) as fleet, fleet.client(PATIENCE_S) as client:

@@ -65,6 +65,7 @@ def without_data(server: Prometheus, wanted: list[Asked], patience_s: float) -> 
         time.sleep(0.5)  # the next scrape; what is there then is asked, not assumed
 
 
+@pytest.mark.slow
 def test_every_panel_has_data_of_a_fleet_that_learns(tmp_path: Path):
     needs("mosquitto", find_mosquitto())
     options = {"energy": {"reader": "model", "gco2_per_kwh": 380}}

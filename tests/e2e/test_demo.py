@@ -78,6 +78,7 @@ def test_the_demo_on_the_embedded_broker_shows_its_rounds_and_a_table(commands: 
     assert commands.left_after() == []
 
 
+@pytest.mark.slow
 def test_the_demo_runs_among_files_named_like_its_modules_and_in_a_deep_folder(commands: Commands):
     (commands.home / "short.yaml").write_text(SHORT)
     for name in ("random", "queue", "yaml", "torch"):
@@ -89,6 +90,7 @@ def test_the_demo_runs_among_files_named_like_its_modules_and_in_a_deep_folder(c
     assert commands.left_after() == []
 
 
+@pytest.mark.slow
 def test_the_demo_names_a_process_that_ended(commands: Commands):
     demo = begun(commands)
     spawner = next(process for process in commands.alive() if "fog_agent.process.spawner" in process.cmdline())

@@ -25,6 +25,7 @@ OWN_FILES = {
 }
 
 
+@pytest.mark.slow
 def test_two_architectures_learn_the_digits_that_their_nodes_lack(tmp_path: Path):
     with Commands(tmp_path) as commands:
         code, data = commands.json(f"fogctl demo --job {ROOT / 'examples/distill.yaml'} --set train.rounds=5 --out .")

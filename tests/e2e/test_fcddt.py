@@ -22,6 +22,7 @@ from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from fogctl.show.watch import summary
 from support import uncut
 from support.broker import needs
+from support.few import few
 from support.uncut import BOUNDS, STEPS, backend_of, job_for, whole, worst
 
 NODES = 3
@@ -81,7 +82,7 @@ def example() -> dict[str, Any]:
 
 @pytest.mark.parametrize(
     ("model", "cut", "shaped", "optimizer", "dtype"),
-    [("mlp", 1, False, "momentum", "float32"), ("cnn", 2, True, "adam", "float32"), ("lenet5", 3, False, "sgd", "float64")],
+    few([("cnn", 2, True, "adam", "float32"), ("mlp", 1, False, "momentum", "float32"), ("lenet5", 3, False, "sgd", "float64")], 1, 1),
 )
 def test_live_losses_are_those_of_the_uncut_model(client: Client, toy: Path, model: str, cut: int, shaped: bool, optimizer: str, dtype: str) -> None:
     job = job_for(model, optimizer, NODES, dtype, round_steps=1, cut=cut, u_shaped=shaped)
@@ -104,6 +105,7 @@ def test_the_example_learns_digits_with_its_trunk_in_the_cloud(client: Client) -
     assert status["plan"]["predicted"]["messaging_s"] > min(measured)
 
 
+@pytest.mark.slow
 def test_a_front_killed_in_a_step_gives_its_rows_again_and_the_job_goes_on(fleet: LocalFleet, client: Client) -> None:
     job = submitted(client, example(), "killed")
     until(client, job, lambda status: status["round"] >= 3, "round 3")
@@ -117,6 +119,7 @@ def test_a_front_killed_in_a_step_gives_its_rows_again_and_the_job_goes_on(fleet
     assert status["metrics"]["accuracy"] >= 0.95
 
 
+@pytest.mark.slow
 def test_draining_the_trunks_node_leaves_the_loss_curve_as_it_was(client: Client) -> None:
     spec = {**example(), "method": {"name": "fcddt", "cut": 1, "round_steps": 5}, "train": {**example()["train"], "rounds": 40}}
     undisturbed = losses(finished(client, submitted(client, spec, "undisturbed")))

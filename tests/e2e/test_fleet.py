@@ -126,6 +126,7 @@ def test_the_servers_node_is_drained_and_no_round_is_lost(fleet: Fleet, client: 
     assert all(record["updates"] == 3 for record in status["history"])
 
 
+@pytest.mark.slow
 def test_sigterm_on_the_servers_agent_moves_its_tasks_in_order(fleet: Fleet, client: Client):
     expected = undisturbed(fleet, client)
     job = fleet.submit(client, **LONG)
@@ -140,6 +141,7 @@ def test_sigterm_on_the_servers_agent_moves_its_tasks_in_order(fleet: Fleet, cli
     assert any(text.startswith(f"server moves from {CLOUD_NODE} to") and "drains" in text for text in texts)
 
 
+@pytest.mark.slow
 def test_a_late_agent_waits_for_its_place(fleet: Fleet, client: Client):
     job = fleet.submit(client, nodes={"select": {"names": ["agent-1", "agent-9"]}})
     fleet.until(client, job, lambda status: any("agent-9" in wait["who"] for wait in status["waits"]), "a wait for agent-9")
@@ -147,6 +149,7 @@ def test_a_late_agent_waits_for_its_place(fleet: Fleet, client: Client):
     assert all(record["updates"] == 2 for record in fleet.finished(client, job)["history"])
 
 
+@pytest.mark.slow
 def test_a_node_that_was_not_rostered_takes_part_after_a_rostered_one_is_gone_for_good(tmp_path: Path):
     needs("mosquitto", find_mosquitto())
     options = {"orphan_after_s": 3.0}

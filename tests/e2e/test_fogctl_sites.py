@@ -38,6 +38,7 @@ def test_the_demo_with_sites_counts_bytes_by_plane_and_broker(capsys: pytest.Cap
     assert data["stray_bytes"] == 0  # no site's own traffic at the cloud's broker, or at another site's
 
 
+@pytest.mark.slow
 def test_an_experiment_has_a_small_live_run(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fog_vs_fl, "QUICK", replace(fog_live.LIVE, most_trainings=1))
     monkeypatch.setattr(fog_vs_fl, "grid", lambda quick: fog_grid.grid(quick)[:1])

@@ -42,6 +42,7 @@ def stop(fleet: Fleet, client: Client, job: str, method: dict[str, Any]) -> list
     return [record["absent"] for record in status["history"]]
 
 
+@pytest.mark.slow
 def test_sources_and_the_junctions_node_go_and_come_back(fleet: Fleet, client: Client):
     fleet.start_agent("spare-1")
     fleet.wait_for_nodes(client, 5)

@@ -253,7 +253,7 @@ def allowed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("allowed")
-@pytest.mark.parametrize("seed", few(range(12), 1, 2))
+@pytest.mark.parametrize("seed", few(range(12), 1, 1))
 def test_simulated_tasks_go_back_together_and_end_as_if_nothing_had_happened(seed: int):
     from fog_common.runtime.saves import Record
     from fog_sim.costs import torch_backend

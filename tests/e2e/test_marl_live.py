@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 import torch
 from bench.chaos.truth import unlike_team, violations_of_team
 from bench.marl_live import PATIENCE_S, awaited, disturb, more_rounds, nodes_of
@@ -21,6 +22,7 @@ METHOD = {"name": "marl", "agents": 2, "environment": {"name": "uav", "steps": 8
 SPEC = {"name": "team", "method": METHOD, "model": {"name": "mlp", "hidden": [8]}, "train": {"rounds": 100_000, "optimizer": "adam", "lr": 0.01}}
 
 
+@pytest.mark.slow
 def test_a_team_goes_on_after_a_kill_and_drains_and_gives_the_network_of_each_agent(tmp_path: Path):
     needs("mosquitto", find_mosquitto())
     with LocalFleet(tmp_path / "fleet", 2, broker="mosquitto") as fleet, fleet.client() as client:

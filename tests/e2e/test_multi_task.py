@@ -5,9 +5,12 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+import pytest
+
 from support.commands import Commands
 
 
+@pytest.mark.slow
 def test_the_example_gives_each_node_a_model_and_relates_the_nodes(tmp_path: Path):
     with Commands(tmp_path) as commands:
         shutil.copy(Path(__file__).parents[2] / "examples" / "multi-task.yaml", tmp_path)

@@ -192,6 +192,7 @@ def expected() -> float:
     return math.pi**2 / 6 - total
 
 
+@pytest.mark.slow
 def test_live_a_job_without_data_tasks_is_placed_runs_to_its_result_and_is_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     from e2e.conftest import Fleet
     from fogctl.fleet.broker import find_mosquitto

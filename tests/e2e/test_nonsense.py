@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 import zlib
 
+import pytest
+
 from e2e.conftest import Fleet
 from fog_common.bus.base import Connected
 from fog_common.bus.mqtt import MqttBus
@@ -38,6 +40,7 @@ def nonsense(dice: random.Random) -> list[bytes]:
     ]
 
 
+@pytest.mark.slow
 def test_a_job_goes_on_through_nonsense_on_every_topic(fleet: Fleet, client: Client):
     undisturbed = fleet.finished(client, fleet.submit(client, **ROUNDS))["digest"]
     inbox = Inbox()

@@ -88,6 +88,7 @@ def test_a_budget_ends_the_job_with_the_model_so_far(fleet: Fleet, client: Clien
     assert again["round"] == 20
 
 
+@pytest.mark.slow
 def test_a_budget_that_is_used_up_at_once_ends_the_job_and_says_so(fleet: Fleet, client: Client):
     job = fleet.submit(client, train={"rounds": 100_000}, budgets={"bytes": 1})
     status = fleet.until(client, job, lambda status: status["state"] in ("finished", "failed"), "end")

@@ -63,6 +63,7 @@ def test_each_camera_has_its_own_side_of_the_digits(tmp_path: Path) -> None:
         assert [entry["updates"] for entry in status["history"]] == [3] * 10
 
 
+@pytest.mark.slow
 def test_pictures_and_readings_train_one_model(tmp_path: Path) -> None:
     files = kinds.files(tmp_path)
     job = kinds.spec(train={"rounds": 15, "batch_size": 24, "optimizer": "adam", "lr": 0.003}, evaluation={"where": "federated"})

@@ -130,7 +130,12 @@ def test_the_tap_finds_rows_that_move_and_rows_that_are_shared(tapped: tuple[Own
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(
     ("refusing", "keys"),
-    [("job", {"share": ["agent-9"]}), ("sender", {"data": "kept"}), ("receiver", {"data": "alone"}), ("right", {"sees": False})],
+    [
+        pytest.param("job", {"share": ["agent-9"]}, marks=pytest.mark.slow),
+        ("sender", {"data": "kept"}),
+        pytest.param("receiver", {"data": "alone"}, marks=pytest.mark.slow),
+        pytest.param("right", {"sees": False}, marks=pytest.mark.slow),
+    ],
     ids=["job", "sender", "receiver", "right"],
 )
 def test_no_row_leaves_its_node_if_one_refuses(tapped: tuple[Owners, Client, RowTap], kind: str, refusing: str, keys: dict[str, Any]):

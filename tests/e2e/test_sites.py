@@ -15,7 +15,6 @@ from fogctl.fleet import mosquitto
 from fogctl.fleet.broker import find_mosquitto
 from fogctl.fleet.proxy import Proxy, ProxyLink
 from support.broker import needs
-from support.few import few
 
 DEPLOY = Path(__file__).parents[2] / "deploy" / "mosquitto"
 SITE_1 = {"select": {"site": ["site-1"]}}
@@ -76,6 +75,7 @@ def test_a_job_over_two_sites_keeps_their_own_traffic_inside(sites: Sites, clien
     assert taps["cloud"].bytes["to"] > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sites", ["torch"], indirect=True)
 def test_a_site_gossips_on_while_its_bridge_is_down_and_catches_up(sites: Sites, client: Client):
     rounds = 150
@@ -107,7 +107,8 @@ def test_a_fog_job_waits_for_the_site_that_is_cut_off_and_goes_on_with_it(sites:
     assert all(record["slots"] == 4 for record in status["history"])
 
 
-@pytest.mark.parametrize(("sites", "mode"), few([("standin", "vertical"), ("torch", "d2d")], 1, 1), indirect=["sites"])
+@pytest.mark.slow
+@pytest.mark.parametrize(("sites", "mode"), [("standin", "vertical"), ("torch", "d2d")], indirect=["sites"])
 def test_the_head_of_a_site_is_killed_and_its_neighbour_heads_the_site(sites: Sites, client: Client, mode: str):
     fleet = sites.fleet
     job = fleet.submit(client, method={"name": "fog", "mode": mode}, train={"rounds": 60})
@@ -139,6 +140,7 @@ def test_a_compressed_tree_learns_on_when_a_head_is_killed(sites: Sites, client:
     assert last["lost_norm"] > 0 and last["accuracy"] > 0.85
 
 
+@pytest.mark.slow
 def test_a_node_that_drains_hands_its_slot_to_its_neighbour_with_consent(sites: Sites, client: Client):
     fleet = sites.fleet
     job = fleet.submit(client, method={"name": "fog", "mode": "vertical"}, train={"rounds": 60}, privacy={"share_samples": True})

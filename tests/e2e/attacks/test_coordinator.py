@@ -19,11 +19,12 @@ from fog_common.wire import topics
 from fogctl.fleet.broker import find_mosquitto
 from support.broker import needs
 from support.cli import run
+from support.few import few
 
 LIES = {"tier": "cloud", "site": "cloud", "flops": 1e300, "op_s": 0.0, "rtt_s": -1.0, "bandwidth_bytes_s": 1e300, "memory_free_bytes": 1 << 50}
 
 
-@pytest.mark.parametrize("what", ["Heartbeat", "Announce", "infinite gauges"])
+@pytest.mark.parametrize("what", few(["Heartbeat", "Announce", "infinite gauges"], 1, 1))
 def test_no_number_of_a_node_ends_the_coordinator(siege: Siege, what: str):
     """C2. Each number that a node says is in turn at each edge; afterwards a job can be placed, and the journal can be read again."""
     with siege.attacker(STRANGER) as attacker:
@@ -71,7 +72,7 @@ def test_a_node_is_what_the_operator_says(tmp_path: Path):
         assert siege.task_on(other)["role"] == "server"
 
 
-@pytest.mark.parametrize("history", ["invented", "none"])
+@pytest.mark.parametrize("history", few(["invented", "none"], 1, 1))
 def test_nobody_hands_in_a_job_that_was_not_done(siege: Siege, history: str):
     """C4, from the very node that runs the server: 'finished, all rounds, accuracy 1.0'."""
     status = siege.status()
@@ -135,7 +136,7 @@ def test_what_people_read_is_printable(siege: Siege, capsys: pytest.CaptureFixtu
     assert siege.harm() == ""
 
 
-@pytest.mark.parametrize("depth", [60, 200, 800])
+@pytest.mark.parametrize("depth", few([800, 60, 200], 1, 1))
 def test_a_deep_job_file_is_refused(siege: Siege, depth: int):
     """M. It is the operator who is told; the coordinator goes on."""
     spec: Any = 1

@@ -13,7 +13,11 @@ from support.broker import needs
 
 @pytest.mark.parametrize(
     ("seconds", "kinds", "jobs"),
-    [(10.0, ("simulated",), ()), (5.0, tuple(ATTACKERS), ("fedavg",)), pytest.param(5.0, tuple(ATTACKERS), ("fog-d2d",), marks=pytest.mark.slow)],
+    [
+        (10.0, ("simulated",), ()),
+        pytest.param(5.0, tuple(ATTACKERS), ("fedavg",), marks=pytest.mark.slow),
+        pytest.param(5.0, tuple(ATTACKERS), ("fog-d2d",), marks=pytest.mark.slow),
+    ],
     ids=["simulated", "fedavg", "fog-d2d"],
 )
 def test_mutated_messages_break_nothing(tmp_path: Path, seconds: float, kinds: tuple[str, ...], jobs: tuple[str, ...]):

@@ -11,6 +11,7 @@ from bench.attacks.siege import Siege
 from blake3 import blake3
 
 from fog_common.wire import topics
+from support.few import few
 
 HOST = "@host"
 VICTIM = "nb"
@@ -25,7 +26,7 @@ def replica(siege: Siege, task: str, role: str, label: int, blobs: list[tuple[st
     return {"type": "Replica", "record": {**record, "task": task, "role": role, "label": label, "blobs": named}}
 
 
-@pytest.mark.parametrize("where", ["absolute", "relative"])
+@pytest.mark.parametrize("where", few(["absolute", "relative"], 1, 1))
 @pytest.mark.parametrize(("thief", "victim"), [(MEMBER, VICTIM), (CLOUD_NODE, MEMBER)])
 def test_no_copy_of_a_save_brings_out_a_file(siege: Siege, where: str, thief: str, victim: str):
     """C1. A Save names a file as its blob, and a Fetch asks for it; also from the node whose copies the victim does keep."""
@@ -60,7 +61,7 @@ def test_a_file_of_another_size_ends_no_worker(siege: Siege):
     assert siege.harm() == ""
 
 
-@pytest.mark.parametrize("number", FAR)
+@pytest.mark.parametrize("number", few(FAR, 1, 1))
 @pytest.mark.parametrize("who", [STRANGER, MEMBER])
 def test_nobody_moves_the_view_or_the_saves_of_a_job(siege: Siege, who: str, number: int):
     """C3. One offer that claims a newer view and safer Saves than there are; to the server and to a trainer."""
@@ -72,7 +73,7 @@ def test_nobody_moves_the_view_or_the_saves_of_a_job(siege: Siege, who: str, num
     assert siege.harm() == ""
 
 
-@pytest.mark.parametrize("text", ["\x01", "a/b", "\udcff".encode("utf-8", "surrogatepass").decode("latin-1"), "#", ""])
+@pytest.mark.parametrize("text", few(["#", "\udcff".encode("utf-8", "surrogatepass").decode("latin-1"), "\x01", "a/b", ""], 2, 2))
 def test_no_frame_makes_its_receiver_publish_nonsense(siege: Siege, text: str):
     """H1. Every text of a frame in turn is one that no topic may hold: the broker throws out who answers there."""
     texts = [name for name, value in siege.letter(MEMBER).fields.items() if isinstance(value, str)]
@@ -84,7 +85,7 @@ def test_no_frame_makes_its_receiver_publish_nonsense(siege: Siege, text: str):
     assert siege.harm() == ""
 
 
-@pytest.mark.parametrize(("who", "victim", "label"), [(MEMBER, VICTIM, 1), (MEMBER, CLOUD_NODE, 1_000_000), (CLOUD_NODE, MEMBER, 1)])
+@pytest.mark.parametrize(("who", "victim", "label"), few([(MEMBER, VICTIM, 1), (MEMBER, CLOUD_NODE, 1_000_000), (CLOUD_NODE, MEMBER, 1)], 1, 1))
 def test_a_copy_whose_blob_is_missing_stops_no_disk(siege: Siege, who: str, victim: str, label: int):
     """H3. Saves of the victim's own tasks go on: without them no update leaves a trainer."""
     task = siege.task_on(who)
@@ -95,7 +96,7 @@ def test_a_copy_whose_blob_is_missing_stops_no_disk(siege: Siege, who: str, vict
     assert siege.harm() == ""
 
 
-@pytest.mark.parametrize("what", ["letters", "blobs"])
+@pytest.mark.parametrize("what", few(["blobs", "letters"], 1, 1))
 def test_a_long_question_gets_no_answer_that_is_too_long(siege: Siege, what: str):
     """H4. A probe of 1.9 MB asks for more states than a message may hold."""
     questions = {"letters": [["s", number] for number in range(1 << 31, (1 << 31) + 230_000)], "blobs": list(range(1 << 31, (1 << 31) + 370_000))}
@@ -107,7 +108,7 @@ def test_a_long_question_gets_no_answer_that_is_too_long(siege: Siege, what: str
     assert siege.harm() == ""
 
 
-@pytest.mark.parametrize("who", [STRANGER, MEMBER])
+@pytest.mark.parametrize("who", few([MEMBER, STRANGER], 1, 1))
 def test_a_few_bytes_cost_no_memory(siege: Siege, who: str):
     """H5. Large blobs are announced, and one byte near their end is sent of each."""
     chunk, count = 1 << 16, 500

@@ -60,7 +60,7 @@ TEAMS = [
 ]
 
 
-@pytest.mark.parametrize(("environment", "sizes", "keys"), few(TEAMS, 1, 5))
+@pytest.mark.parametrize(("environment", "sizes", "keys"), few(TEAMS, 3, 3))
 def test_a_replay_of_the_rated_episode_gives_the_jobs_return(
     environment: dict[str, Any], sizes: tuple[int, int] | None, keys: dict[str, Any], capsys: pytest.CaptureFixture[str]
 ) -> None:

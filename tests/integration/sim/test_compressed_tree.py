@@ -12,9 +12,10 @@ from fog_sim.campaign.carried import CarryBook
 from fog_sim.costs import nominal_costs
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
+from support.few import few
 
 
-@pytest.mark.parametrize(("role", "at"), [("aggregator", 3), ("server", CHANGES + 3)])
+@pytest.mark.parametrize(("role", "at"), few([("aggregator", 3), ("server", CHANGES + 3)], 1, 1))
 def test_a_task_whose_node_is_lost_goes_on_from_its_copy_and_the_history_names_its_residual(role: str, at: int):
     books: list[CarryBook] = []
 

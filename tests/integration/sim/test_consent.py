@@ -18,6 +18,7 @@ from fog_learning.ops.values import Weights
 from fog_sim.campaign import chaos
 from fog_sim.costs import Costs, torch_backend
 from fog_sim.world import Simulation
+from support.few import few
 
 NODES: Final = ("node-1", "node-2", "node-3")
 """Of the slots in their order; the first two are at one site."""
@@ -163,7 +164,7 @@ KEEPER: Final = "cloud-1"
 """Node of the task that keeps shared rows."""
 
 
-@pytest.mark.parametrize("method", ["fedavg", "fog"])
+@pytest.mark.parametrize("method", few(["fedavg", "fog"], 1, 1))
 @pytest.mark.parametrize(
     ("policy", "moved"),
     [

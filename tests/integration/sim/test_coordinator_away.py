@@ -138,8 +138,9 @@ class Watched:
         assert all(record["updates"] == 1 for record in status["history"])
 
 
-def test_a_coordinator_that_was_away_is_told_every_round_once_and_in_order():
-    watched = Watched(AWAY, 2 * MORE)
+@pytest.mark.parametrize("away", FEWER)
+def test_a_coordinator_that_was_away_is_told_every_round_once_and_in_order(away: int):
+    watched = Watched(away, 2 * MORE)
     known = watched.without_coordinator()
     watched.world.coordinator.boot()
     watched.until(watched.ended)
@@ -172,6 +173,7 @@ def test_a_root_whose_node_is_lost_while_the_coordinator_is_away_takes_its_round
     assert watched.home != home
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("away", FEWER)
 @pytest.mark.parametrize("kind", ["power_loss", "drain"])
 def test_a_root_that_moves_while_it_tells_its_rounds_tells_the_rest_from_its_new_place(kind: Kind, away: int):

@@ -35,7 +35,8 @@ def undisturbed() -> bytes:
             ("kill_coordinator", "", 5.0),
             ("restart_broker", "", 5.0),
         ],
-        2,
+        3,
+        3,
     ),
 )
 def test_a_fault_that_costs_no_source_changes_nothing(kind: str, node: str, seconds: float, undisturbed: bytes):

@@ -84,6 +84,7 @@ class Watched:
         assert max(self.letters.values()) <= LETTERS, self.letters
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("away", AWAY)
 def test_a_site_gossips_for_long_without_its_observer(away: int):
     watched = Watched(
@@ -101,6 +102,7 @@ def test_a_site_gossips_for_long_without_its_observer(away: int):
     assert all(record["updates"] == 2 for record in history)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("away", AWAY)
 def test_trainers_spools_stay_small_while_the_roots_copy_cannot_be_made(away: int):
     """The node with the root's copies is gone, and so is the coordinator, which would name another."""
@@ -125,7 +127,7 @@ def test_trainers_spools_stay_small_while_the_roots_copy_cannot_be_made(away: in
     [
         pytest.param({"method": {"name": "fedavg", "local_steps": 1}, "stragglers": {**QUORUM, "late": "accept", "late_rounds": 20}}, id="late"),
         pytest.param({"method": {"name": "fog", "local_steps": 1, "mode": "vertical"}, "stragglers": QUORUM}, id="heads", marks=pytest.mark.slow),
-        pytest.param({"method": {"name": "fog", "local_steps": 1, "mode": "d2d"}, "stragglers": QUORUM}, id="mixing"),
+        pytest.param({"method": {"name": "fog", "local_steps": 1, "mode": "d2d"}, "stragglers": QUORUM}, id="mixing", marks=pytest.mark.slow),
     ],
 )
 def test_a_site_is_cut_off_while_the_other_goes_on(spec: dict[str, Any], away: int):

@@ -34,7 +34,7 @@ def same(ours: dict[str, torch.Tensor], theirs: dict[str, torch.Tensor]) -> bool
     return ours.keys() == theirs.keys() and all(torch.equal(ours[name], theirs[name]) for name in ours)
 
 
-@pytest.mark.parametrize(("mix", "dtype"), few([(mix, dtype) for dtype in ("float32", "float64") for mix in ("vdn", "qmix")], 2))
+@pytest.mark.parametrize(("mix", "dtype"), few([(mix, dtype) for dtype in ("float32", "float64") for mix in ("vdn", "qmix")], 2, 2))
 def test_after_each_update_all_networks_have_the_bits_of_one_process(mix: str, dtype: str):
     run = team_run(mix, dtype)
     losses = []
@@ -46,7 +46,7 @@ def test_after_each_update_all_networks_have_the_bits_of_one_process(mix: str, d
     assert not same(run.states["agent-0"][-1], run.states["agent-1"][-1])
 
 
-@pytest.mark.parametrize(("mix", "dtype"), few([(mix, dtype) for dtype in ("float32", "float64") for mix in ("vdn", "qmix")], 2))
+@pytest.mark.parametrize(("mix", "dtype"), few([(mix, dtype) for dtype in ("float32", "float64") for mix in ("vdn", "qmix")], 2, 2))
 def test_the_losses_of_100_updates_are_those_of_the_textbook(mix: str, dtype: str):
     run = team_run(mix, dtype)
     losses = [step.loss for step in OneTeam(run, textbook=True).updates()]

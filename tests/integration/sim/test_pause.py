@@ -17,6 +17,7 @@ from fog_sim.shape import shape_for
 from fog_sim.world import Simulation
 from fogctl.following import until_ended
 from fogctl.jobfile import read_spec
+from support.few import few
 from support.operated import Operated, spec
 from support.paths import ROOT
 
@@ -101,7 +102,7 @@ def test_a_job_that_has_not_begun_is_held_back(nodes: int):
     assert world.finished()["digest"] == undisturbed()
 
 
-@pytest.mark.parametrize(("verb", "arguments", "state"), [("job.stop", {}, "finished"), ("job.cancel", {"keep": True}, "cancelled")])
+@pytest.mark.parametrize(("verb", "arguments", "state"), few([("job.stop", {}, "finished"), ("job.cancel", {"keep": True}, "cancelled")], 1, 1))
 def test_a_paused_job_ends_with_its_model_however_long_its_nodes_are_busy(verb: str, arguments: dict[str, Any], state: str):
     world = paused().begin(spec("b", 1000))
     world.do(verb, job="a", **arguments)

@@ -13,6 +13,7 @@ from fog_common.wire.api.verbs import OpenInference
 from fog_common.wire.consent import Circle, RowPolicies
 from fog_learning.inference.messages import InferAnswer, InferRefusal
 from fog_sim.shape import NodePlace
+from support.few import few
 from support.split import FAST, FLEET, PLACES, SLOW, SplitWorld, cnn, is_right, picture
 
 pytest.importorskip("onnxruntime")
@@ -117,8 +118,10 @@ def test_a_low_battery_moves_the_work_away() -> None:
     assert answers(world)
 
 
-@pytest.mark.parametrize("fallback", [True, False])
-@pytest.mark.parametrize(("fault", "node"), [("kill_worker", "edge-1"), ("kill_worker", "cloud-1"), ("kill_coordinator", ""), ("restart_broker", "")])
+DEATHS = [("kill_worker", "edge-1", True), ("kill_worker", "cloud-1", False), ("kill_coordinator", "", True), ("restart_broker", "", False)]
+
+
+@pytest.mark.parametrize(("fault", "node", "fallback"), few([*DEATHS, *((fault, node, not fallback) for fault, node, fallback in DEATHS)], 2, 2))
 def test_no_request_is_lost_when_a_segment_dies(fault: Any, node: str, fallback: bool) -> None:
     world = SplitWorld().split("c1,f1", fallback=fallback, deadline_s=20)
     world.load(clients=4, pause_s=0.0)
@@ -204,7 +207,7 @@ def test_a_cut_that_the_model_has_not_is_refused(keys: dict[str, Any], text: str
     assert text in world.refused("job.submit", spec=world.job(**keys))
 
 
-@pytest.mark.parametrize("fallback", [True, False])
+@pytest.mark.parametrize("fallback", few([False, True], 1, 1))
 def test_a_rollout_of_a_split_model_loses_no_request(fallback: bool) -> None:
     world = SplitWorld().split("c1", CLOUD, fallback=fallback)
     world.load(clients=4, pause_s=0.1)

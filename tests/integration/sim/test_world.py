@@ -6,6 +6,7 @@ import io
 import os
 import subprocess
 import sys
+from functools import cache
 from typing import Any
 
 import pytest
@@ -35,6 +36,12 @@ def simulated(seed: int = 1, faults: tuple[Fault, ...] = ()) -> tuple[str, str]:
     return log.getvalue(), world.digest.hexdigest()
 
 
+@cache
+def undisturbed() -> bytes:
+    """The weights of the campaign's first scenario without faults."""
+    return chaos.play(0, Schedule())[1]
+
+
 def test_the_same_seed_gives_the_same_log():
     faults = (Fault(2.0, "power_loss", "node-1", 5.0), Fault(3.0, "restart_broker", "", 2.0))
     assert simulated(seed=3, faults=faults) == simulated(seed=3, faults=faults)
@@ -50,10 +57,15 @@ def test_the_log_does_not_depend_on_the_hash_seed():
     assert len(said) == 1
 
 
-def test_random_faults_count_every_update_once_and_never_hang():
+SOME = (chaos.SHARED, chaos.SAMPLED_TREE, chaos.BUFFERED_CODED, chaos.AROUND_CODED, chaos.SIDEWAYS_CODED, chaos.SCHEDULED, chaos.OVER_AIR)
+"""Scenarios whose kinds of jobs no other test puts through a campaign."""
+
+
+@pytest.mark.parametrize("scenarios", [SOME, pytest.param(chaos.SCENARIOS, marks=pytest.mark.slow)], ids=["some", "all"])
+def test_random_faults_count_every_update_once_and_never_hang(scenarios: tuple[chaos.Scenario, ...]):
     """Each scenario with three faults; `make chaos` plays thousands."""
-    each = len(chaos.SCENARIOS)
-    bad = {outcome.seed: outcome.violations for outcome in chaos.campaign(2 * each, each) if outcome.violations}
+    each = len(scenarios)
+    bad = {outcome.seed: outcome.violations for outcome in chaos.campaign(2 * each, each, scenarios=scenarios) if outcome.violations}
     assert not bad
 
 
@@ -79,9 +91,9 @@ def test_peers_without_a_server_do_not_wait_for_ever(seed: int):
 
 
 @pytest.mark.parametrize("kind", few(["kill_worker", "power_loss", "kill_agent", "freeze", "cut", "disk_full"], 2))
-@pytest.mark.parametrize("at", few([0.5, 3.2, 6.9], 1))
+@pytest.mark.parametrize("at", few([3.2, 0.5, 6.9], 1, 1))
 def test_a_single_fault_of_the_servers_node_costs_time_and_nothing_else(kind: str, at: float):
-    _, reference = chaos.play(0, Schedule())
+    reference = undisturbed()
     outcome, weights = chaos.play(0, Schedule([Fault(at, kind, "cloud-1", 6.0)]), reference=reference)  # type: ignore[arg-type]
     assert not outcome.violations
     assert outcome.whole
@@ -89,9 +101,9 @@ def test_a_single_fault_of_the_servers_node_costs_time_and_nothing_else(kind: st
 
 
 def test_a_drained_server_leaves_the_history_as_it_was():
-    undisturbed, drained = (chaos.play(0, Schedule(list(faults))) for faults in ((), (Fault(4.0, "drain", "cloud-1", 60.0),)))
-    assert drained[1] == undisturbed[1]
-    assert drained[0].whole
+    outcome, weights = chaos.play(0, Schedule([Fault(4.0, "drain", "cloud-1", 60.0)]))
+    assert weights == undisturbed()
+    assert outcome.whole
 
 
 @pytest.mark.parametrize("kind", ["drain", "stop"])
@@ -138,7 +150,7 @@ def test_spools_and_disks_stay_small_when_rounds_are_faster_than_the_copies_of_t
     assert kept <= 8 * 2100, "more than a few updates in a spool"
 
 
-@pytest.mark.parametrize("at", few([0.3 + 0.011 * step for step in range(8)], 2))
+@pytest.mark.parametrize("at", few([0.3 + 0.011 * step for step in range(8)], 2, 2))
 def test_a_drained_server_closes_no_round_twice(at: float, monkeypatch: pytest.MonkeyPatch):
     closed: list[tuple[int, bytes]] = []
     write = JobDisk.write
@@ -164,9 +176,9 @@ DATA_FAULTS = ["kill_worker", "kill_agent", "reset", "cut", "half_open", "slow"]
 
 
 @pytest.mark.parametrize("kind", few(DATA_FAULTS, 2))
-@pytest.mark.parametrize("at", [1.3, 4.4])
+@pytest.mark.parametrize("at", few([1.3, 4.4], 1, 1))
 def test_a_single_fault_of_a_node_with_data_costs_time_and_nothing_else(kind: str, at: float):
-    _, reference = chaos.play(0, Schedule())
+    reference = undisturbed()
     outcome, weights = chaos.play(0, Schedule([Fault(at, kind, "node-2", 3.0)]), reference=reference)  # type: ignore[arg-type]
     assert not outcome.violations
     assert outcome.whole, "an update was trained and then not counted, or never trained"

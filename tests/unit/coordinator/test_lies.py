@@ -22,6 +22,7 @@ from fog_coordinator.state.aside import READERS, readable
 from fog_coordinator.state.counts import MAX_SUMS, Tally, decode_tally
 from fog_coordinator.state.effects import JournalRecord
 from fog_coordinator.state.jobs import Job
+from support.few import few
 from support.liars import Liar, mutated
 from support.running_jobs import fleet, running, trained
 from support.stand_ins import World
@@ -263,7 +264,7 @@ def test_names_of_jobs_that_a_node_makes_up_take_no_memory(monkeypatch: pytest.M
     assert max(map(len, known)) <= 50
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", few(range(12), 2, 6))
 def test_mutated_messages_are_refused_or_harmless(seed: int):
     dice = random.Random(seed)
     world = running()

@@ -10,6 +10,7 @@ from fog_common.wire.api.states import ENDED
 from fog_common.wire.messages import Presence
 from fog_coordinator.core import Core
 from fog_coordinator.state.rules import Rules
+from support.few import few
 from support.stand_ins import StandIn, World
 
 pytestmark = pytest.mark.thorough
@@ -77,7 +78,7 @@ def check_tables(world: World) -> None:
         heard[node, placement.job] = placement.view
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", few(SEEDS, 0, 20))
 def test_any_order_of_events(seed: int):
     dice = random.Random(seed)
     nodes = [StandIn("cloud-1", "cloud", "cloud"), StandIn("cloud-2", "cloud", "cloud"), *(StandIn(f"pi-{n}") for n in (1, 2, 3))]

@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+from support.few import few
+
 FOGCTL = f"{sys.executable} -c 'from fogctl.app import main; main()'"
 
 
@@ -15,7 +17,7 @@ def typed(line: str, **environment: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(["bash", "-c", line], capture_output=True, text=True, check=False, timeout=60, env={**os.environ, **environment})
 
 
-@pytest.mark.parametrize("closed", ["<&-", ">&-", "2>&-", "<&- >&- 2>&-"])
+@pytest.mark.parametrize("closed", few([">&-", "<&- >&- 2>&-", "<&-", "2>&-"], 2, 2))
 def test_a_command_works_without_a_stream(closed: str):
     ended = typed(f"{FOGCTL} methods {closed}")
     assert (ended.returncode, ended.stderr) == (0, "")

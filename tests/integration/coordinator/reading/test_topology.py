@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
@@ -81,8 +82,7 @@ def checked(world: Simulation, name: str, rounds: int, slots: int = 9) -> dict[s
 # -- sites with brokers of their own ---------------------------------------------------------
 
 
-@pytest.mark.parametrize("fleet", [OWN_UPLINKS, BRIDGED], ids=["own uplinks", "bridged"])
-@pytest.mark.parametrize("mode", few(["vertical", "d2d"], 1))
+@pytest.mark.parametrize(("fleet", "mode"), few([(OWN_UPLINKS, "vertical"), (BRIDGED, "d2d"), (OWN_UPLINKS, "d2d"), (BRIDGED, "vertical")], 2, 2))
 def test_a_tree_over_sites_is_federated_averaging_and_their_own_traffic_stays_there(fleet: Fleet, mode: str, monkeypatch: pytest.MonkeyPatch):
     world = world_of(fleet)
     routes: list[Any] = []
@@ -194,8 +194,8 @@ def test_a_site_without_a_broker_of_its_own_cannot_be_cut_off():
 
 
 @pytest.mark.parametrize("mode", few(["vertical", "d2d"], 1))
-@pytest.mark.parametrize("after_s", few([0.3, 1.1, 2.4], 1, 2))
-@pytest.mark.parametrize("which", few(["aggregator-1-1", "aggregator-2-1"], 1))
+@pytest.mark.parametrize("after_s", few([0.3, 1.1, 2.4], 1, 1))
+@pytest.mark.parametrize("which", few(["aggregator-1-1", "aggregator-2-1"], 1, 1))
 def test_a_dead_aggregator_is_placed_again_within_its_round(mode: str, after_s: float, which: str):
     world = world_of()
     name = world.submit(job(mode, rounds=4))
@@ -272,7 +272,7 @@ def test_a_node_that_vanishes_loses_no_more_than_the_step_it_was_in():
 
 
 @pytest.mark.parametrize("mode", few(["vertical", "d2d"], 1))
-@pytest.mark.parametrize("after_s", few([0.1, 0.9, 1.7, 0.5, 1.3], 1, 3))
+@pytest.mark.parametrize("after_s", few([0.1, 0.9, 1.7, 0.5, 1.3], 1, 1))
 def test_a_node_that_changes_its_site_in_a_round_never_counts_twice(mode: str, after_s: float):
     world = world_of()
     name = world.submit(job(mode, rounds=8))
@@ -337,6 +337,7 @@ def test_a_simulated_fleet_of_a_jobs_topology_gets_that_tree():
 # -- drawings --------------------------------------------------------------------------------
 
 
+@cache
 def entries() -> tuple[TreeEntry, ...]:
     world = world_of()
     world.kernel.run(3.0)

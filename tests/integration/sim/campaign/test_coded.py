@@ -25,7 +25,7 @@ def violations(scenario: chaos.Scenario = chaos.CODED, schedule: Schedule = Sche
 
 
 @pytest.mark.parametrize(
-    "scenario", few([chaos.CODED_LATE, chaos.CODED, chaos.CODED_SAMPLED, chaos.CODED_AUTO], 1), ids=lambda scenario: scenario.name
+    "scenario", few([chaos.CODED_LATE, chaos.CODED_AUTO, chaos.CODED, chaos.CODED_SAMPLED], 2, 2), ids=lambda scenario: scenario.name
 )
 def test_the_books_balance_with_lost_disks(scenario: chaos.Scenario):
     assert not violations(scenario, LOSSES, 12)

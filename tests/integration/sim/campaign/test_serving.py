@@ -12,6 +12,7 @@ from fog_learning.methods.serve.backlog import Caller
 from fog_learning.methods.serve.entry import EntryTask
 from fog_sim.campaign import chaos, serving
 from fog_sim.faults import Schedule
+from support.few import few
 
 DEFECTS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "a wrong answer": lambda patch: patch.setattr(Caller, "key", property(lambda caller: caller.id)),
@@ -21,7 +22,7 @@ DEFECTS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
 }
 
 
-@pytest.mark.parametrize("seed", [5, 6, 7])
+@pytest.mark.parametrize("seed", few([5, 6, 7], 1, 1))
 def test_a_job_serves_and_rolls_out_under_faults(seed: int):
     (played,) = chaos.serving_campaign(seed, 1)
     assert played.violations == () and played.requests[1] > 100

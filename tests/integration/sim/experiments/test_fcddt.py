@@ -92,8 +92,8 @@ def test_a_lone_message_takes_the_time_of_its_bits():
     assert quiet.messages == 2 * round(HYPERPERIOD_S / 0.4)
 
 
+@pytest.mark.slow
 def test_the_order_holds_at_the_stated_setting():
-    """The slow test does all sizes."""
     fcddt, fl, cc = (simulate(4, method, Learning(batch=200, hidden=64, sync_every=2), samples=270) for method in ("FCDDT", "FL", "CC"))
     assert fcddt.delay_us < fl.delay_us < cc.delay_us
     assert fcddt.load < fl.load < cc.load

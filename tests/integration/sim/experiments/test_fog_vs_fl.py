@@ -15,6 +15,7 @@ from fog_sim.experiments.fog_costs import RoundCost, round_cost, staged
 from fog_sim.experiments.fog_grid import TREES, ClusterSchedule, GridPoint, Wiring, Workload, grid
 from fog_sim.experiments.fog_vs_fl import ENERGY, TRAFFIC, GridResults, compare, meets_goal
 from fogctl.app import run as fogctl
+from support.few import few
 
 ONE_SEED = ExperimentSettings(quick=True, seeds=1, env={})
 TINY = Workload(data="digits", hidden=256, clusters=2, target=0.3, most_trainings=20, lr=0.3)
@@ -38,11 +39,15 @@ def test_the_grid_has_every_combination():
 
 @pytest.mark.parametrize(
     "point",
-    [
-        replace(FOG, schedule=ClusterSchedule(11, 1, 1)),
-        replace(ON_SITE, schedule=ClusterSchedule(7, 2, 2)),
-        replace(FOG.baseline, schedule=ClusterSchedule(3, 0, 2)),
-    ],
+    few(
+        [
+            replace(FOG, schedule=ClusterSchedule(11, 1, 1)),
+            replace(FOG.baseline, schedule=ClusterSchedule(3, 0, 2)),
+            replace(ON_SITE, schedule=ClusterSchedule(7, 2, 2)),
+        ],
+        2,
+        2,
+    ),
     ids=str,
 )
 def test_accuracy_without_messages_is_that_of_a_run_over_nodes(point: GridPoint):
@@ -51,7 +56,7 @@ def test_accuracy_without_messages_is_that_of_a_run_over_nodes(point: GridPoint)
     assert accuracies(work, point.schedule, seed=1) == pytest.approx(over_nodes, abs=0.003)  # one test row
 
 
-@pytest.mark.parametrize("point", [replace(FOG, schedule=ClusterSchedule(3, 1, 2)), ON_SITE, ALL_LTE, FOG.baseline], ids=str)
+@pytest.mark.parametrize("point", few([ON_SITE, FOG.baseline, replace(FOG, schedule=ClusterSchedule(3, 1, 2)), ALL_LTE], 2, 2), ids=str)
 def test_one_round_gives_the_costs_of_a_whole_run(point: GridPoint):
     cost, stage = round_cost(TINY, point), staged(TINY, point, 5)
     run, totals = stage.run(), cost.totals(5)

@@ -19,6 +19,8 @@ from fog_sim.experiments.stage import CLOUD
 from fogctl.app import run as fogctl
 
 TINY = FiveSources(data="digits", channels=(2, 4), hidden=16, examples=320, tests=100, epochs=2, lr=0.01)
+BRIEF = replace(TINY, examples=64)
+"""For tests of reports, in which it does not matter what is learnt."""
 STANDARD = FiveSources()
 PUBLISHED = FiveSources(channels=(32, 64), hidden=2048)
 TWO_SEEDS = ExperimentSettings(quick=True, seeds=2, env={})
@@ -85,7 +87,7 @@ def test_an_interval_that_holds_the_bar_does_not_hold():
 
 
 def test_reports_put_the_same_runs_in_different_tables():
-    loss, figure, table = (module.run(TWO_SEEDS, TINY) for module in (fpl_fig5, fpl_fig6, fpl_table1))
+    loss, figure, table = (module.run(TWO_SEEDS, BRIEF) for module in (fpl_fig5, fpl_fig6, fpl_table1))
     assert {row.row for row in loss.rows} == {row.row for row in figure.rows} == {row.row for row in table.rows} == set(ARMS)
     assert [len(line.points) for line in loss.plots[0].lines] == [2] * len(ARMS)
     energy = {row.row: row for row in table.rows if row.column == "energy"}
@@ -104,7 +106,7 @@ def test_a_source_of_noise_loses_its_share():
 
 def test_an_epoch_of_the_published_width_is_timed(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(fpl_fig6, "PUBLISHED", {"channels": (4, 8), "hidden": 32})
-    monkeypatch.setattr(fpl_fig6, "runs", lambda settings, setup: runs(TWO_SEEDS, TINY))
+    monkeypatch.setattr(fpl_fig6, "runs", lambda settings, setup: runs(TWO_SEEDS, BRIEF))
     timed = [row for row in fpl_fig6.run(ExperimentSettings(env={}, runner=TWO_SEEDS.runner)).rows if row.unit == "CPU s"]
     assert [row.row for row in timed] == ["FPL J→F2", "SL"]
     assert all((row.ours or 0) > 0 for row in timed)

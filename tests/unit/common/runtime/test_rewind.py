@@ -230,7 +230,7 @@ def test_a_rewind_behind_a_save_is_performed_again_after_a_crash_if_it_leads_els
 
 
 @pytest.mark.parametrize("lockstep", [False, True])
-@pytest.mark.parametrize("seed", few(range(40), 5))
+@pytest.mark.parametrize("seed", few(range(40), 5, 20))
 def test_in_any_order_of_saves_rewinds_writes_and_crashes_a_task_is_where_its_disk_and_its_buddy_say(seed: int, lockstep: bool):
     """The words that a task has heard are its state; those before a label are always the same, so the state says where it stands."""
     dice = random.Random(seed)

@@ -168,6 +168,7 @@ def test_no_answer_is_longer_than_a_frame(chunk_bytes: int):
     assert sum(len(state.beyond) for ack in acks if isinstance(ack, frames.Ack) for state in ack.blobs) <= 4096
 
 
+@pytest.mark.thorough
 def test_an_answer_in_pieces_repeats_no_chunk():
     """Many blobs on their way to a receiver that may only send short frames."""
     net = Net(delay_s=0.5)
@@ -179,6 +180,7 @@ def test_an_answer_in_pieces_repeats_no_chunk():
     assert "repaired_chunks" not in ada.endpoint.counters and "duplicate_chunks" not in site.endpoint.counters
 
 
+@pytest.mark.thorough
 def test_one_nodes_letters_lock_nobody_out():
     """More streams, letters and gaps than one peer may have."""
     net = Net()

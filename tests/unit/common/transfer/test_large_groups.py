@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -34,6 +35,7 @@ def round_of(nodes: int) -> Counter[str]:
     return lines
 
 
+@pytest.mark.thorough
 def test_the_work_per_member_does_not_grow_with_the_group():
     assert grown(round_of(10), round_of(100), 10) == {}
 

@@ -144,6 +144,7 @@ def test_no_single_node_decides_what_is_served_after_the_journal_is_lost(claim: 
     assert all(node.jobs["s"].deployment.active.version == 2 and node.incarnations["s"] == 1 for node in others)
 
 
+@pytest.mark.thorough
 def test_start_adoption_and_status_are_linear_in_the_nodes():
     def costs(nodes: int) -> tuple[float, float]:
         """(calls of functions, bytes told) for each node."""

@@ -18,6 +18,7 @@ from fog_coordinator.moves.excerpts import Excerpts
 from fog_coordinator.state.effects import Tell
 from fog_learning.job.reading import job_from
 from fog_learning.methods import method_of
+from support.few import few
 from support.stand_ins import SPEC, StandIn, World
 
 
@@ -87,7 +88,7 @@ def changed(table: Placement, nodes: list[str], dice: random.Random) -> Placemen
     return replace(table, tasks=tuple(new if other is peer else other for other in table.tasks))
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", few(range(5), 1, 3))
 @pytest.mark.parametrize(("table", "method"), [(STAR, "fedavg"), (TREE, "fog"), (RING, "gossip")], ids=["star", "tree", "ring"])
 def test_hosts_that_accept_each_others_views_agree_on_the_rows_that_both_have(table: Placement, method: str, seed: int):
     """However late their tables come; and with their newest tables, all accept each other."""

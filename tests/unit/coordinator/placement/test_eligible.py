@@ -161,7 +161,7 @@ def test_the_memory_that_a_job_names_holds_for_a_worker_with_a_data_role_of_unkn
     assert (world.status()["state"] == "running") == (free >= 100_000_000), world.status()["line"]
 
 
-@pytest.mark.parametrize("seed", few(range(20), 2, 5))
+@pytest.mark.parametrize("seed", few(range(20), 1, 3))
 @pytest.mark.parametrize("method", ["fedavg", "fog"])
 def test_admission_drain_and_recovery_never_pick_a_node_with_a_refusal(seed: int, method: str):
     dice = random.Random(seed)

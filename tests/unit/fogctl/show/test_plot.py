@@ -9,6 +9,7 @@ from fogctl.show.plot import picture
 from support.statuses import FIGURES, status_of
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("most", "values", "limits"),
     [(1.0, (0.9, 0.95), (0.0, 1.0)), (1.0, (-2.0, 0.5), (-2.0, 1.0)), (100.0, (0.5, 0.9), (0.0, 100.0)), (None, (0.0, 1.0), (-0.05, 1.05))],

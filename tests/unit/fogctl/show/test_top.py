@@ -138,7 +138,7 @@ def test_figures_of_a_round_are_those_of_the_round_itself():
     assert found["accuracy"] == [0.1, None, 0.5, 0.6]
 
 
-@pytest.mark.parametrize(("name", "begins"), few([("x.svg", b"<?xml"), ("x.png", b"\x89PNG"), ("x.pdf", b"%PDF")], 1))
+@pytest.mark.parametrize(("name", "begins"), few([("x.svg", b"<?xml"), ("x.png", b"\x89PNG"), ("x.pdf", b"%PDF")], 0, 2))
 def test_a_picture_is_written(tmp_path: Path, name: str, begins: bytes):
     pytest.importorskip("matplotlib")
     draw(world().look(ReadJob("digits")), tmp_path / name)

@@ -14,6 +14,7 @@ from fog_learning.job.reading import job_from
 from fog_learning.job.sections import JobFile
 from fog_learning.ops.values import Weights, encode
 from support.backends import equal
+from support.few import few
 from support.inline import Inline
 
 METHODS: dict[str, dict[str, Any]] = {
@@ -92,7 +93,7 @@ def test_running_statistics_are_those_of_the_nodes(method: str):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("kind", ["LSTM", "GRU", "RNN"])
+@pytest.mark.parametrize("kind", few(["LSTM", "GRU", "RNN"], 1, 1))
 def test_recurrent_layers_are_trained_whole_and_never_cut(kind: str):
     model = {"import": "support.odd_modules:Recurrent", "arguments": {"kind": kind}}
     trained(job_for("Recurrent", "gossip", model=model))

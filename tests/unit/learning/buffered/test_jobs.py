@@ -24,6 +24,7 @@ from fog_learning.ops.buffered import advance, difference
 from fog_sim.campaign.buffered import BufferBook, CodedBufferBook, miscounted
 from fog_sim.replay import replay
 from support.backends import backend_for, first_of
+from support.few import few
 from support.inline import Inline
 
 PLAIN = {"name": "a", "method": {"name": "fedavg", "local_steps": 2}, "model": {"name": "mlp", "hidden": [8]}, "evaluation": {"where": "none"}}
@@ -82,7 +83,7 @@ def test_the_model_is_that_of_the_formula_and_of_the_replay_bit_for_bit():
     assert backend.encode(replay(spec, backend, orders)) == backend.encode(run.weights())
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", few(range(5), 1, 3))
 @pytest.mark.parametrize(
     "compression", [None, {"up": {"ternary": 0.1}}, {"up": {"topk": 0.1}, "down": "union"}, {"up": {"quantize": 2}, "down": "none"}]
 )
@@ -130,6 +131,7 @@ def test_the_book_finds_a_wrong_count(orders: list[list[tuple[int, int, int]]], 
     assert text in violation
 
 
+@pytest.mark.thorough
 def test_a_job_that_compresses_learns_with_a_tenth_of_the_bytes():
     sent, accuracy = [], []
     for compression in (None, {"up": {"ternary": 0.05}}):

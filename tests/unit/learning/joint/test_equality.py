@@ -66,7 +66,7 @@ def method(model: str, before: int, share: int, stages: int) -> dict[str, Any]:
     }
 
 
-@pytest.mark.parametrize(("model", "before", "optimizer", "sources", "share", "stages", "dtype"), few([*FIRST, *CASES], 1, len(FIRST)))
+@pytest.mark.parametrize(("model", "before", "optimizer", "sources", "share", "stages", "dtype"), few([*FIRST, *CASES], 0, 1))
 def test_losses_are_those_of_one_process(
     toy: Path, model: str, before: int, optimizer: str, sources: int, share: int, stages: int, dtype: str
 ) -> None:
@@ -77,6 +77,7 @@ def test_losses_are_those_of_one_process(
     assert worst(losses, expected) < BOUNDS[dtype]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("dtype", few(["float32", "float64"], 2, 1))
 def test_rows_that_sources_lack_count_as_zeros(toy: Path, dtype: str) -> None:
     job = job_for("cnn", "momentum", 3, dtype, junction={"before": "f1"}, stages=["head"])

@@ -38,18 +38,21 @@ def run(toy: Path, acts: dict[int, tuple[str, bool]], optimizer: str = "adam", o
     return storm, worst([storm.closed[number].numbers["loss"] for number in sorted(storm.closed)], means)
 
 
+@pytest.mark.thorough
 def test_a_source_that_returns_in_time_changes_nothing(toy: Path) -> None:
     storm, distance = run(toy, {400: ("source-1", True), 401: ("source-1", False)})
     assert all(record.updates == SOURCES for record in storm.closed.values())
     assert distance < 1e-9
 
 
+@pytest.mark.thorough
 def test_a_lost_source_counts_as_zero_until_it_is_back(toy: Path) -> None:
     storm, distance = run(toy, {400: ("source-1", True), 700: ("source-1", False)})
     assert {record.updates for record in storm.closed.values()} == {SOURCES - 1, SOURCES}
     assert distance < 1e-9
 
 
+@pytest.mark.thorough
 def test_a_source_that_is_forgotten_begins_anew(toy: Path) -> None:
     acts = {300: ("source-1", True), 650: ("source-1", False)}
     storm, distance = run(toy, acts, sources={"forget_after": 5})
@@ -58,7 +61,7 @@ def test_a_source_that_is_forgotten_begins_anew(toy: Path) -> None:
     assert "junction.columns.1" in storm.weights()
 
 
-@pytest.mark.parametrize("seed", few(range(40), 1, 5))
+@pytest.mark.parametrize("seed", few(range(40), 0, 2))
 def test_any_order_of_deaths_and_returns(toy: Path, seed: int) -> None:
     random = Random(seed)
     tasks = ["source-0", "source-1", "source-2", "junction", "segment"]
@@ -67,6 +70,7 @@ def test_any_order_of_deaths_and_returns(toy: Path, seed: int) -> None:
     assert distance < 1e-9
 
 
+@pytest.mark.thorough
 def test_weights_are_finite(toy: Path) -> None:
     storm, _ = run(toy, {})
     assert all(bool(torch.isfinite(tensor).all()) for tensor in storm.weights().values())

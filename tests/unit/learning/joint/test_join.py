@@ -54,6 +54,7 @@ class Model:
         return given["features"]["z"]  # type: ignore[no-any-return]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("init", ["average", "random", "first"])
 def test_a_source_that_joins_changes_no_output(toy: Path, init: str) -> None:
     model = Model(toy, init)
@@ -86,6 +87,7 @@ def test_one_source_is_enough(toy: Path) -> None:
     assert len(inline.measured["loss"]) == 10
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("wire", ["float16", "int8", {"quantize": 4}])
 def test_features_may_be_rounded_on_the_wire(toy: Path, wire: Any) -> None:
     losses = []

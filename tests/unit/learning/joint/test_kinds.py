@@ -16,6 +16,7 @@ from fog_learning.job.sections import JobFile
 from fog_learning.models.joint import network
 from fog_learning.ops.joint import joint_of
 from support import kinds
+from support.few import few
 from support.inline import Inline
 from support.uncut import BOUNDS, STEPS, worst
 
@@ -55,7 +56,7 @@ def _every(backend: TorchBackend) -> torch.Tensor:
     return torch.cat([backend.rows.ids(slot) for slot in range(3)]).unique()
 
 
-@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize("dtype", few(["float32", "float64"], 0, 1))
 def test_losses_are_those_of_one_process(tmp_path: Path, dtype: str) -> None:
     train = {"rounds": STEPS[dtype] // 10, "batch_size": 24, "optimizer": "adam", "lr": 1e-4 if dtype == "float32" else 0.001, "dtype": dtype}
     job = job_from(kinds.spec(train=train))

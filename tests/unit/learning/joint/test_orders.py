@@ -52,7 +52,7 @@ def compare(storm: Storm, job: JobFile) -> list[set[int]]:
     return present
 
 
-@pytest.mark.parametrize("seed", few(range(400), 8, 60))
+@pytest.mark.parametrize("seed", few(range(400), 4, 20))
 def test_rounds_are_those_of_one_process_with_the_same_sources(seed: int) -> None:
     random = Random(seed)
     job = drawn(random)

@@ -64,7 +64,7 @@ FAULTS = {
 }
 
 
-@pytest.mark.parametrize("faults", few(FAULTS, 3))
+@pytest.mark.parametrize("faults", few(FAULTS, 2))
 @pytest.mark.parametrize("kind", few(KINDS, 2))
 @pytest.mark.parametrize("seeds", few([range(3), range(3, 8)], 1, 1))
 def test_any_schedule_takes_every_step_once(kind: str, faults: str, seeds: range) -> None:
@@ -89,7 +89,7 @@ def test_any_schedule_takes_every_step_once(kind: str, faults: str, seeds: range
 
 
 @pytest.mark.parametrize("faults", ["noisy", "crashing", "shrinking"])
-@pytest.mark.parametrize("kind", few(["exact", "sync2", "stragglers", "stragglers-sync4"], 2))
+@pytest.mark.parametrize("kind", few(["exact", "sync2", "stragglers", "stragglers-sync4"], 1, 2))
 def test_so_it_does_in_micro_batches(kind: str, faults: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fog_learning.methods.fcddt.messages.MICRO_BATCH_BYTES", 1)
     test_any_schedule_takes_every_step_once(kind, faults, range(4))

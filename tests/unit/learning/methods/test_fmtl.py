@@ -23,6 +23,7 @@ from fog_learning.methods import resolve_method
 from fog_learning.ops.arrays import Arrays
 from fog_learning.star.messages import RoundCall, Update
 from fog_sim.experiments.fmtl_runs import MOCHA, optimum
+from support.few import few
 from support.inline import Inline
 
 FEATURES, CLASSES, EPSILON = 5, 3, 1e-3
@@ -122,7 +123,7 @@ def test_rounds_equal_the_rule_written_out(loss: str) -> None:
     assert np.abs(run.weights()["omega"].numpy() - omega).max() < 1e-9
 
 
-@pytest.mark.parametrize(("loss", "sections"), [("cross_entropy", {}), ("mse", {}), ("cross_entropy", {"participation": {"count": 2}})])
+@pytest.mark.parametrize(("loss", "sections"), few([("cross_entropy", {}), ("mse", {}), ("cross_entropy", {"participation": {"count": 2}})], 0))
 def test_the_objective_reaches_the_optimum_of_another_solver(loss: str, sections: dict[str, Any]) -> None:
     """Ω has a closed form at the optimum, which leaves the squared nuclear norm of the models."""
     run = Planted(spec(100, {"local_steps": 9}, loss=loss, **sections))

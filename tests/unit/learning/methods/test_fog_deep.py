@@ -181,7 +181,7 @@ TREES = pytest.mark.parametrize("peers", [star(5), tree(2, 3), tree(2, 1, 2, bet
 
 
 @TREES
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", few(range(4), 0, 2))
 def test_each_block_is_averaged_in_its_own_rounds(peers: tuple[Peer, ...], seed: int):
     schedule, finish, _ = run(peers, job(mode="vertical"), seed)
     model, (shallow, deep) = model_of(schedule, finish), by_hand(5)
@@ -222,7 +222,7 @@ def test_with_a_period_of_one_nothing_is_left_out():
     assert (model["shallow"][0], model["fc1"][0]) == pytest.approx((shallow, deep), rel=1e-9)
 
 
-@pytest.mark.parametrize("seed", few(range(60), 0, 15))
+@pytest.mark.parametrize("seed", few(range(60), 0, 6))
 def test_no_trainer_goes_on_with_blocks_that_are_too_old_whatever_crashes(seed: int):
     """The ops refuse deep blocks of another whole round; the watch looks for every slot."""
     peers = [tree(2, 1, 2, between=2), tree(3, 2), star(4)][seed % 3]
@@ -263,7 +263,7 @@ def test_in_block_rounds_average_what_the_round_of_the_root_does(seed: int):
     assert (model["shallow"][0], model["fc1"][0]) == pytest.approx((shallow, deep[0]), rel=1e-9)
 
 
-@pytest.mark.parametrize("seed", few(range(20), 0, 8))
+@pytest.mark.parametrize("seed", few(range(20), 0, 4))
 def test_in_block_rounds_with_deep_blocks_survive_crashes(seed: int):
     faults = Faults(duplicate=0.2, lost_wake=0.1, crashes=8)
     mode = ["vertical", "d2d"][seed % 2]

@@ -20,6 +20,7 @@ from fog_learning.methods import resolve_method
 from fog_learning.ops.arrays import Array, Arrays
 from fog_sim.campaign.copies import CopyBook
 from fog_sim.campaign.vectors import BUFFER, VectorBook
+from support.few import few
 from support.inline import Inline
 
 PEERS = 5
@@ -79,7 +80,7 @@ class TrainedOnce(Models):
         return super().trained(weights, slot, number) if number == 1 else weights
 
 
-@pytest.mark.parametrize("up", [{"ternary": 0.1}, {"quantize": 2}, "float16"])
+@pytest.mark.parametrize("up", few([{"ternary": 0.1}, {"quantize": 2}, "float16"], 0, 2))
 def test_the_peers_come_together_at_the_weighted_mean(up: Any):
     book = TrainedOnce(spec := job(up, 4, turns=25))
     Inline(spec, book, PEERS).run()

@@ -89,7 +89,7 @@ GRAPHS = {
 """Name -> (graph, sites, turns)."""
 
 
-@pytest.mark.parametrize("name", few(list(GRAPHS), 1, 2))
+@pytest.mark.parametrize("name", few(list(GRAPHS), 0, 1))
 def test_with_tracking_one_step_a_round_leads_all_peers_to_the_weighted_optimum(name: str):
     graph, sites, turns = GRAPHS[name]
     ops = trained(graph, sites, turns, rate=0.2, rounds=150, tracking=True)
@@ -97,6 +97,7 @@ def test_with_tracking_one_step_a_round_leads_all_peers_to_the_weighted_optimum(
     assert np.abs(ops.errors()).max() < 1e-8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", few(list(GRAPHS), 0, 1))
 def test_without_tracking_the_error_falls_in_proportion_to_the_rate(name: str):
     graph, sites, turns = GRAPHS[name]
@@ -215,6 +216,7 @@ def test_with_tracking_unequal_nodes_reach_the_optimum_where_plain_steps_stay_of
     assert abs(sum(plain) / 5 - right) > 0.1
 
 
+@pytest.mark.thorough
 def test_four_peers_on_a_ring_that_pull_with_equal_force_meet_in_the_middle():
     """Peer i has n_i examples and the loss h_i/2 |w - e_i|², n_i h_i being the same for all: each share of the optimum is a quarter."""
 

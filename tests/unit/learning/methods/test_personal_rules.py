@@ -14,6 +14,7 @@ from fog_learning.backend.torch import TorchBackend
 from fog_learning.job.reading import job_from
 from fog_learning.ops.adapt import adapt
 from fog_learning.star.trainer import Trainer
+from support.few import few
 from support.inline import Inline
 
 Model = dict[str, Tensor]
@@ -215,7 +216,9 @@ def test_fedavg_is_fine_tuned_and_its_rating_is_that_of_the_nodes_that_trained()
     job.assert_adapted(0, shared, tuned)
 
 
-@pytest.mark.parametrize("method", [{"name": "per_fedavg", "form": "hessian_free"}, {"name": "ditto"}, {"name": "fedper", "head": ["norm"]}], ids=str)
+@pytest.mark.parametrize(
+    "method", few([{"name": "per_fedavg", "form": "hessian_free"}, {"name": "ditto"}, {"name": "fedper", "head": ["norm"]}], 0), ids=str
+)
 def test_a_module_with_dropout_and_running_statistics_gives_the_same_bits_again(method: dict[str, Any]) -> None:
     one, other = (Played(method, {"import": "support.own_models:Skipping"}) for _ in range(2))
     torch.testing.assert_close(dict(one.inline.weights()), dict(other.inline.weights()), rtol=0, atol=0)

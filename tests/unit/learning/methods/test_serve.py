@@ -245,6 +245,7 @@ def test_no_story_holds_inputs():
     assert "Requested" in story and "Infer" not in story and "secret" not in repr(secret)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("count", [2000, pytest.param(1_000_000, marks=pytest.mark.slow)])
 def test_nothing_grows_with_the_requests(count: int):
     worker, inputs = serving(remember=16), request().inputs

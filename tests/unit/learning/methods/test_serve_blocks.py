@@ -78,6 +78,7 @@ def assert_equal_at_every_cut(files: ExportFiles, rows: Any) -> None:
         assert np.abs(chains.answer(rows, cut)[1] - whole).max() <= 1e-6, cut
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (name == "vgg16")) for name in MODELS])
 def test_every_cut_into_up_to_four_segments_equals_the_whole_model(name: str):
     shape = SHAPES.get(name, (1, 28, 28))

@@ -17,6 +17,7 @@ from fog_learning.models import resolve_model
 from fog_learning.models.build import build
 from fog_learning.models.imported import block_names, facts, segment, split
 from support import modules
+from support.few import few
 from support.inline import Inline
 
 pytestmark = pytest.mark.thorough
@@ -162,7 +163,7 @@ def whole_losses(job: JobFile, slots: int) -> list[float]:
     return losses
 
 
-@pytest.mark.parametrize(("cut", "method"), [(1, {}), ("deep", {}), ("body", {}), (1, {"u_shaped": True})])
+@pytest.mark.parametrize(("cut", "method"), few([("deep", {}), (1, {"u_shaped": True}), (1, {}), ("body", {})], 0, 2))
 def test_training_the_cut_module_is_training_the_whole_one(cut: int | str, method: dict[str, Any]):
     job = job_for(cut, **method)
     run = Inline(job, backend_for(job, 2), 2)
@@ -191,7 +192,7 @@ def dropping(method: dict[str, Any], global_seed: int, restarts: bool = False) -
     return run.measured["loss"]
 
 
-@pytest.mark.parametrize("method", [{"cut": 1}, {"cut": 2}, {"cut": 1, "u_shaped": True}, {"cut": 2, "backward": "frozen_front"}])
+@pytest.mark.parametrize("method", few([{"cut": 1}, {"cut": 2}, {"cut": 1, "u_shaped": True}, {"cut": 2, "backward": "frozen_front"}], 0, 1))
 def test_dropout_is_a_function_of_seed_slot_and_step(method: dict[str, Any]):
     fcddt = {"name": "fcddt", "round_steps": 10, **method}
     once, again = dropping(fcddt, 1), dropping(fcddt, 2, restarts=True)

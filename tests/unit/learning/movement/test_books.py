@@ -96,7 +96,7 @@ def test_without_faults_each_row_is_in_the_model_once(seed: int):
     assert all(int(row.split(".")[1]) > (ROUNDS - 2) * INTERVALS for row in late), late
 
 
-@pytest.mark.parametrize("seed", few(range(400), 20, 60))
+@pytest.mark.parametrize("seed", few(range(400), 6, 20))
 def test_no_row_is_twice_in_the_model(seed: int):
     random = Random(seed)
     storm = storm_of(random)

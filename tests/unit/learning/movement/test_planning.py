@@ -15,6 +15,7 @@ from fog_learning.movement.network import build_network, most_processed
 from fog_learning.movement.planning import cheapest_plan
 from fog_learning.movement.prices import capacity_prices
 from fog_learning.movement.problem import ErrorCost, MovementPlan, MovementProblem, full_mesh, movement_problem
+from support.few import few
 from support.movement import check, least_cost, random_problem
 
 SOLVERS = [solvers.by_ortools, solvers.by_highs]
@@ -32,6 +33,7 @@ def steps(problem: MovementProblem, plan: MovementPlan) -> int:
     return sum(int(flow) * int(cost) for flow, cost in zip(network.flows(problem, plan), network.costs / network.unit, strict=True))
 
 
+@pytest.mark.thorough
 def test_no_plan_costs_less_with_a_linear_error_cost() -> None:
     planned = 0
     for seed in range(250):
@@ -49,6 +51,7 @@ def test_no_plan_costs_less_with_a_linear_error_cost() -> None:
     assert 200 <= planned < 250
 
 
+@pytest.mark.thorough
 def test_no_plan_costs_less_with_a_convex_error_cost() -> None:
     for seed in range(200):
         problem = random_problem(seed, "sqrt")
@@ -94,6 +97,7 @@ def test_long_curves_are_refined_until_the_plan_is_optimal_or_close_enough(seed:
     assert len(counted) - exact < exact
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("rough", "tied", "most"), [(2.0**-7, 6, 2), (2.0, 0, 3)])
 def test_arcs_are_solved_again_if_the_first_prices_were_too_rough(rough: float, tied: int, most: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fog_learning.movement.network.ROUGH", rough)
@@ -123,7 +127,7 @@ def test_without_capacities_each_point_goes_its_cheapest_way() -> None:
         assert plan.cost == pytest.approx(network.plan(problem, solvers.by_ortools(network)).cost, rel=1e-9)
 
 
-@pytest.mark.parametrize("error", ["linear", "sqrt"])
+@pytest.mark.parametrize("error", few(["linear", "sqrt"], 0, 1))
 def test_a_price_is_what_one_more_point_of_capacity_saves(error: ErrorCost) -> None:
     paid = {"compute": 0, "transfer": 0}
     for seed in range(25):

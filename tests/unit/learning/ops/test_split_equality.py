@@ -24,6 +24,7 @@ from fog_learning.ops.split import packed
 from fog_learning.ops.values import Weights
 from fog_learning.star import traffic as fedavg_traffic
 from support import uncut
+from support.few import few
 from support.inline import Inline
 from support.uncut import BOUNDS, MODELS, OPTIMIZERS, STEPS, backend_of, job_for, sizes_of, whole, worst
 
@@ -68,16 +69,18 @@ CUTS = [
 NAMES = list(OPTIMIZERS)
 # every cut twice; optimisers and numbers of nodes take turns, so that each meets each other and every model
 CASES = [(*cut, NAMES[(i // 2 + 2 * turn) % 3], 1 + (i + 2 * turn) % 5) for i, cut in enumerate(CUTS) for turn in range(2)]
+SOME = [case for case in CASES[::2] if case[0] == "mlp" or case[1] == 2]
+"""Every cut of the cheapest model, and both shapes of one cut of the others."""
 CASES64 = [(*cut, NAMES[i % 3], 3 - i // 3 % 3) for i, cut in enumerate(CUTS) if cut[1] == 2]
 ALL = [(*cut, optimizer, nodes) for cut in CUTS for optimizer in OPTIMIZERS for nodes in range(1, 6)]
 
 
-@pytest.mark.parametrize(("model", "cut", "shaped", "optimizer", "nodes"), CASES)
+@pytest.mark.parametrize(("model", "cut", "shaped", "optimizer", "nodes"), few([*SOME, *(case for case in CASES if case not in SOME)], 0, len(SOME)))
 def test_the_first_50_losses_are_those_of_the_uncut_model(toy: Path, model: str, cut: int, shaped: bool, optimizer: str, nodes: int) -> None:
     assert distance(toy, model, cut, shaped, optimizer, nodes, "float32") < BOUNDS["float32"]
 
 
-@pytest.mark.parametrize(("model", "cut", "shaped", "optimizer", "nodes"), CASES64)
+@pytest.mark.parametrize(("model", "cut", "shaped", "optimizer", "nodes"), few(CASES64, 0, 2))
 def test_200_losses_in_float64(toy: Path, model: str, cut: int, shaped: bool, optimizer: str, nodes: int) -> None:
     assert distance(toy, model, cut, shaped, optimizer, nodes, "float64") < BOUNDS["float64"]
     losses = expected(toy, model, optimizer, nodes, "float64")
@@ -153,7 +156,7 @@ SPOILS = [a_front_forgotten, gradients_of_each_nodes_own_mean, no_momentum_on_th
 
 
 @pytest.mark.parametrize("spoil", SPOILS)
-@pytest.mark.parametrize("model", MODELS)
+@pytest.mark.parametrize("model", few(MODELS, 0, 1))
 def test_what_is_wrong_would_be_seen(toy: Path, model: str, spoil: Any) -> None:
     job = job_for(model, "momentum", 3, cut=2)
     backend = Wrong(job, {f"front-{slot}": slot for slot in range(3)} | {"trunk": -1}, 3, {"toy": str(toy)}, env={})
@@ -203,7 +206,7 @@ def test_a_frozen_front_is_the_whole_model_with_its_front_fixed(toy: Path) -> No
     assert worst(losses, whole(job, inline.backend, 50, 3, frozen=("c1.", "c2."))) < 1e-9
 
 
-@pytest.mark.parametrize("method", [{}, {"u_shaped": True}, {"sync_every": 5}, {"backward": "frozen_front"}])
+@pytest.mark.parametrize("method", few([{}, {"sync_every": 5}, {"u_shaped": True}, {"backward": "frozen_front"}], 0, 2))
 def test_a_trunk_that_restarts_continues_with_the_same_losses(toy: Path, method: dict[str, Any]) -> None:
     job = job_for("cnn", "adam", 3, steps=40, cut=1, **method)
     undisturbed, one = losses_of(job, toy, 3)
@@ -235,13 +238,17 @@ def test_the_result_is_the_whole_model_and_was_evaluated(toy: Path) -> None:
 
 @pytest.mark.parametrize(
     ("method", "bound"),
-    [
-        ({"wire": "float16"}, 2e-2),
-        ({"wire": "int8"}, 0.2),
-        ({"wire": {"quantize": 4}}, 0.2),
-        ({"sync_every": 5}, 0.5),
-        ({"sync_every": 5, "u_shaped": True}, 0.5),
-    ],
+    few(
+        [
+            ({"wire": "float16"}, 2e-2),
+            ({"wire": {"quantize": 4}}, 0.2),
+            ({"sync_every": 5, "u_shaped": True}, 0.5),
+            ({"wire": "int8"}, 0.2),
+            ({"sync_every": 5}, 0.5),
+        ],
+        0,
+        3,
+    ),
 )
 def test_variants_that_give_up_exactness_stay_near(toy: Path, method: dict[str, Any], bound: float) -> None:
     job = job_for("cnn", "sgd", 3, "float64", steps=50, cut=1, **method)

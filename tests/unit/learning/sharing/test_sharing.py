@@ -165,6 +165,7 @@ def held(run: Inline) -> list[set[str]]:
     return [set(run.backend.decode(run.blobs[ref.digest])) if isinstance(ref, Blob) else set() for ref in refs]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("job", [SHARING, TREE], ids=["star", "tree"])
 def test_all_train_on_the_rows_of_all_whatever_the_order(job: JobFile):
     for seed in range(3):

@@ -132,6 +132,7 @@ def test_a_trainer_whose_first_model_differs_gets_a_whole_one():
     assert schedule.sent["CatchUp"] == 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "more",
     [

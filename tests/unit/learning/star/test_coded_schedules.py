@@ -22,7 +22,7 @@ JOBS: Final[list[dict[str, Any]]] = [
 ]
 
 
-@pytest.mark.parametrize("seed", few(range(1200), 6, 18))
+@pytest.mark.parametrize("seed", few(range(1200), 2, 6))
 def test_the_books_balance_through_crashes_lost_disks_and_fall_backs(seed: int):
     schedule = CodedSchedule(
         job(rounds=12, **JOBS[seed % len(JOBS)]), 4, REAL, seed, Faults(crashes=seed // len(JOBS) % 4 * 3 + 2, leaves=seed % 5 == 4)

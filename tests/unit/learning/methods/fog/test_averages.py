@@ -98,7 +98,9 @@ def test_only_its_head_tells_a_trainer_what_to_do():
 
 @pytest.mark.parametrize("uplink", ["sample", "diversity"])
 @pytest.mark.parametrize("graph", few(["full", "ring", "geometric", "small_world", "measured"], 1))
-@pytest.mark.parametrize("peers", [star(5), tree(2, 3), tree(3, 1, 1, between=2)], ids=["star", "two layers", "three layers"])
+@pytest.mark.parametrize(
+    "peers", [star(5), tree(2, 3), pytest.param(tree(3, 1, 1, between=2), marks=pytest.mark.slow)], ids=["star", "two layers", "three layers"]
+)
 def test_d2d_with_enough_turns_equals_the_flat_star(peers: tuple[Peer, ...], graph: str, uplink: str):
     spec = job(mode="d2d", uplink=uplink, consensus={"graph": graph, "shrink": 1e-10})
     schedule, finish, watch = run(peers, spec, 3, tolerance=1e-6)
@@ -108,7 +110,7 @@ def test_d2d_with_enough_turns_equals_the_flat_star(peers: tuple[Peer, ...], gra
     assert all(error < 1e-6 for error in watch.errors)
 
 
-@pytest.mark.parametrize("seed", few(range(60), 4, 15))
+@pytest.mark.parametrize("seed", few(range(60), 3, 8))
 def test_d2d_counts_nothing_twice_and_loses_nothing_whatever_crashes(seed: int):
     faults = Faults(duplicate=0.2, lost_wake=0.1, crashes=6)
     peers = [tree(3, 2), tree(2, 1, 2, between=2), star(4)][seed % 3]

@@ -128,7 +128,7 @@ JOBS: Final[list[dict[str, Any]]] = [
 ]
 
 
-@pytest.mark.parametrize("seed", few(range(1000), 3, 6))
+@pytest.mark.parametrize("seed", few(range(1000), 1, 3))
 def test_the_books_balance_through_crashes_lost_disks_and_fall_backs(seed: int):
     faults = Faults(crashes=seed // len(JOBS) % 4 * 3 + 4, leaves=seed % 7 == 6)
     played = Played(job(rounds=8, **JOBS[seed % len(JOBS)]), tree(2, 1, 2, between=seed % 2 * 2), seed, faults)

@@ -37,7 +37,7 @@ def test_a_link_that_is_silent_is_left_out_and_the_consensus_begins_again():
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("graph", few(["measured", "ring"], 1))
+@pytest.mark.parametrize("graph", few(["measured", "ring"], 1, 1))
 def test_a_link_that_was_silent_is_left_out_of_later_rounds_until_one_of_its_ends_is_a_new_instance(graph: str):
     """Else each round would wait for it for `stall_s`."""
     spec = job(rounds=6, mode="d2d", consensus={"graph": graph, "shrink": 1e-10, "stall_s": 50.0})

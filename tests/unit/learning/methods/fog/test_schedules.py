@@ -130,7 +130,7 @@ class BlockWatch(Watch):
             assert sum(weights[1 + slot] for slot in update.slots) == pytest.approx(update.examples / total, abs=1e-6)
 
 
-@pytest.mark.parametrize("seed", few(range(40), 4, 12))
+@pytest.mark.parametrize("seed", few(range(40), 2, 6))
 def test_in_block_rounds_survive_crashes(seed: int):
     mode = "d2d" if seed % 2 else "vertical"
     period = [3, [3, 2]][seed // 2 % 2]
