@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from fog_agent.node.state_files import encode_state, read_state
 from fog_common.energy.battery import battery_folder
 from fog_common.identity.files import certificate_in
 from fog_common.program.version import version
@@ -74,17 +75,14 @@ def machine_id(root: Path = Path("/")) -> str:
 
 def saved_speed(folder: Path) -> Speed | None:
     """Speed measured by the last worker on this node; None without one, or if the file is damaged."""
-    try:
-        return msgspec.json.decode((folder / SPEED_FILE).read_bytes(), type=Speed)
-    except (OSError, msgspec.MsgspecError):
-        return None
+    return read_state(folder / SPEED_FILE, Speed)
 
 
 def save_speed(folder: Path, speed: Speed) -> None:
     """Keep the speed for the next start of the agent, without an fsync; figures that it lacks stay. OSError if the disk is full."""
     speed = msgspec.structs.replace(saved_speed(folder) or speed, **speed_facts(speed.gauges()))
     fresh = folder / f"{SPEED_FILE}.{os.getpid()}"
-    fresh.write_bytes(msgspec.json.encode(speed))
+    fresh.write_bytes(encode_state(speed))
     os.replace(fresh, folder / SPEED_FILE)
 
 

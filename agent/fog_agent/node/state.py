@@ -4,32 +4,28 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import logging
 import os
 import shutil
 from collections.abc import Collection
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
-
-import msgspec
+from typing import TYPE_CHECKING, Any, Final
 
 from fog_agent.http.ports import JobPort, with_port
 from fog_agent.node.logfile import LogFile
+from fog_agent.node.state_files import encode_state, read_state
 from fog_common.errors import ConfigError, Refused
+from fog_common.formats import FormatError
 from fog_common.program.durable import write_durably
 
 if TYPE_CHECKING:
     from fog_common.files.store import FileStore
 
-log = logging.getLogger(__name__)
-
 SUBMITTED: Final = "submitted.json"
 PORTS: Final = "ports.json"
-T = TypeVar("T")
 
 
 class StateDir:
-    """The folder, locked until close(). ConfigError if the folder cannot be used, Refused if another daemon uses it."""
+    """The folder, locked until close(). ConfigError if the folder cannot be used or is of a newer version, Refused if another daemon uses it."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -53,9 +49,14 @@ class StateDir:
         lock.flush()
         os.set_inheritable(lock.fileno(), False)
         self._lock = lock
-        self.submitted = _read(folder / SUBMITTED, dict[str, float]) or {}
-        """Job -> time of submission of the one whose files are here."""
-        self._ports = _read(folder / PORTS, dict[str, JobPort]) or {}
+        try:
+            self.submitted = read_state(folder / SUBMITTED, dict[str, float]) or {}
+            """Job -> time of submission of the one whose files are here."""
+            self._ports = read_state(folder / PORTS, dict[str, JobPort]) or {}
+            self.incarnations()
+        except FormatError:
+            self.close()
+            raise
 
     def files(self) -> FileStore:
         """The stored files; imported here, because most agents never need any."""
@@ -65,7 +66,7 @@ class StateDir:
 
     def incarnations(self) -> dict[str, int]:
         """Job -> highest incarnation ever started here. A damaged file is set aside; the coordinator's floor still holds."""
-        return _read(self._path, dict[str, int]) or {}
+        return read_state(self._path, dict[str, int]) or {}
 
     def save_incarnations(self, incarnations: dict[str, int]) -> None:
         """Durable when it returns. OSError if the disk is full."""
@@ -89,7 +90,7 @@ class StateDir:
         return self._ports[job].port
 
     def _write(self, path: Path, content: object) -> None:
-        write_durably(path, msgspec.json.encode(content))
+        write_durably(path, encode_state(content))
 
     def forget(self, job: str) -> None:
         """Remove the Saves, blobs and logs of a job, as far as possible."""
@@ -103,15 +104,3 @@ class StateDir:
         if self._lock is not None:
             self._lock.close()
             self._lock = None
-
-
-def _read(path: Path, type: type[T]) -> T | None:
-    """None if the file is missing, or damaged and set aside."""
-    try:
-        return msgspec.json.decode(path.read_bytes(), type=type)
-    except FileNotFoundError:
-        return None
-    except (OSError, msgspec.MsgspecError) as error:
-        log.warning("%s unreadable, set aside path=%s error=%s", path.stem, path, error)
-        os.replace(path, path.with_suffix(".damaged"))
-        return None
