@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 from msgspec import Struct
@@ -11,8 +11,9 @@ from msgspec.structs import replace
 
 from fog_agent.worker.effects import Note
 from fog_agent.worker.frames import WorkerSetup
-from fog_common.errors import ConfigError, FogError, OpError, WireError
+from fog_common.errors import FogError, OpError, WireError
 from fog_common.files.store import FileStore
+from fog_common.formats import FORMAT
 from fog_common.ids import TIERS
 from fog_common.runtime.collecting import MESSAGES, OwnTerms
 from fog_common.runtime.effects import Compute
@@ -20,7 +21,7 @@ from fog_common.runtime.gate import RowGate
 from fog_common.runtime.host import Host
 from fog_common.runtime.machine import OpNumbers, Peer
 from fog_common.runtime.refs import BlobTable, Codec, Disk, Refs
-from fog_common.runtime.saves import Codebook, Program
+from fog_common.runtime.saves import Codebook, Program, Record, unknown_version
 from fog_common.runtime.shelf import Shelf
 from fog_common.runtime.task_log import TaskLog
 from fog_common.sealing.sealer import Sealer
@@ -59,6 +60,26 @@ def _program(roles: tuple[Role, ...], messages: tuple[type[Struct], ...], lockst
     )
 
 
+def program_of(job: JobFile, withhold: tuple[Statistic, ...] = ()) -> Program:
+    """Return the part of the job's method that a host needs. withhold: as in the node's policy."""
+    method = method_of(job)
+    own = None if (terms := own_terms(job)) is None else replace(terms, withheld="own_model" in withhold)
+    return _program(method.roles, method.messages, method.lockstep, method.serves, own)
+
+
+def current(job: JobFile, codebook: Codebook, record: Record) -> Record:
+    """Return a checkpoint from the disk in the present format. FormatError if the method cannot go on from it."""
+    try:
+        if record.format != FORMAT:
+            from fog_learning.migrations import converted  # imports five methods, which few workers need
+
+            record = converted(record, job, codebook)
+        codebook.check(record)
+    except WireError as error:
+        raise unknown_version(f"the Save of {record.task} here", error) from None
+    return record
+
+
 def open_host(
     desired: DesiredJob,
     job: JobFile,
@@ -79,15 +100,8 @@ def open_host(
 ) -> Host:
     """A host for the job on this node; one peer may fill half of its memory (0 = unknown) with letters. rows: the node's own policies. ConfigError if the method does not take the job, or cannot go on from a Save on the disk."""
     method, plan = resolve_method(job)
-    own = None if (terms := own_terms(job)) is None else replace(terms, withheld="own_model" in withhold)
-    program = _program(method.roles, method.messages, method.lockstep, method.serves, own)
-    codebook = Codebook(program)
-    for task in (*shelf.own(), *(task for task, _ in shelf.replicas())):
-        if (record := shelf.newest(task)) is not None:
-            try:
-                codebook.check(record)
-            except WireError as error:
-                raise ConfigError(f"the Save of {task} here is of another version of foglearn; end the job with that version ({error})") from None
+    program = program_of(job, withhold)
+    shelf.convert(partial(current, job, Codebook(program)))
     name = desired.job
     me = Address(node, site, tier, f"{topics.BULK}~{name}")
     blobs = BlobTable(disk)

@@ -13,6 +13,7 @@ Names of files come from other nodes. They are made of checked values only: the 
 from __future__ import annotations
 
 import errno
+import logging
 import mmap
 import os
 import re
@@ -34,6 +35,8 @@ from fog_common.runtime import saves
 from fog_common.runtime.machine import Blob
 from fog_common.runtime.saves import Record
 from fog_common.runtime.shelf import Shelf, kept
+
+log = logging.getLogger(__name__)
 
 OWN_BYTES: Final = 256 << 20
 """Room on the disk that copies for other nodes leave free; on small disks a twentieth."""
@@ -79,15 +82,24 @@ class JobStore:
         return self._logs[task]
 
     def load(self) -> Shelf:
-        """All whole Saves on the disk; torn or foreign files are removed."""
-        shelf = Shelf()
+        """Read all whole checkpoints, and remove what a crash has left half written. A damaged record is renamed to `NAME.damaged`.
+
+        Raises:
+            FormatError: A record has a newer or unknown version. Nothing on the disk has changed then.
+        """
+        found = {path: self._record(path) for path in sorted(self._saves.glob("*/*")) if path.suffix in {".save", ".replica"}}
+        for path in [*self._saves.glob("*/*.part"), *self._saves.glob("*/*.spare")]:
+            path.unlink(missing_ok=True)
         records: list[tuple[int, bool, Path, Record]] = []
-        for path in sorted(self._saves.glob("*/*")):
-            record = self._record(path)
+        for path, record in found.items():
             if record is None:
-                path.unlink(missing_ok=True)
-            else:
+                log.warning("checkpoint unreadable, set aside path=%s", path)
+                path.replace(f"{path}.damaged")
+            elif self._has_blobs(record):
                 records.append((record.label, path.suffix == ".save", path, record))
+            else:
+                path.unlink(missing_ok=True)
+        shelf = Shelf()
         for _, own, path, record in sorted(records, key=lambda item: item[:2]):
             shelf.add(record, replica=not own)
             self._on_disk[record.task, path.name] = record.digests()
@@ -95,21 +107,18 @@ class JobStore:
         return shelf
 
     def _record(self, path: Path) -> Record | None:
-        if path.suffix not in {".save", ".replica"}:
-            return None
+        """None if the file is damaged."""
         try:
-            record = saves.decode(path.read_bytes())
+            record = saves.read(path.read_bytes(), f"the checkpoint {path}")
         except (WireError, OSError):
             return None
-        if (record.task, str(record.label)) != (path.parent.name, path.stem):
-            return None
-        for blob in record.blobs:
-            try:
-                if (self._blobs / blob.digest).stat().st_size != blob.size:
-                    return None
-            except OSError:
-                return None
-        return record
+        return record if (record.task, str(record.label)) == (path.parent.name, path.stem) else None
+
+    def _has_blobs(self, record: Record) -> bool:
+        try:
+            return all((self._blobs / blob.digest).stat().st_size == blob.size for blob in record.blobs)
+        except OSError:
+            return False
 
     def write(self, record: Record, replica: bool, content: Callable[[str], memoryview | None]) -> None:
         """Make the record and its blobs durable. content: bytes by digest.

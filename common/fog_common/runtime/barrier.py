@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from fog_common.errors import OpError
+from fog_common.formats import FORMAT
 from fog_common.runtime.effects import Compute, Persist, Tidings, Withdraw
 from fog_common.runtime.hosted import Hosted
 from fog_common.runtime.lean import NO_BASE
@@ -132,7 +133,7 @@ class Barrier:
         """
         task.saving, task.saves_begun = before.saving, len(before.saving)
         if record is None:
-            record = Record(task.peer.task, task.peer.role, -1, 0.0, b"", b"", b"", (), covered=self._hosted.covered)
+            record = Record(task.peer.task, task.peer.role, -1, 0.0, b"", b"", b"", (), covered=self._hosted.covered, format=FORMAT)
         task.saved = record.label
         if not task.saving:
             self._begin(task, msgspec.structs.replace(record), again=True)

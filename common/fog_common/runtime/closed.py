@@ -184,6 +184,11 @@ class ClosedRounds:
             return []
 
 
+def saved_rounds(records: list[RoundRecord]) -> bytes:
+    """Return the bytes that a checkpoint keeps of these rounds, without pages. The root's next checkpoint moves them into pages."""
+    return _encoder.encode(_Kept((), _packed(records))) if records else b""
+
+
 def _size(record: RoundRecord) -> int:
     bits = len(record.slots) + len(record.unchosen) + len(record.pairs)
     return 24 + bits + 10 * len(record.order) + sum(9 + len(name) for name in record.numbers)

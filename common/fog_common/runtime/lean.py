@@ -30,14 +30,14 @@ def letter_of(copy: Record, base: Record | None) -> tuple[Replica, tuple[Blob, .
     """The message for a buddy that keeps `base`, and the blobs that travel with it."""
     if base is None or copy.lean is None or len(content := saves.encode(copy)) > MOST_BYTES:
         return Replica(copy), copy.blobs
-    packer, there = zlib.compressobj(zdict=saves.encode(base)), set(base.blobs)
+    packer, there = zlib.compressobj(zdict=_dictionary(base)), set(base.blobs)
     named = Record(copy.task, copy.role, copy.label, 0.0, b"", b"", b"", ())
     return Replica(named, base=base.label, packed=packer.compress(content) + packer.flush()), tuple(blob for blob in copy.blobs if blob not in there)
 
 
 def unpacked(replica: Replica, base: Record) -> Record:
     """The copy in a difference. WireError if it was made from another base, or is not a record of its task and label."""
-    unpacker = zlib.decompressobj(zdict=saves.encode(base))
+    unpacker = zlib.decompressobj(zdict=_dictionary(base))
     try:
         record = saves.decode(unpacker.decompress(replica.packed, MOST_BYTES))
     except zlib.error as error:
@@ -45,3 +45,8 @@ def unpacked(replica: Replica, base: Record) -> Record:
     if not unpacker.eof or (record.task, record.label) != (replica.record.task, replica.record.label):
         raise WireError(f"copy of {base.task}: it is cut short, or is that of another Save")
     return record
+
+
+def _dictionary(base: Record) -> bytes:
+    """Without the format version, which a node of version 2 drops from its copy."""
+    return saves.encode(replace(base, format=0))

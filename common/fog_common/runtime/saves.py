@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from fog_common.errors import WireError
+from fog_common.formats import FORMAT, FormatError, check_format
 from fog_common.runtime.closed import ClosedRounds
 from fog_common.runtime.collecting import OwnTerms
 from fog_common.runtime.machine import Blob, Cancel, Cast, Close, Command, Finish, Machine, Measure, Rewind, Run, Save, Send, WakeAt
@@ -16,7 +17,7 @@ from fog_common.runtime.refs import is_transient
 from fog_common.runtime.walk import refs_in
 from fog_common.transfer.blobs import Blobs, MemoryBlobs
 from fog_common.transfer.frames import is_hash
-from fog_common.wire.types import MANY, Amount, Finite, Label, Task, Word
+from fog_common.wire.types import MANY, Amount, Finite, Label, Task, Whole, Word
 
 
 class Program(Struct, frozen=True):
@@ -70,6 +71,8 @@ class Record(Struct, frozen=True, omit_defaults=True):
     """The machine for the copy, if that is another (Machine.copied); empty in the copy itself."""
     local: BlobList = ()
     """Blobs that the copy lacks."""
+    format: Whole = 0
+    """The format version; 0 in versions 1 and 2, which fog_learning.migrations tells apart."""
 
     def digests(self) -> set[str]:
         return {blob.digest for blob in self.blobs}
@@ -138,6 +141,7 @@ class Codebook:
             covered=covered,
             lean=None if lean is None else _encoder.encode(lean),
             local=() if lean is None else tuple(sorted(set(blobs.values()).difference(copied), key=lambda blob: blob.digest)),
+            format=FORMAT,
         )
 
     def check(self, record: Record, blobs: Blobs | None = None) -> None:
@@ -145,6 +149,8 @@ class Codebook:
 
         blobs: its blobs; then the older part of its spool is read, too.
         """
+        if record.format > FORMAT:
+            raise WireError(f"save of {record.task}: it has format version {record.format}, and this foglearn reads versions 1 to {FORMAT}")
         if record.label < 0:
             return
         pages = [blobs.get(page.digest) for page in record.spooled] if blobs is not None else []
@@ -194,6 +200,34 @@ def decode(content: bytes | memoryview) -> Record:
         raise WireError(f"save record: {error}") from None
     check_names(record)
     return record
+
+
+def read(content: bytes, where: str) -> Record:
+    """Decode the file of a checkpoint. In every version that is one msgpack map, and its key `format` names the version.
+
+    Raises:
+        FormatError: The file is whole, but of a newer or unknown version.
+        WireError: The file is damaged.
+    """
+    try:
+        stored = msgspec.msgpack.decode(content, type=dict[str, Any])
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise WireError(f"save record: {error}") from None
+    if "format" in stored:
+        check_format(where, stored["format"])
+        return decode(content)
+    try:
+        return decode(content)
+    except WireError as error:
+        raise unknown_version(where, error) from None
+
+
+def unknown_version(where: str, error: WireError) -> FormatError:
+    """Make the error for a checkpoint whose fields are those of no version that this release reads."""
+    return FormatError(
+        f"{where} is of another version of foglearn: its format version is unknown, and this foglearn reads versions 1 to {FORMAT} ({error}). "
+        "It is left as it is; go on with the release that wrote it"
+    )
 
 
 def check_names(record: Record) -> None:

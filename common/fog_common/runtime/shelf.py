@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from fog_common.runtime.saves import Record
@@ -42,6 +42,10 @@ class Shelf:
             self._replica.add(record.task)
         else:
             self._replica.discard(record.task)
+
+    def convert(self, change: Callable[[Record], Record]) -> None:
+        """Replace every record by one of the same task and label."""
+        self._records = {task: {label: change(record) for label, record in labels.items()} for task, labels in self._records.items()}
 
     def newest(self, task: str, at_most: int | None = None) -> Record | None:
         labels = [label for label in self._records.get(task, {}) if at_most is None or label <= at_most]

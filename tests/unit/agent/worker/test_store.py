@@ -9,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import blake3
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -16,9 +17,11 @@ from fog_agent.worker.disk import DiskThread, Saved, SaveRefused, SaveUnfit
 from fog_agent.worker.saving import RETRY_S, Saving
 from fog_agent.worker.store import OWN_BYTES, JobStore
 from fog_common.errors import WireError
+from fog_common.formats import FormatError
+from fog_common.runtime import lean, saves
 from fog_common.runtime.effects import Persist
-from fog_common.runtime.machine import Blob
-from fog_common.runtime.saves import Record
+from fog_common.runtime.machine import Blob, Machine
+from fog_common.runtime.saves import Codebook, Program, Record
 from fog_common.runtime.shelf import Shelf, kept
 from fog_sim.disk import JobDisk
 from support.few import few
@@ -181,3 +184,50 @@ def test_a_copy_does_not_overtake_an_older_own_save_of_its_task():
     for persist in waiting:
         assert saving.following(lambda each: True) is persist
         saving.ended()
+
+
+def files_of(store: JobStore) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in store.folder.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [({"format": 4}, "has format version 4"), ({"format": "x", "task": 1}, "has format version 'x'"), ({"blobs": {}}, "format version is unknown")],
+)
+def test_a_checkpoint_of_an_unknown_version_is_refused_and_nothing_is_deleted(tmp_path: Path, change: dict, said: str):
+    store = JobStore(tmp_path, "digits")
+    for label in (1, 2):
+        store.write(*_write("server", label))
+    path = store.folder / "saves" / "server" / "2.save"
+    path.write_bytes(msgspec.msgpack.encode(msgspec.msgpack.decode(path.read_bytes()) | change))
+    before = files_of(store)
+    with pytest.raises(FormatError, match=f"2.save .*{said}, and this foglearn reads versions 1 to 3"):
+        JobStore(tmp_path, "digits").load()
+    assert files_of(store) == before
+
+
+def test_a_damaged_checkpoint_is_set_aside_and_the_older_one_counts(tmp_path: Path):
+    store = JobStore(tmp_path, "digits")
+    for label in (1, 2):
+        store.write(*_write("server", label))
+    path = store.folder / "saves" / "server" / "2.save"
+    path.write_bytes(torn := path.read_bytes()[:-9])
+    path.with_name("3.save.part").write_bytes(b"half")
+    for _ in range(2):
+        assert JobStore(tmp_path, "digits").load().labels("server") == (1,)
+        assert sorted(each.name for each in path.parent.iterdir()) == ["1.save", "2.save.damaged"]
+        assert path.with_name("2.save.damaged").read_bytes() == torn
+
+
+def test_a_checkpoint_names_its_version_and_a_replica_of_a_newer_one_is_refused():
+    codebook = Codebook(Program({"server": Machine}, ()))
+    made = codebook.encode_record("server", "server", 1, 0.0, Machine(), [], [], None)
+    assert msgspec.msgpack.decode(saves.encode(made))["format"] == 3
+    codebook.check(made)
+    with pytest.raises(WireError, match="format version 4, and this foglearn reads versions 1 to 3"):
+        codebook.check(replace(made, format=4))
+
+
+def test_a_node_that_drops_the_version_from_its_replica_still_reads_the_next_difference():
+    base, copy = (replace(record("server", label, ())[0], lean=b"", format=3) for label in (1, 2))
+    assert lean.unpacked(lean.letter_of(copy, base)[0], replace(base, format=0)) == copy
