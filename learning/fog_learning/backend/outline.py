@@ -41,7 +41,9 @@ def job_dataset(job: JobFile, read: ReadDataset, paths: Mapping[str, str], env: 
 
 def whole_dataset(job: JobFile, read: ReadDataset, paths: Mapping[str, str], env: Mapping[str, str], data: Data) -> Dataset:
     """As job_dataset, with all rows."""
-    dataset = read(data.name, paths, env, Columns(data.label, tuple(data.features), tuple(data.ignore), job.regression, data.id))
+    dataset = read(
+        data.name, paths, env, Columns(data.label, tuple(data.features), tuple(data.ignore), job.regression, data.id, data.columns == "as_written")
+    )
     return dataset if data.local else dataset.numbered()
 
 

@@ -48,6 +48,8 @@ class Columns:
     """The labels are numbers to be predicted, not classes."""
     id: str | None = None
     """Name of the column or array with the ids of the rows; None: one called `id`."""
+    as_written: bool = False
+    """Every column but the label is a feature, in the file's order; of several usual names for the label the first counts."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -131,6 +131,8 @@ def _places(file: Path) -> tuple[dict[str, int], list[str], list[str]]:
 
 def _choice(file: Path, columns: Columns) -> _Choice:
     places, header, notes = _places(file)
+    if columns.as_written:
+        return _as_written(file, header, columns.label)
     if unknown := [column for column in columns.ignore if column not in places]:
         notes.append(f"{file} has no column {', '.join(unknown)} to ignore")
     usable = {column: at for column, at in places.items() if column not in columns.ignore}
@@ -147,6 +149,12 @@ def _choice(file: Path, columns: Columns) -> _Choice:
         notes.append(f"{file}: nothing is learned from column {ids}, which holds the ids of the rows; name it in data.features if it does not")
     chosen = {column: places[column] for column in features}
     return _Choice(places[label], chosen, len(header), tuple(notes), None if ids is None else places[ids])
+
+
+def _as_written(file: Path, header: list[str], wanted: str | None) -> _Choice:
+    usual = (column for name in LABEL_COLUMNS for column in header if column.lower() == name)
+    label = header.index(_label(file, header, wanted or next(usual, None)))
+    return _Choice(label, {column: at for column, at in _all_places(header).items() if at != label}, len(header), ())
 
 
 def _id(file: Path, places: dict[str, int], label: str, columns: Columns) -> str | None:

@@ -139,6 +139,8 @@ def refuse_idle(section: Struct, path: str, keys: tuple[str, ...], why: str) -> 
 
 def _check_idle(job: JobFile) -> None:
     partition, stragglers, evaluation = job.data.partition, job.stragglers, job.evaluation
+    if job.data.columns == "as_written":
+        refuse_idle(job.data, "data", ("features", "ignore", "id"), "data.columns: as_written makes every column but the label a feature")
     if job.data.features:
         refuse_idle(job.data, "data", ("ignore",), "data.features names all columns that are used")
     if partition.kind != "dirichlet":

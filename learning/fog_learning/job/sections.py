@@ -65,6 +65,8 @@ class Data(Struct, frozen=True, forbid_unknown_fields=True):
     """Columns from which it is learned, in the model's order; []: all others, in the natural order of their names."""
     ignore: list[str] = []
     """Columns that are left out."""
+    columns: Literal["as_written"] | UnsetType = UNSET
+    """as_written: every column of a CSV file but the label is a feature, in the file's order, which must be the same on all nodes."""
     id: str | None = None
     """Column or array with the ids of the rows, by which nodes know the same example; None: one called `id`. It is not a feature."""
     scale: Literal["shared", "per_node", "none"] | GivenScale = "shared"
