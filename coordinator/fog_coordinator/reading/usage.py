@@ -32,6 +32,8 @@ def energy(job: Job) -> Energy:
     sources = [source for source in SOURCES if source in job.energy_j]
     if not sources:
         return Energy()
+    if job.whole_energy:
+        return Energy(value=sum(joules for _, joules in sorted(job.energy_j.items())), source=sources[-1])
 
     def used(*uses: str) -> float:
         return fsum(joules for key, joules in job.energy_by.items() if key.rpartition("/")[2] in uses)

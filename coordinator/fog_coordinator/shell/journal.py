@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
@@ -11,11 +12,12 @@ from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import SQLAlchemyError
 
 from fog_common.errors import ConfigError, FogError
+from fog_common.formats import FORMAT, check_format
 from fog_coordinator.models.records import VERSION_COPIES, VERSION_ROWS
 from fog_coordinator.shell.version_copies import VersionCopies
+from fog_coordinator.state import migrations
 from fog_coordinator.state.effects import Row, Tables
 
-FORMAT: Final = "1"
 _metadata = sql.MetaData()
 
 
@@ -56,20 +58,23 @@ class Journal:
     """One writer. boots: how often a coordinator began with it. clock: the latest time that was ever recorded in it."""
 
     def __init__(self, url: str, copies: VersionCopies | None = None) -> None:
-        """url: of SQLAlchemy; ConfigError if it cannot be opened, or is of a newer version of the program."""
+        """url: of SQLAlchemy. An older journal is converted in one transaction. ConfigError if it cannot be opened, FormatError if it is newer."""
         self._copies = copies
         try:
             self._engine: Engine = sql.create_engine(url)
             if self._engine.dialect.name == "sqlite":
                 sql.event.listen(self._engine, "connect", _durable)
             with self._engine.begin() as connection:
+                begun = sql.inspect(connection).has_table(_META.name)
+                meta = {row.name: row.value for row in connection.execute(sql.select(_META))} if begun else {}
+                mark = meta.get("format", str(FORMAT))
+                version = check_format(f"the journal {self._engine.url}", int(mark) if mark.isdecimal() else mark)
                 _metadata.create_all(connection)
-                meta = {row.name: row.value for row in connection.execute(sql.select(_META))}
-                if meta.get("format", FORMAT) != FORMAT:
-                    raise ConfigError(f"journal {url}: format {meta['format']}, this version knows {FORMAT}; run the version that wrote it")
+                if version < FORMAT:  # versions 1 and 2 both wrote the mark 1
+                    _write(connection, migrations.converted(_load(connection)))
                 self.boots = int(meta.get("boots", "0")) + 1
                 self.clock = float(meta.get("clock", "0"))
-                _set(connection, "format", FORMAT)
+                _set(connection, "format", str(FORMAT))
                 _set(connection, "boots", str(self.boots))
         except (SQLAlchemyError, ImportError, ValueError) as error:
             raise ConfigError(f"journal {url}: {_reason(error)}; check state_dir (or `journal`) of the coordinator's configuration") from None
@@ -80,10 +85,7 @@ class Journal:
 
     def load(self) -> Tables:
         with self._engine.connect() as connection:
-            tables: Tables = {}
-            for name, table in TABLES.items():
-                rows = connection.execute(sql.select(table).order_by(*table.primary_key.columns))
-                tables[name] = [(tuple(row[:-1]), bytes(row[-1])) for row in rows]
+            tables = _load(connection)
         if self._copies is not None:
             tables[VERSION_COPIES] = self._copies.load()
         return tables
@@ -92,14 +94,7 @@ class Journal:
         """All of them or none; durable when it returns. JournalError if that is not possible now."""
         try:
             with self._engine.begin() as connection:
-                for (name, length, removed), group in itertools.groupby(rows, key=lambda row: (row.table, len(row.key), row.body is None)):
-                    table, alike = TABLES[name], list(group)
-                    keys = list(table.primary_key.columns)[:length]
-                    names = [*(key.name for key in keys), "body"]
-                    values = [dict(zip(names, (*row.key, row.body), strict=True)) for row in alike]
-                    connection.execute(sql.delete(table).where(*(key == sql.bindparam(key.name) for key in keys)), values)
-                    if not removed:
-                        connection.execute(sql.insert(table), values)
+                _write(connection, rows)
                 _set(connection, "clock", repr(max(clock, self.clock)))
         except SQLAlchemyError as error:
             raise JournalError(f"the journal cannot be written: {_reason(error)}") from None
@@ -109,6 +104,25 @@ class Journal:
 
     def close(self) -> None:
         self._engine.dispose()
+
+
+def _load(connection: Connection) -> Tables:
+    tables: Tables = {}
+    for name, table in TABLES.items():
+        rows = connection.execute(sql.select(table).order_by(*table.primary_key.columns))
+        tables[name] = [(tuple(row[:-1]), bytes(row[-1])) for row in rows]
+    return tables
+
+
+def _write(connection: Connection, rows: Iterable[Row]) -> None:
+    for (name, length, removed), group in itertools.groupby(rows, key=lambda row: (row.table, len(row.key), row.body is None)):
+        table, alike = TABLES[name], list(group)
+        keys = list(table.primary_key.columns)[:length]
+        names = [*(key.name for key in keys), "body"]
+        values = [dict(zip(names, (*row.key, row.body), strict=True)) for row in alike]
+        connection.execute(sql.delete(table).where(*(key == sql.bindparam(key.name) for key in keys)), values)
+        if not removed:
+            connection.execute(sql.insert(table), values)
 
 
 def _set(connection: Connection, name: str, value: str) -> None:

@@ -182,6 +182,8 @@ class Job(Struct, dict=True):
     """Joules by source."""
     energy_by: AllSums = {}
     """Joules by `role/source/use`."""
+    whole_energy: bool = False
+    """It ended under format version 1, which counted the power at rest and the preparation in a job's energy."""
     node_joules: AllSums = {}
     """Joules by node."""
     readings: Annotated[dict[Id, Reading], Meta(max_length=MANY)] = {}

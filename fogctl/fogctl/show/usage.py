@@ -45,6 +45,8 @@ def energy_rows(energy: Energy, work: str = "training") -> list[tuple[str, str]]
     if energy.value is None:
         return [("energy", "unknown")]
     source = energy.source if energy.source == "modelled" or not energy.idle else f"{energy.source}, less the modelled idle power"
+    if energy.idle is None:  # a job of format version 1
+        return [("energy", f"{joules_text(energy.value)} ({source}, with the idle power)")]
     uses = {"preparing": energy.preparing, "idle": energy.idle, "radio tail": energy.tail}
     others = ", ".join(f"{joules_text(joules)} {use}" for use, joules in uses.items() if joules)
     return [(f"energy of {work}", f"{joules_text(energy.value)} ({source})"), *([("other energy", others)] if others else [])]

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from fog_common.errors import ConfigError
+from fog_common.formats import FormatError
 from fog_coordinator.shell.journal import Journal, JournalError
 from fog_coordinator.state.effects import JournalRecord, Row, one_transaction
 
@@ -74,10 +77,23 @@ def test_a_journal_that_cannot_be_opened_says_where(url: str):
         Journal(url)
 
 
-def test_a_journal_of_a_newer_version_is_refused(tmp_path: Path):
+@pytest.mark.parametrize("mark", ["4", "next"])
+def test_a_journal_of_an_unknown_version_is_refused_and_left_as_it_is(tmp_path: Path, mark: str):
     Journal.in_folder(tmp_path).close()
-    with sqlite3.connect(tmp_path / "journal.sqlite") as connection:
-        connection.execute("UPDATE meta SET value = '99' WHERE name = 'format'")
-    connection.close()
-    with pytest.raises(ConfigError, match="format 99"):
-        Journal.in_folder(tmp_path)
+    with closing(sqlite3.connect(tmp_path / "journal.sqlite")) as connection:
+        connection.executescript(f"UPDATE meta SET value = '{mark}' WHERE name = 'format'; DROP TABLE usage;")
+        before = list(connection.iterdump())
+        with pytest.raises(FormatError, match=f"journal.sqlite has format version '?{mark}'?, and this foglearn reads versions 1 to 3"):
+            Journal.in_folder(tmp_path)
+        assert list(connection.iterdump()) == before
+
+
+def test_an_older_journal_is_marked_and_keeps_the_rows_that_cannot_be_converted(tmp_path: Path):
+    rows = [(("a",), b"torn"), (("b",), msgspec.msgpack.encode({"top": 2}))]
+    with closing(Journal.in_folder(tmp_path)) as journal:
+        journal.write(tuple(Row("jobs", key, body) for key, body in rows), 1.0)
+    with closing(sqlite3.connect(tmp_path / "journal.sqlite")) as connection:
+        connection.executescript("UPDATE meta SET value = '1' WHERE name = 'format'")
+        with closing(Journal.in_folder(tmp_path)) as journal:
+            assert journal.load()["jobs"] == rows
+        assert connection.execute("SELECT value FROM meta WHERE name = 'format'").fetchall() == [("3",)]
