@@ -1,0 +1,174 @@
+"""Fleets of earlier format versions, killed in the middle of a job: all that they stored opens, and the job goes on from its round to its end."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from contextlib import closing
+from unittest.mock import ANY
+from urllib.request import urlopen
+
+import msgspec
+import pytest
+import torch
+from msgspec.msgpack import decode, encode
+
+import fog_learning
+from compat.record_fleets import JOBS, NODES
+from e2e.conftest import PATIENCE_S, Fleet
+from fog_agent.node import probes
+from fog_agent.node.state import StateDir
+from fog_agent.worker.hosting import current, program_of
+from fog_common.runtime.closed import ClosedRounds
+from fog_common.runtime.saves import Codebook
+from fog_common.transfer.blobs import MemoryBlobs
+from fog_common.wire.api.shown import shown
+from fog_coordinator.state.aside import READERS
+from fog_learning.job.reading import job_from
+from fog_learning.methods import METHODS
+from fogctl import app
+from fogctl.fleet.broker import find_mosquitto
+from fogctl.following import until_answering, whole_status
+from support.broker import needs
+from support.recordings import ENDED, KILLED, Recording, distance, lost, models_of
+
+ALL = [(version, name) for version, jobs in JOBS.items() for name in jobs]
+LIVE = [(1, "fedavg"), (2, "sealed")]
+UNREPEATABLE = {"async-buffered", "network-aware"}
+"""Timing decides which updates meet in a buffer and which rows move, so even two undisturbed runs differ. `async` and `network-aware-unmoved` do not."""
+MOVED = {
+    "jobs": (".top:", ".rewind:", ".rewind_view:", ".unfit:", ".link:"),
+    "rounds": (".bytes:", ".joules:"),
+}
+"""Fields of the journal of version 1 that fog_coordinator.state.migrations accounts for."""
+
+
+@pytest.fixture
+def recording(tmp_path, version, name, monkeypatch):
+    monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path / "data"))
+    return Recording(version, name, tmp_path)
+
+
+def test_every_training_method_is_recorded():
+    training = {name for name in METHODS if "train" in METHODS[name].sections}
+    assert training - {job["method"]["name"] for jobs in JOBS.values() for job in jobs.values()} == set()
+    assert {job["method"]["name"] for job in JOBS[1].values()} == {"fedavg", "centralized", "fcddt", "fog", "gossip"}
+
+
+@pytest.mark.parametrize(("version", "name"), ALL)
+def test_the_journal_opens_whole(recording):
+    with closing(sqlite3.connect(recording.folder / "coordinator" / "journal.sqlite")) as database:
+        names = [name for (name,) in database.execute("SELECT name FROM sqlite_master WHERE type = 'table'")]
+        stored = {name: database.execute(f"SELECT * FROM {name}").fetchall() for name in names if name != "meta"}
+    tables = recording.journal()
+    assert stored["jobs"] and stored["rounds"]
+    for table, rows in stored.items():
+        for *key, body in rows:
+            now = dict(tables[table])[tuple(key)]
+            if table not in READERS:
+                assert now == body
+                continue
+            moved = MOVED.get(table, ()) if recording.version == 1 else ()
+            places = lost(decode(body), decode(encode(READERS[table](now))), f"{table}{key}")
+            assert [place for place in places if not any(field in place for field in moved)] == []
+
+
+@pytest.mark.parametrize(("version", "name"), ALL)
+def test_the_checkpoints_open_whole(recording):
+    job = job_from(recording.job(KILLED).told_spec)
+    codebook = Codebook(program_of(job))
+    assert recording.checkpoints
+    for path, stored in recording.checkpoints.items():
+        assert lost(decode(path.read_bytes()), {"wake_at": None, **decode(encode(stored))}, path.name) == []
+        record = current(job, codebook, stored)
+        assert record.digests() <= stored.digests()
+        for part, typed in ((record.machine, codebook.machine), (record.rest, codebook.rest), (record.kept, codebook.kept)):
+            assert lost(decode(part), decode(encode(typed(record))), f"{record.task} {path.name}") == []
+        if recording.version == 1:
+            history = decode(stored.machine).get("history", [])
+            closed = [*ClosedRounds(MemoryBlobs(), record.rounds).whole(), *(codebook.machine(record).ledger.rated.values() if history else ())]
+            assert [(each.round, each.numbers) for each in closed] == [(each["round"], each["numbers"]) for each in history]
+
+
+@pytest.mark.parametrize(("version", "name"), [(1, "fedavg"), (2, "sealed")])
+def test_the_state_files_of_the_agents_open_whole(recording):
+    for node in NODES:
+        folder = recording.folder / node
+        stored = {path.name: json.loads(path.read_text()) for path in folder.glob("*.json")}
+        with closing(StateDir(folder)) as state:
+            opened = {"incarnations.json": state.incarnations(), "submitted.json": state.submitted, "speed.json": probes.saved_speed(folder)}
+            opened["ports.json"] = {job: {"port": state.port(job, 0, ()), "configured": 0} for job in stored.get("ports.json", ())}
+        assert stored["incarnations.json"][KILLED] > 0
+        assert lost(stored, msgspec.to_builtins(opened), node) == []
+
+
+def assert_went_on(recording, job, status, models):
+    assert (status["state"], status["why"]) == ("finished", ""), (status["line"], status["problems"], status["waits"])
+    assert [row["round"] for row in status["history"]] == list(range(1, job.rounds + 1))
+    assert all("loss" in row for row in status["history"][1:])
+    root = max((record for record in recording.checkpoints.values() if record.task == job.root), key=lambda record: record.label)
+    before_the_kill = [row["round"] for row in status["history"] if row["wall_s"] <= root.job_now]
+    assert 2 <= root.label < job.rounds and len(before_the_kill) >= root.label - 1, "the job began again"
+    undisturbed = recording.models(ENDED)
+    assert models and models.keys() == undisturbed.keys()
+    if recording.name not in UNREPEATABLE:
+        assert max(distance(models[each], undisturbed[each]) for each in models) <= 1e-5
+
+
+def assert_same_figures(recording, status):
+    """Three figures of version 1 are corrected: the last row of a history has the job's totals, where it lagged by a heartbeat; the measured cost
+    of a step leaves out that row, which now holds the job's ending; an ended task shows its last round instead of 0."""
+    said = {key: value for key, value in recording.said.items() if key != "now"}
+    if recording.version == 1:
+        said["history"] = [{**row, "joules": pytest.approx(row["joules"])} for row in said["history"]]
+        said["history"][-1] |= {"bytes": said["bytes"]["total"], "joules": pytest.approx(said["energy_j"]["value"])}
+        said["tasks"] = [{**task, "round": said["rounds"]} for task in said["tasks"]]
+        said["plan"] = said["plan"] and {**said["plan"], "measured": dict.fromkeys(said["plan"]["measured"], ANY), "error": ANY}
+    assert lost(said, status) == []
+
+
+@pytest.mark.parametrize(("version", "name"), [each for each in ALL if each != (2, "sealed")])
+def test_the_job_goes_on_in_a_simulated_fleet(recording):
+    job, world = recording.job(KILLED), recording.simulation()
+    assert world.coordinator.core.aside == ()
+    assert_same_figures(recording, shown(whole_status(world.coordinator, ENDED)))
+    world.run(KILLED, 600.0)
+    models = models_of(world.coordinator.core.book[KILLED].job, world.coordinator.results.get(KILLED), world.coordinator.files)
+    assert_went_on(recording, job, shown(whole_status(world.coordinator, KILLED)), models)
+
+
+@pytest.mark.parametrize(("version", "name"), [(1, name) for name in ("fedavg", "centralized", "fcddt", "fog", "gossip")])
+def test_a_job_of_version_1_that_is_cancelled_at_once_leaves_its_model(recording):
+    world = recording.simulation()
+    world.kernel.run(world.kernel.now + 10, lambda: all(node.online for node in world.coordinator.core.registry))
+    assert not world.coordinator.request("job.cancel", job=KILLED).exit_code
+    status = world.run(KILLED, 600.0)
+    assert status["state"] == "cancelled" and 2 <= status["round"] < status["rounds"]
+    assert distance(world.coordinator.results[KILLED], recording.models(ENDED)[None]) > 0
+
+
+@pytest.mark.parametrize(("version", "name"), [each if each in LIVE else pytest.param(*each, marks=pytest.mark.slow) for each in ALL])
+def test_the_job_goes_on_in_a_live_fleet(recording):
+    """A sealed fleet gets a new CA and new keys, and its serving job answers again."""
+    needs("mosquitto", find_mosquitto())
+    sealed = recording.name == "sealed"
+    patient = {"return_s": 600, "move_after_s": 600}  # on a busy machine no round may close without a node that starts late
+    with (
+        Fleet(recording.folder, len(NODES) - 1, broker="mosquitto", sealed=sealed, coordinator_options=patient) as fleet,
+        fleet.client(PATIENCE_S) as client,
+    ):
+        fleet.finished(client, KILLED)
+        status = shown(whole_status(client, KILLED))
+        assert_same_figures(recording, shown(whole_status(client, ENDED)))
+        assert status["sealed"] == sealed
+        address = ["--broker", f"{fleet.broker_config.host}:{fleet.broker_config.port}"]
+        if (recording.version, recording.name) == (1, "fedavg"):
+            assert app.run(["job", "result", KILLED, "--out", str(recording.folder / "out"), *address]) == 0
+            assert fog_learning.load(recording.folder / "out" / f"{KILLED}.safetensors")(torch.zeros(3, 1, 8, 8)).shape == (3, 10)
+        if sealed:
+            (server,) = until_answering(client, "serving", lambda text: None, PATIENCE_S).serving.nodes
+            row = {"name": "input", "datatype": "FP32", "shape": [1, 1, 8, 8], "data": [0.0] * 64}
+            with urlopen(f"{server.url}/v2/models/{ENDED}/infer", json.dumps({"inputs": [row]}).encode(), PATIENCE_S) as reply:
+                answer = json.load(reply)
+            assert (answer["model_version"], answer["outputs"][0]["shape"]) == ("1", [1, 10])
+    assert_went_on(recording, recording.job(KILLED), status, recording.models(KILLED))
