@@ -141,7 +141,7 @@ def test_the_job_goes_on_in_a_simulated_fleet(recording):
 def test_a_job_of_version_1_that_is_cancelled_at_once_leaves_its_model(recording):
     world = recording.simulation()
     world.kernel.run(world.kernel.now + 10, lambda: all(node.online for node in world.coordinator.core.registry))
-    assert not world.coordinator.request("job.cancel", job=KILLED).exit_code
+    assert not world.coordinator.request("job.cancel", job=KILLED, keep=True).exit_code
     status = world.run(KILLED, 600.0)
     assert status["state"] == "cancelled" and 2 <= status["round"] < status["rounds"]
     assert distance(world.coordinator.results[KILLED], recording.models(ENDED)[None]) > 0
