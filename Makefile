@@ -90,7 +90,7 @@ digests: $(READY)
 	$(BIN)/python -m bench.digests $(if $(BASE),--base "$(BASE)") $(ARGS)
 
 screens: $(READY)
-	RECORD_SCREENS=1 $(BIN)/python -m pytest tests/integration/fogctl/test_screens.py
+	RECORD_SCREENS=1 $(BIN)/python -m pytest --tier chaos tests/integration/fogctl/test_screens.py
 
 bench: $(READY)
 	$(BIN)/python -m bench $(ARGS)

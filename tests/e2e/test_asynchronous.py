@@ -6,6 +6,8 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
+
 from e2e.conftest import Fleet
 from fog_learning.backend.standin import StandinBackend
 from fog_learning.job.reading import job_from
@@ -15,6 +17,8 @@ from fogctl.client import Client
 from fogctl.fleet.local_fleet import CLOUD_NODE
 from fogctl.following import whole_status
 from fogctl.result import fetch
+
+pytestmark = pytest.mark.slow
 
 
 def test_the_order_of_the_history_gives_the_model_after_the_server_was_killed(fleet: Fleet, client: Client, tmp_path: Path):

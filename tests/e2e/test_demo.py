@@ -141,6 +141,7 @@ def test_ctrl_c_ends_the_demo_and_all_that_it_started(commands: Commands):
     assert list((commands.home / "tmp").iterdir()) == []
 
 
+@pytest.mark.slow
 def test_a_demo_that_is_killed_leaves_nothing_running(commands: Commands):
     demo = begun(commands)
     demo.kill()
@@ -200,6 +201,7 @@ def test_a_data_set_missing_on_a_node_is_said_with_the_nodes_name(uneven: Comman
     assert "agent-1" not in message and CLOUD_NODE not in message
 
 
+@pytest.mark.slow
 def test_a_job_begins_with_weights_that_every_node_has(uneven: Commands):
     model = {**MLP, "classes": 5, "weights": "worn"}
     message = refused(uneven, name="unworn", data={"name": "gears"}, model=model, nodes={"select": {"names": ["agent-1", "agent-2"]}})["message"]
@@ -217,6 +219,7 @@ def test_a_job_begins_with_weights_that_every_node_has(uneven: Commands):
     assert found["metrics"]["loss"] > 50, "not those weights"
 
 
+@pytest.mark.slow
 def test_a_model_that_does_not_fit_the_classes_is_refused(uneven: Commands):
     nodes = {"select": {"names": ["agent-1"]}}
     message = refused(uneven, name="narrow", data={"name": "gears"}, model={**MLP, "classes": 3}, nodes=nodes)["message"]

@@ -91,6 +91,7 @@ def test_live_losses_are_those_of_the_uncut_model(client: Client, toy: Path, mod
     assert worst(live, whole(job, backend_of(job, toy, NODES), STEPS[dtype], NODES)) < BOUNDS[dtype]
 
 
+@pytest.mark.slow
 def test_the_example_learns_digits_with_its_trunk_in_the_cloud(client: Client) -> None:
     status = finished(client, submitted(client, example(), "learns"))
     assert [task["node"] for task in status["tasks"] if task["role"] == "trunk"] == [CLOUD_NODE]

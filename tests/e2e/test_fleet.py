@@ -46,6 +46,7 @@ def disturbed(client: Client, job: str) -> None:
     assert status["state"] == "running", status["line"]
 
 
+@pytest.mark.slow
 def test_a_job_runs_and_says_what_it_cost(fleet: Fleet, client: Client):
     status = fleet.finished(client, fleet.submit(client))
     assert rounds(status) == list(range(1, 21))
@@ -99,6 +100,7 @@ def test_an_agent_killed_leaves_no_worker_and_comes_back(fleet: Fleet, client: C
     assert status["history"][again["round"] - 1]["updates"] == 3
 
 
+@pytest.mark.slow
 def test_a_frozen_agent_is_gone_and_takes_part_again(fleet: Fleet, client: Client):
     job = fleet.submit(client, **ENDLESS)
     fleet.in_round(client, job, 3)
@@ -114,6 +116,7 @@ def test_a_frozen_agent_is_gone_and_takes_part_again(fleet: Fleet, client: Clien
     assert rounds(status) == list(range(1, len(status["history"]) + 1))
 
 
+@pytest.mark.slow
 def test_the_servers_node_is_drained_and_no_round_is_lost(fleet: Fleet, client: Client):
     expected = undisturbed(fleet, client)
     job = fleet.submit(client, **PATIENT, **LONG)
@@ -169,6 +172,7 @@ def test_a_node_that_was_not_rostered_takes_part_after_a_rostered_one_is_gone_fo
         client.request("job.cancel", job=job)
 
 
+@pytest.mark.slow
 def test_bad_jobs_are_refused_and_leave_nothing(fleet: Fleet, client: Client):
     for spec in ({"train": {"rounds": -1}}, {"method": {"name": "magic"}}, {"name": "No Good"}, {"seed": "x"}, {"nonsense": 1}):
         with pytest.raises(FogError) as refused:

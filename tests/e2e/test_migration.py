@@ -26,6 +26,8 @@ from fogctl.settings import Settings, settings
 from support import cli
 from support.broker import needs
 
+pytestmark = pytest.mark.slow
+
 
 class Moving(Fleet):
     """Every program runs on the file of `broker init`; the other machines have copies."""

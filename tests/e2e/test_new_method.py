@@ -367,6 +367,7 @@ def test_simulated_the_estimate_is_that_of_an_undisturbed_run_whatever_happens_t
         assert "cloud-1" not in places_of(status).values()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("installed")
 def test_live_it_is_placed_drained_killed_recovered_and_shown(tmp_path: Path):
     from fogctl.fleet.broker import find_mosquitto

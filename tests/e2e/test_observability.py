@@ -75,6 +75,7 @@ def _soon() -> float:
     return time.monotonic() + 0.2
 
 
+@pytest.mark.slow
 def test_a_budget_ends_the_job_with_the_model_so_far(fleet: Fleet, client: Client, tmp_path: Path):
     job = fleet.submit(client, train={"rounds": 100_000}, budgets={"bytes": 300_000})
     status = fleet.finished(client, job)

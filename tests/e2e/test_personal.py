@@ -5,8 +5,12 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from support.commands import Commands
 from support.paths import ROOT
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_node_that_never_trained_adapts_the_result_and_gets_a_model(tmp_path: Path):

@@ -13,7 +13,8 @@ from e2e.conftest import PATIENCE_S, Fleet
 from fog_common.errors import ConfigError, Unreachable
 from fogctl.client import Client
 from fogctl.result import fetch
-from support.few import few
+
+pytestmark = pytest.mark.slow
 
 
 def _known(client: Client, job: str) -> None:
@@ -27,7 +28,7 @@ def _known(client: Client, job: str) -> None:
             assert time.monotonic() < end
 
 
-@pytest.mark.parametrize("backup", few([False, True], 1, 1), ids=lambda backup: "backup" if backup else "nothing")
+@pytest.mark.parametrize("backup", [False, True], ids=["nothing", "backup"])
 def test_a_job_goes_on_with_a_new_coordinator(fleet: Fleet, client: Client, tmp_path: Path, backup: bool):
     state, copy = tmp_path / "coordinator", tmp_path / "backup"
     job = fleet.submit(client, train={"rounds": 100_000})

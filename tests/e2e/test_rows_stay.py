@@ -19,6 +19,8 @@ from fogctl.client import Client
 from fogctl.fleet.broker import find_mosquitto
 from support.broker import needs
 
+pytestmark = pytest.mark.slow
+
 NODES: Final = ("agent-1", "agent-2", "agent-3")
 KEEPER: Final = "cloud-1"
 """Node of the task that keeps shared rows."""
@@ -130,12 +132,7 @@ def test_the_tap_finds_rows_that_move_and_rows_that_are_shared(tapped: tuple[Own
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(
     ("refusing", "keys"),
-    [
-        pytest.param("job", {"share": ["agent-9"]}, marks=pytest.mark.slow),
-        ("sender", {"data": "kept"}),
-        pytest.param("receiver", {"data": "alone"}, marks=pytest.mark.slow),
-        pytest.param("right", {"sees": False}, marks=pytest.mark.slow),
-    ],
+    [("job", {"share": ["agent-9"]}), ("sender", {"data": "kept"}), ("receiver", {"data": "alone"}), ("right", {"sees": False})],
     ids=["job", "sender", "receiver", "right"],
 )
 def test_no_row_leaves_its_node_if_one_refuses(tapped: tuple[Owners, Client, RowTap], kind: str, refusing: str, keys: dict[str, Any]):

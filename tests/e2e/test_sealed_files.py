@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from e2e.conftest import PATIENCE_S, Fleet
 from fog_common.bus.base import Received
 from fog_common.files.folder import FileFolder
@@ -15,6 +17,8 @@ from support.broker import needs
 from support.dense import dense
 from support.serving import serve_live
 from support.taps import tapped
+
+pytestmark = pytest.mark.slow
 
 
 def copies(content: bytes, heard: list[Received]) -> int:

@@ -63,6 +63,7 @@ def test_the_demos_bridge_is_that_of_the_template():
     assert topics(mosquitto.bridge("hall-2", "x:1883")) == topics((DEPLOY / "site.conf").read_text().replace("SITE", "hall-2"))
 
 
+@pytest.mark.slow
 def test_a_job_over_two_sites_keeps_their_own_traffic_inside(sites: Sites, client: Client):
     job = sites.fleet.submit(client, method={"name": "fog", "mode": "vertical"})
     status = sites.fleet.finished(client, job)
@@ -95,6 +96,7 @@ def test_a_site_gossips_on_while_its_bridge_is_down_and_catches_up(sites: Sites,
     assert sum(tap.strays for tap in sites.fleet.taps.values()) == 0
 
 
+@pytest.mark.slow
 def test_a_fog_job_waits_for_the_site_that_is_cut_off_and_goes_on_with_it(sites: Sites, client: Client):
     job = sites.fleet.submit(client, method={"name": "fog", "mode": "vertical"}, train={"rounds": 60})
     sites.fleet.in_round(client, job, 5)

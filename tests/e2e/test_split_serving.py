@@ -5,12 +5,15 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
 from bench.chaos.serving.chains import ChainStage
 from bench.chaos.serving.plays import OF_CHAIN, Play, episodes
 
 from fogctl.fleet.broker import find_mosquitto
 from support.broker import needs
 from support.commands import Commands
+
+pytestmark = pytest.mark.slow
 
 
 def test_three_segments_answer_right_through_a_kill_and_a_drain(tmp_path: Path):

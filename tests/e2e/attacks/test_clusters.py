@@ -15,7 +15,8 @@ from bench.attacks.someone import Someone
 from blake3 import blake3
 
 from fog_learning.backend.standin import SIZE, StandinBackend, Value
-from support.few import few
+
+pytestmark = pytest.mark.slow
 
 HEAD = "nb"
 """It also owns data."""
@@ -53,7 +54,7 @@ CHANGES: tuple[Any, ...] = (
 )
 
 
-@pytest.mark.parametrize("task", few(TASKS, 1, 1))
+@pytest.mark.parametrize("task", TASKS)
 def test_a_call_that_is_passed_on_is_that_of_the_head(clusters: Siege, task: str):
     """It comes before the head's own one of the next round."""
     head = HEAD if task == "trainer-1" else clusters.root
@@ -66,7 +67,7 @@ def test_a_call_that_is_passed_on_is_that_of_the_head(clusters: Siege, task: str
     assert clusters.harm() == ""
 
 
-@pytest.mark.parametrize("task", few(TASKS, 1, 1))
+@pytest.mark.parametrize("task", TASKS)
 def test_nobody_heads_a_cluster_but_its_head(clusters: Siege, task: str):
     """A consensus that the receiver took for newer than all of its head's would keep it from those."""
     head = HEAD if task == "trainer-1" else clusters.root

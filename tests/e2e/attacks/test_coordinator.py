@@ -56,6 +56,7 @@ def test_no_number_of_a_member_stops_the_history(siege: Siege):
     assert siege.harm(aside=MEMBER) == ""
 
 
+@pytest.mark.slow
 def test_a_node_is_what_the_operator_says(tmp_path: Path):
     """C4. A stranger calls itself a large cloud node; the server of a drained node goes to the one that is."""
     needs("mosquitto", find_mosquitto())
@@ -72,6 +73,7 @@ def test_a_node_is_what_the_operator_says(tmp_path: Path):
         assert siege.task_on(other)["role"] == "server"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("history", few(["invented", "none"], 1, 1))
 def test_nobody_hands_in_a_job_that_was_not_done(siege: Siege, history: str):
     """C4, from the very node that runs the server: 'finished, all rounds, accuracy 1.0'."""
@@ -106,6 +108,7 @@ def test_an_id_of_another_keeps_nobody_away(siege: Siege):
     assert siege.harm() == ""
 
 
+@pytest.mark.slow
 def test_the_coordinator_is_soon_back_after_its_id_was_taken(siege: Siege):
     """H2, with the true id, which the broker's log tells; each time the coordinator has come back."""
     for _ in range(4):  # a wait that doubled each time would be longer than the patience below by now
@@ -151,6 +154,7 @@ def test_a_deep_job_file_is_refused(siege: Siege, depth: int):
     assert siege.harm() == ""
 
 
+@pytest.mark.slow
 def test_messages_for_one_who_is_away_are_limited(siege: Siege):
     """M. The broker keeps them for a client that has left a session behind."""
     with siege.attacker(STRANGER) as attacker:
@@ -159,6 +163,7 @@ def test_messages_for_one_who_is_away_are_limited(siege: Siege):
     assert siege.harm() == ""
 
 
+@pytest.mark.slow
 def test_a_broker_full_of_retained_messages_may_begin_anew(siege: Siege):
     """M. mosquitto cannot limit them; its service ends it at a limit of memory, and the fleet needs nothing that it kept."""
     with siege.attacker(STRANGER) as attacker:

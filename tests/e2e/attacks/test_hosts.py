@@ -122,6 +122,7 @@ def test_a_few_bytes_cost_no_memory(siege: Siege, who: str):
     assert siege.harm() == ""
 
 
+@pytest.mark.slow
 def test_one_node_does_not_lock_out_the_others(siege: Siege):
     """H7. More streams, and more kinds of topic, than an endpoint remembers, all from one node; then the job ends with a result of another one."""
     letter = siege.forged(MEMBER, b"x")
@@ -135,6 +136,7 @@ def test_one_node_does_not_lock_out_the_others(siege: Siege):
     assert siege.finish()["state"] == "finished"
 
 
+@pytest.mark.slow
 def test_casts_of_a_stranger_reach_nobody(siege: Siege):
     """H8. They are not even received: what a worker counts of casts is what the server sent."""
     filler = siege.forged(MEMBER, bytes(500_000)).bytes()

@@ -13,7 +13,8 @@ from bench.attacks.someone import Heard
 from blake3 import blake3
 
 from fog_common.wire import tensors
-from support.few import few
+
+pytestmark = pytest.mark.slow
 
 TRIES = 200
 """The attacker may lose the race against its own trainer, and the server's note comes with a later heartbeat."""
@@ -38,7 +39,7 @@ ATTACKS: dict[str, tuple[Any, dict[str, Any]]] = {
 }
 
 
-@pytest.mark.parametrize("attack", few(ATTACKS, 3, 3))
+@pytest.mark.parametrize("attack", ATTACKS)
 def test_no_update_replaces_the_model(learning: Siege, attack: str):
     change, fields = ATTACKS[attack]
     before = accuracy(learning, learning.status()["round"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 
 from fog_common.wire import messages, topics
@@ -20,6 +21,7 @@ def simulation(nodes: int) -> Simulation:
     return Simulation(nodes, chaos.SLOW, standin_backend, seed=1)
 
 
+@pytest.mark.slow
 def test_two_hundred_agents_do_not_announce_themselves_in_step():
     world = simulation(200)
     heard: dict[str, float] = {}

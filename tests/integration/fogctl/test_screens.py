@@ -31,6 +31,7 @@ from fog_sim.shape import NodePlace
 from fog_sim.world import Simulation
 from fogctl.app import app
 from fogctl.verbs.doctor import Check
+from support.few import few
 from support.paths import ROOT, TESTS
 from support.rollouts import RolloutWorld
 from support.serving import ServingWorld
@@ -209,7 +210,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.type("doctor", "predict digits.safetensors rows.csv", "replay team.json --episodes 4 --out team.svg", "paper run fcddt-table4")
 
 
-@pytest.mark.parametrize("width", [80, 120])
+@pytest.mark.parametrize("width", few([80, 120], 1, 1))
 @pytest.mark.parametrize("scene", [running, ended, asynchronous, serving, registry, modules, asking, rollouts, catalogue, local])
 def test_screens(scene: Callable[[Terminal, pytest.MonkeyPatch], None], width: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)

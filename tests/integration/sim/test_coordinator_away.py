@@ -138,6 +138,7 @@ class Watched:
         assert all(record["updates"] == 1 for record in status["history"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("away", FEWER)
 def test_a_coordinator_that_was_away_is_told_every_round_once_and_in_order(away: int):
     watched = Watched(away, 2 * MORE)
@@ -148,6 +149,7 @@ def test_a_coordinator_that_was_away_is_told_every_round_once_and_in_order(away:
     assert watched.sizes[watched.rounds] <= watched.sizes[known] + 2048, "what is acknowledged leaves the state"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("away", FEWER)
 def test_a_coordinator_that_is_back_after_the_jobs_end_is_told_every_round_with_the_result(away: int):
     watched = Watched(away, MORE)

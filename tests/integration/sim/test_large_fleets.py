@@ -40,6 +40,7 @@ def test_the_work_per_node_does_not_grow_with_the_fleet():
     assert grown(work(10), work(80), 8) == {}
 
 
+@pytest.mark.slow
 def test_a_node_takes_at_most_100_kb_beside_its_model():
     def peak_bytes(nodes: int) -> int:
         tracemalloc.start()

@@ -46,6 +46,7 @@ def test_after_each_update_all_networks_have_the_bits_of_one_process(mix: str, d
     assert not same(run.states["agent-0"][-1], run.states["agent-1"][-1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mix", "dtype"), few([(mix, dtype) for dtype in ("float32", "float64") for mix in ("vdn", "qmix")], 2, 2))
 def test_the_losses_of_100_updates_are_those_of_the_textbook(mix: str, dtype: str):
     run = team_run(mix, dtype)
@@ -78,6 +79,7 @@ def test_episodes_that_end_at_different_steps_give_the_bits_of_one_process():
     assert all(same(run.states[task][-1], last.states[task]) for task in ("agent-0", "mixer"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mix", few(["vdn", "team", "qmix"], 1, 1))
 def test_agents_that_share_end_with_the_mean_network_of_one_process(mix: str):
     run = team_run(mix, "float64", updates=3, batch_size=20, share=True)

@@ -51,6 +51,7 @@ def carried(links: str) -> list[Carried]:
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("links", few(["lan", "lte"], 1))
 def test_an_update_is_512_bytes_each_way_and_at_most_200_around_them(links: str):
     """All acknowledgements of the job count, in equal shares for each of its letters. On a slow link fewer letters share one."""

@@ -70,6 +70,7 @@ def aborting(monkeypatch: pytest.MonkeyPatch, *nodes: str, op: str = "train") ->
     return ends
 
 
+@pytest.mark.slow
 def test_a_worker_that_aborts_in_every_training_is_given_up_and_the_job_goes_on(monkeypatch: pytest.MonkeyPatch):
     ends = aborting(monkeypatch, "node-1")
     world = Simulation(2, chaos.SLOW, standin_backend, seed=1)
@@ -90,6 +91,7 @@ def test_a_job_that_is_over_before_the_aborting_worker_is_given_up_names_it_too(
     assert (status["state"], status["why"], status["round"]) == ("failed", why, rounds)
 
 
+@pytest.mark.slow
 def test_a_worker_that_ended_twice_and_works_again_is_no_problem():
     world = Simulation(2, chaos.SLOW, standin_backend, seed=1)
     name = world.submit({**chaos.JOB, "train": {"rounds": 60}})

@@ -104,12 +104,14 @@ def test_the_files_of_a_method_are_the_models_that_its_nodes_have_rated(tmp_path
     assert not all(map(torch.equal, models[0].values(), models[1].values()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", OWNING, ids=lambda method: method["name"])
 def test_a_budget_ends_a_job_of_a_method_with_the_models_of_all_nodes(tmp_path: Path, method: dict[str, Any]):
     world = begun(spec(10_000, budgets={"time_s": 2}, **LAYERS | {"method": method}))
     assert [fog_learning.load(file).card.owner for file in ended(world, tmp_path)["own_models"].values()] == list(NODES)
 
 
+@pytest.mark.slow
 def test_a_coordinator_without_state_knows_the_model_of_each_slot(tmp_path: Path):
     world = begun(spec(60, models=WIDE))
     until(world, lambda: root(world) is not None and root(world).machine.ledger.round > 2)
@@ -143,6 +145,7 @@ def test_a_job_that_is_ended_has_the_models_of_the_nodes_that_answer(tmp_path: P
     assert "has a model, which would be lost" in world.coordinator.request("job.rm", job="alone").error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "lost"),
     [

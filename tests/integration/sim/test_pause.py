@@ -64,6 +64,7 @@ def test_budgets_stand_still_and_saves_stay_over_restarts(monkeypatch: pytest.Mo
     assert world.holders() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["leave", "power_loss", "drain"])
 def test_a_root_whose_node_left_meanwhile_goes_on_from_its_copy(kind: Kind):
     world = paused()
@@ -132,9 +133,12 @@ EXAMPLES = {
     "distill": ("distill", "method={name: distill, variant: dsfl, local_steps: 2, distill_steps: 2}"),
     "centralized": ("digits", "method={name: centralized}", "privacy.share_samples=true"),
 }
+TRAINING = [name for name, method in METHODS.items() if method.gives_model or name in EXAMPLES]
+PROTOCOLS = ("fedavg", "fog", "gossip", "fcddt", "split", "ditto", "fmtl")
+"""A method of each protocol, and two whose nodes keep a state."""
 
 
-@pytest.mark.parametrize("method", [name for name, method in METHODS.items() if method.gives_model or name in EXAMPLES])
+@pytest.mark.parametrize("method", [name if name in PROTOCOLS else pytest.param(name, marks=pytest.mark.slow) for name in TRAINING])
 def test_every_method_goes_on_and_those_with_common_rounds_reach_the_same_weights(method: str):
     example, *sets = EXAMPLES[method]
     job = read_spec(ROOT / "examples" / f"{example}.yaml", name="a", sets=["train.rounds=3", *sets])

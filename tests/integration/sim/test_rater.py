@@ -45,6 +45,7 @@ def ratings(world: Simulation, spec: dict[str, Any], *faults: Fault) -> list[flo
     return [record.get("accuracy") for record in status["history"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["fedavg", "fog", "gossip"])
 def test_a_trainer_rates_as_the_root_would(method: str):
     here, there = fleet(torch_backend, ()), fleet(torch_backend)

@@ -17,6 +17,7 @@ from fog_sim.shape import Group, places
 from fog_sim.world import Simulation
 
 
+@pytest.mark.slow
 def test_members_that_pass_nothing_on_cost_waits_and_no_slot(monkeypatch: pytest.MonkeyPatch) -> None:
     silent: list[tuple[str, ...]] = []
 

@@ -69,6 +69,7 @@ def test_the_key_of_a_removed_member_opens_nothing_later() -> None:
     assert not any(stolen in body for rows in world.coordinator.rows.values() for body in rows.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("journal", ["lost", "older"])
 def test_no_journal_brings_a_removed_members_key_back(journal: str) -> None:
     world = Tapped().begin(spec(rounds=40))

@@ -90,7 +90,9 @@ GAIT = {"model": {"name": "mlp", "hidden": [16, 8], "input_shape": [3, 128], "cl
 
 
 @pytest.mark.parametrize("method", METHODS)
-@pytest.mark.parametrize("spec", [HAR, GAIT, TOY], ids=["har", "gait", "toy"])
+@pytest.mark.parametrize(
+    "spec", [pytest.param(HAR, marks=pytest.mark.slow), pytest.param(GAIT, marks=pytest.mark.slow), TOY], ids=["har", "gait", "toy"]
+)
 def test_loaded_models_are_as_good_as_the_ratings_of_their_rounds(files: dict[str, str], tmp_path: Path, method: str, spec: dict[str, Any]) -> None:
     run = Run(files, tmp_path, method=METHODS[method], evaluation={"keep_every": 4}, **spec)
     assert sorted(run.files) == [4, 8, ROUNDS]
@@ -100,6 +102,7 @@ def test_loaded_models_are_as_good_as_the_ratings_of_their_rounds(files: dict[st
         assert layout_of(file.read_bytes()) == run.layout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 def test_without_a_source_that_left_the_model_is_as_good_as_the_last_rating(files: dict[str, str], tmp_path: Path, method: str) -> None:
     run = Run(files, tmp_path, away=("right", 4), method=METHODS[method], **HAR)
@@ -107,6 +110,7 @@ def test_without_a_source_that_left_the_model_is_as_good_as_the_last_rating(file
     assert run.accuracy(["left", "both"]) == run.rated() != run.accuracy(SIDES)
 
 
+@pytest.mark.slow
 def test_a_source_that_never_took_part_counts_as_0_whatever_it_sees(files: dict[str, str], tmp_path: Path) -> None:
     run = Run(files, tmp_path, away=("right", 0), method=METHODS["fpl"], **HAR)
     assert {record["updates"] for record in run.status["history"]} == {2}

@@ -85,6 +85,7 @@ def test_the_cut_follows_the_link_after_the_hold_time_and_no_request_notices() -
     assert world.wrong() == []
 
 
+@pytest.mark.slow
 def test_a_short_change_or_a_small_gain_moves_nothing() -> None:
     world = SplitWorld().split("auto")
     world.load()

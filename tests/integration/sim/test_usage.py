@@ -25,6 +25,7 @@ from fog_sim.faults import Fault, Schedule
 from fog_sim.links import PRESETS, NodeModel
 from fog_sim.shape import shape_for
 from fog_sim.world import Simulation
+from support.few import few
 from support.paths import ROOT
 
 MOBILE = replace(PRESETS["lte"], spread=0.0, node=NodeModel(op_overhead_s=0.5))
@@ -60,7 +61,7 @@ def test_a_round_has_the_frames_that_were_published_in_it_whenever_reports_come(
     assert {row.counted for row in history} == {"exact"}
 
 
-@pytest.mark.parametrize("example", ["digits", "gossip", "fog", "fcddt", "fpl"])
+@pytest.mark.parametrize("example", few(["digits", "gossip", "fog", "fcddt", "fpl"], 3, 3))
 def test_rounds_that_do_the_same_cost_the_same(example: str):
     spec = yaml.safe_load((ROOT / "examples" / f"{example}.yaml").read_text())
     spec["train"]["rounds"] = 5

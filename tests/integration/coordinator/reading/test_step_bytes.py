@@ -19,6 +19,7 @@ from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation
 from fogctl.show.watch import summary
+from support.few import few
 
 SPEC = resolve_model({"name": "mlp", "hidden": [64]}, (1, 28, 28), 10)
 LOCAL = 784 * 64 + 64
@@ -92,15 +93,19 @@ def status_of(method: dict[str, Any], train: dict[str, Any], data: str = "digits
 
 @pytest.mark.parametrize(
     ("method", "rounds", "more"),
-    [
-        ({"name": "fcddt", "cut": 1, "round_steps": 10}, 3, {}),
-        ({"name": "fcddt", "cut": 1, "round_steps": 10, "u_shaped": True, "wire": "float16"}, 3, {}),
-        ({"name": "fcddt", "cut": 1, "round_steps": 10, "wire": {"ternary": 0.25}}, 3, {}),
-        ({"name": "fcddt", "cut": 1, "round_steps": 20, "backward": "frozen_front"}, 3, {}),
-        ({"name": "fedavg", "local_steps": 2}, 10, {}),
-        ({"name": "fedavg", "local_steps": 2}, 10, {"participation": {"count": 2}}),
-        ({"name": "centralized", "round_steps": 5}, 3, {"privacy": {"share_samples": True}}),
-    ],
+    few(
+        [
+            ({"name": "fcddt", "cut": 1, "round_steps": 10}, 3, {}),
+            ({"name": "fedavg", "local_steps": 2}, 10, {}),
+            ({"name": "centralized", "round_steps": 5}, 3, {"privacy": {"share_samples": True}}),
+            ({"name": "fcddt", "cut": 1, "round_steps": 10, "u_shaped": True, "wire": "float16"}, 3, {}),
+            ({"name": "fcddt", "cut": 1, "round_steps": 10, "wire": {"ternary": 0.25}}, 3, {}),
+            ({"name": "fcddt", "cut": 1, "round_steps": 20, "backward": "frozen_front"}, 3, {}),
+            ({"name": "fedavg", "local_steps": 2}, 10, {"participation": {"count": 2}}),
+        ],
+        3,
+        3,
+    ),
 )
 def test_tensors_alone_are_the_formula_and_what_else_was_sent_is_shown(method: dict[str, Any], rounds: int, more: dict[str, Any]) -> None:
     status = status_of(method, {"rounds": rounds}, **more)

@@ -112,6 +112,7 @@ def test_heads_that_have_data_too_are_pointed_out(nodes: dict[str, Any]):
     assert world.coordinator.ask(PlanJob(spec)).heads_with_data == dict(watch.summary(status)).get("note", "") == ("" if nodes else said)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("radio", "way"), few([("lte", "d2d"), ("lan", "vertical")], 1))
 def test_auto_decides_by_what_the_members_uplinks_cost_and_shows_it(radio: str, way: str):
     fleet = Fleet(link=msgspec.structs.replace(UPLINK, radio=radio), d2d=WIFI, node=MODEL, cloud=MODEL)
@@ -129,6 +130,7 @@ def test_auto_decides_by_what_the_members_uplinks_cost_and_shows_it(radio: str, 
     assert all(("consensus_error" in record) is (way == "d2d") for record in status["history"])
 
 
+@pytest.mark.slow
 def test_what_stays_in_a_site_does_not_touch_the_uplink():
     world = world_of()
     name = world.submit(job("d2d"))
@@ -230,6 +232,7 @@ def test_a_node_that_joins_takes_the_model_from_its_site():
     assert sorted(siblings) == ["thing-1", "thing-2", "thing-3", "thing-late"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", few(["fog", "gossip"], 1))
 def test_a_node_that_leaves_in_order_hands_its_slot_to_a_neighbour_if_samples_may_leave(method: str):
     world = world_of()
@@ -271,6 +274,7 @@ def test_a_node_that_vanishes_loses_no_more_than_the_step_it_was_in():
     assert slots[-1] == 9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", few(["vertical", "d2d"], 1))
 @pytest.mark.parametrize("after_s", few([0.1, 0.9, 1.7, 0.5, 1.3], 1, 1))
 def test_a_node_that_changes_its_site_in_a_round_never_counts_twice(mode: str, after_s: float):

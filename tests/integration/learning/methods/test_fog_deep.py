@@ -32,6 +32,7 @@ def simulated(**method: Any) -> tuple[float, dict[str, int], bytes]:
     return status["history"][-1]["accuracy"], status["bytes"], world.coordinator.results[name]
 
 
+@pytest.mark.slow
 def test_with_torch_a_large_block_that_is_averaged_every_fourth_round_saves_its_bytes():
     """fc1 has 4160 of 4810 parameters: per 4 rounds 1 + 3·650/4810 models instead of 4, which is 35 %, and some for the protocol."""
     ordinary, bytes_, model = simulated()

@@ -132,6 +132,7 @@ def test_a_chosen_node_that_missed_the_last_whole_round_gets_the_deep_blocks():
     assert len(spy.rated) == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("turns", few([1, 3], 1))
 @pytest.mark.parametrize("kind", [SpiedExact, Spied], ids=["simulated", "live"])
 def test_the_reported_error_is_the_true_one_and_with_the_ops_of_a_live_worker_a_bound_within_twice_it(kind: type[Spied], turns: int):

@@ -10,6 +10,7 @@ from fog_sim.shape import Group, places
 from fog_sim.world import Simulation
 
 
+@pytest.mark.slow
 def test_with_torch_tracking_doubles_what_an_exchange_carries():
     def simulated(tracking: bool) -> tuple[float, dict[str, int]]:
         world = Simulation(

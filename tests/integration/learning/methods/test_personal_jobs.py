@@ -106,6 +106,7 @@ SECTIONS: list[dict[str, Any]] = [
 MIXED = [(METHODS[(at + turn) % 4], sections) for turn in range(4) for at, sections in enumerate(SECTIONS)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "sections"), few(MIXED, 1, 2), ids=str)
 def test_the_other_sections_of_a_star_work_and_the_held_out_node_learns_from_adapting(method: str, sections: dict[str, Any]) -> None:
     status, _ = played(spec(method, **sections))

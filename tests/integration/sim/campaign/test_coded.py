@@ -31,6 +31,7 @@ def test_the_books_balance_with_lost_disks(scenario: chaos.Scenario):
     assert not violations(scenario, LOSSES, 12)
 
 
+@pytest.mark.slow
 def test_updates_that_cannot_return_after_the_loss_of_all_saves_of_the_root_are_named():
     assert not violations(schedule=Schedule([Fault(17.0, "lose_disk", "cloud-2", 10.0), Fault(25.0, "lose_disk", "cloud-1", 4.0)]), rounds=20)
 
@@ -97,5 +98,6 @@ def test_a_code_alone_travels_with_four_bytes_before_it():
     assert Arrays.decode(memoryview(code.encode()))[CODE].tolist() == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.slow
 def test_a_trainer_that_lags_behind_asks_for_a_receipt_that_it_cannot_read():
     assert not chaos.play(97, Schedule([Fault(22.063, "lose_disk", "cloud-1", 16.74)]), chaos.CODED_LATE)[0].violations

@@ -134,6 +134,7 @@ def test_the_model_is_deterministic():
 TINY = Setup(data="digits", model={"name": "mlp", "hidden": [16]}, steps=20, batch=20, nodes=3)
 
 
+@pytest.mark.slow
 def test_the_three_columns_do_the_same_work():
     accuracy = {column: TINY.run(column, 0).accuracy() for column in ("CC", "FL", "FCDDT")}
     assert accuracy["CC"] == pytest.approx(accuracy["FCDDT"], abs=0.01)
@@ -169,6 +170,7 @@ def test_tensors_grow_by_the_formula_with_every_step():
         assert 6 * second.tensors - 2 * first.tensors == pytest.approx(4 * second.formula, rel=0.01)
 
 
+@pytest.mark.slow
 def test_all_columns_are_rated_at_the_same_steps():
     import msgspec
 

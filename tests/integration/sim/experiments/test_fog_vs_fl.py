@@ -56,6 +56,7 @@ def test_accuracy_without_messages_is_that_of_a_run_over_nodes(point: GridPoint)
     assert accuracies(work, point.schedule, seed=1) == pytest.approx(over_nodes, abs=0.003)  # one test row
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("point", few([ON_SITE, FOG.baseline, replace(FOG, schedule=ClusterSchedule(3, 1, 2)), ALL_LTE], 2, 2), ids=str)
 def test_one_round_gives_the_costs_of_a_whole_run(point: GridPoint):
     cost, stage = round_cost(TINY, point), staged(TINY, point, 5)

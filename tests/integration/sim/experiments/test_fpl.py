@@ -42,6 +42,7 @@ def test_break_even_depends_on_the_width():
     assert break_even(STANDARD, "gFL F1/F2", "FPL J→F2") == pytest.approx(847.5, abs=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arm", ARMS)
 def test_simulated_bytes_are_those_of_the_formula_and_headers(arm: str):
     wide = replace(TINY, channels=(8, 16), hidden=256)
@@ -54,6 +55,7 @@ def test_simulated_bytes_are_those_of_the_formula_and_headers(arm: str):
     assert found.of(3).joules == pytest.approx(found.start.joules + 3 * found.epoch.joules)
 
 
+@pytest.mark.slow
 def test_joining_the_sources_costs_energy():
     """The junction layer, and the widened block of split learning, are a part of the ops' FLOPs."""
     joules = {arm: expense(TINY, arm, 0).epoch.computing_j for arm in ("FPL J→F1", "SL")}
@@ -67,6 +69,7 @@ def test_training_stops_once_the_minimum_is_passed():
     assert curve.best.loss == min(rating.loss for rating in curve.ratings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arm", ARMS)
 def test_every_method_learns(arm: str):
     curve = learn(replace(TINY, epochs=4), arm, 0)
@@ -97,6 +100,7 @@ def test_reports_put_the_same_runs_in_different_tables():
     assert len(loss.findings) == 8 and len(table.findings) == 5
 
 
+@pytest.mark.slow
 def test_a_source_of_noise_loses_its_share():
     outcome = fpl_noisy.run(ExperimentSettings(seeds=1, env={}), replace(TINY, examples=640), half=4)
     shares = {(row.row, row.column): row.ours or 0.0 for row in outcome.rows}

@@ -106,6 +106,7 @@ def test_theorems_hold():
     assert not [each for each in naware_theorems.run(QUICK).findings if each.startswith("DOES NOT HOLD")]
 
 
+@pytest.mark.slow
 def test_solvers_agree_and_one_that_is_too_slow_says_so():
     outcome = naware_scale.run(QUICK, nodes=(4,), intervals=(5,), limit_s=60)
     costs = [row.more["cost"] for row in outcome.rows if row.row.startswith("4") and row.column.endswith("linear")]

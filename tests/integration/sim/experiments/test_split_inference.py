@@ -29,6 +29,7 @@ def test_the_deep_model_moves_with_the_link_and_its_time_is_foreseen() -> None:
     assert [wifi.predicted_s, lte.predicted_s] == pytest.approx([wifi.seconds, lte.seconds], rel=0.03)
 
 
+@pytest.mark.slow
 def test_auto_spends_the_joules_of_the_most_frugal_cut() -> None:
     """The cloud wins only if an op's own cost does not count for each block, and the joules are equal only without further probes."""
     auto, cloud = (simulated("alexnet", "lan", way, 10) for way in (ServedWay("auto", objective="energy"), ServedWay("input", CLOUD)))

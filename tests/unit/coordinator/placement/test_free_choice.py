@@ -209,7 +209,7 @@ def test_of_many_assignments_a_plan_respects_memory_even_where_the_greedy_one_fi
     check_allowed(file, best, [ROOMY], nodes, only)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @settings(max_examples=draws(25))
 @given(kinds=st.lists(st.tuples(figures, ROOMS), min_size=6, max_size=7), memory=MEMORY)
 def test_the_choice_of_many_assignments_is_possible_and_no_worse_than_the_greedy_one(

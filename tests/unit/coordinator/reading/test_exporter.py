@@ -342,7 +342,7 @@ def test_a_scrape_of_a_thousand_nodes_costs_what_its_lines_cost():
     assert len(many.text) < 3_000_000
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_no_memory_of_a_scrape_stays():
     scrapes = Scrapes(125)
 

@@ -156,6 +156,7 @@ def costs(entries: int) -> tuple[float, float, float]:
     return sum(each.callcount for each in start.getstats()) / entries, told / entries, sum(each.callcount for each in rest.getstats()) / entries
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("many", [pytest.param(100, marks=pytest.mark.thorough), pytest.param(1000, marks=pytest.mark.slow)])
 def test_work_and_tables_are_linear_in_the_entries(many: int):
     split()  # imports

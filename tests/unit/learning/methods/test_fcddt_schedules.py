@@ -65,7 +65,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("faults", few(FAULTS, 2))
-@pytest.mark.parametrize("kind", few(KINDS, 2))
+@pytest.mark.parametrize("kind", few(KINDS, 2, 6))
 @pytest.mark.parametrize("seeds", few([range(3), range(3, 8)], 1, 1))
 def test_any_schedule_takes_every_step_once(kind: str, faults: str, seeds: range) -> None:
     method = KINDS[kind]

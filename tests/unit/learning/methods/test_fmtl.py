@@ -123,7 +123,7 @@ def test_rounds_equal_the_rule_written_out(loss: str) -> None:
     assert np.abs(run.weights()["omega"].numpy() - omega).max() < 1e-9
 
 
-@pytest.mark.parametrize(("loss", "sections"), few([("cross_entropy", {}), ("mse", {}), ("cross_entropy", {"participation": {"count": 2}})], 0))
+@pytest.mark.parametrize(("loss", "sections"), few([("cross_entropy", {}), ("mse", {}), ("cross_entropy", {"participation": {"count": 2}})], 0, 2))
 def test_the_objective_reaches_the_optimum_of_another_solver(loss: str, sections: dict[str, Any]) -> None:
     """Ω has a closed form at the optimum, which leaves the squared nuclear norm of the models."""
     run = Planted(spec(100, {"local_steps": 9}, loss=loss, **sections))

@@ -190,6 +190,7 @@ def test_each_block_is_averaged_in_its_own_rounds(peers: tuple[Peer, ...], seed:
     assert schedule.sent.get("Lacking", 0) == 0
 
 
+@pytest.mark.slow
 @TREES
 @pytest.mark.parametrize("uplink", ["sample", "diversity"])
 def test_sideways_too(peers: tuple[Peer, ...], uplink: str):
@@ -222,6 +223,7 @@ def test_with_a_period_of_one_nothing_is_left_out():
     assert (model["shallow"][0], model["fc1"][0]) == pytest.approx((shallow, deep), rel=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", few(range(60), 0, 6))
 def test_no_trainer_goes_on_with_blocks_that_are_too_old_whatever_crashes(seed: int):
     """The ops refuse deep blocks of another whole round; the watch looks for every slot."""
@@ -263,6 +265,7 @@ def test_in_block_rounds_average_what_the_round_of_the_root_does(seed: int):
     assert (model["shallow"][0], model["fc1"][0]) == pytest.approx((shallow, deep[0]), rel=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", few(range(20), 0, 4))
 def test_in_block_rounds_with_deep_blocks_survive_crashes(seed: int):
     faults = Faults(duplicate=0.2, lost_wake=0.1, crashes=8)
@@ -284,6 +287,7 @@ def test_a_head_that_falls_back_within_a_round_of_the_root_is_answered(seed: int
     model_of(schedule, schedule.run())
 
 
+@pytest.mark.slow
 def test_a_newcomer_in_the_middle_gets_a_whole_model_once():
     asked = 0
     for seed in range(12):
@@ -294,6 +298,7 @@ def test_a_newcomer_in_the_middle_gets_a_whole_model_once():
     assert asked, "it never came in the middle: the test shows nothing"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", few(range(20), 0, 8))
 def test_clusters_that_were_not_chosen_get_what_they_missed(seed: int):
     schedule, finish, watch = run(tree(2, 2, 2), job(mode="vertical", clusters=0.5), seed, Faults(duplicate=0.2, crashes=seed % 4))

@@ -204,7 +204,7 @@ def test_tracking_is_the_papers_formula(seed: int):
     assert corrections == pytest.approx(list(c), rel=1e-9)
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_with_tracking_unequal_nodes_reach_the_optimum_where_plain_steps_stay_off_it():
     right = optimum(5)
     weights, corrections = tracked(5, 150)

@@ -43,6 +43,7 @@ def test_blocks_are_named_in_the_order_of_their_use():
     assert block_names(made(modules.Wrapped), SHAPE) == ("net.1", "net.3", "net.5")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [modules.Residual, modules.Wrapped, modules.Dropping])
 def test_the_parts_of_every_cut_are_the_whole(kind: type[torch.nn.Module]):
     whole = made(kind)

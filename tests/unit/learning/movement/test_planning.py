@@ -33,7 +33,7 @@ def steps(problem: MovementProblem, plan: MovementPlan) -> int:
     return sum(int(flow) * int(cost) for flow, cost in zip(network.flows(problem, plan), network.costs / network.unit, strict=True))
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_no_plan_costs_less_with_a_linear_error_cost() -> None:
     planned = 0
     for seed in range(250):

@@ -80,6 +80,7 @@ def test_the_first_50_losses_are_those_of_the_uncut_model(toy: Path, model: str,
     assert distance(toy, model, cut, shaped, optimizer, nodes, "float32") < BOUNDS["float32"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "cut", "shaped", "optimizer", "nodes"), few(CASES64, 0, 2))
 def test_200_losses_in_float64(toy: Path, model: str, cut: int, shaped: bool, optimizer: str, nodes: int) -> None:
     assert distance(toy, model, cut, shaped, optimizer, nodes, "float64") < BOUNDS["float64"]
@@ -206,6 +207,7 @@ def test_a_frozen_front_is_the_whole_model_with_its_front_fixed(toy: Path) -> No
     assert worst(losses, whole(job, inline.backend, 50, 3, frozen=("c1.", "c2."))) < 1e-9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", few([{}, {"sync_every": 5}, {"u_shaped": True}, {"backward": "frozen_front"}], 0, 2))
 def test_a_trunk_that_restarts_continues_with_the_same_losses(toy: Path, method: dict[str, Any]) -> None:
     job = job_for("cnn", "adam", 3, steps=40, cut=1, **method)
@@ -223,6 +225,7 @@ def test_a_trunk_that_restarts_continues_with_the_same_losses(toy: Path, method:
     assert all(torch.equal(ours[name], theirs[name]) for name in theirs)
 
 
+@pytest.mark.slow
 def test_the_result_is_the_whole_model_and_was_evaluated(toy: Path) -> None:
     job = job_for("mlp", "adam", 3, "float64", steps=120, evaluation="central", cut=1, u_shaped=True)
     _, inline = losses_of(job, toy, 3)
@@ -236,6 +239,7 @@ def test_the_result_is_the_whole_model_and_was_evaluated(toy: Path) -> None:
 # -- what is not exact, and by how much --------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "bound"),
     few(
@@ -316,6 +320,7 @@ def test_labels_that_the_trunk_cannot_use_are_refused_by_the_slots_name(toy: Pat
 # -- bytes -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "method",
     [

@@ -97,7 +97,7 @@ def test_only_its_head_tells_a_trainer_what_to_do():
 
 
 @pytest.mark.parametrize("uplink", ["sample", "diversity"])
-@pytest.mark.parametrize("graph", few(["full", "ring", "geometric", "small_world", "measured"], 1))
+@pytest.mark.parametrize("graph", few(["full", "ring", "geometric", "small_world", "measured"], 1, 3))
 @pytest.mark.parametrize(
     "peers", [star(5), tree(2, 3), pytest.param(tree(3, 1, 1, between=2), marks=pytest.mark.slow)], ids=["star", "two layers", "three layers"]
 )

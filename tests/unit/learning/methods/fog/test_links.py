@@ -106,7 +106,7 @@ def test_the_head_calls_each_member_and_sends_the_weights_to_one_who_passes_them
     assert schedule.now < 30.0 and "Unserved" not in schedule.sent
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", few(["vertical", "d2d"], 1))
 def test_who_joins_in_a_round_takes_the_model_from_a_neighbour_of_its_site(mode: str):
     """Who brought the weights first, and whether a neighbour had them when the head was told of the newcomer."""
