@@ -1,9 +1,11 @@
 """Fixtures and settings of all tests."""
 
 import gc
+import logging
 import os
 import signal
 import tempfile
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
@@ -57,6 +59,18 @@ def interleave(items: list[pytest.Item]) -> None:
         suites.setdefault(file.resolve().relative_to(TESTS).parts[0], []).append(file)
     places = {file: (suite == "unit", at / len(files), suite) for suite, files in suites.items() for at, file in enumerate(files)}
     items.sort(key=lambda item: places[item.path])
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol() -> Generator[None, object, object]:
+    """Undo the logging that a program set up inside a test: its handler would write to that test's closed stream in all later ones."""
+    root = logging.getLogger()
+    handlers, level = list(root.handlers), root.level
+    try:
+        return (yield)
+    finally:
+        root.handlers[:] = handlers
+        root.setLevel(level)
 
 
 def pytest_collection_finish() -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from pathlib import Path
 
+import pytest
+
 from fog_common.errors import Unreachable
 from fogctl.client import Client
 from fogctl.fleet.broker import find_mosquitto
@@ -24,6 +26,7 @@ def online(client: Client) -> int:
         return 0
 
 
+@pytest.mark.slow
 def test_two_hundred_agents_come_back_after_a_broker_restart_and_not_in_step(tmp_path: Path):
     needs("mosquitto", find_mosquitto())
     with (

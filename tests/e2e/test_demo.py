@@ -195,6 +195,7 @@ def refused(commands: Commands, **job: Any) -> dict[str, Any]:
 MLP = {"name": "mlp", "hidden": [4], "input_shape": [6]}
 
 
+@pytest.mark.slow
 def test_a_data_set_missing_on_a_node_is_said_with_the_nodes_name(uneven: Commands):
     message = refused(uneven, name="lacking", data={"name": "gears"}, model={**MLP, "classes": 5})["message"]
     assert "agent-2" in message and "gears" in message

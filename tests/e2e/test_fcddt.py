@@ -80,6 +80,7 @@ def example() -> dict[str, Any]:
     return job_spec(load_job(EXAMPLE))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "cut", "shaped", "optimizer", "dtype"),
     few([("cnn", 2, True, "adam", "float32"), ("mlp", 1, False, "momentum", "float32"), ("lenet5", 3, False, "sgd", "float64")], 1, 1),

@@ -142,6 +142,7 @@ def test_a_job_that_a_person_ends_leaves_its_model(
     assert run("job", "result", "lost")[0] == 4
 
 
+@pytest.mark.slow
 def test_a_job_is_paused_for_another_resumed_and_removed(
     run: Run, fleet: LocalFleet, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

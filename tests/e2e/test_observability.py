@@ -108,6 +108,7 @@ def test_a_fleet_whose_metrics_are_off_measures_nothing_and_trains(tmp_path: Pat
         assert client.request("job.status", job=job)["bytes"]["total"] > 0
 
 
+@pytest.mark.slow
 def test_top_shows_the_fleet(fleet: Fleet, client: Client, capsys: pytest.CaptureFixture[str]):
     job = fleet.submit(client, train={"rounds": 100_000})
     fleet.in_round(client, job, 5)

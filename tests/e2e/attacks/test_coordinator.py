@@ -24,6 +24,7 @@ from support.few import few
 LIES = {"tier": "cloud", "site": "cloud", "flops": 1e300, "op_s": 0.0, "rtt_s": -1.0, "bandwidth_bytes_s": 1e300, "memory_free_bytes": 1 << 50}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", few(["Heartbeat", "Announce", "infinite gauges"], 1, 1))
 def test_no_number_of_a_node_ends_the_coordinator(siege: Siege, what: str):
     """C2. Each number that a node says is in turn at each edge; afterwards a job can be placed, and the journal can be read again."""
@@ -44,6 +45,7 @@ def test_no_number_of_a_node_ends_the_coordinator(siege: Siege, what: str):
     siege.fleet.wait_for_nodes(siege.client, 4)
 
 
+@pytest.mark.slow
 def test_no_number_of_a_member_stops_the_history(siege: Siege):
     """C2, from a node that has a worker of the job: sums that only grow, each kept for ever under an incarnation of its own."""
     with siege.attacker() as attacker:

@@ -11,12 +11,13 @@ from fogctl.fleet.broker import find_mosquitto
 from support.broker import needs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seconds", "kinds", "jobs"),
     [
         (10.0, ("simulated",), ()),
-        pytest.param(5.0, tuple(ATTACKERS), ("fedavg",), marks=pytest.mark.slow),
-        pytest.param(5.0, tuple(ATTACKERS), ("fog-d2d",), marks=pytest.mark.slow),
+        (5.0, tuple(ATTACKERS), ("fedavg",)),
+        (5.0, tuple(ATTACKERS), ("fog-d2d",)),
     ],
     ids=["simulated", "fedavg", "fog-d2d"],
 )

@@ -57,15 +57,11 @@ def test_the_log_does_not_depend_on_the_hash_seed():
     assert len(said) == 1
 
 
-SOME = (chaos.SHARED, chaos.SAMPLED_TREE, chaos.BUFFERED_CODED, chaos.AROUND_CODED, chaos.SIDEWAYS_CODED, chaos.SCHEDULED, chaos.OVER_AIR)
-"""Scenarios whose kinds of jobs no other test puts through a campaign."""
-
-
-@pytest.mark.parametrize("scenarios", [SOME, pytest.param(chaos.SCENARIOS, marks=pytest.mark.slow)], ids=["some", "all"])
-def test_random_faults_count_every_update_once_and_never_hang(scenarios: tuple[chaos.Scenario, ...]):
+@pytest.mark.slow
+def test_random_faults_count_every_update_once_and_never_hang():
     """Each scenario with three faults; `make chaos` plays thousands."""
-    each = len(scenarios)
-    bad = {outcome.seed: outcome.violations for outcome in chaos.campaign(2 * each, each, scenarios=scenarios) if outcome.violations}
+    each = len(chaos.SCENARIOS)
+    bad = {outcome.seed: outcome.violations for outcome in chaos.campaign(2 * each, each) if outcome.violations}
     assert not bad
 
 
