@@ -43,7 +43,7 @@ def status_of(state: str, rounds: int, **changes: Any) -> JobStatus:
         history=history,
         metrics={"accuracy": 0.9, "loss": 0.5},
         bytes=SentBytes(up=1024, down=2048, cast=512, ctl=9, total=3584, ideal=3500),
-        energy_j=Energy(value=12.0, source="modelled"),
+        energy_j=Energy(value=12.0, source="modelled", idle=0.0),
         step_bytes=None,
         plan=None,
         budgets=(),
