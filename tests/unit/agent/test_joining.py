@@ -88,6 +88,7 @@ def test_a_join_that_cannot_succeed_changes_no_file(
     assert (list(tmp_path.iterdir()), path.read_text()) == ([path], text)
 
 
+@pytest.mark.thorough
 def test_a_renewal_is_kept_in_the_state_folder_until_the_node_joins_again(tmp_path: Path):
     identities = Identities(tmp_path / "keys", "main")
     files = identities.of("pi-1", "node", valid_s=100)

@@ -75,6 +75,7 @@ def test_transfers_at_the_same_time_leave_the_reserve_of_the_disk():
     assert [(fetch.done, fetch.disk_full) for fetch in fetches.values()] == [(True, False), (False, True)]
 
 
+@pytest.mark.thorough
 def test_a_thousand_silent_receivers_take_bounded_memory_and_keep_nobody_out(holdings: Holdings):
     tracemalloc.start()
     try:

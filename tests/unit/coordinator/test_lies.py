@@ -264,6 +264,7 @@ def test_names_of_jobs_that_a_node_makes_up_take_no_memory(monkeypatch: pytest.M
     assert max(map(len, known)) <= 50
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", few(range(12), 2, 6))
 def test_mutated_messages_are_refused_or_harmless(seed: int):
     dice = random.Random(seed)

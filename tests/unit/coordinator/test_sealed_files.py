@@ -128,6 +128,7 @@ def test_the_same_bytes_are_never_sealed_alike():
     assert first[100:116] not in second
 
 
+@pytest.mark.thorough
 @settings(max_examples=draws(25))
 @given(st.lists(st.integers(1, 60_000), min_size=1, max_size=5), st.floats(0, 1), st.floats(0, 1))
 def test_a_crash_in_a_write_of_the_daemon_or_of_its_child_costs_one_piece_at_most(lengths: list[int], torn: float, opened: float):

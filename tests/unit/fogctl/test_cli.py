@@ -142,6 +142,7 @@ def test_vgg16_is_shown_for_the_images_it_was_made_for(capsys: pytest.CaptureFix
     assert "vgg16" in err
 
 
+@pytest.mark.thorough
 def test_help_knows_the_exit_codes_and_every_command_has_json() -> None:
     runner = CliRunner()
     top = runner.invoke(fogctl.app, ["--help"])

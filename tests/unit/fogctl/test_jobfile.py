@@ -17,6 +17,7 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, closed_port: int) -> P
     return path
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("command", ["submit", "plan", "sim", "demo --job"])
 def test_a_command_refuses_what_validate_refuses_before_it_connects(capsys: pytest.CaptureFixture[str], file: Path, command: str):
     file.write_text(JOB.replace("mlp", "mlp, classes: 3"))

@@ -58,6 +58,7 @@ def test_labels_of_any_file_give_the_accuracy(result: Path, tmp_path: Path, caps
     assert code == 0 and data_of(said)["accuracy"] == data_of(whole)["accuracy"] is not None
 
 
+@pytest.mark.thorough
 def test_files_that_do_not_fit_are_refused_in_a_sentence(result: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     left, right = f"left={tmp_path / 'left.csv'}", f"right={tmp_path / 'right.npz'}"
     for words in ([f"up={tmp_path / 'left.csv'}"], [left, left], [left, tmp_path / "right.npz"], ["left="]):

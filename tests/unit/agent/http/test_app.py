@@ -132,6 +132,7 @@ def test_a_fault_is_logged_without_its_text(served, monkeypatch, caplog):
     assert "ValueError" in caplog.text and "secret" not in caplog.text
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "change", [{"data": [[]] * 200_000, "shape": [200_000, 1]}, {"shape": [300] * 200_000}, {"data": [0.5] * 200_000 + [None], "shape": [200_001]}]
 )

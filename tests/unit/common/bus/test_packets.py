@@ -84,6 +84,7 @@ def test_all_but_plain_messages_are_left_whole_wherever_the_stream_is_cut(step: 
     assert packets == [Received("a/b", bytes(200), True), *others, Received("c", b"")]
 
 
+@pytest.mark.thorough
 @given(st.lists(st.sampled_from(b"01\0\1\2\4\x80a"), max_size=40).map(bytes), st.booleans())
 def test_nonsense_is_read_alike_at_once_and_byte_by_byte(data: bytes, v5: bool):
     reader = PacketReader(v5)

@@ -63,6 +63,7 @@ step = st.one_of(
 )
 
 
+@pytest.mark.thorough
 @given(st.lists(step, max_size=60))
 def test_the_bounds_hold_and_nothing_is_lost_uncounted(steps: list[tuple[str, int, int, bool]]) -> None:
     queue, out, put, done = SendQueue(max_control=4, max_bytes=40), [], 0, 0

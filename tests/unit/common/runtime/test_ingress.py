@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -143,6 +144,7 @@ def test_what_it_says_of_saves_frees_no_spool():
     assert puppets.hosts["n"].root_saved == -1 and puppets.hosts["n"]._hosted.tasks["server"].kept
 
 
+@pytest.mark.thorough
 @settings(max_examples=draws(400))
 @given(
     ingress=st.dictionaries(st.sampled_from(["gateway", "portal", "server"]), st.lists(st.sampled_from(["server", "head"]), max_size=2).map(tuple)),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -148,6 +149,7 @@ def test_a_refused_copy_stops_no_job():
     assert puppets.hosts["n"].problems == ("m keeps no copies of root's Saves: malformed",)
 
 
+@pytest.mark.thorough
 @settings(max_examples=draws(60))
 @given(data=st.data(), loses=st.booleans())
 def test_tables_in_any_order_and_letters_lost_doubled_or_late_lose_no_update(data: st.DataObject, loses: bool) -> None:

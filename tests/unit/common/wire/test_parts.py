@@ -175,6 +175,7 @@ def test_any_parts_are_a_message_or_refused(given_parts: list[MessagePart]) -> N
     assert 0 <= receiver.waiting_bytes <= sum(len(part.data) for part in given_parts)
 
 
+@pytest.mark.thorough
 def test_values_without_a_type_are_refused_before_they_take_many_times_their_bytes() -> None:
     sender, bomb = ControlCodec("n"), {"deep": [[]] * 3_000_000}  # a byte each, and an object of 56 bytes once read
     payloads = sender.payloads(Request("r", "job.submit", {"spec": bomb}))

@@ -123,6 +123,7 @@ def sent(world: World) -> list[int]:
     return [len(encode(effect.message)) for effect in effects if isinstance(effect, Tell) and isinstance(effect.message, Desired)]
 
 
+@pytest.mark.thorough
 def test_a_submit_costs_the_same_for_each_node_and_a_change_the_same_in_any_fleet():
     submit, change = {}, {}
     for nodes in (25, 150):

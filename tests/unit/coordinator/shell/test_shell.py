@@ -241,6 +241,7 @@ def test_messages_that_wait_share_a_commit_which_precedes_their_answers(tmp_path
     desk.journal.close()
 
 
+@pytest.mark.thorough
 def test_a_scrape_writes_nothing_and_shows_no_count_that_a_kill_would_lose(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     def shown() -> float:
         lines = Scrapes(desk.turn).metrics().body.splitlines()

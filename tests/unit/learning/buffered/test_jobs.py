@@ -83,6 +83,7 @@ def test_the_model_is_that_of_the_formula_and_of_the_replay_bit_for_bit():
     assert backend.encode(replay(spec, backend, orders)) == backend.encode(run.weights())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", few(range(5), 1, 3))
 @pytest.mark.parametrize(
     "compression", [None, {"up": {"ternary": 0.1}}, {"up": {"topk": 0.1}, "down": "union"}, {"up": {"quantize": 2}, "down": "none"}]

@@ -39,6 +39,7 @@ def test_keys_that_do_not_work_with_auto_are_refused(compression: dict[str, Any]
         job(compression, **sections)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", few(range(600), 1, 4))
 def test_the_books_balance_if_any_node_gets_any_scheme_in_any_round(seed: int, monkeypatch: pytest.MonkeyPatch):
     """The model is so small that the chooser would hardly change anything; dice overrule it."""

@@ -99,6 +99,7 @@ def edited(files: dict[str, bytes], changes: list[Edit]) -> dict[str, bytes]:
     return files
 
 
+@pytest.mark.thorough
 @pytest.mark.filterwarnings("ignore")
 @settings(max_examples=draws(400))
 @given(files=st.sampled_from(FOLDERS), changes=edits, wanted=columns)
@@ -119,6 +120,7 @@ dtypes = st.sampled_from(
 shapes = st.lists(st.integers(0, 4), max_size=4).map(tuple)
 
 
+@pytest.mark.thorough
 @settings(max_examples=draws(300))
 @given(x=dtypes, x_shape=shapes, y=dtypes, y_shape=shapes, fill=st.integers(0, 255), numbers=st.booleans())
 def test_arrays_of_any_kind_are_read_or_refused_in_a_sentence(x: str, x_shape: Any, y: str, y_shape: Any, fill: int, numbers: bool):

@@ -50,6 +50,7 @@ def test_the_lowest_threshold_that_keeps_the_promise_is_chosen(blocks: list[str]
     assert [msgspec.structs.astuple(each) for each in chosen_exits(two_heads(), blocks, most_lost)] == expected
 
 
+@pytest.mark.thorough
 def test_the_promise_holds_on_new_rows_and_is_not_timid():
     random, lost = np.random.default_rng(0), []
     for _ in range(100):

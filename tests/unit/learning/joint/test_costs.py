@@ -38,6 +38,7 @@ def test_parameters_by_hand() -> None:
     assert 49e6 < leaf({"name": "fpl", "junction": {"before": "f1"}}) < 57e6
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("method", [{"junction": {"before": "f1"}}, {"junction": {"before": "c2"}, "stages": ["head"], "share_branches_every": 5}])
 def test_formulas_are_what_the_tensors_need(tmp_path: Path, method: dict[str, Any]) -> None:
     job = job_for("cnn", "sgd", 3, steps=20, **method)

@@ -64,6 +64,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("faults", few(FAULTS, 2))
 @pytest.mark.parametrize("kind", few(KINDS, 2, 6))
 @pytest.mark.parametrize("seeds", few([range(3), range(3, 8)], 1, 1))
@@ -88,6 +89,7 @@ def test_any_schedule_takes_every_step_once(kind: str, faults: str, seeds: range
         assert ("accuracy" in finish.numbers) == (kind != "unrated")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("faults", ["noisy", "crashing", "shrinking"])
 @pytest.mark.parametrize("kind", few(["exact", "sync2", "stragglers", "stragglers-sync4"], 1, 2))
 def test_so_it_does_in_micro_batches(kind: str, faults: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,6 +123,7 @@ def test_a_job_whose_fronts_are_all_gone_says_what_it_waits_for() -> None:
         schedule.run()
 
 
+@pytest.mark.thorough
 def test_messages_per_step_are_four_and_two_between_syncs() -> None:
     def per_step(**method: Any) -> float:
         schedule = Schedule(

@@ -148,6 +148,7 @@ def test_the_objective_reaches_the_optimum_of_another_solver(loss: str, sections
     assert run.closed[100].numbers["gap"] < 1e-6 < run.closed[5].numbers["gap"]
 
 
+@pytest.mark.thorough
 def test_the_experiment_tunes_on_the_same_optimum() -> None:
     run = Planted(spec(60, {"local_steps": 9, "ridge": 0}))
     run.run()
@@ -156,6 +157,7 @@ def test_the_experiment_tunes_on_the_same_optimum() -> None:
     assert np.abs(run.models() - best.transpose(0, 2, 1)).max() < 0.02 * np.abs(best).max()
 
 
+@pytest.mark.thorough
 def test_omega_recovers_planted_groups() -> None:
     groups = np.array([0, 1, 2, 2, 0, 1, 1, 0, 2])
     run = Planted(spec(30, {"relate_every": 2}), tuple(groups), rows=30)
@@ -237,6 +239,7 @@ def test_a_slow_node_makes_fewer_steps_and_more_again() -> None:
 GOOD = np.ones((CLASSES, FEATURES + 1))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("arrays", "examples", "why"),
     [
@@ -258,6 +261,7 @@ def test_a_hostile_update_changes_nothing(arrays: dict[str, Any], examples: int,
     assert "is out of the job" in run.machines["server"].note() and why in run.machines["server"].note()
 
 
+@pytest.mark.thorough
 def test_clipping_bounds_the_harm_of_a_large_sum() -> None:
     def honest_loss(rule: str, size: float) -> float:
         run = Planted(spec(15, aggregation=rule), (0,) * 5)

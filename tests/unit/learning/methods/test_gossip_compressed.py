@@ -90,6 +90,7 @@ def test_the_peers_come_together_at_the_weighted_mean(up: Any):
     assert np.abs(book.matrix() - mean).max() < 1e-3 * np.abs(trained - mean).max()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("events", [0, 7, 23])
 def test_after_a_crash_the_copies_begin_again_with_one_uncompressed_turn(events: int):
     book = Models(spec := job({"ternary": 0.1}, 8, turns=2))

@@ -106,6 +106,7 @@ def test_without_tracking_the_error_falls_in_proportion_to_the_rate(name: str):
     assert errors[1] / errors[2] == pytest.approx(2.0, rel=0.1)
 
 
+@pytest.mark.thorough
 def test_a_peer_with_many_examples_that_trains_to_its_own_optimum_does_not_drive_the_peers_apart():
     """With equal masses it would move by 6.4 times its training, and the distances would grow by half in every round."""
 
@@ -233,6 +234,7 @@ def test_four_peers_on_a_ring_that_pull_with_equal_force_meet_in_the_middle():
     assert schedule.contents[finish.refs["weights"].digest] == pytest.approx([0.25] * 4, abs=1e-8)  # type: ignore[union-attr]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", few(range(40), 4, 12))
 def test_the_corrections_cancel_out_whatever_crashes(seed: int):
     faults = Faults(duplicate=0.2, lost_wake=0.1, crashes=5, absent=("peer-3",) if seed % 2 else (), spare=("observer",))

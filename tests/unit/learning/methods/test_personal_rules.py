@@ -93,6 +93,7 @@ def rounds() -> list[range]:
     return [range(number * STEPS, (number + 1) * STEPS) for number in range(ROUNDS)]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "model", [MLP, pytest.param(CNN, marks=pytest.mark.slow), {"import": "support.odd_modules:Plain"}], ids=["dense", "cnn", "own"]
 )

@@ -216,6 +216,7 @@ def test_shadowing_keeps_to_its_budget():
     assert (worker.state.shadow.requests, worker.state.shadow.skipped) == (10, 43)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(5))
 def test_in_any_order_each_request_has_one_reply_and_no_answer_is_wrong(seed: int):
     worker, draw, asked = serving(queue_requests=6, max_batch=4, batch_wait_s=0.1 * (seed % 2), deadline_s=1), random.Random(seed), {}

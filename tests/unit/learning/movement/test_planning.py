@@ -118,6 +118,7 @@ def test_arcs_are_solved_again_if_the_first_prices_were_too_rough(rough: float, 
     assert max(rounds) == most
 
 
+@pytest.mark.thorough
 def test_without_capacities_each_point_goes_its_cheapest_way() -> None:
     for seed in range(200):
         problem = random_problem(seed, "linear", limits=False)

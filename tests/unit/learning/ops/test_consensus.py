@@ -119,6 +119,7 @@ def test_the_error_from_sketches_bounds_the_true_one_and_is_at_most_twice_it(bac
     assert reported(backend, values, masses, 1_000_000) == pytest.approx(true, rel=1e-6)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("differing", few([1, 1000, 2, 3, 10], 1, 2))
 @pytest.mark.parametrize("fall", [1.0, 0.7], ids=["equal", "falling"])
 def test_the_bound_holds_where_the_members_differ_in_few_values(backend: TorchBackend, differing: int, fall: float):

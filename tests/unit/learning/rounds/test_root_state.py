@@ -39,6 +39,7 @@ class Hollow:
         return bytes(content)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("rounds", [60, pytest.param(5000, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("name", METHODS)
 def test_a_roots_state_without_blobs_stays_small(name: str, rounds: int) -> None:

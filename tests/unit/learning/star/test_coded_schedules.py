@@ -22,6 +22,7 @@ JOBS: Final[list[dict[str, Any]]] = [
 ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", few(range(1200), 2, 6))
 def test_the_books_balance_through_crashes_lost_disks_and_fall_backs(seed: int):
     schedule = CodedSchedule(

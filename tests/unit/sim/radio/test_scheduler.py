@@ -53,6 +53,7 @@ def assignments(nodes: int, blocks: int) -> Iterator[list[tuple[int, int]]]:
             yield from (list(zip(chosen, order, strict=True)) for order in permutations(range(blocks), count))
 
 
+@pytest.mark.thorough
 def test_joint_is_as_good_as_any_choice_of_nodes_blocks_and_powers():
     kinds: Counter[str] = Counter()
     for seed in range(300):

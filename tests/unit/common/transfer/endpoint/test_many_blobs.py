@@ -15,6 +15,7 @@ from support.letternet import Net, Weather, content
 LIMITS = TransferLimits(stall_s=0.5)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("limits", [LIMITS, SMALL], ids=["usual", "small"])
 @pytest.mark.parametrize("count", [3, 255, 256, 257, 1000])
 def test_a_letter_of_any_number_of_blobs_arrives_whole(count: int, limits: TransferLimits) -> None:

@@ -128,6 +128,7 @@ JOBS: Final[list[dict[str, Any]]] = [
 ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", few(range(1000), 1, 3))
 def test_the_books_balance_through_crashes_lost_disks_and_fall_backs(seed: int):
     faults = Faults(crashes=seed // len(JOBS) % 4 * 3 + 4, leaves=seed % 7 == 6)

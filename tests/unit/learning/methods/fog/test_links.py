@@ -20,6 +20,7 @@ from support.schedules import Faults, Schedule, Seat
 from support.trees import star, tree
 
 
+@pytest.mark.thorough
 def test_a_link_that_is_silent_is_left_out_and_the_consensus_begins_again():
     spec = job(rounds=1, mode="d2d", consensus={"graph": "ring", "shrink": 1e-10, "stall_s": 5.0})
     schedule = Schedule(spec, 0, OPS, 1, Faults(duplicate=0.0), Watch(1e-6), star(5))

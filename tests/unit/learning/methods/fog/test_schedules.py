@@ -130,6 +130,7 @@ class BlockWatch(Watch):
             assert sum(weights[1 + slot] for slot in update.slots) == pytest.approx(update.examples / total, abs=1e-6)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", few(range(40), 2, 6))
 def test_in_block_rounds_survive_crashes(seed: int):
     mode = "d2d" if seed % 2 else "vertical"
