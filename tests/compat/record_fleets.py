@@ -44,6 +44,12 @@ FIRST = {
     "fedavg": {"method": {**FEDAVG, "server_optimizer": "adam", "server_lr": 0.01}},
     "fedavg-layers": {"method": {**FEDAVG, "layers": ["fc1", "fc2"]}, **FEDERATED},
     "fedavg-table": {"method": FEDAVG, "data": {"name": "table"}},
+    "fedavg-local": {
+        "method": FEDAVG,
+        "data": {"name": "table", "local": True},
+        "model": {**COMMON["model"], "input_shape": [3], "classes": 3},
+        **FEDERATED,
+    },
     "centralized": {
         "method": {"name": "centralized", "round_steps": 2},
         "privacy": {"share_samples": True},
