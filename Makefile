@@ -19,7 +19,7 @@ PIP_ARGS ?=
 LIVE := tests/contract tests/broker tests/e2e
 TESTS ?= tests/unit tests/integration tests/compat $(LIVE)
 # processes of `make test`: two for each core, as tests with brokers and fleets often wait
-WORKERS ?= $(shell echo $$((2 * $$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN))))
+WORKERS ?= $(or $(FLEETS),$(shell echo $$((2 * $$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)))))
 # one process runs all tests of a file, which share its fleets and simulations; tests/conftest.py orders the files
 PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 ARGS ?=
