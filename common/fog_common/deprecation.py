@@ -13,7 +13,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import CodeType, ModuleType
 from typing import Any, Final
 
-PACKAGES: Final = ("fog_common.", "fog_learning.", "fog_agent.", "fog_coordinator.", "fog_sim.", "fogctl.")
+PACKAGES: Final = ("fog_common.", "fog_learning.", "fog_agent.", "fog_coordinator.", "fog_sim.", "foglearn.", "fogctl.")
 _WARNED: Final[dict[Any, Any]] = {}
 
 

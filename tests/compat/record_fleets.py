@@ -24,7 +24,7 @@ import psutil
 
 HERE = Path(__file__).resolve().parent
 FLEETS = HERE / "fleets"
-SOURCES = ("common", "learning", "agent", "coordinator", "sim", "fogctl")
+SOURCES = ("common", "learning", "agent", "coordinator", "sim", "api", "fogctl")
 NODES = ("cloud-1", "agent-1", "agent-2", "agent-3")
 PATIENCE_S = 300.0
 

@@ -16,6 +16,7 @@ PACKAGES: Final = {
     "agent": "fog_agent",
     "coordinator": "fog_coordinator",
     "sim": "fog_sim",
+    "api": "foglearn",
     "fogctl": "fogctl",
 }
 """Folder of the repository -> the package in it."""

@@ -9,6 +9,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
+from msgspec import UNSET
+
 from fog_agent.worker.frames import WorkerSetup
 from fog_agent.worker.hosting import slots_of
 from fog_common.errors import Refused
@@ -53,6 +55,9 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
         return open_backend("onnx" if setup.backend == "torch" else "standin_sessions", job, *slots)
     if method_of(job).gives_exports:
         return open_backend("exports", job, *slots, paths=setup.datasets, allow_models=setup.allow_models)
+    if job.learner is not UNSET and setup.backend == "torch":
+        roles = {peer.role for peer in desired.placement.tasks if peer.node == setup.node}
+        return open_backend("learner", job, *slots, roles=roles, on_unfit=_end, **options)
     if desired.light and setup.backend == "torch" and find_spec("numpy") is not None:
         from fog_learning.backend.plain import PlainBackend
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from math import isfinite
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.ids import Id
-from fog_common.wire.types import FEW, MANY, Dims, Finite, IdOrNone, Moment, Names, SlotNumber, Whole
+from fog_common.wire.types import FEW, MANY, Amount, Dims, Finite, IdOrNone, Moment, Names, SlotNumber, Text, Whole, Word
 
 Vector = Annotated[tuple[Finite, ...], Meta(max_length=MANY)]
 """One for each channel, feature or output."""
@@ -41,6 +41,28 @@ class Moments(Struct, frozen=True):
             raise ValueError("moments are finite, and sums of squares not negative")
 
 
+class SharedWeights(Struct, frozen=True):
+    """What a node without the user's code must know of the arrays that a Learner shares."""
+
+    layout: Word
+    """Digest of their names, types and shapes."""
+    values: Whole
+    size_bytes: Whole
+    dtypes: Annotated[dict[Text, Annotated[str, Meta(pattern=r"^(F16|F64|[IU](8|16|32|64)|BOOL)\Z")]], Meta(max_length=MANY)] = {}
+    """Of those that are not float32."""
+    buffers: Names = ()
+    """Those that no optimiser trains."""
+
+
+class LearnerCosts(Struct, frozen=True):
+    """What the preflight of a Learner has measured on one node."""
+
+    round_s: Amount
+    """Estimated from a trial."""
+    memory_bytes: Whole
+    """Peak of the Learner's process."""
+
+
 class ExampleSet(Struct, frozen=True):
     """Form and numbers of a worker's examples, from which the job's `Inputs` are made. Told until the worker's tasks are live."""
 
@@ -63,6 +85,9 @@ class ExampleSet(Struct, frozen=True):
     """Of further data sets, if the sources here see several."""
     counts: Annotated[dict[SlotNumber, ClassCounts], Meta(max_length=MANY)] = {}
     """slot -> its training rows by label, as far as the node tells them."""
+    shared: SharedWeights | UnsetType = UNSET
+    """Of a job with a Learner, whose `shape` is ()."""
+    costs: LearnerCosts | UnsetType = UNSET
 
 
 class Scale(Struct, frozen=True):
@@ -89,6 +114,8 @@ class Inputs(Struct, frozen=True):
     """Names of the outputs, in order; () = their numbers."""
     others: Annotated[dict[Id, Inputs], Meta(max_length=MANY)] = {}
     """Name of a data set -> its examples, for sources that see another one than the job's `data.name`."""
+    shared: SharedWeights | UnsetType = UNSET
+    """Of a job with a Learner, whose `shape` is ()."""
 
     def of(self, data: str) -> Inputs | None:
         """Of a data set as ExampleSet.data names it; None if no source sees it."""

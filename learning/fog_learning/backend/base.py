@@ -26,6 +26,7 @@ OpResult = tuple[dict[str, Any], dict[str, float]]
 BACKENDS: Final = {
     "torch": ("fog_learning.backend.torch", "TorchBackend"),
     "plain": ("fog_learning.backend.plain", "PlainBackend"),
+    "learner": ("fog_learning.backend.learner", "LearnerBackend"),
     "onnx": ("fog_learning.backend.onnx", "OnnxBackend"),
     "exports": ("fog_learning.backend.exports", "ExportBackend"),
     "standin_sessions": ("fog_learning.backend.standin_sessions", "StandinSessions"),

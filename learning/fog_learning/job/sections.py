@@ -22,6 +22,7 @@ from fog_learning.job.aggregation import Aggregation, Rule
 from fog_learning.job.arrivals import Arrivals
 from fog_learning.job.asynchrony import Asynchrony
 from fog_learning.job.compression import Compression
+from fog_learning.job.learner import LearnerSection
 from fog_learning.job.own_models import OwnModels
 from fog_learning.job.participation import Participation
 from fog_learning.job.public import PublicData
@@ -303,7 +304,8 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
 
     name: Id
     method: dict[str, Any]
-    model: dict[str, Any]
+    model: dict[str, Any] = {}
+    """Empty in a job with `learner`."""
     models: Annotated[dict[Id, ModelGroup], Meta(max_length=100)] | None = None
     """Groups by name; a node belongs to the first that selects it. None: all nodes have `model`."""
     data: Data = Data()
@@ -332,6 +334,8 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     placement: Placing | None = None
     budgets: Budgets = Budgets()
     seed: Annotated[int, Meta(ge=0, lt=2**31)] = 0
+    learner: LearnerSection | UnsetType = UNSET
+    """The user's own training code, in place of `model`, `loss` and `data`."""
 
     @property
     def averaging(self) -> Aggregation:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import Any, Final, Literal
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from fog_common.errors import OpError
@@ -241,6 +241,8 @@ class Method(Struct, frozen=True):
     """There is no common model: with `evaluation.where: central` each task with data rates its own on the test part, and the root needs no rows."""
     side_heads: bool = False
     """Its ops train the whole model on one node by `Loss.of_batch`, so that side heads (`model.exits`) learn with it."""
+    learners: bool = False
+    """It reaches model and rows only through the ops `init`, `train`, `evaluate` and `evaluate_local`, so a job may bring a `learner`."""
     summed: str = ""
     """The op whose output `weights`, made from its input `weights`, is an update of which only the root needs the weighted mean; '': there is none.
     A simulated cell can add such updates over the air."""
@@ -271,10 +273,18 @@ class Method(Struct, frozen=True):
 
     def light_roles(self, job: JobFile) -> list[str]:
         """Roles whose tasks need no torch in this job. Of a user's own module they know only what the file of `model.weights` says."""
+        if job.learner is not UNSET:  # a Learner runs in a process of its own, whose preflight names what it lacks
+            return [role.name for role in self.roles]
         if (is_own(job.model) and not job.model.get("weights")) or is_own((job.model.get("card") or {}).get("model", {})):
             return []
         rates = "evaluation" in self.sections and job.evaluation.at_root and not self.rates_at_slots
         return [role.name for role in self.roles if role.light and not (rates and role.name == self.root)]
+
+    def learner_roles(self, job: JobFile) -> list[str]:
+        """Roles whose tasks run the job's Learner, so that their nodes need its code, packages and data."""
+        if job.learner is UNSET:
+            return []
+        return [role.name for role in self.roles if role.bound == "slot" or role.rates or (role.name == self.root and job.evaluation.at_root)]
 
     def role(self, name: str) -> Role:
         return next(role for role in self.roles if role.name == name)

@@ -11,7 +11,7 @@ import pytest
 from support.source import PACKAGES, ROOT, product
 
 DOCS: Final = ("docs/architecture.md", "docs/security.md", "CONTRIBUTING.md", "README.md")
-FOLDERS: Final = ("agent", "bench", "common", "coordinator", "deploy", "docs", "examples", "fogctl", "learning", "sim", "systemd", "tests")
+FOLDERS: Final = ("agent", "api", "bench", "common", "coordinator", "deploy", "docs", "examples", "fogctl", "learning", "sim", "systemd", "tests")
 MADE: Final = ("bench/results/",)
 """Written by a run, not part of the repository."""
 

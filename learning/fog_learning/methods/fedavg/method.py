@@ -61,6 +61,7 @@ METHOD = Method(
     demands=demands,
     traffic=traffic,
     side_heads=True,
+    learners=True,
     summed="train",
     variant=variant,
 )

@@ -234,6 +234,7 @@ METHOD = Method(
     check=check,
     preflight=preflight,
     side_heads=True,
+    learners=True,
     variant=variant,
 )
 COMPRESSED = METHOD.holding(compression.CODING_COPIES, "server", "aggregator", "trainer")

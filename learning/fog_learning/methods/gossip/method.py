@@ -103,6 +103,7 @@ METHOD = Method(
     headline=(RATING, LOSS),
     check=check,
     side_heads=True,
+    learners=True,
     variant=variant,
 )
 COMPRESSED = METHOD.holding(CODING_COPIES, "peer")

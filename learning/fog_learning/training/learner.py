@@ -1,0 +1,127 @@
+"""The interface for a user's own training code. Imports only numpy and the standard library, because it also runs in the user's environment."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fog_common.errors import ConfigError
+
+Arrays = dict[str, np.ndarray[Any, Any]]
+"""Numpy arrays by name."""
+
+
+@dataclass(frozen=True)
+class Context:
+    """Where a Learner runs. `Context()` is enough to try a Learner by hand."""
+
+    slot: int = 0
+    """Number of this node among the job's nodes with data, from 0."""
+    slots: int = 1
+    """Number of those nodes."""
+    seed: int = 0
+    """The job's seed, the same on all nodes."""
+    device: str = "cpu"
+    """`cpu` or `cuda`."""
+    central: bool = False
+    """This instance evaluates for the whole job (`evaluation.where: central`) and does not train. Its `slot` is 0."""
+    datasets: Mapping[str, str] = field(default_factory=dict)
+    """The agent's `datasets:`."""
+    weight_files: Mapping[str, str] = field(default_factory=dict)
+    """The agent's `weights:`, and the files of the job's `learner.weights`."""
+    data_folder: str = ""
+    """$FOGLEARN_DATA."""
+
+    def data(self, name: str) -> Path:
+        """Find a data set on this node: in the agent's `datasets:`, else in $FOGLEARN_DATA/NAME.
+
+        If that is a folder with a subfolder `slot-K` for this slot, the subfolder is returned, so one machine can hold the data of many
+        simulated nodes. Central evaluation prefers a subfolder `central`.
+
+        Raises:
+            ConfigError: The node has no such data set.
+        """
+        place = self._find("data set", name, "datasets", self.datasets, (name,))
+        parts = ("central", "slot-0") if self.central else (f"slot-{self.slot}",)
+        return next((place / part for part in parts if (place / part).is_dir()), place)
+
+    def weights(self, name: str) -> Path:
+        """Find pretrained weights on this node: in `learner.weights`, in the agent's `weights:`, else in $FOGLEARN_DATA/NAME[.safetensors].
+
+        Raises:
+            ConfigError: The node has no such weights.
+        """
+        return self._find("weights", name, "weights", self.weight_files, (f"{name}.safetensors", name))
+
+    def _find(self, what: str, name: str, key: str, paths: Mapping[str, str], files: tuple[str, ...]) -> Path:
+        places = [Path(paths[name])] if name in paths else [Path(self.data_folder) / file for file in files if self.data_folder]
+        if found := next((place for place in map(Path.expanduser, places) if place.exists()), None):
+            return found
+        where = f" in {', '.join(map(str, places))}" if places else ""
+        raise ConfigError(f"{what} {name} not found{where}; name the place under `{key}:` in the agent's configuration, or set $FOGLEARN_DATA")
+
+
+@dataclass
+class Round:
+    """One call of `Learner.train`."""
+
+    number: int = 1
+    """From 1. With asynchronous rounds it counts this node's own trainings, and may exceed `total`."""
+    total: int = 1
+    """The job's `train.rounds`."""
+    config: Mapping[str, Any] = field(default_factory=dict)
+    """The job's `learner.config`."""
+    state: Arrays = field(default_factory=dict)
+    """Arrays that stay on this node and are checkpointed, such as optimiser state. Change the dict; the next round gets it."""
+    trial: bool = False
+    """This is the preflight, whose result is thrown away. Train as little as you like, and set `fraction`."""
+    fraction: float = 1.0
+    """In a trial: the share of a whole round that was done, from which the time of a round is estimated."""
+
+
+class Learner(ABC):
+    """The training code of a node. The job builds it as `Factory(context, **arguments)`.
+
+    `random`, numpy and torch are seeded before each call. A round can be repeated after a crash, so its result should depend only on
+    `weights` and `round`: keep in `round.state` whatever must outlive it.
+    """
+
+    def __init__(self, context: Context) -> None:
+        self.context = context
+
+    @abstractmethod
+    def num_examples(self) -> int:
+        """Return the number of this node's training examples, which is its weight in the average."""
+
+    @abstractmethod
+    def initial_weights(self) -> Arrays:
+        """Return the arrays that the nodes share, before any training. Their names, shapes and dtypes hold for the whole job."""
+
+    @abstractmethod
+    def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
+        """Train for one round from `weights`, and return the new weights and metrics. The metric `loss` is shown as the training loss."""
+
+    def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
+        """Return the number of held-out examples, and metrics of `weights` on them: means over the examples, or `Count`s."""
+        raise NotImplementedError(f"{type(self).__name__} has no method evaluate; write one, or say `evaluation: {{where: none}}`")
+
+    def buffers(self) -> Collection[str]:
+        """Return the names of shared arrays that no optimiser trains, such as running statistics. They are averaged, but never compressed."""
+        return ()
+
+    def base_digest(self) -> str:
+        """Return a digest of the frozen weights that are not shared. A job starts only if it is the same on all nodes."""
+        return ""
+
+    def module(self, weights: Arrays) -> Any:
+        """Return the whole model as a `torch.nn.Module` with these weights, for loading and export; None if there is none."""
+        return None
+
+    def example_input(self) -> Any:
+        """Return one batch of inputs for `module`, for export; None if there is none."""
+        return None
