@@ -18,7 +18,7 @@ def card(entry: Entry) -> ModelCard:
     job, file = entry.job, entry.file
     sources = _sources(entry) if entry.method.branches else {}
     names = job.classes.names if job.classes is not None and len(job.classes.names) == job.classes.outputs else ()
-    known = job_card(job.id, file, job.classes.outputs if job.classes is not None else None, job.inputs, names)
+    known = job_card(job.id, file, job.classes.outputs if job.classes is not None else None, job.inputs, names, job.weights)
     return replace(
         known,
         inputs=job.inputs if sources else known.inputs,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.ids import COORDINATOR
@@ -132,7 +133,7 @@ class Registrar:
 
 def _version_of(entry: Entry, source: StoredFile) -> ModelVersion:
     job = entry.job
-    numbers = without_parts(job.numbers)
+    numbers, reads_data = without_parts(job.numbers), entry.method.reads_data and entry.file.learner is UNSET
     headline = {figure.name: numbers[figure.name] for figure in entry.method.judged_by(entry.file.loss) if figure.name in numbers}
     return ModelVersion(
         name=job.name,
@@ -140,8 +141,8 @@ def _version_of(entry: Entry, source: StoredFile) -> ModelVersion:
         user=job.user,
         job=job.id,
         method=job.method,
-        data=entry.file.data.name if entry.method.reads_data else "",
-        data_keys={key: value for key, value in job.spec.get("data", {}).items() if key in DATA_KEYS and entry.method.reads_data},
+        data=entry.file.data.name if reads_data else "",
+        data_keys={key: value for key, value in job.spec.get("data", {}).items() if key in DATA_KEYS and reads_data},
         seed=entry.file.seed,
         rounds=entry.history.newest,
         metrics=headline | numbers,

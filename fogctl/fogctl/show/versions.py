@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from msgspec import UNSET
+
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelDetails, ModelRow, ModelVersion
@@ -71,6 +73,12 @@ def _facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
 def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
     from fog_learning.models import model_name
 
+    if card.learner is not UNSET:
+        yield "learner", str(card.learner.get("import") or card.learner.get("flower") or "")
+        shared = card.inputs.shared if card.inputs is not None else UNSET
+        yield "holds", "" if shared is UNSET else f"the {shared.values} values that the nodes shared"
+        yield "frozen base", f"{card.base_digest[:16]}, not in the file" if card.base_digest else ""
+        return
     yield "model", "" if "module" in card.model else model_name(card.model)
     named = card.inputs.classes if card.inputs is not None else ()
     yield "classes", _some(named) or (f"0 to {card.outputs - 1}" if card.outputs and card.loss == "cross_entropy" else "")

@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
@@ -28,7 +29,10 @@ from fog_learning.ops.row import function_of
 
 
 class ExportBackend:
-    """paths, allow_models: the agent's `datasets:` and `allow_models:`. ConfigError for a job that no coordinator has completed."""
+    """paths, allow_models: the agent's `datasets:` and `allow_models:`. ConfigError for a job that no coordinator has completed.
+
+    weights, project: for the version's Learner: pretrained weights by name, and the folder with its code, which this node trusts.
+    """
 
     classes: ClassSet | None = None
     examples: ExampleSet | None = None
@@ -36,7 +40,15 @@ class ExportBackend:
     weights = layout = ""
 
     def __init__(
-        self, job: JobFile, slots: Mapping[str, int], roster_size: int, paths: Mapping[str, str] | None = None, allow_models: Sequence[str] = ()
+        self,
+        job: JobFile,
+        slots: Mapping[str, int],
+        roster_size: int,
+        paths: Mapping[str, str] | None = None,
+        allow_models: Sequence[str] = (),
+        *,
+        weights: Mapping[str, str] | None = None,
+        project: Path | None = None,
     ) -> None:
         wanted, (self._method, plan) = registered_model(job), plan_of(job)
         if wanted is None or wanted.card is None or wanted.source is None or not isinstance(plan, ExportPlan):
@@ -44,6 +56,7 @@ class ExportBackend:
         self.card, self.source, self.precision, self.plan = wanted.card, wanted.source, wanted.precision, plan
         self.job = replace(job, loss="mse" if self.card.loss == "mse" else "cross_entropy")
         self.allow_models, self._paths = allow_models, paths or {}
+        self._weight_files, self._project = weights or {}, project
 
     @cached_property
     def dataset(self) -> Dataset:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 
 from fog_common import config
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import Reference, split_reference
 from fog_common.wire.modules import ShippedModule
 from fog_common.wire.serving import Precision, StoredFile
+from fog_learning.job.learner import LearnerSection
 from fog_learning.job.sections import JobFile
 
 
@@ -36,3 +37,16 @@ class RegisteredModel(Struct, frozen=True, forbid_unknown_fields=True):
 def registered_model(job: JobFile) -> RegisteredModel | None:
     """None for a job with another kind of model. ConfigError names the key at fault."""
     return config.convert(job.model, RegisteredModel, key="model") if "registry" in job.model else None
+
+
+def card_learner(card: ModelCard | None) -> LearnerSection | None:
+    """Read the `learner` section of a card; None if it has none. Raises ConfigError if it is malformed, since a card may come from anybody."""
+    return None if card is None or card.learner is UNSET else config.convert(card.learner, LearnerSection, key="learner")
+
+
+def learner_of(job: JobFile) -> LearnerSection | None:
+    """Return the Learner that a job runs: its own, or that of the version which it exports. Raises ConfigError as `card_learner` does."""
+    if job.learner is not UNSET:
+        return job.learner
+    wanted = registered_model(job)
+    return None if wanted is None else card_learner(wanted.card)

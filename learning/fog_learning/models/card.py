@@ -34,11 +34,18 @@ LARGEST_OFFSET: Final = 32.0
 """In deviations. Here float32 rounds a raw value by up to 2e-6 deviations, which a model may amplify 50 times before its answer is off by 1e-4."""
 
 
-def job_card(name: str, job: JobFile, outputs: int | None, inputs: Inputs | None, classes: tuple[str, ...] = ()) -> ModelCard:
+def job_card(name: str, job: JobFile, outputs: int | None, inputs: Inputs | None, classes: tuple[str, ...] = (), base_digest: str = "") -> ModelCard:
     """The card of a job's model as far as each of its nodes knows it. inputs: of the job's data set; without one the model takes values as they are.
 
-    classes: their names, for a job of format version 1, which has no inputs.
+    classes: their names, for a job of format version 1, which has no inputs. base_digest: of the frozen weights of a Learner.
     """
+    if job.learner is not msgspec.UNSET:
+        section = msgspec.json.decode(msgspec.json.encode(job.learner))
+        if isinstance(section.get("project"), str):  # a folder of the machine that submitted the job
+            del section["project"]
+        return ModelCard(
+            job=name, model={}, inputs=inputs or Inputs(()), scale="none", loss="", learner=section, base_digest=base_digest, seed=job.seed
+        )
     if "registry" not in job.model and not method_of(job).reads_data:
         plain = Inputs(tuple(job.model["input_shape"]), AS_STORED.shift, AS_STORED.divide)
         return ModelCard(job=name, model=job.model, outputs=job.model["classes"], inputs=plain, scale="none")

@@ -351,6 +351,12 @@ class ModelCard(Struct, frozen=True, kw_only=True):
     """Of a job whose nodes have models of their own: the node whose model this is; '' for the shared weights."""
     version1: Version1Data | UnsetType = UNSET
     """Of a job that stored no inputs. With `scale: shared`, `inputs` are those of the usual files of its data set."""
+    learner: dict[str, Any] | UnsetType = UNSET
+    """The job file's `learner` section, without the path of its project. Then `model` is {}, and the result holds the arrays that were shared."""
+    base_digest: str | UnsetType = UNSET
+    """With `learner`: its digest of the frozen weights, which the result lacks; '': it gave none."""
+    seed: Whole | UnsetType = UNSET
+    """With `learner`: the job's seed, with which the Learner is built again."""
 
 
 class JobResult(Struct, frozen=True, kw_only=True):
