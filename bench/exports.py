@@ -33,8 +33,8 @@ from fog_learning.job.sections import job_spec
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation
-from fogctl.result import described
 from fogctl.show.output import write
+from foglearn.result import described
 
 EXAMPLES: Final = Path(__file__).parents[1] / "examples"
 BAR: Final = 1e-4

@@ -21,9 +21,9 @@ from typing import Any, Final
 from bench.chaos.truth import violations_of_team
 from fog_common.errors import JobFailed, TimedOut
 from fog_common.wire.api.states import ENDED, FINISHED
-from fogctl.client import Client
-from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from fogctl.jobfile import read_spec
+from foglearn.client import Client
+from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 
 EXAMPLE: Final = Path(__file__).parents[1] / "examples" / "marl-uav.yaml"
 LEAST_UPDATES_S: Final = 40.0

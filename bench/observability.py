@@ -31,9 +31,9 @@ from fog_common.wire.messages import Announce, Heartbeat, Profile
 from fog_coordinator.core import Core
 from fog_coordinator.reading.exporter import Exporter
 from fog_coordinator.shell.scrape import Look, LookAsked, Scrapes
-from fogctl.client import Client
-from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from fogctl.following import whole_status
+from foglearn.client import Client
+from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
+from foglearn.following import whole_status
 
 BARS: Final[dict[str, tuple[str, float, str]]] = {
     "scrape_s": ("at most", 0.3, "scrape of 1 000 nodes x 20 series, over HTTP"),

@@ -26,9 +26,10 @@ from fog_common.wire.api.verbs import ReadNode, SubmitJob
 from fog_coordinator.placement.planner import can_plan
 from fog_learning.job.reading import load_job
 from fog_learning.job.sections import job_spec
-from fogctl.fleet.local_fleet import LocalFleet
-from fogctl.following import checked_end, follow
 from fogctl.show.output import Output, write
+from fogctl.watching import follow
+from foglearn.fleet.local_fleet import LocalFleet
+from foglearn.following import checked_end
 
 EXAMPLES: Final = Path(__file__).parents[1] / "examples"
 BAR: Final = 0.3

@@ -21,8 +21,8 @@ import psutil
 
 from bench import rawloop
 from bench.rounds import JOB, NODES, WARMUP
-from fogctl.client import Client
-from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
+from foglearn.client import Client
+from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 
 TURNS: Final = 5
 TURN_S: Final = 1.0

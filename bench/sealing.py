@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from fog_common.program.ports import HOST, free_port
-from fogctl.fleet.broker import Broker
-from fogctl.fleet.identities import Identities
-from fogctl.fleet.local_fleet import LocalFleet
-from fogctl.fleet.tls_fleet import TlsFleet
-from fogctl.settings import Settings
+from foglearn.fleet.broker import Broker
+from foglearn.fleet.identities import Identities
+from foglearn.fleet.local_fleet import LocalFleet
+from foglearn.fleet.tls_fleet import TlsFleet
+from foglearn.settings import Settings
 
 if TYPE_CHECKING:
     from bench.roundtime import Turn
@@ -119,7 +119,7 @@ def memory() -> dict[str, dict[str, Any]]:
 def _serving_mb(kind: Callable[..., LocalFleet]) -> float:
     from bench.serving.served import IMAGES, SHAPE, Served, memory_mb
     from fog_learning.inference.messages import InferTensor
-    from fogctl.inference import InferenceClient
+    from foglearn.inference import InferenceClient
 
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,

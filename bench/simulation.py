@@ -22,9 +22,9 @@ from fog_learning.job.sections import JobFile
 from fog_sim.costs import Costs, torch_backend
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.world import Simulation
-from fogctl.client import Client
-from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from fogctl.jobfile import read_spec
+from foglearn.client import Client
+from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 
 DIGITS: Final = Path(__file__).parents[1] / "examples" / "digits.yaml"
 NODES: Final = 4

@@ -24,9 +24,9 @@ from fog_common.bus.base import BusEvent, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.transfer import frames
 from fog_common.wire import topics
-from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from fogctl.fleet.proxy import Proxy
 from fogctl.show.output import listing, write
+from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
+from foglearn.fleet.proxy import Proxy
 
 NODES: Final = 4
 RATE: Final = 100_000.0

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench.rounds import JOB, NODES
-from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
+from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 
 BARS: Final[dict[str, tuple[str, float, str]]] = {
     "server_rss_mb": ("at most", 90.0, "peak memory of FedAvg's server worker without central rating, MB"),

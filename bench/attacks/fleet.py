@@ -18,11 +18,11 @@ import yaml
 from bench.attacks.someone import Someone
 from fog_common.program.child import environment
 from fog_common.program.ports import free_port
-from fogctl.client import Client
-from fogctl.fleet import mosquitto
-from fogctl.fleet.broker import Broker
-from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from fogctl.settings import Settings, settings
+from foglearn.client import Client
+from foglearn.fleet import mosquitto
+from foglearn.fleet.broker import Broker
+from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
+from foglearn.settings import Settings, settings
 
 MEMBER: Final = "na"
 """A node that takes part in the jobs; its credentials are stolen."""

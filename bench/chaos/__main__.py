@@ -32,8 +32,8 @@ from bench.chaos.watch import Watch, figures
 from fog_common.errors import FogError, Unreachable
 from fog_common.wire.api.states import ENDED
 from fog_sim.faults import Schedule, random_schedule
-from fogctl.client import Client
-from fogctl.fleet.local_fleet import CLOUD_NODE
+from foglearn.client import Client
+from foglearn.fleet.local_fleet import CLOUD_NODE
 
 AGENTS: Final = 3
 SLOTS: Final = range(AGENTS)

@@ -18,11 +18,11 @@ from msgspec import Struct
 
 from fog_common.wire.api.rows import RowCosts, RowsMoved
 from fog_common.wire.api.verbs import ReadNode, SubmitJob
-from fogctl.client import Client
-from fogctl.fleet.local_fleet import LocalFleet
-from fogctl.fleet.unequal import WORDS, UnequalFleet
-from fogctl.following import checked_end, until_ended, whole_status
 from fogctl.show.output import aligned
+from foglearn.client import Client
+from foglearn.fleet.local_fleet import LocalFleet
+from foglearn.fleet.unequal import WORDS, UnequalFleet
+from foglearn.following import checked_end, until_ended, whole_status
 
 NODES: Final = 4
 TRIES: Final = 3

@@ -19,7 +19,7 @@ from bench.scale.swarm import Swarm
 from fog_common.errors import Unreachable
 from fog_common.telemetry.exposition import KEEP_S
 from fog_common.wire.api.verbs import Ping, ReadTop, SubmitJob
-from fogctl.fleet.local_fleet import LocalFleet, allow_files
+from foglearn.fleet.local_fleet import LocalFleet, allow_files
 
 PATIENCE_S: Final = 120.0
 CALM_S: Final = 3.0

@@ -27,8 +27,8 @@ from fog_common.bus.packets import publish_head
 from fog_common.wire import topics
 from fog_learning.export.source import export_source
 from fog_learning.inference.cutting import row_bytes
-from fogctl.client import Client
-from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
+from foglearn.client import Client
+from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 
 CUT: Final = "c1"
 SLACK_MS: Final = 2.0

@@ -16,8 +16,8 @@ import numpy as np
 from bench.serving.clients import http_loop, posted
 from bench.serving.served import IMAGES, IN_FLIGHT, SHAPE, TURN_S, TURNS, Served, memory_mb, reference
 from fog_learning.inference.messages import InferTensor
-from fogctl.fleet.local_fleet import LocalFleet
-from fogctl.inference import InferenceClient
+from foglearn.fleet.local_fleet import LocalFleet
+from foglearn.inference import InferenceClient
 
 BROKER_REQUESTS: Final = 1500
 """More than a node remembers."""

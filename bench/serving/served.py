@@ -24,10 +24,10 @@ from fog_learning.export.source import export_source
 from fog_learning.models import resolve_model
 from fog_learning.models.drawn import first_weights
 from fog_learning.ops.arrays import Arrays
-from fogctl.client import Client
-from fogctl.files import upload
-from fogctl.fleet.local_fleet import LocalFleet
-from fogctl.following import poll, until_answering
+from foglearn.client import Client
+from foglearn.files import upload
+from foglearn.fleet.local_fleet import LocalFleet
+from foglearn.following import poll, until_answering
 
 SHAPE: Final = (1, 28, 28)
 IN_FLIGHT: Final = 16

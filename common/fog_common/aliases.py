@@ -71,13 +71,17 @@ MODULES: Final[dict[str, str]] = {
     "fog_learning.methods.needs": "fog_learning.costs.demands",
     "fog_learning.methods.rounds": "fog_learning.rounds.closing",
     "fog_sim.chaos": "fog_sim.campaign.chaos",
+    **{
+        f"fogctl.{name}": f"foglearn.{name}"
+        for name in ("client", "files", "fleet", "following", "inference", "module_source", "result", "settings", "signer", "silence")
+    },
     "fogctl.doctor": "fogctl.verbs.doctor",
-    "fogctl.local_fleet": "fogctl.fleet.local_fleet",
+    "fogctl.local_fleet": "foglearn.fleet.local_fleet",
     "fogctl.methods": "fogctl.verbs.methods",
     "fogctl.models": "fogctl.verbs.models",
     "fogctl.nodes": "fogctl.verbs.nodes",
     "fogctl.output": "fogctl.show.output",
-    "fogctl.tap": "fogctl.fleet.tap",
+    "fogctl.tap": "foglearn.fleet.tap",
     "fogctl.topology": "fogctl.verbs.topology",
     "fogctl.validate": "fogctl.verbs.validate",
 }
@@ -115,6 +119,8 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
     "fog_sim.chaos.MAX_BACKLOG": "fog_sim.campaign.inspector.MAX_BACKLOG",
     "fog_sim.chaos.Outcome": "fog_sim.campaign.inspector.Played",
     "fog_sim.links.Link": Kept("fog_sim.deprecated.Link", "fog_sim.links.LinkModel"),
+    "fogctl.following.follow": "fogctl.watching.follow",
+    "fogctl.result.written_lines": "fogctl.show.written.written_lines",
 }
 """A name that was renamed, or is not in the module that MODULES gives -> where it is. A module that still exists needs `deprecation.old_names`."""
 

@@ -20,8 +20,8 @@ from fog_learning.data import Columns
 from fog_learning.data.asked import Asked, matched
 from fog_learning.inference.checks import DTYPES, fits, request_problem
 from fog_learning.inference.messages import InferAnswer, InferRequest, InferTensor
-from fogctl.inference import InferenceClient
 from fogctl.rows import WHOLE, fitting_rows, row_answers, source_files
+from foglearn.inference import InferenceClient
 
 if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]

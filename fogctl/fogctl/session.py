@@ -18,8 +18,8 @@ from fog_common.program import envelope, streams
 from fogctl.show.output import Output
 
 if TYPE_CHECKING:
-    from fogctl.client import Client
-    from fogctl.settings import Settings
+    from foglearn.client import Client
+    from foglearn.settings import Settings
 
 _SHARED: dict[str, Any] = {
     "broker": Annotated[str | None, typer.Option(envvar="FOGLEARN_BROKER", metavar="HOST[:PORT]", help="The broker (default: 127.0.0.1:1883).")],
@@ -52,7 +52,7 @@ class Session:
 
     def settings(self) -> Settings:
         """Settings of the connection. ConfigError if file, environment or options are wrong."""
-        from fogctl.settings import settings
+        from foglearn.settings import settings
 
         return settings(self.config, broker=self.broker, fleet=self.fleet, user=self.user, password_file=self.password_file)
 
@@ -64,7 +64,7 @@ class Session:
 
     def methods(self) -> Sequence[str]:
         """Names of methods of installed packages that the settings allow. ConfigError if the settings are wrong."""
-        from fogctl.settings import settings
+        from foglearn.settings import settings
 
         return settings(self.config or os.environ.get("FOGLEARN_CONFIG")).methods
 
@@ -74,7 +74,7 @@ class Session:
         import logging
 
         from fog_common.program.logs import log_to_stderr
-        from fogctl.client import Client
+        from foglearn.client import Client
 
         if self.out.debug:
             log_to_stderr("DEBUG", "fogctl")

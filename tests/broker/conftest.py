@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from fog_common.bus.base import BrokerConfig
-from fogctl.fleet.broker import Broker
+from foglearn.fleet.broker import Broker
 from support.agents import Agent, Coordinator
 
 

@@ -17,7 +17,7 @@ from fog_common.bus.base import BrokerConfig
 from fog_common.runtime.machine import Peer
 from fog_common.wire import messages, topics
 from fog_common.wire.messages import Announce, DesiredJob, Goodbye, Heartbeat, Placement, Presence
-from fogctl.fleet.broker import Broker
+from foglearn.fleet.broker import Broker
 from support.agents import FLEET, Agent, Coordinator, alive, gone, job
 
 

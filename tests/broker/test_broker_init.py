@@ -29,12 +29,12 @@ from fog_coordinator.shell.config import load_config as coordinator_config
 from fog_coordinator.state.broker_users import COMMANDS, RESPONSES, BrokerGuest, BrokerUsers
 from fog_coordinator.state.effects import EffectQueue
 from fogctl import app as fogctl
-from fogctl.client import Client
-from fogctl.fleet import mosquitto
-from fogctl.fleet.broker import Broker, find_mosquitto, start_process
-from fogctl.fleet.broker_folder import Member, write
-from fogctl.fleet.site_folder import SITE_FOLDER
-from fogctl.settings import Settings, settings
+from foglearn.client import Client
+from foglearn.fleet import mosquitto
+from foglearn.fleet.broker import Broker, find_mosquitto, start_process
+from foglearn.fleet.broker_folder import Member, write
+from foglearn.fleet.site_folder import SITE_FOLDER
+from foglearn.settings import Settings, settings
 
 pytestmark = pytest.mark.skipif(find_mosquitto() is None, reason="mosquitto is not installed")
 

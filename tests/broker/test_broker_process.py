@@ -13,9 +13,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-import fogctl.fleet.broker as broker_module
+import foglearn.fleet.broker as broker_module
 from fog_common.errors import Unreachable
-from fogctl.fleet.broker import Broker, Kind, find_broker, find_mosquitto
+from foglearn.fleet.broker import Broker, Kind, find_broker, find_mosquitto
 from support.broker import PATIENCE_S, needs
 
 KINDS: list[Kind] = ["mosquitto", "embedded"]
@@ -31,7 +31,7 @@ def kind(request: pytest.FixtureRequest) -> Kind:
 
 
 def test_it_ends_with_its_parent_however_that_dies(kind: Kind) -> None:
-    program = f"from fogctl.fleet.broker import Broker; b = Broker.start({kind!r}); print(b.pid, flush=True); input()"
+    program = f"from foglearn.fleet.broker import Broker; b = Broker.start({kind!r}); print(b.pid, flush=True); input()"
     parent = subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     assert parent.stdout is not None
     child = psutil.Process(int(parent.stdout.readline()))

@@ -24,10 +24,10 @@ from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.transfer.endpoint import Acked, Address, BlobMeta, Content, Endpoint, PublishFrame
 from fog_common.wire import messages, topics
 from fog_common.wire.messages import Announce, Desired, Presence, Profile
-from fogctl.client import Client
-from fogctl.fleet.broker import Broker
-from fogctl.result import fetch
-from fogctl.settings import Settings
+from foglearn.client import Client
+from foglearn.fleet.broker import Broker
+from foglearn.result import fetch
+from foglearn.settings import Settings
 from support.stand_ins import SPEC, StandIn
 from support.wire_agents import WireAgent
 

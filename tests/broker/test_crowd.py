@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from fog_common.errors import Unreachable
-from fogctl.client import Client
-from fogctl.fleet.broker import find_mosquitto
-from fogctl.fleet.local_fleet import LocalFleet
+from foglearn.client import Client
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.fleet.local_fleet import LocalFleet
 from support.broker import needs
 from support.crowd import Crowd
 

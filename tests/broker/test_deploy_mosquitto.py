@@ -17,10 +17,10 @@ from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig, Connected, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.bus.tls import tls_context
-from fogctl.fleet.broker import Broker, find_mosquitto
-from fogctl.fleet.identities import Identities
-from fogctl.fleet.mosquitto import BRIDGED_QUOTAS, NO_USERS, Listeners, bridge, bridge_rights, configuration, find_plugin, hashed
-from fogctl.fleet.site_folder import SITE_FOLDER
+from foglearn.fleet.broker import Broker, find_mosquitto
+from foglearn.fleet.identities import Identities
+from foglearn.fleet.mosquitto import BRIDGED_QUOTAS, NO_USERS, Listeners, bridge, bridge_rights, configuration, find_plugin, hashed
+from foglearn.fleet.site_folder import SITE_FOLDER
 from support.broker import PATIENCE_S, Inbox, needs
 
 DEPLOY = Path(__file__).parents[2] / "deploy" / "mosquitto"

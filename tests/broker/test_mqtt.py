@@ -22,7 +22,7 @@ from fog_common.bus.base import BrokerConfig, Connected, Denied, Disconnected, R
 from fog_common.bus.mqtt import MqttBus
 from fog_common.bus.sendqueue import MAX_TRIES
 from fog_common.errors import ConfigError, TooLarge
-from fogctl.fleet.broker import Broker, find_mosquitto
+from foglearn.fleet.broker import Broker, find_mosquitto
 from support.broker import Inbox, needs
 
 CHUNK = bytes(256 * 1024)

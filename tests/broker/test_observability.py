@@ -21,7 +21,7 @@ from fog_common.program.ports import free_port
 from fog_common.telemetry.metrics import METRICS, SERVING
 from fog_common.wire import topics
 from fog_common.wire.messages import Announce, Heartbeat
-from fogctl.fleet.broker import Broker
+from foglearn.fleet.broker import Broker
 from support.agents import Agent, Coordinator, job
 from support.broker import Inbox
 from support.few import few

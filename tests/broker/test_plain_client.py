@@ -12,7 +12,7 @@ from fog_common.bus import client, connection
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig, Connected, Disconnected
 from fog_common.bus.mqtt import MqttBus
-from fogctl.fleet.broker import Broker
+from foglearn.fleet.broker import Broker
 from support.broker import Inbox
 from support.renaming import reimported
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from bench.scale.live import live_fleet
 
-from fogctl.fleet.broker import find_mosquitto
+from foglearn.fleet.broker import find_mosquitto
 from support.broker import needs
 
 

@@ -21,10 +21,10 @@ from fog_common.identity.config import IdentityConfig
 from fog_common.identity.findings import checked_certificates
 from fog_common.program.ports import free_port
 from fogctl import app as fogctl
-from fogctl.client import Client
-from fogctl.fleet.broker import Broker, find_mosquitto
-from fogctl.fleet.identities import Identities
-from fogctl.settings import Settings
+from foglearn.client import Client
+from foglearn.fleet.broker import Broker, find_mosquitto
+from foglearn.fleet.identities import Identities
+from foglearn.settings import Settings
 from support.broker import Inbox, first_event, needs
 
 

@@ -27,8 +27,8 @@ from fog_coordinator.state.aside import READERS
 from fog_learning.job.reading import job_from
 from fog_learning.methods import METHODS
 from fogctl import app
-from fogctl.fleet.broker import find_mosquitto
-from fogctl.following import until_answering, whole_status
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.following import until_answering, whole_status
 from support.broker import needs
 from support.recordings import ENDED, KILLED, Recording, distance, lost, models_of
 

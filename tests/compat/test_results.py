@@ -37,7 +37,7 @@ from fog_learning.export.source import export_source
 from fog_learning.models import resolve_model, version1
 from fog_learning.models.loaded import LoadedModel
 from fogctl.app import run
-from fogctl.result import write_result
+from foglearn.result import write_result
 
 RECORDED = Path(__file__).parent / "results"
 V1, V2, DATA = RECORDED / "v1", RECORDED / "v2", RECORDED / "data"

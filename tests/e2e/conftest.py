@@ -12,11 +12,11 @@ import pytest
 from fog_common.errors import Unreachable
 from fog_common.wire.api.shown import shown
 from fog_common.wire.api.states import ENDED
-from fogctl.client import Client
-from fogctl.fleet.broker import find_mosquitto
-from fogctl.fleet.local_fleet import LocalFleet
-from fogctl.fleet.tls_fleet import TlsFleet
-from fogctl.following import whole_status
+from foglearn.client import Client
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.fleet.local_fleet import LocalFleet
+from foglearn.fleet.tls_fleet import TlsFleet
+from foglearn.following import whole_status
 from support.broker import needs
 
 PATIENCE_S = 60.0

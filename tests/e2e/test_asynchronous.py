@@ -13,10 +13,10 @@ from fog_learning.backend.standin import StandinBackend
 from fog_learning.job.reading import job_from
 from fog_sim.campaign.buffered import miscounted
 from fog_sim.replay import replay
-from fogctl.client import Client
-from fogctl.fleet.local_fleet import CLOUD_NODE
-from fogctl.following import whole_status
-from fogctl.result import fetch
+from foglearn.client import Client
+from foglearn.fleet.local_fleet import CLOUD_NODE
+from foglearn.following import whole_status
+from foglearn.result import fetch
 
 pytestmark = pytest.mark.slow
 

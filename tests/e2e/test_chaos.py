@@ -10,7 +10,7 @@ from bench.chaos.fleet import ChaosFleet
 from bench.chaos.kinds import Case
 
 from fog_sim.faults import Fault, Schedule
-from fogctl.fleet.broker import find_mosquitto
+from foglearn.fleet.broker import find_mosquitto
 from support.broker import needs
 
 CASES = [

@@ -9,7 +9,7 @@ from bench.chaos.serving.model import right_digest
 from bench.chaos.serving.plays import episodes
 from bench.chaos.serving.verdict import SPARED, STRUCK, Call, Episode, Reply, table
 
-from fogctl.fleet.broker import find_mosquitto
+from foglearn.fleet.broker import find_mosquitto
 from support.broker import needs
 
 FAULTS = ("worker killed", "broker killed", "rollout", "rollback")

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from e2e.conftest import PATIENCE_S, Fleet
-from fogctl.fleet.broker import find_mosquitto
-from fogctl.fleet.local_fleet import CLOUD_NODE
-from fogctl.following import whole_status
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.fleet.local_fleet import CLOUD_NODE
+from foglearn.following import whole_status
 from support.broker import needs
 
 

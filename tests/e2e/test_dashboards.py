@@ -15,8 +15,8 @@ from fog_common.bus.mqtt import MqttBus
 from fog_common.config import read
 from fog_common.telemetry.metrics import METRICS, SERVING
 from fog_common.wire import topics
-from fogctl.fleet.broker import find_mosquitto
 from fogctl.verbs.demo import DIGITS
+from foglearn.fleet.broker import find_mosquitto
 from support.broker import Inbox, needs
 from support.panels import DEPLOY, Asked, metric_names, queries
 from support.prometheus import Prometheus, shipped

@@ -20,8 +20,8 @@ import torch
 
 from fog_common.program.ports import free_port
 from fog_learning.ops.values import Weights, encode
-from fogctl.fleet.broker import find_mosquitto
-from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from support.broker import needs
 from support.commands import PATIENCE_S, Commands
 

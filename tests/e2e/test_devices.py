@@ -16,7 +16,7 @@ from bench.attacks.fleet import MEMBER, GuardedFleet
 from bench.attacks.someone import PATIENCE_S, Someone
 
 from fogctl import app
-from fogctl.fleet.broker import find_mosquitto
+from foglearn.fleet.broker import find_mosquitto
 from support.broker import needs
 from support.exported import small_result
 from support.paths import ROOT

@@ -11,7 +11,7 @@ import torch
 
 from fog_learning import load
 from fog_learning.data import load_dataset
-from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
+from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from support.commands import Commands
 from support.paths import ROOT
 

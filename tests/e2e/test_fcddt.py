@@ -16,10 +16,10 @@ from fog_common.wire.api.states import ENDED
 from fog_common.wire.api.verbs import ReadJob
 from fog_learning.job.reading import load_job
 from fog_learning.job.sections import JobFile, job_spec
-from fogctl.client import Client
-from fogctl.fleet.broker import find_mosquitto
-from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from fogctl.show.watch import summary
+from foglearn.client import Client
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from support import uncut
 from support.broker import needs
 from support.few import few

@@ -11,9 +11,9 @@ import pytest
 
 from e2e.conftest import PATIENCE_S, Fleet
 from fog_common.errors import FogError
-from fogctl.client import Client
-from fogctl.fleet.broker import find_mosquitto
-from fogctl.fleet.local_fleet import CLOUD_NODE
+from foglearn.client import Client
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.fleet.local_fleet import CLOUD_NODE
 from support.broker import needs
 
 LONG = {"train": {"rounds": 100}}

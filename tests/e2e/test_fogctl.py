@@ -13,7 +13,7 @@ import blake3
 import pytest
 
 from fogctl import app as fogctl
-from fogctl.fleet.local_fleet import LocalFleet
+from foglearn.fleet.local_fleet import LocalFleet
 from support.cli import completed
 
 Run = Callable[..., tuple[int, dict[str, Any]]]

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from fog_sim.experiments import fog_grid, fog_live, fog_vs_fl
 from fogctl import app as fogctl
-from fogctl.fleet.broker import find_mosquitto
+from foglearn.fleet.broker import find_mosquitto
 from support.broker import needs
 
 PLANES = {"d2d", "to", "cast", "node", "ctl"}

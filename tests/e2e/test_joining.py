@@ -41,10 +41,10 @@ from fog_common.wire.api.verbs import ReadNode
 from fog_common.wire.enrolment import EnrolAnswer, EnrolRequest
 from fog_common.wire.grant import KeyGrant
 from fog_common.wire.messages import Announce, Desired, DesiredJob, Profile
-from fogctl.client import Client
-from fogctl.fleet import mosquitto
-from fogctl.fleet.broker import find_mosquitto
-from fogctl.fleet.local_fleet import CLOUD_NODE
+from foglearn.client import Client
+from foglearn.fleet import mosquitto
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.fleet.local_fleet import CLOUD_NODE
 from support import cli
 from support.broker import needs
 from support.leaks import leaks, of_files, of_processes, private_keys

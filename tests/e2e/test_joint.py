@@ -12,9 +12,9 @@ import pytest
 from e2e.conftest import Fleet
 from fog_common.wire.api.shown import shown
 from fog_sim.campaign.books import unlike_one_process
-from fogctl.client import Client
-from fogctl.fleet.local_fleet import CLOUD_NODE
-from fogctl.following import whole_status
+from foglearn.client import Client
+from foglearn.fleet.local_fleet import CLOUD_NODE
+from foglearn.following import whole_status
 
 SLOTS = range(3)
 Status = dict[str, Any]

@@ -314,8 +314,8 @@ def test_in_any_order_of_events_and_crashes_the_values_are_those_of_an_undisturb
 
 @pytest.mark.slow  # `fpl` does the same live in test_joint.py
 def test_live_a_link_whose_node_is_killed_goes_on_elsewhere_level_with_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    from fogctl.fleet.broker import find_mosquitto
-    from fogctl.fleet.local_fleet import LocalFleet
+    from foglearn.fleet.broker import find_mosquitto
+    from foglearn.fleet.local_fleet import LocalFleet
     from support.broker import needs
 
     needs("mosquitto", find_mosquitto())

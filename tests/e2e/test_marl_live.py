@@ -11,10 +11,10 @@ from bench.marl_live import PATIENCE_S, awaited, disturb, more_rounds, nodes_of
 
 import fog_learning
 from fog_common.wire.api.verbs import ReadJob
-from fogctl.fleet.broker import find_mosquitto
-from fogctl.fleet.local_fleet import LocalFleet
-from fogctl.result import fetch
 from fogctl.show.watch import details
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.fleet.local_fleet import LocalFleet
+from foglearn.result import fetch
 from support.broker import needs
 
 METHOD = {"name": "marl", "agents": 2, "environment": {"name": "uav", "steps": 8}, "updates": 8, "explore": {"first": 0.5, "last": 0.5}}

@@ -9,7 +9,7 @@ import pytest
 
 from e2e.conftest import Fleet
 from fogctl import app as fogctl
-from fogctl.fleet.broker import find_mosquitto
+from foglearn.fleet.broker import find_mosquitto
 from support.broker import needs
 
 

@@ -17,12 +17,12 @@ from fog_common.identity.invitation import invitation_in
 from fog_common.ids import COORDINATOR
 from fog_common.program.ports import HOST, free_port
 from fog_common.wire.api.verbs import ReadNode
-from fogctl.fleet import broker_folder
-from fogctl.fleet.broker import Broker, find_mosquitto
-from fogctl.fleet.broker_folder import Member
-from fogctl.fleet.local_fleet import CLOUD_NODE
-from fogctl.following import whole_status
-from fogctl.settings import Settings, settings
+from foglearn.fleet import broker_folder
+from foglearn.fleet.broker import Broker, find_mosquitto
+from foglearn.fleet.broker_folder import Member
+from foglearn.fleet.local_fleet import CLOUD_NODE
+from foglearn.following import whole_status
+from foglearn.settings import Settings, settings
 from support import cli
 from support.broker import needs
 

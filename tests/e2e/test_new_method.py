@@ -370,8 +370,8 @@ def test_simulated_the_estimate_is_that_of_an_undisturbed_run_whatever_happens_t
 @pytest.mark.slow
 @pytest.mark.usefixtures("installed")
 def test_live_it_is_placed_drained_killed_recovered_and_shown(tmp_path: Path):
-    from fogctl.fleet.broker import find_mosquitto
-    from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
+    from foglearn.fleet.broker import find_mosquitto
+    from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
     from support.broker import needs
     from support.cli import shown_by_fogctl
 

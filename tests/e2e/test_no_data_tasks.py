@@ -195,8 +195,8 @@ def expected() -> float:
 @pytest.mark.slow
 def test_live_a_job_without_data_tasks_is_placed_runs_to_its_result_and_is_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     from e2e.conftest import Fleet
-    from fogctl.fleet.broker import find_mosquitto
-    from fogctl.fleet.local_fleet import CLOUD_NODE
+    from foglearn.fleet.broker import find_mosquitto
+    from foglearn.fleet.local_fleet import CLOUD_NODE
     from support.broker import needs
     from support.cli import shown_by_fogctl
 

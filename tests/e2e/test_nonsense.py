@@ -14,7 +14,7 @@ from fog_common.runtime.machine import Peer
 from fog_common.transfer import frames
 from fog_common.wire import messages, topics
 from fog_common.wire.messages import Desired, DesiredJob, Placement, Presence
-from fogctl.client import Client
+from foglearn.client import Client
 from support.broker import Inbox
 
 ROUNDS = {"train": {"rounds": 60}}

@@ -12,9 +12,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from e2e.conftest import Fleet
 from fog_common.telemetry.metrics import METRICS, SERVING
 from fogctl.app import run
-from fogctl.client import Client
-from fogctl.fleet.broker import find_mosquitto
-from fogctl.result import fetch
+from foglearn.client import Client
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.result import fetch
 from support.broker import needs
 from support.prometheus import promtool
 

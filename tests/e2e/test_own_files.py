@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from fog_learning.data.shipped import load_digits
-from fogctl.fleet.local_fleet import LocalFleet
+from foglearn.fleet.local_fleet import LocalFleet
 from support import kinds
 from support.commands import Commands
 

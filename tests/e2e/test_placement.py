@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from fogctl.client import Client
-from fogctl.fleet.broker import find_mosquitto
-from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
+from foglearn.client import Client
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from support.broker import needs
 
 MODEL: dict[str, Any] = {"name": "cnn", "channels": [16, 64]}

@@ -16,9 +16,9 @@ from fog_agent.http.request import JSON_LENGTH
 from fog_common.wire.api.verbs import ReadJob
 from fog_learning.inference.messages import InferTensor
 from fogctl import app
-from fogctl.fleet.broker import find_mosquitto
-from fogctl.following import poll
-from fogctl.inference import InferenceClient
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.following import poll
+from foglearn.inference import InferenceClient
 from support.broker import needs
 from support.exported import small_result
 from support.mirror import body, fetch

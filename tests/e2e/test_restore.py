@@ -11,8 +11,8 @@ import pytest
 
 from e2e.conftest import PATIENCE_S, Fleet
 from fog_common.errors import ConfigError, Unreachable
-from fogctl.client import Client
-from fogctl.result import fetch
+from foglearn.client import Client
+from foglearn.result import fetch
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ import torch
 
 import fog_learning
 from fog_learning.ops.values import decode
-from fogctl.fleet.local_fleet import CLOUD_NODE, LocalFleet
+from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from support.commands import Commands
 from support.paths import ROOT
 

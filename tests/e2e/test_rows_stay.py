@@ -15,8 +15,8 @@ from fog_common.bus.base import BrokerConfig, BusEvent, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.errors import WireError
 from fog_common.wire import topics
-from fogctl.client import Client
-from fogctl.fleet.broker import find_mosquitto
+from foglearn.client import Client
+from foglearn.fleet.broker import find_mosquitto
 from support.broker import needs
 
 pytestmark = pytest.mark.slow

@@ -17,11 +17,11 @@ from fog_common.wire import topics
 from fog_common.wire.api.verbs import FetchResult, PushModel, ReadPush
 from fog_learning.export.source import export_source
 from fog_learning.export.trial import TrialSession
-from fogctl.client import Client
-from fogctl.files import upload
-from fogctl.fleet.broker import find_mosquitto
-from fogctl.following import poll
-from fogctl.inference import InferenceClient
+from foglearn.client import Client
+from foglearn.files import upload
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.following import poll
+from foglearn.inference import InferenceClient
 from support.broker import needs
 from support.exported import small_result
 from support.serving import serve_live

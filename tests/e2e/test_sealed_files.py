@@ -12,7 +12,7 @@ from fog_common.files.folder import FileFolder
 from fog_common.files.store import load_file, stored_file
 from fog_common.wire.api.verbs import FetchResult
 from fogctl import app
-from fogctl.fleet.broker import find_mosquitto
+from foglearn.fleet.broker import find_mosquitto
 from support.broker import needs
 from support.dense import dense
 from support.serving import serve_live

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from e2e.conftest import Fleet
-from fogctl.client import Client
-from fogctl.fleet import mosquitto
-from fogctl.fleet.broker import find_mosquitto
-from fogctl.fleet.proxy import Proxy, ProxyLink
+from foglearn.client import Client
+from foglearn.fleet import mosquitto
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.fleet.proxy import Proxy, ProxyLink
 from support.broker import needs
 
 DEPLOY = Path(__file__).parents[2] / "deploy" / "mosquitto"

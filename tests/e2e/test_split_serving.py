@@ -9,7 +9,7 @@ import pytest
 from bench.chaos.serving.chains import ChainStage
 from bench.chaos.serving.plays import OF_CHAIN, Play, episodes
 
-from fogctl.fleet.broker import find_mosquitto
+from foglearn.fleet.broker import find_mosquitto
 from support.broker import needs
 from support.commands import Commands
 

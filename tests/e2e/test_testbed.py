@@ -8,7 +8,7 @@ pytest.importorskip("onnxruntime")
 
 from fog_sim.experiments.split_runs import in_turns
 from fog_sim.experiments.split_setting import CLOUD, LINKS, WAN, ServedWay
-from fogctl.fleet.testbed import on_this_machine
+from foglearn.fleet.testbed import on_this_machine
 
 
 def test_a_request_takes_its_cut_over_both_shaped_links() -> None:

@@ -17,7 +17,7 @@ from fog_common.bus.base import BrokerConfig, Connected, Disconnected
 from fog_common.bus.mqtt import MqttBus
 from fog_common.wire import topics
 from fogctl import app
-from fogctl.fleet.broker import find_mosquitto
+from foglearn.fleet.broker import find_mosquitto
 from support.broker import Inbox, first_event, needs
 
 OUT_S = 5.0

@@ -16,11 +16,11 @@ from fog_common.errors import ConfigError
 from fog_common.program.version import VERSION
 from fog_common.wire.api.verbs import EnrolNodes, ListNodes, Ping, PushModel, ReadNode, ReadPush
 from fogctl import app
-from fogctl.client import Client
-from fogctl.files import upload
-from fogctl.fleet.broker import find_mosquitto
-from fogctl.following import poll
-from fogctl.settings import Settings
+from foglearn.client import Client
+from foglearn.files import upload
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.following import poll
+from foglearn.settings import Settings
 from support.broker import needs
 from support.dense import dense
 from support.releases import last_release

@@ -18,8 +18,8 @@ from PIL import Image
 
 from fog_learning.movement import planning, solvers
 from fog_learning.movement.problem import movement_problem
-from fogctl.fleet.broker import find_mosquitto
-from fogctl.fleet.tls_fleet import TlsFleet
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.fleet.tls_fleet import TlsFleet
 from support.broker import needs
 from support.commands import Commands
 from support.mirror import fetch

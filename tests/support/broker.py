@@ -15,7 +15,7 @@ import pytest
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
-from fogctl.fleet.broker import Broker, find_mosquitto, start_process
+from foglearn.fleet.broker import Broker, find_mosquitto, start_process
 
 PATIENCE_S = 20.0
 """How long something may take that must come. Reached only when a test fails."""

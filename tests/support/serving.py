@@ -11,8 +11,8 @@ from fog_common.wire.api.serving import ServerShown, ServingShown
 from fog_common.wire.api.verbs import ReadJob, SubmitJob
 from fog_common.wire.serving import Export, Signature, TensorSpec
 from fog_learning.inference.messages import InferAnswer, InferReply, InferRequest, InferTensor
-from fogctl.client import Client
-from fogctl.following import until_answering
+from foglearn.client import Client
+from foglearn.following import until_answering
 from support.operated import Operated
 
 SIGNATURE = Signature((TensorSpec("input", "FP32", (-1, 4)),), (TensorSpec("output", "FP32", (-1, 3)),), classes=("a", "b", "c"))

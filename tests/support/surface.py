@@ -140,7 +140,7 @@ def configuration_keys() -> Iterator[str]:
     from fog_sim.faults import Schedule
     from fog_sim.links import Fleet
     from fog_sim.shape import Shape
-    from fogctl.settings import Settings
+    from foglearn.settings import Settings
 
     files = {"agent": AgentConfig, "coordinator": CoordinatorConfig, "fogctl": Settings, "links": Fleet, "topology": Shape, "faults": Schedule}
     yield from _keys({f"{name} ": struct for name, struct in files.items()})

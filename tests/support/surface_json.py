@@ -95,7 +95,7 @@ class Operator:
 
         patch.setattr(Output, "result", watched)
         patch.setattr(Session, "client", lambda *_, **__: self.client)
-        patch.setattr("fogctl.following.POLL_S", 0.0)
+        patch.setattr("foglearn.following.POLL_S", 0.0)
         patch.setattr("fogctl.verbs.top._wait", lambda client, seconds: client.wait(6.0))
 
     def connect(self, world: Any) -> None:
@@ -148,7 +148,7 @@ def training(operator: Operator) -> None:
     operator.connect(world := Operated(backend=_backend))
     world.wait(3.0)
     patch.setattr("fogctl.verbs.logs._fetched", lambda *_: WorkerLog(job="digits", node="node-1", lines=("a line",)))
-    patch.setattr("fogctl.result.described", lambda content, card: (content,))  # stand-in weights are no safetensors
+    patch.setattr("foglearn.result.described", lambda content, card: (content,))  # stand-in weights are no safetensors
     patch.setattr("fogctl.show.plot.draw", lambda status, out: None)
     patch.setattr("fogctl.loggers.base.require", lambda extra: None)
     patch.setattr("fogctl.loggers.tensorboard.TensorBoardLogger", lambda *_: mock.Mock(place="logs", newest=2))
@@ -228,8 +228,8 @@ def simulated(operator: Operator) -> None:
     fleet.places.return_value = {name: ("edge", "home") for name in world.nodes}
     fleet.patient_client.return_value = operator.client
     fleet.check.side_effect = KeyboardInterrupt
-    operator.patch.setattr("fogctl.fleet.unequal.UnequalFleet", lambda *_, **__: fleet)
-    operator.patch.setattr("fogctl.result.described", lambda content, card: (content,))
+    operator.patch.setattr("foglearn.fleet.unequal.UnequalFleet", lambda *_, **__: fleet)
+    operator.patch.setattr("foglearn.result.described", lambda content, card: (content,))
     operator.type("demo --job digits.yaml --unequal --stay --out demo")
 
 

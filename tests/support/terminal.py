@@ -24,9 +24,9 @@ from fog_sim.links import WIRED
 from fog_sim.network import Connection
 from fog_sim.world import Simulation
 from fogctl import app
-from fogctl.client import _body
 from fogctl.session import Session
-from fogctl.settings import Settings
+from foglearn.client import _body
+from foglearn.settings import Settings
 
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 
@@ -106,7 +106,7 @@ class Terminal:
         monkeypatch.setattr("typer.rich_utils.MAX_WIDTH", None)
         monkeypatch.setattr(time, "localtime", time.gmtime)
         monkeypatch.setattr(Session, "client", lambda *_, **__: self.client)
-        monkeypatch.setattr("fogctl.following.POLL_S", 0.0)
+        monkeypatch.setattr("foglearn.following.POLL_S", 0.0)
         monkeypatch.setattr("fogctl.verbs.top._wait", lambda client, seconds: client.wait(6.0))
 
     def type(self, *commands: str, pace_s: float = 0.0, code: int = 0) -> None:

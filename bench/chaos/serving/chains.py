@@ -10,7 +10,7 @@ from bench.chaos.serving.model import NAME
 from bench.chaos.serving.stage import Stage
 from bench.chaos.serving.verdict import STRUCK
 from fog_common.wire.api.verbs import ReadJob, SubmitJob
-from fogctl.fleet.proxy import Proxy, ProxyLink
+from foglearn.fleet.proxy import Proxy, ProxyLink
 
 SLOW_DUTY: Final = 0.01
 SLOW_LINK_S: Final = 0.05

@@ -16,7 +16,7 @@ from bench.chaos.serving.model import NAME, Rows, digest_of, rows_of
 from bench.chaos.serving.verdict import Call, Ending, Reply
 from fog_common.errors import TimedOut
 from fog_learning.inference.messages import InferTensor
-from fogctl.inference import InferenceClient
+from foglearn.inference import InferenceClient
 
 DEADLINE_S: Final = 2.0
 RETRY_S: Final = 0.02

@@ -14,8 +14,8 @@ from bench.chaos.serving.clients import Ask, Loop, over_broker, over_http
 from bench.chaos.serving.model import NAME
 from bench.chaos.serving.stage import PATIENCE_S, Stage
 from bench.chaos.serving.verdict import STRUCK, Episode
-from fogctl.fleet.local_fleet import LocalFleet
-from fogctl.inference import InferenceClient
+from foglearn.fleet.local_fleet import LocalFleet
+from foglearn.inference import InferenceClient
 
 Faults = Mapping[str, tuple[Callable[[Any], None], bool]]
 """Name -> (what happens to the stage, Episode.ends_entry)."""

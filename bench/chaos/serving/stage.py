@@ -19,10 +19,10 @@ from fog_common.program.ports import free_port
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.rollouts import SETTLED
 from fog_common.wire.api.verbs import DrainNode, PushModel, ReadJob, ReadModel, ReadPush, ReadRollout, StartRollout, SteerRollout, SubmitJob
-from fogctl.client import Client
-from fogctl.files import upload
-from fogctl.fleet.local_fleet import LocalFleet
-from fogctl.following import poll
+from foglearn.client import Client
+from foglearn.files import upload
+from foglearn.fleet.local_fleet import LocalFleet
+from foglearn.following import poll
 
 PATIENCE_S: Final = 90.0
 

@@ -18,9 +18,9 @@ from bench.peers.workloads import SEED
 from fog_common.errors import Unreachable
 from fog_common.wire.api.states import ENDED, FAILED, ONLINE
 from fog_common.wire.api.verbs import ListNodes, ReadJob
-from fogctl.client import Client
-from fogctl.fleet.broker import find_mosquitto
-from fogctl.settings import settings
+from foglearn.client import Client
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.settings import settings
 
 JOB: Final = "bench"
 OPERATOR: Final = "fogctl-operator.yaml"

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 from fog_common.wire.api.serving import ServerShown, ServingShown
 from fog_common.wire.serving import Signature
 from fogctl.show.output import listing
+from foglearn.following import server_notes
 
 MOST_WRITTEN: Final = 64
 """Values of an input that a command line spells out."""
@@ -49,14 +50,6 @@ def cut_lines(serving: ServingShown) -> list[str]:
             parts.append(f"{cut.early_rows / cut.rows:.0%} of {cut.rows} rows have ended early")
         lines.append(f"{node}: {'; '.join(parts)}")
     return lines
-
-
-def server_notes(serving: ServingShown) -> list[str]:
-    """'pi-1, pi-2: has no onnxruntime', each text once."""
-    nodes: dict[str, list[str]] = {}
-    for server in serving.nodes:
-        nodes.setdefault(server.note, []).append(server.node)
-    return [f"{', '.join(names[:3])}{f' and {len(names) - 3} more' if names[3:] else ''}: {note}" for note, names in nodes.items() if note]
 
 
 def asking_lines(serving: ServingShown) -> list[str]:

@@ -13,7 +13,7 @@ from fogctl.session import Session, command
 from fogctl.verbs.devices import topic_lines
 
 if TYPE_CHECKING:
-    from fogctl.fleet.broker_folder import Member
+    from foglearn.fleet.broker_folder import Member
 
 app = typer.Typer(no_args_is_help=True, help="A broker for a local network.")
 
@@ -60,7 +60,7 @@ def init(
     """
     from fog_common.errors import ConfigError
     from fog_common.ids import checked_id
-    from fogctl.fleet.broker_folder import Member, Plain, members_in, write
+    from foglearn.fleet.broker_folder import Member, Plain, members_in, write
 
     checked_id(fleet, "--fleet")
     if insecure and close_plain:
@@ -106,7 +106,7 @@ def _folder(out: Path | None, install: bool) -> Path:
     from fog_common.errors import ConfigError
 
     if install:
-        from fogctl.fleet.services import FOLDER, check_machine
+        from foglearn.fleet.services import FOLDER, check_machine
 
         check_machine(out.expanduser().resolve() if out is not None else FOLDER)
         return FOLDER
@@ -117,7 +117,7 @@ def _folder(out: Path | None, install: bool) -> Path:
 
 def _install(folder: Path, members: list[Member]) -> list[str]:
     """The first cloud node runs on this machine, and the first operator is the caller."""
-    from fogctl.fleet.services import equip_caller, start_services
+    from foglearn.fleet.services import equip_caller, start_services
 
     cloud = next(member for member in members if member.tier == "cloud")
     operator = next(member for member in members if member.kind == "operator")
@@ -128,7 +128,7 @@ def _operator(text: str) -> Member:
     from fog_common.errors import ConfigError
     from fog_common.ids import checked_id
     from fog_common.wire.api.trust import ROLES
-    from fogctl.fleet.broker_folder import Member
+    from foglearn.fleet.broker_folder import Member
 
     name, _, role = text.partition(":")
     if role and role not in ROLES:
@@ -139,7 +139,7 @@ def _operator(text: str) -> Member:
 def _agent(text: str) -> Member:
     from fog_common.errors import ConfigError
     from fog_common.ids import CLOUD_SITE, TIERS, checked_id
-    from fogctl.fleet.broker_folder import Member
+    from foglearn.fleet.broker_folder import Member
 
     name, _, rest = text.partition(":")
     tier, _, site = rest.partition(":")
@@ -163,7 +163,7 @@ def _site(text: str) -> tuple[str, str]:
 
 def _device(text: str) -> Member:
     from fog_common.ids import checked_id
-    from fogctl.fleet.broker_folder import Member
+    from foglearn.fleet.broker_folder import Member
 
     name, _, site = text.partition(":")
     return Member(checked_id(name, "--device"), "device", "thing", checked_id(site or "home", "site"))
@@ -173,7 +173,7 @@ def _program() -> str:
     """The command for mosquitto on this machine; Debian installs it outside a user's PATH."""
     import shutil
 
-    from fogctl.fleet.broker import find_mosquitto
+    from foglearn.fleet.broker import find_mosquitto
 
     return "mosquitto" if shutil.which("mosquitto") else find_mosquitto() or "mosquitto"
 
@@ -190,7 +190,7 @@ def _enterable(folder: Path) -> None:
 
 def _instructions(written: dict[str, Any]) -> list[str]:
     """The commands for each machine, in their order."""
-    from fogctl.fleet import roster
+    from foglearn.fleet import roster
 
     files = {member["name"]: shlex.quote(member["file"]) for member in written["members"]}
     needs = {member["name"]: shlex.join(member["needs"]) for member in written["members"]}
@@ -244,7 +244,7 @@ def _starts(written: dict[str, Any], files: dict[str, str]) -> list[str]:
 
 
 def _next_steps(written: dict[str, Any]) -> list[str]:
-    from fogctl.fleet.site_folder import SITE_FOLDER
+    from foglearn.fleet.site_folder import SITE_FOLDER
 
     ports, lines = written["ports"], []
     if written["missing_plugin"]:

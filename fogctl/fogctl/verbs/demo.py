@@ -16,13 +16,12 @@ import typer
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.shown import shown
-from fog_common.wire.api.verbs import SubmitJob
 from fogctl.jobfile import AllowOption, NameOption, SetOption, read_spec, refuse_registered
 from fogctl.session import Session, command
 from fogctl.stopping import stoppable
 
 if TYPE_CHECKING:
-    from fogctl.fleet.local_fleet import LocalFleet
+    from foglearn.fleet.local_fleet import LocalFleet
 
 JOBS: Final = Path(__file__).parents[1] / "jobs"
 """Job files of the package, equal to those of examples/ with the same names."""
@@ -60,7 +59,8 @@ def register(app: typer.Typer) -> None:
         from fog_agent.config import text_path
         from fog_learning.job.reading import job_from
         from fog_learning.methods import method_of
-        from fogctl.result import check_folder, fetch, written_lines
+        from fogctl.show.written import written_lines
+        from foglearn.result import check_folder, fetch
 
         if broker not in {"auto", "mosquitto", "embedded"}:
             raise ConfigError(f"--broker: expected auto, mosquitto or embedded, got {broker!r}")
@@ -118,10 +118,12 @@ def run_demo(
     from fog_common.errors import ConfigError
     from fog_learning.job.groups import check_fleet
     from fog_learning.job.reading import job_from
-    from fogctl.fleet.local_fleet import LocalFleet
-    from fogctl.fleet.unequal import WORDS, UnequalFleet
-    from fogctl.following import checked_end, follow
     from fogctl.show.watch import summary_lines
+    from fogctl.watching import follow
+    from foglearn.fleet.local_fleet import LocalFleet
+    from foglearn.fleet.unequal import WORDS, UnequalFleet
+    from foglearn.following import checked_end
+    from foglearn.submission import submit
 
     out = session.out
     began = time.monotonic()
@@ -143,7 +145,7 @@ def run_demo(
             out.note(f"{site}: broker {own.name}, bridged to it; {', '.join(name for name in fleet.agents if fleet.site_of(name) == site)}")
         with fleet.patient_client(out.note) as client:
             fleet.wait_for_nodes(client, agents + 1, math.inf, out.note)
-            name = client.ask(SubmitJob(spec)).job
+            name = submit(client, spec).job
             status = follow(client, name, out)
             checked_end(status)
         label = fleet.broker.name

@@ -17,8 +17,8 @@ from fog_common.wire.parts import dropping
 from fogctl.session import Session, command
 
 if TYPE_CHECKING:
-    from fogctl.client import Client
-    from fogctl.settings import Settings
+    from foglearn.client import Client
+    from foglearn.settings import Settings
 
 MARKS: Final = {"ok": "ok  ", "warning": "warn", "failed": "FAIL", "skipped": "-   "}
 LONGEST: Final = 256 * 1024

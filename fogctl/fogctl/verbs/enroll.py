@@ -18,7 +18,7 @@ from fogctl.show.output import duration
 
 if TYPE_CHECKING:
     from fog_common.identity.invitation import Invitation
-    from fogctl.client import Client
+    from foglearn.client import Client
 
 UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 ASK_S: Final = 0.1

@@ -23,7 +23,7 @@ from fogctl.verbs.pull import ModelArgument
 from fogctl.verbs.serving import with_selection
 
 if TYPE_CHECKING:
-    from fogctl.client import Client
+    from foglearn.client import Client
 
 VERB: Final = "export"
 """Also the name of the method whose job file the command writes."""
@@ -45,8 +45,8 @@ def export(
     """Write a version as ONNX on a node with its data, and measure the accuracy that smaller weights and early exits lose."""
     from fog_common.config import suggest
     from fog_learning.models import is_own
-    from fogctl.following import poll
     from fogctl.show.versions import version_lines
+    from foglearn.following import poll
 
     if unknown := [each for each in precision or () if each not in PRECISIONS]:
         raise ConfigError(f"--precision: {unknown[0]!r}: {suggest(unknown[0], list(PRECISIONS), 'precision')}")
@@ -101,7 +101,7 @@ def _spec(client: Client, version: ModelVersion, precision: Precision, on: Seque
 
 def _training_nodes(client: Client, version: ModelVersion) -> list[str]:
     """Empty for a pushed version, and once the job is removed."""
-    from fogctl.following import brief
+    from foglearn.following import brief
 
     try:
         status = brief(client, version.job) if version.job else None
@@ -112,7 +112,7 @@ def _training_nodes(client: Client, version: ModelVersion) -> list[str]:
 
 def _run(session: Session, client: Client, spec: dict[str, Any], at_most_s: float | None) -> None:
     """Submit the job and wait for its end. JobFailed with its reason, TimedOut."""
-    from fogctl.following import poll
+    from foglearn.following import poll
 
     client.ask(PlanJob(spec))  # refused if no node could take it now
     job, began, said = client.ask(SubmitJob(spec, secrets.token_hex(16))).job, time.monotonic(), set()

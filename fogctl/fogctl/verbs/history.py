@@ -35,8 +35,8 @@ def history(
     follow: Annotated[bool, typer.Option("--follow", help="Go on logging until the job ends.")] = False,
 ) -> None:
     """The closed rounds of a job: as a table, as CSV, or logged to TensorBoard or MLflow."""
-    from fogctl.following import with_rounds
     from fogctl.show.history import csv_lines, history_lines, order_lines
+    from foglearn.following import with_rounds
 
     logs = tensorboard is not None or mlflow is not None
     if csv and (logs or session.out.json):
@@ -60,8 +60,9 @@ def history(
 
 
 def _log(session: Session, job: str, logdir: Path | None, uri: str | None, follows: bool) -> None:
-    from fogctl.following import follow, with_rounds
     from fogctl.loggers.base import require
+    from fogctl.watching import follow
+    from foglearn.following import with_rounds
 
     for extra, place in (("tensorboard", logdir), ("mlflow", uri)):
         if place is not None:
@@ -101,8 +102,8 @@ def compare(
     ] = None,
 ) -> None:
     """Jobs side by side: results, costs at equal quality, and the keys in which their files differ."""
-    from fogctl.following import with_rounds
     from fogctl.show.comparison import compared, comparison_lines
+    from foglearn.following import with_rounds
 
     if len(set(jobs)) < 2:
         raise ConfigError("name two or more different jobs; `fogctl job list` shows them")
@@ -113,9 +114,9 @@ def compare(
 
 def nodes(session: Session, job: Name) -> None:
     """The nodes with data: their share of the rounds, the model's accuracy on their rows, their classes."""
-    from fogctl.following import brief
     from fogctl.show.servers import server_lines
     from fogctl.show.slots import slot_lines
+    from foglearn.following import brief
 
     with session.client() as client:
         status = brief(client, job)

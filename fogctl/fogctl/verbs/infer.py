@@ -41,8 +41,8 @@ def infer(
         raise ConfigError(f"--id: expected at most {ID_LENGTH} printable characters")
     if find_spec("numpy") is None:
         raise ConfigError("reading rows needs numpy, and for images pillow: pip install numpy pillow")
-    from fogctl.inference import InferenceClient
     from fogctl.served_answers import served_answers
+    from foglearn.inference import InferenceClient
 
     with session.client() as client:
         served = InferenceClient(client, model, node=node)

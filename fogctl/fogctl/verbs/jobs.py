@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import secrets
 import sys
 from pathlib import Path
 from textwrap import shorten
@@ -13,14 +12,14 @@ import typer
 
 from fog_common.wire.api.jobs import JobStatus, JobSummary
 from fog_common.wire.api.states import ENDED, QUEUED
-from fog_common.wire.api.verbs import CancelJob, ListJobs, PauseJob, ReadJob, RemoveJob, ResumeJob, StopJob, SubmitJob
+from fog_common.wire.api.verbs import CancelJob, ListJobs, PauseJob, ReadJob, RemoveJob, ResumeJob, StopJob
 from fogctl.completion import job_names
 from fogctl.jobfile import NameOption, SetOption, read_spec
 from fogctl.session import Session, command
 from fogctl.show.output import duration, number, rounds_text
 
 if TYPE_CHECKING:
-    from fogctl.client import Client
+    from foglearn.client import Client
 
 app = typer.Typer(no_args_is_help=True, help="The jobs of the fleet.")
 LINE: Final = 160
@@ -48,13 +47,14 @@ def submit(
     """Check a job file as `fogctl validate` does, then submit it to the coordinator."""
     from fog_common.errors import ConfigError
     from fog_learning.methods import METHODS
+    from foglearn import submission
 
     session.allow_methods()
     spec = read_spec(file, name=name, sets=sets)
     if token is not None and not 0 < len(token) <= 64:
         raise ConfigError("--token: expected 1 to 64 characters")
     with session.client() as client:
-        body = client.ask(SubmitJob(spec, token or secrets.token_hex(16)))
+        body = submission.submit(client, spec, token)
         again = " (submitted before, with this token)" if body.repeated else ""
         if not again and body.job != spec["name"]:
             again = f" (an ended job has the name {spec['name']}; the new job is called {body.job})"
@@ -96,7 +96,7 @@ def watch(session: Session, job: Name, at_most: AtMost = None) -> None:
 @command(app, "stop")
 def stop(session: Session, job: Name, at_most: AtMost = None) -> None:
     """Finish a job now, with the model that it has; a serving job stops answering."""
-    from fogctl.following import brief
+    from foglearn.following import brief
 
     with session.client() as client:
         now = brief(client, job)
@@ -112,7 +112,7 @@ def cancel(
     discard: Annotated[bool, typer.Option("--discard", help="End it at once, without its model.")] = False,
 ) -> None:
     """End a job as cancelled. Its newest model is kept for `fogctl job result`."""
-    from fogctl.following import brief, until_ended
+    from foglearn.following import brief, until_ended
 
     with session.client() as client:
         now = brief(client, job)
@@ -147,7 +147,7 @@ def pause(session: Session, job: Name) -> None:
 @command(app, "resume")
 def resume(session: Session, job: Name, wait: WaitOption = False, at_most: AtMost = None) -> None:
     """Go on with a paused job, as soon as its nodes are free."""
-    from fogctl.following import brief
+    from foglearn.following import brief
 
     with session.client() as client:
         before = brief(client, job)
@@ -163,7 +163,7 @@ def resume(session: Session, job: Name, wait: WaitOption = False, at_most: AtMos
 @command(app, "rm")
 def remove(session: Session, job: Name, yes: Annotated[bool, typer.Option("--yes", help="Delete its result without asking.")] = False) -> None:
     """Delete an ended job: its history, log and result, and its files on the nodes. Its version in the registry stays."""
-    from fogctl.following import brief
+    from foglearn.following import brief
 
     with session.client() as client:
         now = brief(client, job)
@@ -185,7 +185,8 @@ def result(
     round_: Annotated[str, typer.Option("--round", metavar="best|N", help="The model of an earlier round, if the job kept it (docs/jobs.md).")] = "",
 ) -> None:
     """Fetch the weights and figures of an ended job."""
-    from fogctl.result import fetch, written_lines
+    from fogctl.show.written import written_lines
+    from foglearn.result import fetch
 
     with session.client() as client:
         written = fetch(client, job, out.expanduser(), round_)
@@ -200,8 +201,8 @@ def plot(
     out: Annotated[Path, typer.Option(metavar="FILE", help="The picture: .png, .svg or .pdf.")],
 ) -> None:
     """Draw the headline numbers, bytes and energy of each round (needs the extra `plot`)."""
-    from fogctl.following import with_rounds
     from fogctl.show.plot import checked, draw
+    from foglearn.following import with_rounds
 
     file = checked(out.expanduser())
     with session.client() as client:
@@ -212,9 +213,9 @@ def plot(
 
 def show_answering(session: Session, client: Client, job: str, at_most_s: float | None) -> None:
     """Wait until a serving job answers, then print its nodes and how to ask them."""
-    from fogctl.following import until_answering
     from fogctl.show.output import write
     from fogctl.show.servers import asking_lines, server_lines
+    from foglearn.following import until_answering
 
     client.on_silence = session.out.note
     try:
@@ -230,8 +231,9 @@ def show_answering(session: Session, client: Client, job: str, at_most_s: float 
 
 
 def _follow(session: Session, client: Client, job: str, at_most_s: float | None, known: JobStatus | None = None) -> None:
-    from fogctl.following import checked_end, follow
     from fogctl.show.watch import summary_lines
+    from fogctl.watching import follow
+    from foglearn.following import checked_end
 
     client.on_silence = session.out.note
     try:

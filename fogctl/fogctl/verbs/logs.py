@@ -17,7 +17,7 @@ from fogctl.show.output import Output, moment, write, write_wrapped
 from fogctl.verbs.jobs import Name
 
 if TYPE_CHECKING:
-    from fogctl.following import Asks
+    from foglearn.following import Asks
 
 MOST_LINES: Final = 500
 FETCH_S: Final = 0.1
@@ -56,7 +56,7 @@ def logs(
 
 def follow_events(client: Asks, question: ReadLog, out: Output) -> None:
     """Print the events of a job until it has ended."""
-    from fogctl.following import POLL_S, insist
+    from foglearn.following import POLL_S, insist
 
     while True:
         log = insist(client, question)
@@ -73,7 +73,7 @@ def follow_events(client: Asks, question: ReadLog, out: Output) -> None:
 
 def follow_worker(client: Asks, question: ReadWorkerLog, out: Output) -> None:
     """Print a worker's log until job and worker have ended. TimedOut if the job has ended and the node is absent."""
-    from fogctl.following import POLL_S, insist
+    from foglearn.following import POLL_S, insist
 
     absent = ""
     while True:

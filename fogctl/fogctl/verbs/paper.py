@@ -162,7 +162,7 @@ def _report(session: Session, one: Experiment, outcome: Outcome, data: dict[str,
 
 def _testbed(model: str) -> AbstractContextManager[Testbed]:
     """Imports onnxruntime only for an experiment that serves."""
-    from fogctl.fleet.testbed import on_this_machine
+    from foglearn.fleet.testbed import on_this_machine
 
     return on_this_machine(model)
 
@@ -170,8 +170,9 @@ def _testbed(model: str) -> AbstractContextManager[Testbed]:
 def _on_a_fleet(session: Session, spec: dict[str, Any], agents: int, sites: int) -> dict[str, Any]:
     """Run a job on a local fleet; returns its STATUS at the end, with `broker_bytes` and `stray_bytes` as in `fogctl demo --json`. JobFailed with
     the job's reason."""
-    from fogctl.fleet.local_fleet import LocalFleet
-    from fogctl.following import checked_end, follow
+    from fogctl.watching import follow
+    from foglearn.fleet.local_fleet import LocalFleet
+    from foglearn.following import checked_end
 
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-live-") as folder,

@@ -9,7 +9,6 @@ from typing import Annotated, Final
 import typer
 
 from fog_common.wire.api.plans import DryRun, PlannedTask
-from fog_common.wire.api.verbs import PlanJob
 from fog_learning.costs.objectives import OBJECTIVES
 from fogctl.jobfile import NameOption, SetOption, read_spec
 from fogctl.session import Session, command
@@ -31,11 +30,12 @@ def plan(
     sets: SetOption = None,
 ) -> None:
     """A dry run: the nodes on which the coordinator would place the job's tasks now, the cost of a training step, and the runner-up."""
+    from foglearn import submission
 
     session.allow_methods()
     spec = read_spec(file, name=name, sets=sets)
     with session.client() as client:
-        body = client.ask(PlanJob(spec))
+        body = submission.plan(client, spec)
     session.out.result(body, [*_lines(body), *(f"  {line}" for line in planned_lines(spec, body))])
 
 

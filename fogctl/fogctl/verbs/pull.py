@@ -18,7 +18,7 @@ from fogctl.completion import model_names, node_names
 from fogctl.session import Session
 
 if TYPE_CHECKING:
-    from fogctl.client import Client
+    from foglearn.client import Client
 
 ModelArgument = Annotated[str, typer.Argument(metavar="MODEL", help="NAME:N, NAME:TAG, or NAME for its newest version.", autocompletion=model_names)]
 
@@ -36,8 +36,8 @@ def pull(
 ) -> None:
     """Fetch a version: the .safetensors that `fogctl predict` reads, ONNX, or a module's source."""
     from fog_common import config
-    from fogctl.following import poll
-    from fogctl.result import check_folder
+    from foglearn.following import poll
+    from foglearn.result import check_folder
 
     wanted: Precision = config.convert(precision or "float32", Precision, key="--precision")  # type: ignore[arg-type]
     check_folder(out := out.expanduser())
@@ -78,8 +78,8 @@ def _scale(version: ModelVersion, node: str) -> Scale | None:
 def _pull_source(client: Client, version: ModelVersion, path: Path) -> Path:
     """The weights of a job get their card; a pushed file stays as it is."""
     from fog_learning.models.result_file import check_replaceable
-    from fogctl.files import download
-    from fogctl.result import described, write_whole
+    from foglearn.files import download
+    from foglearn.result import described, write_whole
 
     check_replaceable(path)
     download(client, version.source, path)
@@ -89,8 +89,8 @@ def _pull_source(client: Client, version: ModelVersion, path: Path) -> Path:
 
 
 def _pull_export(client: Client, export: Export, stem: Path, blocks: bool, scale: Scale | None) -> list[Path]:
-    from fogctl.files import download
-    from fogctl.result import write_whole
+    from foglearn.files import download
+    from foglearn.result import write_whole
 
     if blocks and not export.blocks:
         raise ConfigError("--blocks: this model is one file without blocks; leave the option out")

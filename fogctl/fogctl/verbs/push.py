@@ -14,7 +14,7 @@ from fog_common.wire.api.verbs import PushModel, PushModule, ReadPush
 from fog_common.wire.modules import ShippedModule
 from fogctl.completion import model_names
 from fogctl.session import Session
-from fogctl.verbs.key import KeyOption, read_key
+from fogctl.verbs.key import KeyOption
 from fogctl.verbs.supplied import ModelOption, ScaleOption, TrainedOnOption, supplied
 
 if TYPE_CHECKING:
@@ -34,8 +34,8 @@ def push(
     model: ModelOption = "",
 ) -> None:
     """Add a file as the next version of a model, if it passes the coordinator's check, or of a module."""
-    from fogctl.files import upload
-    from fogctl.following import poll
+    from foglearn.files import upload
+    from foglearn.following import poll
 
     file = file.expanduser()
     if (trained_on or scale or model) and (module or file.suffix != ".safetensors"):
@@ -65,7 +65,7 @@ def _described(session: Session, file: Path, given: Supplied) -> Path | bytes:
     from fog_common.wire import tensors
     from fog_learning.models.card import stored_card
     from fog_learning.models.result_file import assumptions, file_card, mapped
-    from fogctl.result import described
+    from foglearn.result import described
 
     try:
         content = mapped(file)
@@ -80,8 +80,9 @@ def _described(session: Session, file: Path, given: Supplied) -> Path | bytes:
 
 def _push_module(session: Session, file: Path, name: str, factory: str, key: Path | None, unsigned: bool) -> None:
     from fog_common.files.store import stored_file
-    from fogctl.files import upload
-    from fogctl.module_source import read_source
+    from foglearn.files import upload
+    from foglearn.keys import read_key
+    from foglearn.module_source import read_source
 
     if key and unsigned:
         raise ConfigError("--unsigned and --key exclude each other")

@@ -17,7 +17,7 @@ from fogctl.show.layout import wrapped
 from fogctl.show.output import Output, listing, screen_width
 
 if TYPE_CHECKING:
-    from fogctl.following import Asks
+    from foglearn.following import Asks
 
 USUAL: Final = RolloutPolicy()
 NOTE_S: Final = 2.0
@@ -103,7 +103,7 @@ def _ratio(option: str, text: str | None) -> float | None:
 
 def _follow(client: Asks, status: RolloutStatus, out: Output, at_most_s: float | None) -> RolloutStatus:
     """The status of the rollout's end. TimedOut after at_most_s; without that, once it waits for something that may never come."""
-    from fogctl import following
+    from foglearn import following
 
     first, noted = status, None
     try:

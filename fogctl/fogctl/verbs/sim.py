@@ -162,8 +162,8 @@ def simulate(setting: SimSetting, show: Callable[..., None], trace: TextIO | Non
     from fog_sim.local import fleet_for
     from fog_sim.shape import load_shape, shape_for
     from fog_sim.world import Simulation
-    from fogctl.following import checked_end
-    from fogctl.result import check_folder
+    from foglearn.following import checked_end
+    from foglearn.result import check_folder
 
     began, job = time.perf_counter(), job_from(setting.spec, "the job")
     places = load_shape(Path(setting.topology)) if setting.topology else shape_for(job, setting.nodes)
@@ -219,7 +219,8 @@ def _local(setting: SimSetting, job: JobFile, world: Any, show: Callable[..., No
 
 def _written(setting: SimSetting, world: Any, status: JobStatus, data: dict[str, Any]) -> list[str]:
     """Write the result if the setting says so, and note that in `data`; returns the lines about it."""
-    from fogctl.result import write_result, written_lines
+    from fogctl.show.written import written_lines
+    from foglearn.result import write_result
 
     if not setting.out:
         return []

@@ -23,7 +23,7 @@ from fogctl.show.usage import joules_text
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from fogctl.client import Client
+    from foglearn.client import Client
 
 PLANES: Final = ("up", "down", "d2d", "cast")
 Rates = dict[str, float | None]

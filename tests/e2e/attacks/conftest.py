@@ -10,7 +10,7 @@ import pytest
 from bench.attacks.fleet import JOBS
 from bench.attacks.siege import Siege
 
-from fogctl.fleet.broker import find_mosquitto
+from foglearn.fleet.broker import find_mosquitto
 from support.broker import needs
 
 

@@ -16,7 +16,7 @@ from bench.attacks.siege import PATIENCE_S, Siege
 
 from fog_common.errors import FogError
 from fog_common.wire import topics
-from fogctl.fleet.broker import find_mosquitto
+from foglearn.fleet.broker import find_mosquitto
 from support.broker import needs
 from support.cli import run
 from support.few import few

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from bench.attacks.__main__ import ATTACKERS, campaign
 
-from fogctl.fleet.broker import find_mosquitto
+from foglearn.fleet.broker import find_mosquitto
 from support.broker import needs
 
 

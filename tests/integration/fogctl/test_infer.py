@@ -19,9 +19,9 @@ from fog_common.wire.serving import TensorSpec
 from fog_coordinator.core import Core
 from fog_learning.backend.standin_sessions import standin_outputs
 from fog_learning.inference.messages import InferTensor
-from fogctl.client import _body
-from fogctl.inference import InferenceClient
 from fogctl.session import Session
+from foglearn.client import _body
+from foglearn.inference import InferenceClient
 from support.cli import data_of, run
 from support.serving import REQUEST, SIGNATURE, ServingWorld
 from support.terminal import SimClient

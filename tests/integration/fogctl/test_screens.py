@@ -89,7 +89,7 @@ def ended(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fogctl.verbs.logs._fetched", lambda *_: WorkerLog(job="digits", node="pi-1", lines=lines))
     terminal.type("job logs digits --node pi-1")
     written = {"numbers": {"accuracy": 0.9722, "loss": 0.0311}, "weights": "digits.safetensors", "metrics": "digits.json"}
-    monkeypatch.setattr("fogctl.result.fetch", lambda *_: written)
+    monkeypatch.setattr("foglearn.result.fetch", lambda *_: written)
     terminal.client.world.nodes["pi-2"].stop()
     terminal.type("job result digits", "job rm digits --yes", "node list", "node rm pi-2", "node revoke pi-1", "node list", pace_s=5.0)
 

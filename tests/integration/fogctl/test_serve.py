@@ -12,10 +12,10 @@ import pytest
 from fog_common.errors import ConfigError, Refused, TimedOut
 from fog_common.wire.api.serving import ServerShown, ServingShown
 from fog_common.wire.serving import Signature, TensorSpec
-from fogctl.following import until_answering
 from fogctl.jobfile import read_spec
 from fogctl.show.servers import asking_lines
 from fogctl.verbs.serving import serving_spec
+from foglearn.following import until_answering
 from support.paths import ROOT
 from support.serving import ServingWorld, serving_job
 

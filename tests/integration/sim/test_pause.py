@@ -15,8 +15,8 @@ from fog_sim.faults import Kind
 from fog_sim.links import fleet
 from fog_sim.shape import shape_for
 from fog_sim.world import Simulation
-from fogctl.following import until_ended
 from fogctl.jobfile import read_spec
+from foglearn.following import until_ended
 from support.few import few
 from support.operated import Operated, spec
 from support.paths import ROOT

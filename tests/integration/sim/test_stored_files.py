@@ -19,8 +19,8 @@ from fog_sim.costs import nominal_costs
 from fog_sim.faults import Fault, Kind, Schedule
 from fog_sim.links import Fleet, LinkModel
 from fog_sim.world import Simulation
-from fogctl.files import download, upload
-from fogctl.result import fetch
+from foglearn.files import download, upload
+from foglearn.result import fetch
 from support.terminal import SimClient
 
 CONTENT = random.Random(1).randbytes(3_000_000)

@@ -17,9 +17,9 @@ from fog_coordinator.state.quotes import TOGETHER_S, Quotes
 from fog_coordinator.state.troubles import mistakes
 from fog_learning.backend.standin import StandinBackend
 from fog_sim.costs import nominal_costs
-from fogctl.following import checked_end
 from fogctl.show.output import Output
 from fogctl.show.watch import Watch, details
+from foglearn.following import checked_end
 from support.operated import Operated, spec
 
 NODES = 8

@@ -24,7 +24,7 @@ from fog_common.identity.keyring import Keyring
 from fog_common.identity.keys import new_key, point_of
 from fog_common.program.ports import free_port
 from fog_common.wire.messages import encode
-from fogctl.fleet.identities import Identities
+from foglearn.fleet.identities import Identities
 from support.enrolling import Office
 from support.identities import FAR
 

@@ -18,7 +18,7 @@ from fog_learning import data
 from fog_learning.costs.objectives import OBJECTIVES
 from fog_learning.data import idx, images, npz, tables
 from fog_learning.methods import METHODS
-from fogctl.fleet.mosquitto import access_list
+from foglearn.fleet.mosquitto import access_list
 from support.source import product
 
 ROOT = Path(__file__).parents[3]

@@ -42,7 +42,7 @@ def test_circles_are_found_whatever_their_length() -> None:
 
 def test_edges_for_type_checkers_and_inside_functions_are_seen() -> None:
     edges = {module: {name for name, _ in imports(module)} for module in product()}
-    assert "fogctl.fleet.local_fleet" in edges["fogctl.verbs.demo"], "an import inside a function"
+    assert "foglearn.fleet.local_fleet" in edges["fogctl.verbs.demo"], "an import inside a function"
     assert sum(len(names) for names in edges.values()) > 500
 
 
@@ -145,7 +145,7 @@ ALLOWED = {
     "common/fog_common/identity/authority.py": {"datetime"},  # the dates in certificates, which are given
     "common/fog_common/identity/findings.py": {"time.time", "time.gmtime", "time.strftime"},  # the end of a certificate, in a check
     "agent/fog_agent/identity/asking.py": {"time.time", "time.gmtime", "time.strftime"},  # the words for a line that the broker refuses
-    "fogctl/fogctl/fleet/identities.py": {"time.time"},  # the end of a new certificate
+    "api/foglearn/fleet/identities.py": {"time.time"},  # the end of a new certificate
     "fogctl/fogctl/verbs/nodes.py": {"time.gmtime", "time.strftime"},  # formats the end of a certificate
 }
 

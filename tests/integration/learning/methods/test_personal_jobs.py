@@ -25,8 +25,8 @@ from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import Fleet
 from fog_sim.world import Simulation
-from fogctl.result import write_result
 from fogctl.show.slots import adaptation_rows, slot_lines
+from foglearn.result import write_result
 from support.fedavg_steps import ADA, BOB, CYD, SERVER, update
 from support.few import few
 from support.paths import ROOT

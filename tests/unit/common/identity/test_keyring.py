@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError, WireError
 from fog_common.identity.authority import Authority
 from fog_common.identity.keyring import Keyring
-from fogctl.fleet.identities import Identities
+from foglearn.fleet.identities import Identities
 from support.identities import FAR, keyring
 
 CA = Authority.new("main")

@@ -12,7 +12,7 @@ from fog_common.config import load
 from fog_common.errors import ConfigError
 from fog_common.program.broker import address
 from fog_coordinator.shell.config import CoordinatorConfig
-from fogctl.settings import Settings
+from foglearn.settings import Settings
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from fog_agent.config import load_config
 from fog_common.errors import ConfigError
 from fog_common.program import units
 from fog_coordinator.shell.app import main
-from fogctl.fleet.identities import Identities
+from foglearn.fleet.identities import Identities
 
 COORDINATOR = "identity: {ca: ca.crt, certificate: coordinator.crt, key: coordinator.key}\nca_key: ca.key\n"
 AGENT = "node: a\nidentity: {ca: ca.crt, certificate: node-a.crt, key: node-a.key}\n"

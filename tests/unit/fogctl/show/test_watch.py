@@ -12,9 +12,10 @@ from fog_common.errors import ConfigError, JobFailed, TimedOut, Unreachable
 from fog_common.wire.api.jobs import Energy, Figure, JobStatus, RoundShown
 from fog_common.wire.api.plans import Measured, PlanReport, PlanShown, StepBytes
 from fog_common.wire.api.verbs import Body, Question, ReadJob
-from fogctl.following import checked_end, follow
 from fogctl.show.output import Output
 from fogctl.show.watch import Watch, details, predicted_lines, summary_lines
+from fogctl.watching import follow
+from foglearn.following import checked_end
 from support.statuses import status_of, wait_for
 
 

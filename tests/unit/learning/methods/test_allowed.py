@@ -14,7 +14,7 @@ from fog_common.errors import ConfigError
 from fog_coordinator.shell.config import load_config as coordinator_config
 from fog_learning.job.reading import job_from, load_job
 from fog_learning.methods import METHODS, resolve_method, rounds_of
-from fogctl.settings import settings as fogctl_config
+from foglearn.settings import settings as fogctl_config
 from support.dice import install_dice
 from support.stand_ins import World
 

@@ -19,9 +19,8 @@ from fog_common.wire.api.jobs import JobResult, ModelCard
 from fog_common.wire.api.shown import shown
 from fog_common.wire.api.verbs import FetchResult
 from fog_common.wire.own_models import LACKS
-from fogctl.client import Client
-from fogctl.files import fetch_into
-from fogctl.show.slots import by_reason
+from foglearn.client import Client
+from foglearn.files import fetch_into
 
 
 def fetch(client: Client, job: str, folder: Path, round_: str = "") -> dict[str, Any]:
@@ -81,14 +80,6 @@ def _write_own(body: JobResult, read: Callable[[str], memoryview], shared: memor
             paths.pop(model.node).unlink(missing_ok=True)
     missing = {model.node: LACKS[model.lack] for model in body.status.own_models if model.lack is not None}
     return {"own_models": {node: str(path) for node, path in paths.items()}, "without_model": missing}
-
-
-def written_lines(written: dict[str, Any]) -> list[str]:
-    """The files of `write_result`, and the nodes whose models they lack."""
-    own = list(written.get("own_models", {}).values())
-    folder = [f"{Path(own[0]).parent}/NODE.safetensors: the own models of {len(own)} node{'s' * (len(own) != 1)}"] if own else []
-    files = [str(written[kind]) for kind in ("weights", "metrics") if written[kind]]
-    return [*files, *folder, *(f"no model of {text}" for text in by_reason(written.get("without_model", {})))]
 
 
 def _weights(client: Client, digest: str) -> memoryview:

@@ -13,9 +13,9 @@ from fog_common.wire import messages, topics
 from fog_common.wire.api.jobs import JobLog
 from fog_common.wire.api.verbs import ReadLog
 from fog_common.wire.messages import Reply, Request
-from fogctl.client import Client
-from fogctl.following import POLL_S, insist
-from fogctl.settings import Settings
+from foglearn.client import Client
+from foglearn.following import POLL_S, insist
+from foglearn.settings import Settings
 from support.cli import run
 
 BACK_AT = 25.0
@@ -56,7 +56,7 @@ class Outage:
 @pytest.mark.parametrize("kind", ["dead coordinator", "dead broker", "frozen broker"])
 def test_the_silent_party_is_named_once_and_in_time(monkeypatch: pytest.MonkeyPatch, kind: str, timeout_s: float):
     outage, notes = Outage(kind), list[tuple[float, str]]()
-    monkeypatch.setattr("fogctl.client.time", outage)
+    monkeypatch.setattr("foglearn.client.time", outage)
     client = Client(Settings(), timeout_s, connect=lambda *_: outage)
     client._events, client.on_silence = outage, lambda text: notes.append((outage.now, text))
     insist(client, ReadLog("digits"), clock=outage.monotonic, pause=lambda seconds: None)
@@ -67,6 +67,6 @@ def test_the_silent_party_is_named_once_and_in_time(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_watch_names_a_broker_that_is_not_there_at_its_start(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, closed_port: int):
-    monkeypatch.setattr("fogctl.silence.SILENT_S", 0.0)
+    monkeypatch.setattr("foglearn.silence.SILENT_S", 0.0)
     code, _, notes = run(capsys, "job", "watch", "digits", "--broker", f"127.0.0.1:{closed_port}", "--timeout", "1")
     assert code == 3 and notes.startswith(f"the broker 127.0.0.1:{closed_port} does not answer; trying again")

@@ -12,12 +12,12 @@ from fog_common.bus.base import BrokerConfig
 from fog_common.identity.roles import HolderKind
 from fog_common.ids import COORDINATOR
 from fog_common.program.ports import HOST, free_port
-from fogctl.fleet import broker_folder
-from fogctl.fleet.broker import Broker
-from fogctl.fleet.broker_folder import Member
-from fogctl.fleet.identities import Identities
-from fogctl.fleet.local_fleet import LocalFleet
-from fogctl.settings import Settings, settings
+from foglearn.fleet import broker_folder
+from foglearn.fleet.broker import Broker
+from foglearn.fleet.broker_folder import Member
+from foglearn.fleet.identities import Identities
+from foglearn.fleet.local_fleet import LocalFleet
+from foglearn.settings import Settings, settings
 
 
 class TlsFleet(LocalFleet):

@@ -15,9 +15,9 @@ from fog_common.files.store import MemoryFiles
 from fog_common.wire import messages, tensors, topics
 from fog_common.wire.api.jobs import JobResult, ModelCard
 from fog_common.wire.messages import Reply, Request
-from fogctl import result
-from fogctl.client import Client
-from fogctl.settings import Settings
+from foglearn import result
+from foglearn.client import Client
+from foglearn.settings import Settings
 from support.statuses import status_of
 
 

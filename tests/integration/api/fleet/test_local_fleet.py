@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from fog_common.errors import ConfigError, JobFailed
-from fogctl.fleet import local_fleet
-from fogctl.fleet.local_fleet import LocalFleet, allow_files
+from foglearn.fleet import local_fleet
+from foglearn.fleet.local_fleet import LocalFleet, allow_files
 
 
 @pytest.fixture

@@ -27,9 +27,9 @@ from fog_common.wire.api.verbs import QUESTIONS, Body, Ping, Question
 from fog_common.wire.messages import Reply, Request
 from fog_common.wire.parts import ControlCodec
 from fog_common.wire.text import printable
-from fogctl.settings import Settings
-from fogctl.signer import Signer
-from fogctl.silence import AnswerWait
+from foglearn.settings import Settings
+from foglearn.signer import Signer
+from foglearn.silence import AnswerWait
 
 RESEND_S = 2.0
 LISTEN_S = 0.125

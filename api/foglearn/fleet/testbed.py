@@ -37,11 +37,11 @@ from fog_sim.experiments.split_setting import (
     untrained,
 )
 from fog_sim.experiments.split_world import entry_cut
-from fogctl.client import Client
-from fogctl.files import upload
-from fogctl.fleet.local_fleet import LocalFleet
-from fogctl.fleet.proxy import HOST, Proxy, ProxyLink
-from fogctl.following import brief, poll
+from foglearn.client import Client
+from foglearn.files import upload
+from foglearn.fleet.local_fleet import LocalFleet
+from foglearn.fleet.proxy import HOST, Proxy, ProxyLink
+from foglearn.following import brief, poll
 
 GAUGE: Final = "alexnet"
 """The model by which the speed of this machine is measured."""

@@ -32,7 +32,7 @@ from fog_common.errors import Unreachable
 from fog_common.program.child import environment
 from fog_common.program.logs import last_lines
 from fog_common.program.ports import HOST, free_port
-from fogctl.fleet.mosquitto import QUOTAS
+from foglearn.fleet.mosquitto import QUOTAS
 
 Kind = Literal["mosquitto", "embedded"]
 READY_S: Final = 120.0
@@ -139,7 +139,7 @@ def start_process(command: list[str], port: int, log: Path | None = None, name: 
 
 def _command(kind: Kind, port: int, config: str, folder: Path, listener: bool) -> list[str]:
     if kind == "embedded":
-        return [sys.executable, "-m", "fogctl.fleet.embedded", str(port)]
+        return [sys.executable, "-m", "foglearn.fleet.embedded", str(port)]
     program = find_mosquitto()
     if program is None:
         raise Unreachable("mosquitto is not installed (Debian: apt-get install mosquitto); kind='embedded' needs nothing")

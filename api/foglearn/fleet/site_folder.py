@@ -7,9 +7,9 @@ from typing import Final
 
 from fog_common.errors import ConfigError
 from fog_common.program.credentials import write_whole
-from fogctl.fleet import mosquitto
-from fogctl.fleet.identities import CA_FILE, Identities
-from fogctl.fleet.mosquitto import Listeners
+from foglearn.fleet import mosquitto
+from foglearn.fleet.identities import CA_FILE, Identities
+from foglearn.fleet.mosquitto import Listeners
 
 SITE_FOLDER: Final = "/etc/foglearn/site"
 """Their place on the site's machine."""

@@ -29,7 +29,7 @@ from fog_common.wire.text import printable
 from fog_common.wire.types import LARGEST
 from fog_learning.inference.checks import ITEM_BYTES
 from fog_learning.inference.messages import MAX_TENSOR_BYTES, InferAnswer, InferRefusal, InferReply, InferRequest, InferTensor
-from fogctl.client import Client
+from foglearn.client import Client
 
 PATIENCE_S: Final = 1.0
 """Silence after which the next node is asked as well; it grows by as much whenever all were asked."""

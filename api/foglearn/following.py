@@ -11,11 +11,9 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, JobFailed, Refused, TimedOut, Unreachable
 from fog_common.wire.api.jobs import JobStatus
+from fog_common.wire.api.serving import ServingShown
 from fog_common.wire.api.states import CANCELLED, ENDED, FINISHED, PREPARING, QUEUED
 from fog_common.wire.api.verbs import Body, Question, ReadJob
-from fogctl.show.output import Output
-from fogctl.show.servers import server_notes
-from fogctl.show.watch import Watch
 
 POLL_S: Final = 0.5
 PATIENCE_S: Final = 60.0
@@ -33,32 +31,28 @@ class Asks(Protocol):
 def follow(
     client: Asks,
     job: str,
-    out: Output,
+    on_status: Callable[[JobStatus], None],
     *,
+    after: int = 0,
     at_most_s: float | None = None,
-    known: JobStatus | None = None,
-    on_status: Callable[[JobStatus], None] = lambda status: None,
     clock: Callable[[], float] = time.monotonic,
     pause: Callable[[float], None] = time.sleep,
 ) -> JobStatus:
-    """Show a job until it has ended; returns its last status with the whole history. known: see Watch. on_status: gets each answer.
+    """Poll a job until it has ended; returns its last status with the whole history.
 
+    on_status: gets each answer, whose history begins behind the last complete round that it has seen, at first behind `after`.
     TimedOut after at_most_s. Unreachable after PATIENCE_S of silence of the coordinator.
     """
-    began = clock()
-    until = math.inf if at_most_s is None else began + at_most_s
-    with Watch(out, known=known) as watch:
-        while True:
-            status = insist(client, ReadJob(job, watch.last_round), until, clock, pause)
-            watch.show(status)
-            on_status(status)
-            if status.state in ENDED:
-                return whole_status(client, job)  # late reports may have changed earlier rounds
-            if at_most_s is not None and clock() - began >= at_most_s:
-                raise TimedOut(
-                    f"{status.job} is still {status.state} after {at_most_s:g} s ({status.line}); it goes on, `fogctl job watch {status.job}`"
-                )
-            pause(POLL_S)
+    until = math.inf if at_most_s is None else clock() + at_most_s
+    while True:
+        status = insist(client, ReadJob(job, after), until, clock, pause)
+        after = max([after, *(entry.round for entry in status.history if entry.counted != "pending")])
+        on_status(status)
+        if status.state in ENDED:
+            return whole_status(client, job)  # late reports may have changed earlier rounds
+        if clock() >= until:
+            raise TimedOut(f"{status.job} is still {status.state} after {at_most_s:g} s ({status.line}); it goes on, `fogctl job watch {status.job}`")
+        pause(POLL_S)
 
 
 def until_answering(
@@ -91,6 +85,14 @@ def until_answering(
         elif (text := "the nodes fetch and load the model" if "starting" in states else why) != said:
             note(f"{job}: {(said := text)}")
         pause(POLL_S)
+
+
+def server_notes(serving: ServingShown) -> list[str]:
+    """'pi-1, pi-2: has no onnxruntime', each text once."""
+    nodes: dict[str, list[str]] = {}
+    for server in serving.nodes:
+        nodes.setdefault(server.note, []).append(server.node)
+    return [f"{', '.join(names[:3])}{f' and {len(names) - 3} more' if names[3:] else ''}: {note}" for note, names in nodes.items() if note]
 
 
 def insist(

@@ -13,8 +13,8 @@ from fog_common.wire.api.fleet import Pong
 from fog_common.wire.api.jobs import JobNow
 from fog_common.wire.api.verbs import Ping
 from fog_common.wire.messages import Reply, Request
-from fogctl.client import Client
-from fogctl.settings import Settings
+from foglearn.client import Client
+from foglearn.settings import Settings
 
 
 class Desk:
@@ -66,7 +66,7 @@ def test_an_answer_is_the_coordinators_own_and_to_this_question() -> None:
 
 
 def test_an_unanswered_question_is_asked_again_under_the_same_id(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fogctl.client.RESEND_S", 0.01)
+    monkeypatch.setattr("foglearn.client.RESEND_S", 0.01)
     desk = Desk(job_cancel=[None, None, Reply("", JobNow(job="digits-1", state="cancelled"))])
     with Client(Settings(), connect=desk) as client:
         assert client.request("job.cancel", job="digits-1") == {"job": "digits-1", "state": "cancelled"}
@@ -76,7 +76,7 @@ def test_an_unanswered_question_is_asked_again_under_the_same_id(monkeypatch: py
 
 
 def test_a_wait_without_end_is_ended_by_who_looks_after_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fogctl.client.LOOK_S", 0.01)
+    monkeypatch.setattr("foglearn.client.LOOK_S", 0.01)
     silences: list[float] = []
 
     def look(silent_s: float) -> None:

@@ -14,7 +14,7 @@ from fog_common.identity.files import NAMED_KEYS
 from fog_common.program.credentials import write_whole
 from fog_common.program.units import ETC, Unit, named_files, present
 from fog_coordinator.shell import install as coordinator
-from fogctl.settings import config_home
+from foglearn.settings import config_home
 
 ROOT: Final = Path("/")
 FOLDER: Final = ROOT / ETC

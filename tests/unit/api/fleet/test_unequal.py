@@ -6,7 +6,7 @@ import json
 import socket
 from pathlib import Path
 
-from fogctl.fleet.unequal import DUTY, UnequalFleet
+from foglearn.fleet.unequal import DUTY, UnequalFleet
 
 
 def test_the_first_agent_is_slow_and_the_second_reaches_its_broker_over_a_bad_link(tmp_path: Path):

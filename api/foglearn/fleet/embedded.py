@@ -1,8 +1,8 @@
 """The broker of a demo without mosquitto: amqtt, pure Python, MQTT 3.1.1 on loopback, without users.
 
-    python -m fogctl.fleet.embedded PORT
+    python -m foglearn.fleet.embedded PORT
 
-It ends with SIGTERM; fogctl.fleet.broker makes sure that it does not outlive its parent.
+It ends with SIGTERM; foglearn.fleet.broker makes sure that it does not outlive its parent.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ async def serve(port: int) -> None:
 
 def main() -> None:
     if len(sys.argv) != 2 or not sys.argv[1].isdigit():
-        sys.exit("usage: python -m fogctl.fleet.embedded PORT")
+        sys.exit("usage: python -m foglearn.fleet.embedded PORT")
     logging.basicConfig(level=logging.ERROR, stream=sys.stderr, format="%(asctime)s %(name)s %(levelname)s %(message)s")
     for name in ("transitions", "amqtt"):
         logging.getLogger(name).setLevel(logging.CRITICAL)

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from fogctl.app import run
-from fogctl.fleet.broker_folder import Member, write
-from fogctl.fleet.services import equip_caller
-from fogctl.settings import settings
+from foglearn.fleet.broker_folder import Member, write
+from foglearn.fleet.services import equip_caller
+from foglearn.settings import settings
 
 
 def operator_file(folder: Path) -> Path:

@@ -21,7 +21,7 @@ from fog_common.wire import topics
 from fog_common.wire.api.verbs import OpenFile, PutFile, ReadUpload
 from fog_common.wire.pieces import PieceLack
 from fog_common.wire.serving import StoredFile
-from fogctl.client import Client
+from foglearn.client import Client
 
 STALL_S: Final = 60.0
 """Time without new bytes after which a transfer is given up; the whole transfer has no limit."""

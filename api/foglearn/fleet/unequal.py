@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, Final, Self
 
-from fogctl.fleet.local_fleet import LocalFleet
-from fogctl.fleet.proxy import Proxy
+from foglearn.fleet.local_fleet import LocalFleet
+from foglearn.fleet.proxy import Proxy
 
 SLOW, FAR = "agent-1", "agent-2"
 DUTY: Final = 0.25

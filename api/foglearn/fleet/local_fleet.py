@@ -33,11 +33,11 @@ from fog_common.program.logs import last_lines
 from fog_common.program.ports import free_port
 from fog_common.wire.api.states import ONLINE
 from fog_common.wire.api.verbs import ListNodes
-from fogctl.client import Client
-from fogctl.fleet.broker import Broker
-from fogctl.fleet.identities import Identities
-from fogctl.fleet.tap import Tap
-from fogctl.settings import Settings
+from foglearn.client import Client
+from foglearn.fleet.broker import Broker
+from foglearn.fleet.identities import Identities
+from foglearn.fleet.tap import Tap
+from foglearn.settings import Settings
 
 if TYPE_CHECKING:
     import psutil
@@ -158,7 +158,7 @@ class LocalFleet:
         return {node: (self.tier_of(node), self.site_of(node)) for node in (CLOUD_NODE, *self.agents)}
 
     def _start_sites(self) -> None:
-        from fogctl.fleet import mosquitto
+        from foglearn.fleet import mosquitto
 
         at = self.broker_config
         if not self.sites:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from fogctl.settings import settings
+from foglearn.settings import settings
 from support.cli import run
 
 

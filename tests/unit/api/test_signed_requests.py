@@ -25,11 +25,11 @@ from fog_coordinator.exchange import Exchange
 from fog_coordinator.state.callers import FRESH_S, KEPT_S
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Answer
-from fogctl import files
-from fogctl.client import Client
-from fogctl.files import download, upload
-from fogctl.fleet.identities import Identities
-from fogctl.settings import Settings
+from foglearn import files
+from foglearn.client import Client
+from foglearn.files import download, upload
+from foglearn.fleet.identities import Identities
+from foglearn.settings import Settings
 
 CONTENT = random.Random(1).randbytes(100_000)
 

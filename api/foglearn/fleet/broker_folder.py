@@ -19,10 +19,10 @@ from fog_common.identity.roles import HolderKind
 from fog_common.ids import COORDINATOR
 from fog_common.program.credentials import write_whole
 from fog_common.program.ports import HOST
-from fogctl.fleet import mosquitto, roster, site_folder
-from fogctl.fleet.broker import find_mosquitto
-from fogctl.fleet.identities import CA_FILE, CA_KEY_FILE, Identities, check_clock
-from fogctl.fleet.mosquitto import Listeners
+from foglearn.fleet import mosquitto, roster, site_folder
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.fleet.identities import CA_FILE, CA_KEY_FILE, Identities, check_clock
+from foglearn.fleet.mosquitto import Listeners
 
 COORDINATOR_FILE: Final = "coordinator.yaml"
 Plain = Literal["keep", "open", "close"]

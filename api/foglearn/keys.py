@@ -1,0 +1,46 @@
+"""The operator's key, which signs the code that is shipped to nodes."""
+
+from __future__ import annotations
+
+import getpass
+import os
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from fog_common import signing
+from fog_common.errors import ConfigError
+from foglearn.settings import config_home
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+
+def key_path(given: Path | None) -> Path:
+    return config_home() / "signing.pem" if given is None else given.expanduser()
+
+
+def read_key(given: Path | None) -> Ed25519PrivateKey:
+    """A passphrase is asked at the terminal. ConfigError if the file has no such key."""
+    path = key_path(given)
+
+    def passphrase() -> str:
+        return getpass.getpass(f"Passphrase of {path}: ") if sys.stdin.isatty() else ""
+
+    try:
+        return signing.private_key(path.read_bytes(), passphrase)
+    except OSError as error:
+        raise ConfigError(f"key {path}: {error.strerror}; `fogctl model key --new` makes one, --key FILE names another") from None
+    except ValueError as error:
+        raise ConfigError(f"key {path}: {error}") from None
+
+
+def write_new_key(path: Path) -> None:
+    """ConfigError if the file exists or cannot be written."""
+    content = signing.new_key()
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            file.write(content)
+    except OSError as error:
+        raise ConfigError(f"cannot write a new key to {path}: {error.strerror}; --key FILE names another place") from None

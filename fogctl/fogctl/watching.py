@@ -1,0 +1,32 @@
+"""Following a job on the screen."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from fog_common.wire.api.jobs import JobStatus
+from fogctl.show.output import Output
+from fogctl.show.watch import Watch
+from foglearn import following
+
+
+def follow(
+    client: following.Asks,
+    job: str,
+    out: Output,
+    *,
+    at_most_s: float | None = None,
+    known: JobStatus | None = None,
+    on_status: Callable[[JobStatus], None] = lambda status: None,
+    clock: Callable[[], float] = time.monotonic,
+    pause: Callable[[float], None] = time.sleep,
+) -> JobStatus:
+    """Show a job until it has ended. known: see Watch. The rest is as in `foglearn.following.follow`."""
+    with Watch(out, known=known) as watch:
+
+        def show(status: JobStatus) -> None:
+            watch.show(status)
+            on_status(status)
+
+        return following.follow(client, job, show, after=watch.last_round, at_most_s=at_most_s, clock=clock, pause=pause)
