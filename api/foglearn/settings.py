@@ -28,6 +28,8 @@ class Settings(Struct, frozen=True, forbid_unknown_fields=True):
     are always allowed."""
     identity: IdentityConfig | None = None
     """The operator's certificate and key; models and requests of a sealed fleet travel only with them."""
+    signing_key: str = ""
+    """File of the private key that signs projects and modules; '': signing.pem beside the default fogctl.yaml. $FOGLEARN_SIGNING_KEY wins."""
 
 
 def settings(
@@ -48,7 +50,8 @@ def settings(
         at = replace(at, username=name, password=secret, password_file="")
     elif at.password_file and not at.password:
         at = replace(at, password=_first_line(str(file.parent / Path(at.password_file).expanduser())), password_file="")
-    return replace(base, fleet=checked_id(fleet, "--fleet") if fleet is not None else base.fleet, user=name, broker=at)
+    key = os.environ.get("FOGLEARN_SIGNING_KEY") or (base.signing_key and str(file.parent / Path(base.signing_key).expanduser()))
+    return replace(base, fleet=checked_id(fleet, "--fleet") if fleet is not None else base.fleet, user=name, broker=at, signing_key=key)
 
 
 def config_home() -> Path:

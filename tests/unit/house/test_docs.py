@@ -8,12 +8,15 @@ from typing import Final
 
 import pytest
 
+import foglearn
 from support.source import PACKAGES, ROOT, product
 
 DOCS: Final = ("docs/architecture.md", "docs/security.md", "CONTRIBUTING.md", "README.md")
 FOLDERS: Final = ("agent", "api", "bench", "common", "coordinator", "deploy", "docs", "examples", "fogctl", "learning", "sim", "systemd", "tests")
 MADE: Final = ("bench/results/",)
 """Written by a run, not part of the repository."""
+PUBLIC: Final = {f"foglearn.{name}" for name in (*foglearn.__all__, "methods")}
+"""Names of the public package, and the group of entry points."""
 
 
 def prose(text: str) -> str:
@@ -36,7 +39,7 @@ def missing(text: str, folder: Path) -> list[str]:
         if not ((ROOT / known).exists() if whole else short or (path[0] == "/")):
             wrong.append(path)
     for name in [span.removesuffix(".*") for span in spans if span.startswith(tuple(f"{package}." for package in PACKAGES.values()))]:
-        if name not in product():
+        if name not in product() and name.partition("(")[0] not in PUBLIC:
             wrong.append(name)
     for place, names in re.findall(r"`([\w/]+/)` \((`\w+`(?:, `\w+`)*)\)", text):  # a folder and some of its modules
         wrong += [f"{place}{name}" for name in re.findall(r"\w+", names) if not any((ROOT / place).glob(f"{name}*"))]
