@@ -8,6 +8,7 @@ a job from any source; `fog_learning.job.reading` reads files and checks all sec
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import ceil
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -26,6 +27,7 @@ from fog_learning.job.learner import LearnerSection
 from fog_learning.job.own_models import OwnModels
 from fog_learning.job.participation import Participation
 from fog_learning.job.public import PublicData
+from fog_learning.job.schedule import Kind, Schedule
 from fog_learning.job.shared import SharedData
 from fog_learning.job.views import WHOLE, Transform, View
 
@@ -34,6 +36,10 @@ Positive = Annotated[float, Meta(gt=0)]
 NotNegative = Annotated[float, Meta(ge=0)]
 Fraction = Annotated[float, Meta(gt=0, le=1)]
 BlockName = Annotated[str, Meta(pattern=r"^[^,]+$", description="the name of a block of the model")]
+ClassMetric = Annotated[
+    str,
+    Meta(pattern=r"^(accuracy|macro_f1|loss|recall_(0|[1-9][0-9]{0,2}))\Z", description="accuracy, macro_f1, loss, or recall_K for class number K"),
+]
 MAX_NODES: Final = 10_000
 
 
@@ -119,11 +125,38 @@ class Data(Struct, frozen=True, forbid_unknown_fields=True):
 class Train(Struct, frozen=True, forbid_unknown_fields=True):
     rounds: Count = 30
     batch_size: Count = 32
-    optimizer: Literal["sgd", "adam"] = "sgd"
+    optimizer: Literal["sgd", "adam", "adamw"] = "sgd"
     lr: Positive = 0.1
     momentum: Annotated[float, Meta(ge=0, lt=1)] = 0.0
     weight_decay: NotNegative = 0.0
     dtype: Literal["float32", "float64"] = "float32"
+    schedule: Kind | Schedule | UnsetType = UNSET
+    """The learning rate over the whole job; a kind alone leaves the other keys at their defaults."""
+    local_epochs: Annotated[float, Meta(gt=0, le=10_000)] | UnsetType = UNSET
+    """Passes over a node's rows in each round, in place of `method.local_steps`."""
+    clip_norm: Positive | UnsetType = UNSET
+    """The gradient of a step is scaled down to at most this L2 norm."""
+    class_weights: Literal["balanced"] | Annotated[tuple[Positive, ...], Meta(min_length=2, max_length=100_000)] | UnsetType = UNSET
+    """Weight of each class in the training loss. balanced: inversely proportional to its frequency in the rows that the node trains on."""
+    label_smoothing: Annotated[float, Meta(ge=0, lt=1)] | UnsetType = UNSET
+    precision: Literal["float32", "bfloat16"] | UnsetType = UNSET
+    """bfloat16: the forward pass of training runs under autocast. Weights, gradients and evaluation stay in float32."""
+
+    @property
+    def lr_schedule(self) -> Schedule | None:
+        """The key `schedule`, whichever way it is written."""
+        return None if self.schedule is UNSET else self.schedule if isinstance(self.schedule, Schedule) else Schedule(self.schedule)
+
+    @property
+    def plain_loss(self) -> bool:
+        """No key changes how the training loss is computed."""
+        return self.class_weights is UNSET and not self.label_smoothing and self.precision != "bfloat16"
+
+    def steps_for(self, rows: int, local_steps: int) -> int:
+        """Count the steps of a round on a node with so many training rows: by `local_epochs`, rounded up, or else `local_steps`."""
+        if self.local_epochs is UNSET:
+            return local_steps
+        return max(1, ceil(round(self.local_epochs * max(1.0, rows / self.batch_size), 9)))
 
 
 class Select(Struct, frozen=True, forbid_unknown_fields=True):
@@ -176,6 +209,10 @@ class Evaluation(Struct, frozen=True, forbid_unknown_fields=True):
     """central: the job's root rates, or a task `rater` on one of the nodes with data, so that the root needs no torch."""
     wait_s: Annotated[float, Meta(gt=0, le=86_400)] = 120.0
     """by: data_node: seconds that the root waits for one rating; then the rounds that wait stay without theirs."""
+    batch_size: Count | UnsetType = UNSET
+    """Rows in one forward pass. Without the key: at most 512, and fewer for a model that needs much memory."""
+    metrics: Annotated[tuple[ClassMetric, ...], Meta(min_length=1, max_length=20)] | UnsetType = UNSET
+    """Of a classifier: the metrics that people follow, the most important first. With it the job also counts the confusion matrix."""
 
     @property
     def at_root(self) -> bool:

@@ -1,0 +1,43 @@
+"""The key `train.schedule`: the learning rate as a pure function of the step."""
+
+from __future__ import annotations
+
+from math import cos, pi
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+
+Kind = Literal["constant", "cosine", "step"]
+
+
+class Schedule(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Lengths are in rounds, so that nodes with different numbers of steps follow the same curve."""
+
+    kind: Kind = "constant"
+    warmup_rounds: Annotated[float, Meta(ge=0, le=1e9)] = 0.0
+    """The rate rises linearly during so many rounds, or a part of one."""
+    min_lr: Annotated[float, Meta(ge=0)] = 0.0
+    """cosine: the rate at the end of the job."""
+    every: Annotated[int, Meta(ge=1)] = 10
+    """step: rounds between two decays, counted from the start of the job."""
+    factor: Annotated[float, Meta(gt=0, lt=1)] = 0.1
+    """step: each decay multiplies the rate by this."""
+
+    def lr_at(self, lr: float, step: int, round_steps: int, rounds: int) -> float:
+        """Compute the learning rate of one step, as torch's LinearLR, CosineAnnealingLR and StepLR do.
+
+        Args:
+            lr: The job's `train.lr`.
+            step: Number of the step on this node, counted from 0 over the whole job.
+            round_steps: This node's steps in each round.
+            rounds: Rounds of the job. After them a cosine stays at `min_lr`.
+        """
+        warmup = round(self.warmup_rounds * round_steps)
+        if self.kind == "step":
+            lr *= self.factor ** (step // (self.every * round_steps))
+        if step < warmup:
+            return lr * (step + 1) / (warmup + 1)
+        if self.kind != "cosine":
+            return lr
+        progress = min(1.0, (step - warmup) / max(1, rounds * round_steps - warmup))
+        return self.min_lr + (lr - self.min_lr) * (1 + cos(pi * progress)) / 2
