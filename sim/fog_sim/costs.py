@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from pathlib import Path
+from statistics import fmean
+from typing import Any, Final
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from fog_learning.backend.base import Backend, open_backend
@@ -16,6 +18,9 @@ from fog_learning.methods import method_of, plan_of, resolve_method
 from fog_learning.methods.base import Method
 from fog_learning.models import ModelSpec, resolve_model
 from fog_learning.ops.row import Work
+
+HOST_FLOPS: Final = 50e9
+"""The machine that simulates counts as a cloud node when a Learner's seconds on it become FLOPs."""
 
 
 class NodeTurn(Struct, frozen=True):
@@ -36,10 +41,16 @@ class Costs(Struct, frozen=True):
     """None: a job without tensors."""
     groups: dict[str, Work] = {}
     """Of the tasks that have another model than the job's."""
+    measured: dict[str, float] = {}
+    """Op -> its FLOPs, of the ops that a Learner runs; for `train` of one example."""
+    rows: dict[int, int] = {}
+    """Slot -> training examples of its Learner."""
 
     def turn(self, job: JobFile) -> NodeTurn:
         """By the method's demands; without them one batch, and the whole model each way."""
         work, method = self.work, self.method
+        if self.measured:
+            return NodeTurn(self.flops("train", {}), 1, 4 * work.parameters, 4 * work.parameters)
         if self.spec is None or method.demands is None:
             size = work.parameters * (8 if self.spec is None else value_bytes(job))
             return NodeTurn(TRAIN * work.batch, 1, size, size)
@@ -50,6 +61,8 @@ class Costs(Struct, frozen=True):
 
     def flops(self, op: str, numbers: Mapping[str, float | int | str]) -> float:
         """FLOPs of one run of an op; 0.0 for an op that the method does not name, which fails before it computes."""
+        if op in self.measured:
+            return self.measured[op] * (self.rows.get(int(numbers.get("slot", -1)), fmean(self.rows.values())) if op == "train" else 1)
         work = self.groups.get(str(numbers.get(GROUP)), self.work)
         return next((row.flops(work, numbers) for row in self.method.ops if row.name == op), 0.0)
 
@@ -80,10 +93,28 @@ def torch_backend(
         return open_backend("onnx", job, slots, roster_size, simulated=True), nominal_costs(job, 0)
     if method_of(job).gives_exports:
         return open_backend("exports", job, slots, roster_size, allow_models=allow_models), nominal_costs(job, 0)
+    if job.learner is not UNSET:
+        return learner_backend(job, slots, roster_size, allow_models, weights)
     from fog_sim.exact import ExactBackend
 
     backend = ExactBackend(job, slots, roster_size, device="cpu", threads=1, evaluates=True, allow_models=allow_models, weights=weights)
     return backend, model_costs(job, backend.models.spec, backend.rows.test_count() if method_of(job).reads_data else 0, roster_size)
+
+
+def learner_backend(
+    job: JobFile, slots: dict[str, int], roster_size: int, allow_models: tuple[str, ...] = (), weights: Mapping[str, str] | None = None
+) -> tuple[Backend, Costs]:
+    """The job's Learner, whose costs are the times of its trial on this machine. Arguments as of `torch_backend`."""
+    from fog_learning.backend.learner import LearnerBackend
+
+    folder = job.learner.project if job.learner is not UNSET else ""
+    project = Path(folder) if folder and isinstance(folder, str) else None
+    backend = LearnerBackend(job, slots, roster_size, weights=weights, allow_models=allow_models, project=project)
+    if backend.preflight() or backend.examples is None:
+        return backend, nominal_costs(job, 0)
+    rows, flops = backend.examples.rows, {op: seconds * HOST_FLOPS for op, seconds in backend.seconds.items()}
+    flops["train"] /= rows[min(rows)]
+    return backend, replace(nominal_costs(job, backend.shared.size_bytes // 4), measured=flops, rows=rows)
 
 
 def standin_backend(job: JobFile, slots: dict[str, int], roster_size: int, **options: Any) -> tuple[Backend, Costs]:

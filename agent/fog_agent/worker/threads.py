@@ -49,6 +49,7 @@ from fog_common.errors import FogError, OpError, TooLarge
 from fog_common.files.folder import FileFolder
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.roles import Keys
+from fog_common.program import child
 from fog_common.program.logs import log_to_stderr
 from fog_common.runtime.collecting import KEEP
 from fog_common.runtime.effects import Compute, Persist, Withdraw
@@ -304,13 +305,13 @@ class Worker:
             self._http.open()  # its port may have become free
             report = State(self._http.reported(report.state, self._setup.metrics), report.urgent)
         if self._setup.metrics:
-            report.state.counters["cpu_seconds"] = time.process_time()
+            report.state.counters["cpu_seconds"] = child.process_time()
             report.state.gauges["rss_bytes"] = self._rss_bytes()
         with contextlib.suppress(OSError):  # the daemon is gone: the reader thread ends the worker
             pipe.send(self._sock, report)
 
     def _joules(self) -> Parts:
-        return self._setup.power.work(time.process_time(), sum(self.core.sent.values()), sum(self.core.received.values()))
+        return self._setup.power.work(child.process_time(), sum(self.core.sent.values()), sum(self.core.received.values()))
 
     def _rss_bytes(self) -> float:
         read, at = self._memory
@@ -338,7 +339,7 @@ class Worker:
     def _run_op(self, compute: Compute) -> OpDone | OpFailed:
         host, prepared = self.core.host, self._prepared
         assert host is not None and prepared is not None
-        clock = time.thread_time if self._setup.shares_machine else time.perf_counter
+        clock = _op_time if self._setup.shares_machine else time.perf_counter
         began = clock()
         try:
             if compute.op == KEEP:
@@ -352,6 +353,11 @@ class Worker:
         if duty < 1.0:
             self._ended.wait(busy * (1.0 / duty - 1.0))
         return OpDone(compute, outputs, numbers, busy / duty)
+
+
+def _op_time() -> float:
+    """CPU seconds of this thread, and of a Learner's process for which it waits."""
+    return time.thread_time() + child.children_time()
 
 
 def _read_keys(identity: IdentityConfig) -> Keys:

@@ -1,11 +1,29 @@
-"""The environment of child processes that run Python."""
+"""Child processes that run Python: their environment, and the CPU time that they spend for this process."""
 
 from __future__ import annotations
 
 import os
+import time
+
+_children_s = [0.0]
 
 
 def environment(**more: str) -> dict[str, str]:
     """This process's environment, for a child. The child's modules come from the installation and from PYTHONPATH: `python -m` alone would
     look into the working folder first, where a user's random.py or torch.py may lie."""
     return {**os.environ, "PYTHONSAFEPATH": "1", **more}
+
+
+def add_cpu(seconds: float) -> None:
+    """Count CPU time that a child has reported. The kernel adds it only when the child has ended."""
+    _children_s[0] += seconds
+
+
+def children_time() -> float:
+    """The CPU seconds that children have reported."""
+    return _children_s[0]
+
+
+def process_time() -> float:
+    """The CPU seconds of this process and of the children that work for it."""
+    return time.process_time() + children_time()

@@ -14,7 +14,7 @@ from itertools import product
 from math import prod
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct
 from msgspec.structs import replace
 
 from fog_common import config
@@ -76,7 +76,12 @@ class Planned(Struct, frozen=True):
 
 def can_plan(file: JobFile, told: Told = ()) -> bool:
     """told: what a worker has found out about a user's own module, whose costs nobody knows before."""
-    return method_of(file).demands is not None and (not is_own(file.model) or bool(told))
+    return method_of(file).demands is not None and (not is_measured(file) or bool(told))
+
+
+def is_measured(file: JobFile) -> bool:
+    """Whether only the workers can tell what the job's model costs."""
+    return is_own(file.model) or file.learner is not UNSET
 
 
 def is_automatic(file: JobFile) -> bool:
@@ -135,6 +140,9 @@ def memory_of(file: JobFile, method: Method) -> dict[str, int]:
 def model_of(file: JobFile, told: Told = ()) -> ModelSpec:
     from fog_learning.data.known import known_shape
 
+    if file.learner is not UNSET:
+        blocks = tuple(BlockFacts(each.name, (), (), each.parameters, 4 * each.parameters, each.flops, 0) for each in told)
+        return ModelSpec(file.learner.reference, (), 0, factory=file.learner.reference, told=blocks)
     shape, classes = known_shape(file.data.name, file.regression, file.data.view(file.data.plain)) or (None, 1 if file.regression else None)
     if not is_own(file.model) or not told:
         return resolve_model(file.model, shape, classes)
@@ -152,7 +160,7 @@ def model_of(file: JobFile, told: Told = ()) -> ModelSpec:
 def test_examples(file: JobFile) -> int:
     from fog_learning.data.known import known_test_examples
 
-    count = known_test_examples(file.data.name) if method_of(file).reads_data else 0
+    count = known_test_examples(file.data.name) if method_of(file).reads_data and file.learner is UNSET else 0
     return min(count, file.data.test_limit or count) * max(1, len(file.data.views))
 
 

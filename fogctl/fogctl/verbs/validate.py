@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
+from msgspec import UNSET
 
 from fogctl.jobfile import NameOption, SetOption, read_job
 from fogctl.session import Session, command
@@ -33,6 +34,9 @@ def validate(
     sizes = f"{'x'.join(map(str, job.model.get('input_shape', ())))} inputs and {job.model.get('classes')} outputs"
     subject = f"{where} {job.data.name}" if method_of(job).reads_data else sizes
     line = f"{file}: ok: {job.name}, {job.method['name']} over {model_name(job.model)}, {subject}, {rounds_of(job)} rounds"
+    if job.learner is not UNSET:
+        code = f"in {job.learner.project}" if job.learner.project else "installed on the nodes"
+        line = f"{file}: ok: {job.name}, {job.method['name']} over {job.learner.reference} ({code}), {rounds_of(job)} rounds"
     if "registry" in job.model:
         line = f"{file}: ok: {job.name}, {job.method['name']} {job.model['registry']}; `fogctl plan` also asks the registry and the nodes"
     session.out.result({"file": str(file), "job": job_spec(job)}, [line])

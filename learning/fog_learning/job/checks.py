@@ -17,7 +17,9 @@ MOST_KEPT: Final = 10
 
 def check(job: JobFile) -> None:
     """Check keys against each other. A ConfigError begins with the key at fault."""
-    for section in ("method", "model"):
+    if not job.model and job.learner is UNSET:
+        raise ConfigError("key 'model' is missing; name a model (`fogctl models` lists them), or bring your own training code with `learner`")
+    for section in ("method", "model") if job.model else ("method",):
         table = getattr(job, section)
         if "name" not in table and not (section == "model" and table.keys() & {"import", "module", "registry"}):
             raise ConfigError(f"{section}: key 'name' is missing; `fogctl {section}s` lists what there is")

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from fog_common import config
@@ -20,6 +20,7 @@ from fog_common.errors import ConfigError
 from fog_learning.data.known import known_shape
 from fog_learning.job.checks import check, refuse_idle
 from fog_learning.job.groups import check_groups, check_section, job_of
+from fog_learning.job.learner_checks import check_learner, with_project
 from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import GivenScale, JobFile, Nodes, Partition, Select
 from fog_learning.job.views import unequal
@@ -37,6 +38,8 @@ def job_in(document: config.Document, fit: bool = False) -> JobFile:
     """As load_job, of a file that is read already."""
     job = _checked(document)
     try:
+        if job.learner is not UNSET:
+            return with_project(job, Path(document.source).parent if Path(document.source).is_file() else Path())
         if lack := shape_unsaid(job):
             raise ConfigError(f"model: {lack}")
         if fit:
@@ -56,7 +59,7 @@ def shape_unsaid(job: JobFile) -> str:
 
 def check_fit(job: JobFile) -> None:
     """ConfigError if the model does not fit a data set with known shape and classes."""
-    if not method_of(job).reads_data:
+    if job.learner is not UNSET or not method_of(job).reads_data:
         return
     known = known_shape(job.data.name, job.regression, job.data.view(job.data.plain))
     if known is None or "registry" in job.model:
@@ -84,8 +87,10 @@ def job_from(spec: Mapping[str, Any], source: str = "") -> JobFile:
 def _checked(document: config.Document) -> JobFile:
     try:
         job = _with_slots(document.to(JobFile))
+        if job.learner is not UNSET:
+            check_learner(job)
         check(job)
-        if registered_model(job) is None:
+        if job.learner is UNSET and registered_model(job) is None:
             check_model(job.model)
         method, plan = resolve_method(job)
         job = _with_count(_with_shape(job, method, plan), method, plan)

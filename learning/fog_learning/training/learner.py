@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -36,6 +36,8 @@ class Context:
     """The agent's `weights:`, and the files of the job's `learner.weights`."""
     data_folder: str = ""
     """$FOGLEARN_DATA."""
+    allow_models: Sequence[str] = ()
+    """The agent's `allow_models:`."""
 
     def data(self, name: str) -> Path:
         """Find a data set on this node: in the agent's `datasets:`, else in $FOGLEARN_DATA/NAME.
@@ -78,6 +80,8 @@ class Round:
     """The job's `learner.config`."""
     state: Arrays = field(default_factory=dict)
     """Arrays that stay on this node and are checkpointed, such as optimiser state. Change the dict; the next round gets it."""
+    seed: int = 0
+    """Differs by job seed, slot and round. `random`, numpy and torch are seeded with it; use it for generators of your own."""
     trial: bool = False
     """This is the preflight, whose result is thrown away. Train as little as you like, and set `fraction`."""
     fraction: float = 1.0

@@ -1,0 +1,269 @@
+"""Inside a Learner's process: builds the user's Learners, calls them, checks what they return, and words their errors.
+
+Imports only numpy and the standard library beside the user's code. The other end is process.py.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import gc
+import operator
+import os
+import resource
+import signal
+import socket
+import sys
+import time
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import numpy as np
+
+from fog_common.errors import FogError
+from fog_common.program.tether import die_with_parent, go_first
+from fog_learning.training import pipe
+from fog_learning.training.learner import Arrays, Context, Learner, Round
+from fog_learning.training.metrics import as_numbers
+from fog_learning.training.pipe import Message
+from fog_learning.training.seeding import round_seed, seed_all
+
+MOST_EXAMPLES: Final = 2**32 - 1
+LONGEST_TEXT: Final = 600
+"""Characters of an exception's text that are reported; the log has all of it."""
+_T = TypeVar("_T")
+
+
+class Mistake(Exception):
+    """The user's code breaks the interface. The text is the whole report."""
+
+
+class _TrialOver(BaseException):
+    """Passes the user's `except Exception`."""
+
+
+class Learners:
+    """The instances of one job's Learner, by slot, and one for central evaluation. Each public method answers a request."""
+
+    def __init__(self, setup: Mapping[str, Any]) -> None:
+        self._setup = setup
+        self._built: dict[tuple[int, bool], Learner] = {}
+        self.doing = ""
+        """What of the user's code runs, for errors."""
+        self.folder: str = setup["project"]
+        """Where the user's code is."""
+        if self.folder:
+            os.chdir(self.folder)
+            sys.path.insert(0, self.folder)
+        sys.argv = [setup["reference"]]
+
+    def describe(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
+        """Return the number of examples, and with `first` all that is the same on every node. The Learner must not have trained yet."""
+        learner = self._learner(request)
+        examples = 0 if request["central"] else _count("num_examples", self._call("num_examples", learner.num_examples))
+        if not request["first"]:
+            return {"examples": examples}, {}
+        weights = _arrays("initial_weights", self._call("initial_weights", learner.initial_weights))
+        buffers, base = self._call("buffers", lambda: sorted(map(str, learner.buffers()))), self._call("base_digest", learner.base_digest)
+        return {"examples": examples, "buffers": buffers, "base": str(base)}, {"weights": weights}
+
+    def train(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
+        learner, setup = self._learner(request), self._setup
+        seed = round_seed(setup["seed"], request["slot"], request["round"])
+        round_ = Round(request["round"], setup["rounds"], dict(setup["config"]), groups["state"], seed=seed, trial=bool(request["trial_s"]))
+        began = time.perf_counter()
+        with _at_most(request["trial_s"]):
+            answer = self._call("train", lambda: learner.train(groups["weights"], round_), seed)
+            weights, metrics = _pair("train", answer, "(weights, metrics)")
+            values = {"numbers": _numbers("train", metrics), "seconds": (time.perf_counter() - began) / _fraction(round_.fraction)}
+            return values, {"weights": _arrays("train", weights), "state": _arrays("train", round_.state, "round.state")}
+        return {"seconds": time.perf_counter() - began}, {}
+
+    def evaluate(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
+        learner, began = self._learner(request), time.perf_counter()
+        with _at_most(request["trial_s"]):
+            examples, metrics = _pair("evaluate", self._call("evaluate", lambda: learner.evaluate(groups["weights"])), "(examples, metrics)")
+            count = _count("evaluate", examples, least=0)
+            numbers = {**(_numbers("evaluate", metrics) if count else {}), "examples": float(count)}
+            return {"numbers": numbers, "seconds": time.perf_counter() - began}, {}
+        return {"seconds": time.perf_counter() - began}, {}
+
+    def forget(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
+        """Drop an instance, so that a trial leaves no trace in it."""
+        self._built.pop((request["slot"], request["central"]), None)
+        gc.collect()
+        return {}, {}
+
+    def function(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
+        learner, (module, _, name) = self._learner(request), request["function"].partition(":")
+        arrays, value = self._call(name, lambda: getattr(import_module(module), name)(learner, groups["arrays"], **request["arguments"]))
+        return {"value": value}, {"arrays": _arrays(name, arrays)}
+
+    def _learner(self, request: Mapping[str, Any]) -> Learner:
+        key = (request["slot"], request["central"])
+        if key not in self._built:
+            factory, had_torch = self._factory(), "torch" in sys.modules
+            self._built[key] = self._build(factory, request)
+            if not had_torch and "torch" in sys.modules:  # the constructor imported torch, which therefore was not seeded
+                self._built[key] = self._build(factory, request)
+        return self._built[key]
+
+    def _factory(self) -> Callable[..., Any]:
+        module, _, name = self._setup["reference"].partition(":")
+        self.doing = f"importing {module}"
+        if not self.folder and (spec := find_spec(module.partition(".")[0])) is not None and spec.origin:
+            self.folder = str(Path(spec.origin).parent) if spec.submodule_search_locations else spec.origin
+        namespace = import_module(module)
+        if not hasattr(namespace, name):
+            raise Mistake(f"learner: module {module} ({getattr(namespace, '__file__', 'built in')}) defines no {name}")
+        if not self._setup["flower"]:
+            return getattr(namespace, name)
+        from fog_learning.training.flower import FlowerLearner
+
+        return lambda context, **arguments: FlowerLearner(context, getattr(namespace, name), arguments, self._setup["config"])
+
+    def _build(self, factory: Callable[..., Any], request: Mapping[str, Any]) -> Learner:
+        setup = self._setup
+        context = Context(request["slot"], request["slots"], setup["seed"], _device(setup["device"]), request["central"], **setup["places"])
+        learner = self._call(setup["reference"], lambda: factory(context, **setup["arguments"]))
+        if not isinstance(learner, Learner):
+            raise Mistake(f"{setup['reference']} gave a {type(learner).__name__}; it must be a subclass of foglearn.Learner, or return one")
+        vars(learner).setdefault("context", context)
+        return learner
+
+    def _call(self, name: str, function: Callable[[], _T], seed: int | None = None) -> _T:
+        self.doing = name
+        seed_all(self._setup["seed"] if seed is None else seed)
+        return function()
+
+
+def _device(wanted: str) -> str:
+    torch = sys.modules.get("torch")
+    cuda = wanted != "cpu" and torch is not None and torch.cuda.is_available()
+    if wanted == "cuda" and torch is not None and not cuda:
+        raise Mistake("nodes.device is cuda, but torch finds no CUDA device on this node; say auto or cpu")
+    return "cuda" if cuda or wanted == "cuda" else "cpu"
+
+
+@contextlib.contextmanager
+def _at_most(seconds: float) -> Iterator[None]:
+    """Leave the block after so many seconds; 0: no limit."""
+
+    def interrupt(number: int, frame: object) -> None:
+        raise _TrialOver
+
+    if not seconds:
+        yield
+        return
+    signal.signal(signal.SIGALRM, interrupt)
+    with contextlib.suppress(_TrialOver):
+        signal.setitimer(signal.ITIMER_REAL, seconds)
+        try:
+            yield
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+
+
+def _pair(call: str, answer: object, wanted: str) -> tuple[Any, Any]:
+    if not isinstance(answer, tuple | list) or len(answer) != 2:
+        found = f"{len(answer)} values" if isinstance(answer, tuple | list) else "None" if answer is None else f"a {type(answer).__name__}"
+        raise Mistake(f"{call} returned {found}; return {wanted}")
+    return answer[0], answer[1]
+
+
+def _count(call: str, value: Any, least: int = 1) -> int:
+    with contextlib.suppress(TypeError):
+        if least <= (count := operator.index(value)) <= MOST_EXAMPLES:
+            return count
+    raise Mistake(f"{call} returned {repr(value)[:40]} as the number of examples; expected a whole number from {least} to {MOST_EXAMPLES}")
+
+
+def _fraction(value: object) -> float:
+    if not isinstance(value, int | float) or not 1e-9 <= value <= 1:
+        raise Mistake(f"train set round.fraction to {repr(value)[:40]}; expected a number above 0, at most 1")
+    return value
+
+
+def _numbers(call: str, metrics: object) -> dict[str, float]:
+    try:
+        return as_numbers(metrics, training=call == "train")
+    except ValueError as error:
+        raise Mistake(f"{call} returned {error}") from None
+
+
+def _arrays(call: str, value: object, what: str = "weights") -> Arrays:
+    """Numpy arrays of what may also be torch tensors or plain numbers."""
+    if not isinstance(value, Mapping):
+        raise Mistake(f"{call} gave a {type(value).__name__} as {what}; expected a dict of numpy arrays by name")
+    arrays = {}
+    for name, each in value.items():
+        if not isinstance(name, str) or not name.isprintable() or not name or name.startswith(("#", "z/", "__metadata__")):
+            raise Mistake(f"{call} gave {repr(name)[:80]} as a name in {what}; use printable text that begins neither with # nor with z/")
+        try:
+            array = np.asarray(each.detach().cpu() if hasattr(each, "detach") else each)
+        except (TypeError, ValueError, RuntimeError):
+            array = np.asarray(None)
+        if array.dtype.kind not in "fiub" or array.dtype.itemsize > 8:
+            kind = getattr(each, "dtype", type(each).__name__)
+            raise Mistake(f"{call} gave {kind} as {name!r} in {what}; expected an array of float16, float32, float64, integers or booleans")
+        arrays[name] = array.astype(array.dtype.newbyteorder("<"), copy=False)
+    return arrays
+
+
+def _report(error: BaseException, learners: Learners) -> str:
+    """One line about the error, with the last line of the user's code on the way to it."""
+    if isinstance(error, Mistake):
+        return str(error)
+    traceback.print_exception(error)
+    frames, folder = traceback.extract_tb(error.__traceback__), learners.folder
+    own = [frame for frame in frames if folder and is_own_file(frame.filename, folder)]
+    place = f" ({Path(own[-1].filename).name}:{own[-1].lineno}: {(own[-1].line or '')[:120]})" if own else ""
+    if isinstance(error, ModuleNotFoundError) and error.name:
+        return f"Python package {error.name} is not installed{place}; install it for {sys.executable}"
+    if isinstance(error, SystemExit):
+        return f"{learners.doing} called exit({error.code!r}){place}"
+    text = " ".join(str(error).split())[:LONGEST_TEXT]
+    if isinstance(error, FogError):
+        return f"{learners.doing}: {text}{place}"
+    return f"{learners.doing} raised {type(error).__name__}{text and ': '}{text}{place}"
+
+
+def is_own_file(file: str, folder: str) -> bool:
+    """Whether a file of a traceback is the user's code in that folder, which may also hold a virtual environment."""
+    return Path(file).is_relative_to(folder) and not {"site-packages", "fog_learning"} & set(Path(file).relative_to(folder).parts)
+
+
+def _usage() -> dict[str, float]:
+    """CPU seconds of this process and its finished children, and its peak memory in bytes."""
+    own, children = resource.getrusage(resource.RUSAGE_SELF), resource.getrusage(resource.RUSAGE_CHILDREN)
+    peak = own.ru_maxrss
+    with contextlib.suppress(OSError), open("/proc/self/status") as file:  # on Linux ru_maxrss begins with the parent's
+        peak = next((1024 * int(line.split()[1]) for line in file if line.startswith("VmHWM:")), 1024 * peak)
+    return {"cpu_s": own.ru_utime + own.ru_stime + children.ru_utime + children.ru_stime, "peak_bytes": peak}
+
+
+def main(parent: int, socket_fd: int, stack_fd: int) -> None:
+    """Answer requests until the worker closes the socket. stack_fd gets the stack on a crash, and on SIGUSR1."""
+    die_with_parent(parent)
+    go_first()
+    faulthandler.enable(stack_fd, all_threads=False)
+    faulthandler.register(signal.SIGUSR1, stack_fd, all_threads=True)
+    sock, me = socket.socket(fileno=socket_fd), os.getpid()
+    sock.set_inheritable(False)
+    with contextlib.suppress(EOFError, ConnectionError):
+        learners = Learners(pipe.receive(sock)[0])
+        while True:
+            request, groups = pipe.receive(sock)
+            try:
+                values, groups = getattr(learners, request["call"])(request, groups)
+            except BaseException as error:
+                values, groups = {"error": _report(error, learners)}, {}
+            if os.getpid() != me:  # the user's code has forked
+                break
+            pipe.send(sock, {**values, **_usage()}, groups)
+            del groups
+    os._exit(0)

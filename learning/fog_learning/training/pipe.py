@@ -1,0 +1,42 @@
+"""Messages between a worker and its Learner's process: JSON, followed by the bytes of named groups of arrays.
+
+There is no pickle and no library, because the two ends may be different interpreters with different versions of numpy.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from fog_learning.training.learner import Arrays
+
+Message = tuple[dict[str, Any], dict[str, Arrays]]
+
+
+def send(sock: socket.socket, values: Mapping[str, Any], groups: Mapping[str, Arrays]) -> None:
+    forms = {group: [(name, array.dtype.str, array.shape) for name, array in arrays.items()] for group, arrays in groups.items()}
+    head = json.dumps([values, forms], default=str).encode()
+    sock.sendall(len(head).to_bytes(8, "little") + head)
+    for arrays in groups.values():
+        for array in arrays.values():
+            sock.sendall(array.ravel().view(np.uint8).data)
+
+
+def receive(sock: socket.socket) -> Message:
+    """Wait for a message, whose arrays are writable. EOFError if the other end has closed the socket."""
+    size = int.from_bytes(_filled(sock, np.empty(8, np.uint8)).tobytes(), "little")
+    values, forms = json.loads(_filled(sock, np.empty(size, np.uint8)).tobytes())
+    return values, {group: {name: _filled(sock, np.empty(shape, dtype)) for name, dtype, shape in each} for group, each in forms.items()}
+
+
+def _filled(sock: socket.socket, array: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+    rest = array.reshape(-1).view(np.uint8).data
+    while len(rest):
+        if not (count := sock.recv_into(rest)):
+            raise EOFError
+        rest = rest[count:]
+    return array

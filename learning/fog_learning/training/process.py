@@ -1,0 +1,208 @@
+"""The process in which a job's Learner runs, as its worker sees it (ADR 52). The other end is child.py."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import select
+import signal
+import socket
+import subprocess
+import sys
+import time
+import weakref
+from collections.abc import Mapping, Sequence
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final
+
+from fog_common.errors import OpError, Refused
+from fog_common.program import child as children
+from fog_learning.job.learner import LearnerSection
+from fog_learning.models import is_allowed
+from fog_learning.training import pipe
+from fog_learning.training.child import is_own_file
+from fog_learning.training.learner import Arrays
+from fog_learning.training.output import Output
+
+BUILT_IN: Final = "foglearn:SupervisedLearner"
+PYTHON: Final = "FOGLEARN_PYTHON"
+"""Variable of the environment that names another interpreter for Learners."""
+_THREADS: Final = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
+_QUIET: Final = {"FLWR_TELEMETRY_ENABLED": "0", "HF_HUB_DISABLE_TELEMETRY": "1"}
+
+
+class LearnerProcess:
+    """Starts with the first call, and again after it has crashed or was killed. One call at a time.
+
+    project: the folder of the code, which the caller trusts; without one the Learner must be installed, and among `allow_models`.
+    paths, weights: the agent's `datasets:` and `weights:`. Refused if the Learner may not run here.
+    """
+
+    def __init__(
+        self,
+        section: LearnerSection,
+        *,
+        project: Path | None = None,
+        allow_models: Sequence[str] = (),
+        paths: Mapping[str, str] | None = None,
+        weights: Mapping[str, str] | None = None,
+        env: Mapping[str, str] | None = None,
+        seed: int = 0,
+        rounds: int = 1,
+        device: str = "cpu",
+        threads: int = 1,
+    ) -> None:
+        if project is None and section.reference != BUILT_IN and not is_allowed(section.reference, allow_models):
+            module = section.reference.partition(":")[0]
+            raise Refused(
+                f"learner: {module} is not in the job's project folder, and not among the installed modules that may run here; put it beside "
+                f"the job file, or allow it: `allow_models: [{module}]` in the agent's configuration, --allow-model {module} for fogctl"
+            )
+        env = os.environ if env is None else env
+        places = {
+            "datasets": {name: _absolute(path) for name, path in (paths or {}).items()},
+            "weight_files": {name: _absolute(path) for name, path in (weights or {}).items()},
+            "data_folder": _absolute(env.get("FOGLEARN_DATA", "")),
+            "allow_models": list(allow_models),
+        }
+        self._project = _absolute(str(project or ""))
+        code = {"reference": section.reference, "flower": bool(section.flower), "project": self._project, "arguments": section.arguments}
+        self._setup = {**code, "config": section.config, "places": places, "seed": seed, "rounds": rounds, "device": device}
+        self._python, self._threads, self._timeout_s = env.get(PYTHON) or sys.executable, threads, section.timeout_s
+        self._child: _Child | None = None
+        self.peak_bytes = 0
+        """Memory of the process so far."""
+
+    def call(
+        self, name: str, groups: Mapping[str, Arrays] | None = None, *, slot: int = 0, slots: int = 1, central: bool = False, **values: Any
+    ) -> pipe.Message:
+        """Run a method of `child.Learners` on the instance of that slot. OpError, for a person, whatever the user's code does wrong."""
+        child = self._running()
+        child.output.begin_call()
+        try:
+            pipe.send(child.socket, {"call": name, "slot": slot, "slots": slots, "central": central, **values}, groups or {})
+            child.wait_for_answer(self._timeout_s)
+            answer, arrays = pipe.receive(child.socket)
+        except TimeoutError:
+            child.process.send_signal(signal.SIGUSR1)
+            place = self._place(child.stack(wait_s=1.0))
+            self.close()
+            what = name if name in ("train", "evaluate") else "the Learner"
+            raise OpError(f"{what} did not return within {self._timeout_s:g} s{place}; raise learner.timeout_s if it needs longer") from None
+        except (EOFError, OSError):
+            raise OpError(self._crash(child, name)) from None
+        except BaseException:  # such as Ctrl-C: the answer would be taken for that of the next call
+            self.close()
+            raise
+        children.add_cpu(answer["cpu_s"] - child.cpu_s)
+        child.cpu_s, self.peak_bytes = answer["cpu_s"], max(self.peak_bytes, answer["peak_bytes"])
+        if "error" in answer:
+            raise OpError(answer["error"])
+        return answer, arrays
+
+    def call_function(self, function: str, arrays: Arrays, **arguments: Any) -> tuple[Arrays, Any]:
+        """Run "pkg.mod:function" as function(learner, arrays, **arguments) on the central instance; returns its (arrays, JSON value)."""
+        answer, groups = self.call("function", {"arrays": arrays}, central=True, function=function, arguments=arguments)
+        return groups["arrays"], answer["value"]
+
+    def close(self) -> None:
+        """End the process, and all that it has started."""
+        if self._child is not None:
+            self._child.end()
+            self._child = None
+
+    def _running(self) -> _Child:
+        if self._child is None or self._child.process.poll() is not None:
+            self.close()
+            try:
+                self._child = _Child(self._python, self._threads, self._timeout_s)
+            except OSError as error:
+                raise OpError(f"the Learner's interpreter {self._python} cannot be started: {error.strerror}; check ${PYTHON}") from None
+            with contextlib.suppress(OSError):  # the call finds out why the process has ended
+                pipe.send(self._child.socket, self._setup, {})
+        return self._child
+
+    def _crash(self, child: _Child, call: str) -> str:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            child.process.wait(1.0)
+        place = self._place(child.stack())
+        self.close()
+        code, when = child.process.returncode, f" in {call}" if call in ("train", "evaluate") else ""
+        how = f"exited with code {code}" if code >= 0 else f"was ended by signal {-code} ({signal.strsignal(-code)})"
+        hint = ", perhaps for lack of memory" if code == -signal.SIGKILL else ""
+        return f"the Learner's process {how}{when}{place}{hint}" + (f"; its last output: {child.output.last}" if child.output.last else "")
+
+    def _place(self, stack: str) -> str:
+        """The innermost line of the user's code in a dump of faulthandler, which lists the main thread last."""
+        frames = re.findall(r'File "(.+)", line (\d+)', stack.rstrip().rpartition("\n\n")[2])
+        own = [frame for frame in frames if self._project and is_own_file(frame[0], self._project)] or frames
+        return f" ({Path(own[0][0]).name}:{own[0][1]})" if own else ""
+
+
+class _Child:
+    """One run of the process."""
+
+    def __init__(self, python: str, threads: int, timeout_s: float) -> None:
+        found = (find_spec(name) for name in ("fog_common", "fog_learning", "foglearn"))
+        packages = {spec.name: str(Path(spec.origin).parents[1]) for spec in found if spec is not None and spec.origin}
+        env = {**_QUIET, **children.environment(PYTHONHASHSEED="0", PYTHONUNBUFFERED="1", **dict.fromkeys(_THREADS, str(threads)))}
+        self.socket, theirs = socket.socketpair()
+        self.socket.settimeout(timeout_s)
+        (printed, prints), (self._stack, stack) = os.pipe(), os.pipe()
+        self.output, self.cpu_s = Output(printed), 0.0
+        fds = (theirs.fileno(), stack)
+        command = [python, str(Path(__file__).with_name("launch.py")), json.dumps(packages), *map(str, (os.getpid(), *fds))]
+        try:
+            self.process = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=prints, stderr=prints, env=env, pass_fds=fds, start_new_session=True
+            )
+        except OSError:
+            self.socket.close()
+            os.close(self._stack)
+            raise
+        finally:
+            theirs.close()
+            os.close(prints)
+            os.close(stack)
+        self.end = weakref.finalize(self, _end, self.process, self.socket, self._stack, self.output, os.getpid())
+
+    def wait_for_answer(self, timeout_s: float) -> None:
+        """TimeoutError; EOFError if the process has ended, even while one that it has forked holds the socket open."""
+        until = time.monotonic() + timeout_s
+        while not _readable(self.socket.fileno(), min(1.0, until - time.monotonic())):
+            if self.process.poll() is not None:
+                raise EOFError
+            if time.monotonic() >= until:
+                raise TimeoutError
+
+    def stack(self, wait_s: float = 0.0) -> str:
+        """What faulthandler has written, which it does in many small pieces."""
+        text = b""
+        while _readable(self._stack, 0.1 if text else wait_s) and len(text) < 1 << 20 and (chunk := os.read(self._stack, 1 << 16)):
+            text += chunk
+        return text.decode(errors="replace").partition("\n\nExtension modules")[0]
+
+
+def _readable(fd: int, wait_s: float) -> bool:
+    poll = select.poll()
+    poll.register(fd, select.POLLIN)
+    return bool(poll.poll(1000 * max(0.0, wait_s)))
+
+
+def _end(process: subprocess.Popen[bytes], sock: socket.socket, stack: int, output: Output, owner: int) -> None:
+    if os.getpid() != owner:  # a fork of the worker or the simulator
+        return
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(process.pid, signal.SIGKILL)
+    process.wait()
+    sock.close()
+    os.close(stack)
+    output.finish()
+
+
+def _absolute(path: str) -> str:
+    """The process works in the project's folder."""
+    return path and os.path.abspath(os.path.expanduser(path))
