@@ -41,6 +41,8 @@ class Costs(Struct, frozen=True):
     """None: a job without tensors."""
     groups: dict[str, Work] = {}
     """Of the tasks that have another model than the job's."""
+    steps_of: Callable[[int], int] | None = None
+    """Slot -> its steps in a round, for a job with `train.local_epochs`."""
     measured: dict[str, float] = {}
     """Op -> its FLOPs, of the ops that a Learner runs; for `train` of one example."""
     rows: dict[int, int] = {}
@@ -63,6 +65,8 @@ class Costs(Struct, frozen=True):
         """FLOPs of one run of an op; 0.0 for an op that the method does not name, which fails before it computes."""
         if op in self.measured:
             return self.measured[op] * (self.rows.get(int(numbers.get("slot", -1)), fmean(self.rows.values())) if op == "train" else 1)
+        if self.steps_of is not None and "steps" in numbers and "slot" in numbers:
+            numbers = {**numbers, "steps": self.steps_of(int(numbers["slot"]))}
         work = self.groups.get(str(numbers.get(GROUP)), self.work)
         return next((row.flops(work, numbers) for row in self.method.ops if row.name == op), 0.0)
 
@@ -98,7 +102,10 @@ def torch_backend(
     from fog_sim.exact import ExactBackend
 
     backend = ExactBackend(job, slots, roster_size, device="cpu", threads=1, evaluates=True, allow_models=allow_models, weights=weights)
-    return backend, model_costs(job, backend.models.spec, backend.rows.test_count() if method_of(job).reads_data else 0, roster_size)
+    costs = model_costs(job, backend.models.spec, backend.rows.test_count() if method_of(job).reads_data else 0, roster_size)
+    if job.train.local_epochs is not UNSET:
+        costs = replace(costs, steps_of=lambda slot: job.train.steps_for(len(backend.rows.train(slot)), 0))
+    return backend, costs
 
 
 def learner_backend(

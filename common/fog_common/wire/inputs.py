@@ -116,6 +116,8 @@ class Inputs(Struct, frozen=True):
     """Name of a data set -> its examples, for sources that see another one than the job's `data.name`."""
     shared: SharedWeights | UnsetType = UNSET
     """Of a job with a Learner, whose `shape` is ()."""
+    frozen: Word | UnsetType = UNSET
+    """Digest of the frozen base of the job's module, which all nodes have, and which stays out of messages and checkpoints."""
 
     def of(self, data: str) -> Inputs | None:
         """Of a data set as ExampleSet.data names it; None if no source sees it."""

@@ -22,6 +22,7 @@ from fog_common.telemetry.metrics import METRICS
 from fog_common.wire.api.shown import TAKEN
 from fog_learning.job.own_models import OwnModels
 from fog_learning.job.sections import JobFile
+from fog_learning.job.train_options import check_train_options
 from fog_learning.methods.base import Method, Section
 
 GROUP: Final = "foglearn.methods"
@@ -121,6 +122,7 @@ def resolve_method(job: JobFile) -> tuple[Method, Struct]:
     _check_exits(job, method, plan)
     if job.own_models is not None and method.own(plan) == "none":
         raise ConfigError(f"own_models: the nodes of this job have no models of their own (method {method.name}); remove the section")
+    check_train_options(job, method.ops)
     method.check(job, plan)
     _check_grants(job, method)
     return method, plan

@@ -6,6 +6,7 @@ Imports only numpy and the standard library beside the user's code. The other en
 from __future__ import annotations
 
 import contextlib
+import copy
 import faulthandler
 import gc
 import operator
@@ -106,10 +107,7 @@ class Learners:
     def _learner(self, request: Mapping[str, Any]) -> Learner:
         key = (request["slot"], request["central"])
         if key not in self._built:
-            factory, had_torch = self._factory(), "torch" in sys.modules
-            self._built[key] = self._build(factory, request)
-            if not had_torch and "torch" in sys.modules:  # the constructor imported torch, which therefore was not seeded
-                self._built[key] = self._build(factory, request)
+            self._built[key] = self._build(self._factory(), request)
         return self._built[key]
 
     def _factory(self) -> Callable[..., Any]:
@@ -129,16 +127,27 @@ class Learners:
     def _build(self, factory: Callable[..., Any], request: Mapping[str, Any]) -> Learner:
         setup = self._setup
         context = Context(request["slot"], request["slots"], setup["seed"], _device(setup["device"]), request["central"], **setup["places"])
-        learner = self._call(setup["reference"], lambda: factory(context, **setup["arguments"]))
-        if not isinstance(learner, Learner):
-            raise Mistake(f"{setup['reference']} gave a {type(learner).__name__}; it must be a subclass of foglearn.Learner, or return one")
-        vars(learner).setdefault("context", context)
-        return learner
+        self.doing = setup["reference"]
+        return build_learner(factory, context, setup["arguments"])
 
     def _call(self, name: str, function: Callable[[], _T], seed: int | None = None) -> _T:
         self.doing = name
         seed_all(self._setup["seed"] if seed is None else seed)
         return function()
+
+
+def build_learner(factory: Callable[..., Any], context: Context, arguments: Mapping[str, Any]) -> Learner:
+    """Build a Learner under the job's seed, which is the same on all nodes. Mistake if the factory gives something else."""
+    had_torch = "torch" in sys.modules
+    seed_all(context.seed)
+    learner = factory(context, **copy.deepcopy(arguments))
+    if not had_torch and "torch" in sys.modules:  # the factory has imported torch, which therefore was not seeded
+        return build_learner(factory, context, arguments)
+    if not isinstance(learner, Learner):
+        name = getattr(factory, "__name__", "learner.import")
+        raise Mistake(f"{name} gave a {type(learner).__name__}; it must be a subclass of foglearn.Learner, or return one")
+    vars(learner).setdefault("context", context)
+    return learner
 
 
 def _device(wanted: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -36,8 +36,6 @@ class Context:
     """The agent's `weights:`, and the files of the job's `learner.weights`."""
     data_folder: str = ""
     """$FOGLEARN_DATA."""
-    allow_models: Sequence[str] = ()
-    """The agent's `allow_models:`."""
 
     def data(self, name: str) -> Path:
         """Find a data set on this node: in the agent's `datasets:`, else in $FOGLEARN_DATA/NAME.

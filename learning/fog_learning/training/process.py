@@ -66,7 +66,6 @@ class LearnerProcess:
             "datasets": {name: _absolute(path) for name, path in (paths or {}).items()},
             "weight_files": {name: _absolute(path) for name, path in (weights or {}).items()},
             "data_folder": _absolute(env.get("FOGLEARN_DATA", "")),
-            "allow_models": list(allow_models),
         }
         self._project = _absolute(str(project or ""))
         code = {"reference": section.reference, "flower": bool(section.flower), "project": self._project, "arguments": section.arguments}
