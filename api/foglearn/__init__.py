@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from fog_learning.training.learner import Round as Round
     from fog_learning.training.metrics import Count as Count
     from fog_learning.training.metrics import class_counts as class_counts
+    from fog_learning.training.torch_learner import TorchLearner as TorchLearner
 
 deprecation.install()
 

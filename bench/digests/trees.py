@@ -77,8 +77,7 @@ def run(tree: Path, names: Sequence[str], live: bool = False) -> dict[str, Outco
         The outcome of each job. If the process dies, the remaining jobs have its last words as their error.
     """
     project = tomllib.loads((tree / "pyproject.toml").read_text(encoding="utf-8"))
-    packages = project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
-    path = [*(str((tree / package).parent) for package in packages), *site.getsitepackages()]
+    path = [*(str(tree / folder) for folder in project["tool"]["hatch"]["build"]["dev-mode-dirs"]), *site.getsitepackages()]
     with tempfile.TemporaryDirectory(prefix="foglearn-digests-") as folder:
         environment = {key: value for key, value in os.environ.items() if not key.startswith("FOGLEARN_")}
         environment |= {"PYTHONPATH": os.pathsep.join(path), "XDG_CONFIG_HOME": folder, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}

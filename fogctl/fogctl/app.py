@@ -20,6 +20,7 @@ from fogctl.verbs import (
     devices,
     doctor,
     enroll,
+    examples,
     history,
     infer,
     jobs,
@@ -57,6 +58,7 @@ app.add_typer(methods.app, name="methods")
 app.add_typer(registry.app, name="model")
 app.add_typer(models.app, name="models")
 enroll.register(app)
+examples.register(app)
 validate.register(app)
 predict.register(app)
 replay.register(app)

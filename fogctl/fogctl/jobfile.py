@@ -23,9 +23,9 @@ AllowOption = Annotated[
 
 def read_job(path: Path, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None) -> JobFile:
     """The checked job. sets: `KEY=VALUE`, applied in order, before name and seed. ConfigError names the line of the file, or the option."""
-    from fog_common import config
+    from foglearn.jobfile import read_document
 
-    return changed_job(config.read(path), name=name, sets=sets, seed=seed)
+    return changed_job(read_document(path), name=name, sets=sets, seed=seed)
 
 
 def changed_job(document: Document, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None) -> JobFile:
@@ -39,17 +39,6 @@ def changed_job(document: Document, *, name: str | None = None, sets: Sequence[s
         if value is not None:
             document = document.overridden(f"--{key}", key, value)
     return job_in(document, fit=True)
-
-
-def refuse_registered(spec: dict[str, Any]) -> None:
-    """ConfigError for a job that needs a registry, in a command that starts a new fleet."""
-    from fog_common.errors import ConfigError
-
-    if "registry" in spec["model"]:
-        raise ConfigError(
-            f"model.registry: this command starts a new fleet, which has no {spec['model']['registry']}; "
-            "`fogctl demo --stay` trains a model and leaves its fleet running for `fogctl submit`"
-        )
 
 
 def read_spec(path: Path, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None) -> dict[str, Any]:

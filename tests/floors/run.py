@@ -28,7 +28,7 @@ _REQUIREMENT: Final = re.compile(r"(?P<name>[\w.-]+)>=(?P<floor>[\d.]+)(,<[\d.]+
 
 
 def floors(project: Mapping[str, Any]) -> dict[str, str]:
-    """Pin the dependencies and all extras but `dev` to their floors.
+    """Pin the dependencies and all extras but `dev` and `models`, which only the examples use, to their floors.
 
     Args:
         project: The table `project` of pyproject.toml.
@@ -39,7 +39,7 @@ def floors(project: Mapping[str, Any]) -> dict[str, str]:
     Raises:
         ValueError: A library has no floor, or two different ones.
     """
-    extras = [line for name, lines in project["optional-dependencies"].items() if name != "dev" for line in lines]
+    extras = [line for name, lines in project["optional-dependencies"].items() if name not in ("dev", "models") for line in lines]
     pins: dict[str, str] = {}
     for line in (*project["dependencies"], *extras):
         if line.startswith(f"{project['name']}["):

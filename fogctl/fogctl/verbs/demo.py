@@ -16,18 +16,17 @@ import typer
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.shown import shown
-from fogctl.jobfile import AllowOption, NameOption, SetOption, read_spec, refuse_registered
+from fogctl.jobfile import AllowOption, NameOption, SetOption, read_spec
 from fogctl.session import Session, command
 from fogctl.stopping import stoppable
+from foglearn.bundled import examples_folder
 
 if TYPE_CHECKING:
     from foglearn.fleet.local_fleet import LocalFleet
 
-JOBS: Final = Path(__file__).parents[1] / "jobs"
-"""Job files of the package, equal to those of examples/ with the same names."""
-DIGITS: Final = JOBS / "digits.yaml"
+DIGITS: Final = examples_folder() / "digits.yaml"
 """The default job."""
-FOG: Final = JOBS / "fog.yaml"
+FOG: Final = examples_folder() / "fog.yaml"
 """The default job with --sites."""
 
 
@@ -60,6 +59,7 @@ def register(app: typer.Typer) -> None:
         from fog_learning.job.reading import job_from
         from fog_learning.methods import method_of
         from fogctl.show.written import written_lines
+        from foglearn.jobfile import refuse_registered
         from foglearn.result import check_folder, fetch
 
         if broker not in {"auto", "mosquitto", "embedded"}:

@@ -3,22 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
-from fog_common.errors import ConfigError, WireError
-from fog_common.ids import checked_id, is_id
-from fog_common.signing import signed
-from fog_common.wire.api.verbs import PushModel, PushModule, ReadPush
-from fog_common.wire.modules import ShippedModule
+from fog_common.errors import ConfigError
 from fogctl.completion import model_names
 from fogctl.session import Session
 from fogctl.verbs.key import KeyOption
 from fogctl.verbs.supplied import ModelOption, ScaleOption, TrainedOnOption, supplied
-
-if TYPE_CHECKING:
-    from fog_learning.models.result_file import Supplied
 
 
 def push(
@@ -34,75 +27,32 @@ def push(
     model: ModelOption = "",
 ) -> None:
     """Add a file as the next version of a model, if it passes the coordinator's check, or of a module."""
-    from foglearn.files import upload
-    from foglearn.following import poll
+    from foglearn import registry
 
     file = file.expanduser()
     if (trained_on or scale or model) and (module or file.suffix != ".safetensors"):
         raise ConfigError("--trained-on, --scale and --model describe a .safetensors file of format version 1; leave them out")
     if module:
-        _push_module(session, file, _name(file, name), factory, key, unsigned)
+        _push_module(session, file, registry.model_name(file, name), factory, key, unsigned)
         return
     if factory or key or unsigned or file.suffix == ".py":
         raise ConfigError("code is pushed as `fogctl model push --module FILE.py --factory NAME`; other files take no --factory, --key or --unsigned")
-    if file.suffix not in (".onnx", ".safetensors"):
-        raise ConfigError(f"{file}: expected a .onnx or .safetensors file")
-    if not file.is_file():
-        raise ConfigError(f"{file}: no such file")
-    name = _name(file, name)
-    source = _described(session, file, supplied(trained_on, scale, model)) if file.suffix == ".safetensors" else file
+    source = registry.model_source(file, supplied(trained_on, scale, model) if file.suffix == ".safetensors" else None, session.out.note)
+    name = registry.model_name(file, name)
     with session.client() as client:
-        stored = upload(client, source)
-        body = client.ask(PushModel(name, stored))
-        if not body.model:
-            session.out.note(f"the coordinator checks {file.name}")
-            body = poll(client, ReadPush(name, stored), lambda pushed: bool(pushed.model))
+        body = registry.push_model(client, name, source, lambda: session.out.note(f"the coordinator checks {file.name}"))
     session.out.result(body, [f"{file.name} is {body.model}{' already' if body.repeated else ''}"])
 
 
-def _described(session: Session, file: Path, given: Supplied) -> Path | bytes:
-    """The file itself if it describes its model; otherwise its weights with the card that they lack. Errors as of `file_card`."""
-    from fog_common.wire import tensors
-    from fog_learning.models.card import stored_card
-    from fog_learning.models.result_file import assumptions, file_card, mapped
-    from foglearn.result import described
-
-    try:
-        content = mapped(file)
-        tensors.metadata(content)
-    except (OSError, WireError):  # the upload or the coordinator's check says what is wrong
-        return file
-    card = file_card(file, content, given)
-    for text in assumptions(card):
-        session.out.note(text)
-    return file if card == stored_card(str(file), content) else b"".join(described(content, card))
-
-
 def _push_module(session: Session, file: Path, name: str, factory: str, key: Path | None, unsigned: bool) -> None:
-    from fog_common.files.store import stored_file
-    from foglearn.files import upload
-    from foglearn.keys import read_key
-    from foglearn.module_source import read_source
+    from foglearn.registry import push_module, signed_module
 
-    if key and unsigned:
-        raise ConfigError("--unsigned and --key exclude each other")
-    source = read_source(file, factory)
-    module = ShippedModule(name=name, factory=factory, file=stored_file(source))
-    if not unsigned:
-        module = signed(module, read_key(key))
+    module, source = signed_module(file, name, factory, key, unsigned)
     with session.client() as client:
-        upload(client, source)
-        body = client.ask(PushModule(name, module))
+        body = push_module(client, module, source)
     lines = [
         f"{file.name} is {body.model}{' already' if body.repeated else ''}; a job says `model: {{module: {body.model}}}`",
         f"it runs on the nodes whose policy.modules.{'digests' if unsigned else 'keys'} has",
         module.key or module.file.digest,
     ]
     session.out.result(body, lines)
-
-
-def _name(file: Path, given: str) -> str:
-    stem = file.name.partition(".")[0].replace("_", "-")
-    if not given and not is_id(stem):
-        raise ConfigError(f"{stem!r} cannot be the name of a model; say --name, with 1 to 32 of a-z, 0-9 and '-'")
-    return checked_id(given or stem, "--name")

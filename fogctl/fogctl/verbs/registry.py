@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from fog_common.wire.api.verbs import ListModels, ReadModel, RemoveModel, TagModel
+from fog_common.wire.api.verbs import ListModels, ReadModel, RemoveModel
 from fogctl.completion import model_names
 from fogctl.session import Session, command
 from fogctl.show.versions import COLUMNS, version_cells, version_lines
@@ -50,8 +50,10 @@ def tag_(
     remove: Annotated[bool, typer.Option("--remove", help="Take the tag away.")] = False,
 ) -> None:
     """Give a version a tag, or move the tag to it. A tagged version is never deleted."""
+    from foglearn.registry import set_tag
+
     with session.client() as client:
-        body = client.ask(TagModel(client.ask(ReadModel(model)).version.ref, tag, remove))  # by number, a repeated request means the same
+        body = set_tag(client, model, tag, remove)
     tags = f"is tagged {', '.join(body.tags)}" if body.tags else "has no tag"
     session.out.result(body, [f"{body.model} {tags}" + (f"; {tag} was on {body.moved_from}" if body.moved_from else "")])
 

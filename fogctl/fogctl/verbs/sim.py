@@ -19,7 +19,7 @@ from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.states import ENDED
 from fog_common.wire.api.verbs import FetchResult, ReadJob
 from fog_learning.job.sections import MAX_NODES, JobFile
-from fogctl.jobfile import AllowOption, NameOption, SetOption, read_spec, refuse_registered
+from fogctl.jobfile import AllowOption, NameOption, SetOption, read_spec
 from fogctl.session import Session, command
 from fogctl.show.output import aligned, duration, figure_text, label, listing, size
 from fogctl.show.progress import ProgressView
@@ -103,6 +103,8 @@ def register(app: typer.Typer) -> None:
         allow_model: AllowOption = None,
     ) -> None:
         """Run JOB in virtual time on modelled machines and links. All times, bytes and joules are simulated; accuracy is real."""
+        from foglearn.jobfile import refuse_registered
+
         if trace and seeds > 1:
             raise ConfigError("--trace writes the log of one run; leave out --seeds")
         if out and seeds > 1:

@@ -11,7 +11,7 @@ from bench.digests.trees import ROOT, run
 
 PYPROJECT = """
 project.scripts.fogctl = "program:main"
-tool.hatch.build.targets.wheel.packages = ["source/program"]
+tool.hatch.build.dev-mode-dirs = ["source"]
 """
 
 

@@ -1,0 +1,78 @@
+"""The examples, dashboards and alert rules that come with the package."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final, Literal
+
+from fog_common.errors import ConfigError
+
+PARTS: Final = (
+    "examples",
+    "deploy/grafana/dashboards",
+    "deploy/grafana/provisioning",
+    "deploy/prometheus/alerts.yml",
+    "deploy/prometheus/prometheus.yml",
+    "deploy/prometheus/recording.yml",
+)
+"""Paths in the repository. pyproject.toml puts the same ones into the wheel, below foglearn/share."""
+Outcome = Literal["written", "unchanged", "kept"]
+
+
+def _root() -> Path:
+    package = Path(__file__).resolve().parent
+    return package / "share" if (package / "share").is_dir() else package.parents[1]  # an editable install reads the checkout
+
+
+def examples_folder() -> Path:
+    """Return the folder of the examples, which is not to be written to."""
+    return _root() / "examples"
+
+
+def bundled_files() -> dict[Path, Path]:
+    """Return the place of every bundled file, by its path in the repository."""
+    root = _root()
+    found = (file for part in PARTS for file in (root / part, *sorted((root / part).rglob("*"))) if file.is_file())
+    files = {file.relative_to(root): file for file in found}
+    return {path: file for path, file in files.items() if not any(name.startswith((".", "__pycache__")) for name in path.parts)}
+
+
+def write_examples(folder: str | os.PathLike[str] = ".", *, force: bool = False) -> dict[Path, Outcome]:
+    """Write the examples, the Grafana dashboards and the Prometheus rules, under the paths that the docs use.
+
+    Args:
+        folder: Gets `examples/` and `deploy/`. It is made if it is missing.
+        force: Also replace files that differ from the bundled ones.
+
+    Returns:
+        What happened to each file: "written", "unchanged", or "kept" if it differs and was left alone.
+
+    Raises:
+        ConfigError: A file cannot be written.
+    """
+    outcomes: dict[Path, Outcome] = {}
+    for path, source in bundled_files().items():
+        target, content = Path(folder).expanduser() / path, source.read_bytes()
+        try:
+            if target.is_file() and target.stat().st_size == len(content) and target.read_bytes() == content:
+                outcomes[target] = "unchanged"
+            elif os.path.lexists(target) and not force:
+                outcomes[target] = "kept"
+            else:
+                _replace(target, content)
+                outcomes[target] = "written"
+        except OSError as error:
+            raise ConfigError(f"cannot write {target}: {error.strerror}; name another folder") from None
+    return outcomes
+
+
+def _replace(target: Path, content: bytes) -> None:
+    """Write a file whole or not at all. A link is replaced, not followed."""
+    target.parent.mkdir(parents=True, exist_ok=True)
+    draft = target.with_name(f".{target.name}.{os.getpid()}")
+    try:
+        draft.write_bytes(content)
+        draft.replace(target)
+    finally:
+        draft.unlink(missing_ok=True)

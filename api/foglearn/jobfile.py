@@ -1,0 +1,75 @@
+"""A job as Python gives it, a file or a dict, checked as far as that is possible without the nodes."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, TypeAlias
+
+from fog_common import config
+from fog_common.errors import ConfigError
+from fog_learning.job.reading import job_in
+from fog_learning.job.sections import job_spec
+from foglearn.bundled import bundled_files
+
+JobSource: TypeAlias = str | os.PathLike[str] | Mapping[str, Any]
+
+
+def read_document(path: Path) -> config.Document:
+    """Read a job file. ConfigError if that fails; for an example that is not here, it says how to get it."""
+    if not os.path.lexists(path) and path in bundled_files():
+        raise ConfigError(f"{path}: cannot read: no such file here; `fogctl examples` writes it and the other examples into this folder")
+    return config.read(path)
+
+
+def checked_spec(job: JobSource, name: str | None = None, changes: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """Return the job as the coordinator takes it. changes: values by dotted key. ConfigError names the key, and the line of a file."""
+    if isinstance(job, Mapping):
+        document = config.Document(_plain(job, ()), "")
+    elif isinstance(job, str | os.PathLike):
+        document = read_document(Path(job).expanduser())
+    else:
+        raise ConfigError(f"job: expected the path of a job file or a dict, got {type(job).__name__}")
+    if changes is not None and not isinstance(changes, Mapping):
+        raise ConfigError(f"changes: expected a dict such as {{'train.lr': 0.05}}, got {type(changes).__name__}")
+    for key, value in _plain(changes or {}, ("changes",)).items():
+        document = document.overridden("changes", key, value)
+    if name is not None:
+        document = document.overridden("argument", "name", name)
+    return job_spec(job_in(document, fit=True))
+
+
+def _plain(value: Any, path: config.Path) -> Any:
+    """Copy a value into the types that a YAML file can hold. Paths become text, and numpy's numbers become Python's."""
+    if len(path) > config.MAX_DEPTH:
+        raise ConfigError(f"{config.dotted(path[:2])}: nested deeper than {config.MAX_DEPTH} levels")
+    if isinstance(value, os.PathLike):
+        value = os.fspath(value)
+    elif hasattr(value, "tolist"):
+        if math.prod(getattr(value, "shape", ())) > config.MAX_BYTES:
+            raise ConfigError(f"{config.dotted(path)}: too large for a job; give the nodes a data set, or push weights to the registry")
+        value = value.tolist()
+    if isinstance(value, Mapping):
+        if wrong := [key for key in value if not isinstance(key, str)]:
+            raise ConfigError(f"{config.dotted(path) or 'job'}: a key must be text, got {wrong[0]!r}")
+        return {str(key): _plain(item, (*path, key)) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_plain(item, (*path, at)) for at, item in enumerate(value)]
+    if isinstance(value, float) and not math.isfinite(value):
+        raise ConfigError(f"{config.dotted(path)}: expected a finite number, got {value}")
+    if isinstance(value, int) and not -(2**63) <= value < 2**63:
+        raise ConfigError(f"{config.dotted(path)}: integer of more than 64 bits")
+    if value is None or isinstance(value, str | int | float):
+        return value
+    raise ConfigError(f"{config.dotted(path)}: expected text, a number, a list or a dict, got {type(value).__name__}")
+
+
+def refuse_registered(spec: dict[str, Any]) -> None:
+    """ConfigError for a job that needs a registry, in a command that starts a new fleet."""
+    if "registry" in spec["model"]:
+        raise ConfigError(
+            f"model.registry: this command starts a new fleet, which has no {spec['model']['registry']}; "
+            "`fogctl demo --stay` trains a model and leaves its fleet running for `fogctl submit`"
+        )

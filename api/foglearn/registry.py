@@ -1,0 +1,267 @@
+"""The coordinator's registry of models: push, pull and tag versions."""
+
+from __future__ import annotations
+
+import os
+import re
+import warnings
+from collections.abc import Callable
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from fog_common import config
+from fog_common.config import suggest
+from fog_common.errors import ConfigError, WireError
+from fog_common.files.store import stored_file
+from fog_common.ids import checked_id, is_id
+from fog_common.signing import signed
+from fog_common.wire import tensors
+from fog_common.wire.api.models import ModelRow, ModelTagged, ModelVersion, Pushed
+from fog_common.wire.api.verbs import ListModels, PushModel, PushModule, ReadModel, ReadPush, RemoveModel, TagModel
+from fog_common.wire.inputs import Scale
+from fog_common.wire.modules import ShippedModule
+from fog_common.wire.serving import Export, Precision
+from foglearn.client import Client
+from foglearn.files import download, upload
+from foglearn.following import poll
+from foglearn.keys import read_key
+from foglearn.module_source import read_source
+from foglearn.result import check_folder, described, write_whole
+
+if TYPE_CHECKING:
+    import builtins
+
+    from fog_learning.models.result_file import Supplied
+
+
+class Registry:
+    """The versions of a fleet's models, as `Fleet.models`. A version is named NAME:N, NAME:TAG, or NAME for the newest."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+
+    def list(self, name: str = "") -> builtins.list[ModelRow]:
+        """List the versions, the newest of each model first.
+
+        Args:
+            name: Only the versions of this model.
+        """
+        return list(self._client.ask(ListModels(name)).versions)
+
+    def show(self, model: str) -> ModelVersion:
+        """Return a version's origin, metrics, tags and exports.
+
+        Raises:
+            ConfigError: There is no such version.
+        """
+        return self._client.ask(ReadModel(model)).version
+
+    def push(self, file: str | os.PathLike[str], name: str = "") -> str:
+        """Add a file as the next version of a model, and wait for the coordinator's check.
+
+        Args:
+            file: A .onnx file, or the .safetensors file of a result.
+            name: The model's name; by default that of the file.
+
+        Returns:
+            NAME:N. A file that is a version of this model already keeps its number.
+
+        Raises:
+            ConfigError: The file cannot be read or fails the check.
+        """
+        path = Path(file).expanduser()
+        source = model_source(path)
+        return push_model(self._client, model_name(path, name), source).model
+
+    def push_module(
+        self, file: str | os.PathLike[str], factory: str, name: str = "", *, key: str | os.PathLike[str] | None = None, unsigned: bool = False
+    ) -> str:
+        """Sign a Python file and add it as a version, for the job key `model.module`. The file is not run here.
+
+        Args:
+            file: The source.
+            factory: Its class or function that makes the model.
+            name: The module's name in the registry; by default that of the file.
+            key: The private key; by default that of the settings.
+            unsigned: Do not sign it. It then runs only on nodes that trust its digest.
+
+        Returns:
+            NAME:N.
+
+        Raises:
+            ConfigError: The file is not Python or lacks the factory, or the key cannot be read.
+        """
+        path, chosen = Path(file).expanduser(), key or ("" if unsigned else self._client.settings.signing_key)
+        module, source = signed_module(path, model_name(path, name), factory, Path(chosen) if chosen else None, unsigned)
+        return push_module(self._client, module, source).model
+
+    def pull(
+        self, model: str, folder: str | os.PathLike[str] = ".", *, onnx: bool = False, precision: str = "", blocks: bool = False, node: str = ""
+    ) -> builtins.list[Path]:
+        """Download a version.
+
+        Args:
+            model: The version.
+            folder: Gets the files. It is made if it is missing.
+            onnx: As ONNX, which takes raw rows. The next three arguments imply it.
+            precision: float32 (the default), float16 or int8.
+            blocks: One file for each block and side head.
+            node: The node whose scale goes into the file, for `data.scale: per_node`.
+
+        Returns:
+            The files that were written.
+
+        Raises:
+            ConfigError: There is no such version or export, or the folder cannot be written.
+        """
+        check_folder(out := Path(folder).expanduser())
+        return pull(self._client, model, out, onnx, precision, blocks, node)[1]
+
+    def tag(self, model: str, tag: str, *, remove: bool = False) -> tuple[str, ...]:
+        """Give a version a tag, or move the tag to it. A tagged version is never deleted.
+
+        Args:
+            model: The version.
+            tag: Such as "stable".
+            remove: Take the tag away instead.
+
+        Returns:
+            The version's tags.
+
+        Raises:
+            ConfigError: There is no such version, or the tag is not a valid name.
+        """
+        return set_tag(self._client, model, tag, remove).tags
+
+    def remove(self, model: str) -> None:
+        """Delete the version NAME:N with its exports.
+
+        Raises:
+            Refused: It is tagged, or a job needs it.
+        """
+        self._client.ask(RemoveModel(model))
+
+
+def set_tag(client: Client, model: str, tag: str, remove: bool) -> ModelTagged:
+    return client.ask(TagModel(client.ask(ReadModel(model)).version.ref, tag, remove))  # by number, a repeated request means the same
+
+
+def model_name(file: Path, given: str) -> str:
+    """The given name, or that of the file. ConfigError if it cannot name a model."""
+    stem = file.name.partition(".")[0].replace("_", "-")
+    if not given and not is_id(stem):
+        raise ConfigError(f"{stem!r} cannot be the name of a model; say --name, with 1 to 32 of a-z, 0-9 and '-'")
+    return checked_id(given or stem, "--name")
+
+
+def model_source(file: Path, given: Supplied | None = None, note: Callable[[str], None] = warnings.warn) -> Path | bytes:
+    """What is uploaded for a file: the file itself if it describes its model, otherwise its weights with the card that they lack.
+
+    note: gets what had to be assumed for the card. ConfigError for a missing file or another suffix; errors as of `file_card`.
+    """
+    if file.suffix not in (".onnx", ".safetensors"):
+        raise ConfigError(f"{file}: expected a .onnx or .safetensors file")
+    if not file.is_file():
+        raise ConfigError(f"{file}: no such file")
+    if file.suffix == ".onnx":
+        return file
+    from fog_learning.models.card import stored_card
+    from fog_learning.models.result_file import Supplied, assumptions, file_card, mapped
+
+    try:
+        content = mapped(file)
+        tensors.metadata(content)
+    except (OSError, WireError):  # the upload or the coordinator's check says what is wrong
+        return file
+    card = file_card(file, content, given or Supplied())
+    for text in assumptions(card):
+        note(text)
+    return file if card == stored_card(str(file), content) else b"".join(described(content, card))
+
+
+def push_model(client: Client, name: str, source: Path | bytes, on_check: Callable[[], None] = lambda: None) -> Pushed:
+    """Upload a model and wait for its version. on_check: called if the coordinator's check takes a while."""
+    stored = upload(client, source)
+    if (body := client.ask(PushModel(name, stored))).model:
+        return body
+    on_check()
+    return poll(client, ReadPush(name, stored), lambda pushed: bool(pushed.model))
+
+
+def signed_module(file: Path, name: str, factory: str, key: Path | None, unsigned: bool) -> tuple[ShippedModule, bytes]:
+    """The description of a module, and its source. ConfigError if file or key is wrong."""
+    if key and unsigned:
+        raise ConfigError("--unsigned and --key exclude each other")
+    source = read_source(file, factory)
+    module = ShippedModule(name=name, factory=factory, file=stored_file(source))
+    return module if unsigned else signed(module, read_key(key)), source
+
+
+def push_module(client: Client, module: ShippedModule, source: bytes) -> Pushed:
+    upload(client, source)
+    return client.ask(PushModule(module.name, module))
+
+
+def pull(client: Client, model: str, out: Path, onnx: bool, precision: str, blocks: bool, node: str) -> tuple[str, list[Path]]:
+    """Download a version; returns NAME:N and the files. Arguments as of `Registry.pull`."""
+    wanted: Precision = config.convert(precision or "float32", Precision, key="--precision")  # type: ignore[arg-type]
+    version = client.ask(ReadModel(model)).version
+    stem = f"{version.name}.v{version.number}"
+    if not (onnx or precision or blocks or node or version.format == "onnx"):
+        return version.ref, [_pull_source(client, version, out / f"{stem}.{version.format}")]
+    scale = _scale(version, node)
+    if wanted not in version.exports:
+        version = poll(client, ReadModel(version.ref, wanted), lambda details: wanted in details.version.exports).version
+    stem = ".".join(filter(None, (stem, precision, node)))
+    return version.ref, _pull_export(client, version.exports[wanted], out / stem, blocks, scale)
+
+
+def _scale(version: ModelVersion, node: str) -> Scale | None:
+    """None if the export has its scale inside, as that of a model over several sources always has."""
+
+    card = version.card
+    if card is None or card.scale != "per_node" or card.sources:
+        if node:
+            raise ConfigError(f"--node: {version.ref} is the same for all nodes; leave the option out")
+        return None
+    if not card.scales:
+        return None  # the export fails, and says why
+    if not node:
+        raise ConfigError(f"each node of {version.ref} has its own scale (data.scale: per_node); name one, as in --node {min(card.scales)}")
+    if node not in card.scales:
+        raise ConfigError(f"--node: {version.ref} has no scale of {node!r}: {suggest(node, sorted(card.scales), 'node')}")
+    if find_spec("onnx") is None:
+        raise ConfigError("--node needs the package onnx here: pip install 'foglearn[export]'")
+    return card.scales[node]
+
+
+def _pull_source(client: Client, version: ModelVersion, path: Path) -> Path:
+    """The weights of a job get their card; a pushed file stays as it is."""
+    from fog_learning.models.result_file import check_replaceable
+
+    check_replaceable(path)
+    download(client, version.source, path)
+    if version.job:
+        write_whole(path, *described(memoryview(path.read_bytes()), version.card))
+    return path
+
+
+def _pull_export(client: Client, export: Export, stem: Path, blocks: bool, scale: Scale | None) -> list[Path]:
+
+    if blocks and not export.blocks:
+        raise ConfigError("--blocks: this model is one file without blocks; leave the option out")
+    files = {Path(f"{stem}.onnx"): export.whole}
+    if blocks:  # a node may have chosen their names
+        files = {
+            Path(f"{stem}.{at:02}-{re.sub(r'[^A-Za-z0-9_-]', '_', name)}.onnx"): file for at, (name, file) in enumerate(export.blocks.items(), 1)
+        }
+        files |= {Path(f"{stem}.exit-{re.sub(r'[^A-Za-z0-9_-]', '_', name)}.onnx"): head.file for name, head in export.exits.items()}
+    for path, file in files.items():
+        download(client, file, path)
+    if scale is not None:
+        from fog_learning.export.scale import bake_scale
+
+        first = next(iter(files))
+        write_whole(first, bake_scale(first.read_bytes(), scale))
+    return list(files)
