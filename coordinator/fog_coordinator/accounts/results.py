@@ -67,7 +67,7 @@ def _closed_since(now: float, entry: Entry) -> float:
 
 
 def _unfit_numbers(entry: Entry, rated: Iterable[Mapping[str, float]]) -> str:
-    limits = {figure.name: figure.most for figure in entry.method.judged_by(entry.file.loss) if figure.most is not None}
+    limits = {figure.name: figure.most for figure in entry.method.headline_of(entry.file) if figure.most is not None}
     for numbers in rated:
         for name, most in limits.items():
             figure = numbers.get(name, 0.0)

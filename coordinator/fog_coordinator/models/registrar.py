@@ -134,7 +134,7 @@ class Registrar:
 def _version_of(entry: Entry, source: StoredFile) -> ModelVersion:
     job = entry.job
     numbers, reads_data = without_parts(job.numbers), entry.method.reads_data and entry.file.learner is UNSET
-    headline = {figure.name: numbers[figure.name] for figure in entry.method.judged_by(entry.file.loss) if figure.name in numbers}
+    headline = {figure.name: numbers[figure.name] for figure in entry.method.headline_of(entry.file) if figure.name in numbers}
     return ModelVersion(
         name=job.name,
         source=source,

@@ -46,6 +46,7 @@ from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.rules import READY
 from fog_learning.choosing.ladder import ROUNDS
+from fog_learning.methods.base import ACCURACY
 from fog_learning.ops import Op
 
 MISSED: Final = 3
@@ -143,7 +144,7 @@ class Exporter:
         for figure in headline(core.book[job.id]):
             value = last_number(history, figure.name)
             add("fog_job_headline", value, figure.name)
-            if figure.metric:
+            if figure.metric and not (figure.metric == ACCURACY.metric and value is not None and value > 1):  # a Learner's may be in percent
                 add(figure.metric, value)
         for each in sources(core.book[job.id]):
             add("fog_job_source_adds", each.adds, each.name)

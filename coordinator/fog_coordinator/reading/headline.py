@@ -1,4 +1,4 @@
-"""The numbers by which a job is judged, as its method names them. Pure."""
+"""The numbers by which a job is judged, as the job and its method name them. Pure."""
 
 from __future__ import annotations
 
@@ -6,22 +6,45 @@ from collections.abc import Collection
 from math import isfinite
 from typing import Final
 
+from msgspec import UNSET
+
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import Figure
 from fog_coordinator.state.book import Entry
 from fog_coordinator.state.history import History
 from fog_learning.methods.base import Headline
+from fog_learning.training.counts import TRAIN
 
 LOOK_BACK: Final = 100
 """Rounds in which the last value of a number is looked for."""
 
 
 def headline(entry: Entry) -> tuple[Headline, ...]:
-    """The method's, with the metrics of the job's loss; () for an ended job of another version, of which only the spec is kept."""
+    """The method's, with the job's metrics; () for an ended job of another version, of which only the spec is kept.
+
+    A Learner need not return what its job does not name, so such a number counts only once a round has it.
+    """
     try:
-        return entry.method.judged_by(entry.file.loss)
+        file, found = entry.file, entry.method.headline_of(entry.file)
     except ConfigError:
         return ()
+    if file.learner is UNSET:
+        return found
+    named = len(file.learner.metrics)
+    return (*found[:named], *(figure for figure in found[named:] if figure.name in entry.history.names)) or found[-1:]
+
+
+def absent_metrics(entry: Entry) -> list[str]:
+    """Return a sentence for each metric that the job names and that no round has, although a round should have it by now."""
+    if not headline(entry) or (learner := entry.file.learner) is UNSET:
+        return []
+    lines, evaluated = [], min(entry.file.evaluation.every, entry.job.rounds)
+    for (name, metric), figure in zip(learner.goals.items(), headline(entry), strict=False):
+        training = name.startswith(TRAIN)
+        if figure.name not in entry.history.names and entry.history.newest > (0 if training else min(evaluated, entry.job.rounds - 1)):
+            why = "its formula divides by zero, or reads a name that no node returns" if metric.formula else "no node has returned it"
+            lines.append(f"learner.metrics: {name} has no value in any round: {why}; look at the Learner's {'train' if training else 'evaluate'}")
+    return lines
 
 
 def figures(entry: Entry) -> tuple[Figure, ...]:

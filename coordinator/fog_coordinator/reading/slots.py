@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from statistics import median
 
+from msgspec import UNSET
+
 from fog_common.wire.api.slots import AdaptedRating, NodeRatings, OwnModelShown, PairsShown, SlotRounds, SlotShown
 from fog_common.wire.own_models import owner_names
 from fog_common.wire.pairs import pair_matrix
@@ -25,6 +27,7 @@ def data_slots(entry: Entry) -> tuple[SlotShown, ...]:
     seats = {seat.slot: seat for seat in job.seats if seat.slot >= 0}
     rounds, names = _rounds(history, seats), dict(enumerate(job.inputs.classes if job.inputs is not None else ()))
     most = judged[0].most if judged and judged[0].most is not None else LARGEST
+    least = -LARGEST if judged and entry.file.learner is not UNSET else 0.0
     adaptation = entry.file.adaptation if judged else None  # without a headline the job file may be one that this version cannot read
     steps, held_out = ((), 0) if adaptation is None else (adaptation.steps, adaptation.held_out)
     last = history.rounds[history.newest].record.numbers if history.newest in history.rounds else {}
@@ -32,7 +35,7 @@ def data_slots(entry: Entry) -> tuple[SlotShown, ...]:
     for slot, seat in sorted(seats.items()):
         rated = history.rated.get(slot)
         rating = None if rated is None else history.rounds[rated].record.numbers.get(f"{OWN}{slot}")
-        if not credible(rating, 0.0, most):
+        if not credible(rating, least, most):
             rated = rating = None
         counts = seat.class_counts if sum(seat.class_counts) == seat.examples else ()
         classes = {names.get(label, str(label))[:64]: count for label, count in enumerate(counts) if count}

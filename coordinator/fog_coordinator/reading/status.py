@@ -22,7 +22,8 @@ from fog_coordinator.placement.consent import rows_stay
 from fog_coordinator.placement.eligible import worker_of
 from fog_coordinator.placement.tree import heads_with_data
 from fog_coordinator.reading import plans
-from fog_coordinator.reading.headline import figures
+from fog_coordinator.reading.classes import class_metrics
+from fog_coordinator.reading.headline import absent_metrics, figures
 from fog_coordinator.reading.nodes import ago
 from fog_coordinator.reading.rows import rows_moved
 from fog_coordinator.reading.servers import abridged, serving_line, serving_shown
@@ -95,7 +96,7 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         sealed=job.sealed,
         wall_s=job.age_s(job.ended_at if job.ended_at is not None else now),
         refused=job.refused,
-        problems=(*job.problems, *idle_lines(entry), *_troubles(core, job)),
+        problems=(*job.problems, *idle_lines(entry), *absent_metrics(entry), *_troubles(core, job)),
         waits=tuple(_wait(said, now) for said in waits(core, now, job)),
         watching=tuple(name for name in job.watching if (node := core.registry.get(name)) and node.online) if job.state in PLACED else (),
         tasks=_tasks(core, job),
@@ -112,6 +113,7 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         by_node=node_ratings(entry, owners),
         own_models=own_models(job),
         pairs=slot_pairs(entry),
+        class_metrics=class_metrics(job),
         spec=job.spec,
         budgets=tuple(use.body() for use in uses(core, job, now)),
         buddies=dict(job.buddies),

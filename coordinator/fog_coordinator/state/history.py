@@ -15,7 +15,7 @@ from fog_common.wire.types import Finite, Whole
 from fog_coordinator.state.effects import Row
 from fog_coordinator.state.troubles import cut
 from fog_learning.rounds.rating import OWN
-from fog_learning.rounds.worth import ADDS, SHARE, by_slot
+from fog_learning.rounds.worth import ADDS, SHARE, by_slot, without_parts
 
 LOG_LINES: Final = 500
 MAX_ROUND: Final = 1_000_000_000
@@ -76,6 +76,8 @@ class History:
         """slot -> the newest round whose model it has rated on its own rows."""
         self.paired = 0
         """The newest round that tells a number for each pair of slots; 0: none."""
+        self.names: set[str] = set()
+        """Of the numbers of whole rounds that any round has."""
 
     def load(self, body: bytes) -> None:
         item = decode_round(body)
@@ -101,6 +103,7 @@ class History:
         number, numbers = item.record.round, item.record.numbers
         self.rounds[number] = item
         self.newest = max(self.newest, number)
+        self.names.update(without_parts(numbers))
         if item.record.pairs:
             self.paired = max(self.paired, number)
         for slot in by_slot(numbers, ADDS).keys() | by_slot(numbers, SHARE).keys():

@@ -22,6 +22,8 @@ from fog_learning.models import ModelSpec, Shape, is_own
 from fog_learning.ops.row import Op
 from fog_learning.rounds.granting import GRANT
 from fog_learning.rounds.ledger import Ledger
+from fog_learning.rounds.metrics import EVALUATION_LOSS, JobMetrics, named_metrics
+from fog_learning.training.counts import TRAIN
 
 AUTO: Final = "auto"
 """Value of a key of the `method` section that placement chooses."""
@@ -55,9 +57,10 @@ RMSE: Final = Headline("rmse", "rmse (root mean squared error) on held-out data"
 R2: Final = Headline("r2", "r2 (share of the variance that is explained) on held-out data", most=1.0)
 LOSS: Final = Headline("loss", "training loss", better="less", metric="fog_job_loss")
 RATING: Final = Headline("rating", "metrics of the job's loss on held-out data")
-"""Stands in `Method.headline` for the numbers of BY_LOSS; see `Method.judged_by`."""
+"""Stands in `Method.headline` for the numbers of BY_LOSS; see `Method.headline_of`."""
 BY_LOSS: Final[dict[str, tuple[Headline, ...]]] = {"cross_entropy": (ACCURACY,), "mse": (RMSE, R2)}
 """The job's key `loss` -> the metrics that a rating gives with it, the most important first."""
+HELD_OUT_LOSS: Final = Headline(EVALUATION_LOSS, "evaluation loss", better="less")
 
 
 class Role(Struct, frozen=True):
@@ -93,10 +96,28 @@ class Role(Struct, frozen=True):
     """An op without inputs that a worker with a task of this role runs before it is ready; if it fails, the node refuses the job. '': none."""
 
 
+def evaluated_by(job: JobFile) -> tuple[Headline, ...]:
+    """Return the metrics that the job names, or else those of its loss. Of a Learner whose job names none, those that it may return."""
+    figures = []
+    for name, metric in named_metrics(job).items():
+        if name == "loss":
+            figure = HELD_OUT_LOSS
+        elif name == f"{TRAIN}loss":
+            figure = LOSS
+        elif name.startswith(TRAIN):
+            figure = Headline(name, f"{name} on training data")
+        else:
+            gauge = ACCURACY.metric if name == ACCURACY.name else ""
+            figure = Headline(name, f"{name} on held-out data", most=1.0 if job.learner is UNSET else None, metric=gauge)
+        figures.append(replace(figure, better="more" if metric.goal == "max" else "less"))
+    return tuple(figures) or (BY_LOSS[job.loss] if job.learner is UNSET else (replace(ACCURACY, most=None), HELD_OUT_LOSS))
+
+
 def ledger_of(job: JobFile) -> Ledger:
     """The ledger of a root whose job has the sections `train` and `evaluation`."""
-    first = BY_LOSS[job.loss][0]
-    return Ledger(job.train.rounds, job.evaluation, judge=first.name if job.evaluation.keep_best else "", more=first.better == "more")
+    first = evaluated_by(job)[0]
+    judge = first.name if job.evaluation.keep_best else ""
+    return Ledger(job.train.rounds, job.evaluation, judge=judge, more=first.better == "more", metrics=JobMetrics.of(job))
 
 
 def no_joining(job: JobFile, plan: Struct, spec: ModelSpec, slots: int) -> tuple[float, float]:
@@ -270,6 +291,14 @@ class Method(Struct, frozen=True):
         """The headline of jobs with one of these losses; without any: of all jobs."""
         rated = [metric for loss in losses or BY_LOSS for metric in BY_LOSS[loss]]
         return tuple(dict.fromkeys(figure for each in self.headline for figure in (rated if each == RATING else [each])))
+
+    def headline_of(self, job: JobFile) -> tuple[Headline, ...]:
+        """Return the headline of one job, with the metrics that it names."""
+        figures: dict[str, Headline] = {}
+        for each in self.headline:
+            for figure in evaluated_by(job) if each == RATING else [each]:
+                figures.setdefault(figure.name, figure)
+        return tuple(figures.values())
 
     def light_roles(self, job: JobFile) -> list[str]:
         """Roles whose tasks need no torch in this job. Of a user's own module they know only what the file of `model.weights` says."""

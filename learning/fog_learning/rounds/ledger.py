@@ -6,14 +6,18 @@ with the number of rounds.
 
 from __future__ import annotations
 
+from itertools import islice
 from math import isfinite
 
-from msgspec import Struct, field
+from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Close, Command, Finish, Measure, Numbers, Ref, RoundRecord
+from fog_common.wire.types import FEW
 from fog_learning.job.sections import Evaluation
+from fog_learning.rounds.metrics import COUNTED_ROUND, JobMetrics
 from fog_learning.rounds.worth import without_parts
+from fog_learning.training.counts import as_counts, counts_of, in_one_form
 
 
 class Ledger(Struct):
@@ -40,6 +44,10 @@ class Ledger(Struct):
     """(round, its `judge`) of the best rating so far."""
     over: bool = False
     """The job has finished or failed, and the root ignores all further events."""
+    metrics: JobMetrics | UnsetType = UNSET
+    """UNSET: the job has only the metrics of its loss."""
+    classes: tuple[int, Numbers] | UnsetType = UNSET
+    """(round, counts of classes) of the newest evaluation that has any. They go with the result, and are in no round's record."""
 
     def open(self) -> int:
         """Begin the next round; returns its number, from 1."""
@@ -89,12 +97,18 @@ class Ledger(Struct):
 
     def rate(self, number: int, numbers: Numbers = {}, weights: Ref | None = None) -> list[Command]:  # noqa: B006 - never changed
         """Add the rating of a closed round, and measure it; [] for a round that does not wait for one. weights: its model, if it was not held."""
+        if self.metrics is not UNSET:
+            if (classes := in_one_form(counts_of(numbers))) and number in self.unrated and (self.classes is UNSET or number >= self.classes[0]):
+                self.classes = (number, classes)
+            numbers = self.metrics.recorded(numbers)
         self.hold(number, weights)
         self._keep(number, numbers.get(self.judge))
         record = self.unrated.pop(number, None)
         if record is None:
             return []
         measured: list[Command] = [Measure(name, numbers[name]) for name in sorted(without_parts(numbers))]
+        if measured and self.metrics is not UNSET and self.metrics.learner:  # a Measure becomes a gauge, whose name a user must not choose
+            measured = [Measure("evaluated_round", float(number))]
         return [*self._enter(replace(record, numbers={**record.numbers, **numbers})), *measured]
 
     def note(self, number: int, numbers: Numbers) -> list[Command]:
@@ -123,9 +137,14 @@ class Ledger(Struct):
         return self.unrated.get(number) or self.rated.get(number) or newest
 
     def finish(self, weights: Ref) -> list[Command]:
-        """Finish the job with these weights and the numbers of the newest round."""
+        """Finish the job with these weights and the numbers of the newest round, and the newest counts of classes."""
         self.over = True
-        return [Finish({"weights": weights}, self.numbers)]
+        numbers = self.numbers
+        if self.classes is not UNSET:
+            counts = {COUNTED_ROUND: float(self.classes[0]), **as_counts(self.classes[1])}
+            named = {} if self.metrics is UNSET else {name: numbers[name] for name in self.metrics.named if name in numbers}
+            numbers = dict(islice((named | without_parts(numbers)).items(), FEW - len(counts))) | counts
+        return [Finish({"weights": weights}, numbers)]
 
     def fail(self, why: str) -> list[Command]:
         """Fail the job. why: the reason, for a person."""

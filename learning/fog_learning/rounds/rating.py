@@ -1,18 +1,24 @@
 """The numbers of a rating: parts that add up over rows and nodes, and the metrics that follow from them. Pure.
 
 A part holds `examples`, and means over them: `loss`, `accuracy`, and for each target k of a regression `error/k` (squared error), `target/k` and
-`variance/k` (of the target about its own mean in this part).
+`variance/k` (of the target about its own mean in this part). In a job that chooses its metrics (`rounds.metrics`) a part may also hold sums,
+`count/NAME`, and a Learner names its means as it likes.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import islice
 from typing import Final
 
+from msgspec import UNSET, UnsetType
+
 from fog_common.runtime.machine import Numbers
-from fog_learning.rounds.worth import MOST
+from fog_learning.rounds.metrics import JobMetrics, recorded_name
+from fog_learning.rounds.worth import MOST, without_parts
+from fog_learning.training.counts import COUNT, MOST_PER_CALL, NAME, RESERVED, TRAIN, as_counts, consistent, counts_of, in_one_form
 
 EXAMPLES: Final = "examples"
 LARGEST: Final = 1e30
@@ -48,10 +54,45 @@ def _is_part(part: Numbers) -> bool:
     return shares and errors == targets == variances and not any(value < 0 for name, value in part.items() if name.startswith((ERROR, VARIANCE)))
 
 
-def believed(part: Numbers) -> Numbers:
-    """Another node's rating of the whole test part, without names that no rating has; {} if it is not credible."""
+def believed(part: Numbers, metrics: JobMetrics | UnsetType = UNSET) -> Numbers:
+    """Another node's rating of the whole test part, without names that no rating of this job has; {} if it is not credible."""
+    if metrics is not UNSET:
+        return _checked(part, metrics)
     known = {name: value for name, value in part.items() if name in ("accuracy", "loss", EXAMPLES) or name.startswith((ERROR, TARGET, VARIANCE))}
     return known if _is_part({EXAMPLES: 1.0, **known}) and all(map(credible, known.values())) else {}
+
+
+def _checked(part: Numbers, metrics: JobMetrics) -> Numbers:
+    """Check another node's part in a job that chooses its metrics: drop names that no evaluation gives, and return {} if it is not credible."""
+    classes = {name: value for name, value in counts_of(part).items() if "/" in name}
+    if not credible(part.get(EXAMPLES), 1.0, 2.0**32) or not consistent(classes):
+        return {}
+    if metrics.learner:
+        plain = {name: value for name, value in part.items() if _is_metric(name.removeprefix(COUNT)) and name != f"{COUNT}loss"}
+        sound = len(plain) <= MOST_PER_CALL and all(map(credible, plain.values()))
+    else:  # a loss that is NaN is passed on, so that the user hears of it
+        plain = {name: part[name] for name in ("accuracy", "loss") if name in part}
+        sound = _is_part(part)
+    return {**plain, **as_counts(in_one_form(classes)), EXAMPLES: part[EXAMPLES]} if sound else {}
+
+
+def _is_metric(name: str) -> bool:
+    return NAME.fullmatch(name) is not None and name not in RESERVED and not name.startswith(TRAIN)
+
+
+def _pooled_by_name(parts: Iterable[Numbers]) -> Numbers:
+    """Pool checked parts, whose names may differ: sum the counts, and weight each mean by the examples of the parts that have it."""
+    terms: dict[str, list[tuple[float, float]]] = defaultdict(list)
+    for part in parts:
+        for name, value in part.items():
+            terms[name].append((part[EXAMPLES], value))
+    whole = {}
+    for name, pairs in terms.items():
+        if name == EXAMPLES or name.startswith(COUNT):
+            whole[name] = math.fsum(value for _, value in pairs)
+        else:
+            whole[name] = weighted_mean(pairs) if any(credible(value) for _, value in pairs) else math.nan
+    return whole
 
 
 def pooled(parts: Iterable[Numbers]) -> Numbers:
@@ -79,9 +120,12 @@ def rated_numbers(part: Numbers) -> Numbers:
     """The rating as it stands in the record of the rated round: metrics, and `loss` as `rated_loss` beside the training loss.
 
     `examples` is left out, since a round counts those that it trained on. rmse: root of the mean squared error over all targets. r2: mean over
-    the targets of 1 - squared error / variance; absent if no target varies.
+    the targets of 1 - squared error / variance; absent if no target varies. Counts stay, with the examples as one of them, for
+    `JobMetrics.recorded`.
     """
-    numbers = {"rated_loss" if name == "loss" else name: value for name, value in part.items() if name != EXAMPLES and "/" not in name}
+    numbers = {recorded_name(name): value for name, value in part.items() if name != EXAMPLES and "/" not in name}
+    if counts := counts_of(part):
+        numbers |= as_counts({**counts, EXAMPLES: part.get(EXAMPLES, 0.0)})
     errors = {name.removeprefix(ERROR): value for name, value in part.items() if name.startswith(ERROR)}
     if errors:
         numbers["rmse"] = math.sqrt(sum(errors.values()) / len(errors))
@@ -91,10 +135,17 @@ def rated_numbers(part: Numbers) -> Numbers:
     return numbers
 
 
-def federated_numbers(parts: Mapping[int, Numbers]) -> Numbers:
+def federated_numbers(parts: Mapping[int, Numbers], metrics: JobMetrics | UnsetType = UNSET) -> Numbers:
     """The rating of all held-out rows, and OWN of the first MOST slots. parts: slot -> its part."""
-    own = [(f"{OWN}{slot}", value) for slot, part in parts.items() if (value := first_metric(part)) is not None]
-    return rated_numbers(pooled(parts.values())) | dict(own[:MOST])
+    if metrics is UNSET:
+        whole = without_parts(rated_numbers(pooled(parts.values())))
+        firsts = ((slot, first_metric(part)) for slot, part in parts.items())
+    else:
+        checked = {slot: known for slot, part in parts.items() if (known := _checked(part, metrics))}
+        whole = rated_numbers(_pooled_by_name(checked.values()))
+        first = metrics.first(metrics.recorded(whole))
+        firsts = ((slot, metrics.recorded(rated_numbers(part)).get(first)) for slot, part in checked.items())
+    return whole | dict(islice(((f"{OWN}{slot}", value) for slot, value in firsts if value is not None), MOST))
 
 
 def first_metric(part: Numbers) -> float | None:

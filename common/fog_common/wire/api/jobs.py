@@ -9,6 +9,7 @@ from typing import Any, Final, Literal
 
 from msgspec import UNSET, Struct, UnsetType
 
+from fog_common.wire.api.classes import ClassMetrics
 from fog_common.wire.api.plans import PlanReport, RowsStay, StepBytes
 from fog_common.wire.api.rows import RowsMoved
 from fog_common.wire.api.serving import ServingShown
@@ -255,6 +256,8 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     module: ShippedModule | None = None
     """The shipped code that it runs."""
     sealed: bool = False
+    class_metrics: ClassMetrics | UnsetType = UNSET
+    """Of an ended job that has counted classes in its evaluation."""
 
 
 class Submitted(Struct, frozen=True, kw_only=True):

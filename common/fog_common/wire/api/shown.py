@@ -20,6 +20,7 @@ TAKEN: Final = frozenset(
             "broker_bytes",
             "by_node",
             "byte_parts",
+            "class_metrics",
             "events",
             "history",
             "log_digest",

@@ -1,0 +1,29 @@
+"""The metrics of each class in a job's status."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+
+class ClassShown(Struct, frozen=True, kw_only=True):
+    label: int
+    """Number of the class."""
+    name: str
+    """As the data names it; else its number."""
+    examples: int
+    """Evaluated examples that have this class."""
+    recall: float | None
+    """Null if no example has it."""
+    precision: float | None
+    """Null if no example was predicted as it."""
+    f1: float
+
+
+class ClassMetrics(Struct, frozen=True, kw_only=True):
+    """A classifier's last evaluation, over the rows of all nodes."""
+
+    round: int
+    classes: tuple[ClassShown, ...]
+    """Those that occur as a label or a prediction, in order."""
+    confusion: tuple[tuple[int, ...], ...] = ()
+    """A row for each true class and a column for each predicted class, both in the order of `classes`; () with more than 30 classes."""
