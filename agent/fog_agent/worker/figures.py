@@ -48,13 +48,14 @@ class WorkerFigures:
         self.add("save_seconds", seconds)
         self.add("saves", 1)
 
-    def ran(self, compute: Compute, row: Op | None, seconds: float) -> None:
-        """An op is done. row: None if the method does not name it."""
+    def ran(self, compute: Compute, row: Op | None, seconds: float, numbers: Mapping[str, float] | None = None) -> None:
+        """An op is done. row: None if the method does not name it. numbers: those that it gave; with `train.local_epochs` only they tell its steps."""
         self.add("op_seconds", seconds)
         self.add(f"op_{compute.op}_seconds", seconds)
         if (role := self.roles.get(compute.task)) is not None:
             self.add(f"role_{role}_seconds", seconds)
-        if row is not None and (steps := row.steps(compute.numbers)) > 0:
+        taken = {"steps": numbers["steps"]} if numbers and "steps" in numbers else {}
+        if row is not None and (steps := row.steps({**compute.numbers, **taken})) > 0:
             self._step_s = seconds / steps
 
     def report(self, host: Host | None, added: Mapping[str, float]) -> tuple[dict[str, float], dict[str, float]]:

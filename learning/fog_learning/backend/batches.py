@@ -37,7 +37,7 @@ class Batches:
         min(batch_size, rows), and every row comes once per pass. A batch of all rows is not shuffled. Each `lane` has orders of its own.
         """
         rows = (source or self._rows).train(slot)
-        return rows.take(torch.from_numpy(self._chosen(slot, step, len(rows), lane)).to(self._device.place))
+        return rows.take(torch.from_numpy(self._chosen(slot, step, len(rows), lane)))
 
     def over(self, slot: int, steps: range, row_values: int, source: RowSource | None = None, lane: str = "") -> Iterator[tuple[Tensor, Tensor]]:
         """The batches of `at` for these steps; small ones are taken together. row_values: input values of one row."""
@@ -49,7 +49,7 @@ class Batches:
             return
         for first in range(0, len(steps), many):
             chosen = [self._chosen(slot, step, count, lane) for step in steps[first : first + many]]
-            x, y = rows.take(torch.from_numpy(np.concatenate(chosen)).to(self._device.place))
+            x, y = rows.take(torch.from_numpy(np.concatenate(chosen)))
             if len(chosen) == 1:
                 yield x, y
             else:  # copies, because the last bits of a product depend on the alignment of its inputs
@@ -63,7 +63,7 @@ class Batches:
         """
         known = (self._rows.ids(slot) if ids is None else ids).cpu().numpy()
         index, there = self._rows.find(slot, known[self.shared_places(step, len(known))])
-        x, y = self._rows.train(slot).take(torch.from_numpy(index).to(self._device.place))
+        x, y = self._rows.train(slot).take(torch.from_numpy(index))
         mask = torch.from_numpy(there).to(self._device.place)
         if len(x) == len(mask):
             return x, y, mask

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import numpy as np
 import torch
@@ -24,11 +24,12 @@ from fog_learning.models.layers import Shape
 
 Index = np.ndarray[Any, Any]
 """Numbers of rows."""
+HOST: Final = torch.device("cpu")
 
 
 @dataclass(slots=True)
 class Examples:
-    """Rows on the device, as stored; scaled when a batch is taken, so that neither float64 nor the job's dtype needs a copy of all."""
+    """Rows in host memory, as stored. A batch is scaled and moved when it is taken, so that neither the device nor the job's dtype needs a copy of all."""
 
     x: Tensor
     y: Tensor
@@ -39,12 +40,19 @@ class Examples:
     """Of the inputs, as the model takes them."""
     targets: tuple[Tensor, Tensor] | None = None
     """(shift, divide) of the targets of a regression."""
+    device: torch.device = HOST
+    """Where the model is."""
 
     def __len__(self) -> int:
         return len(self.y)
 
     def take(self, index: Any) -> tuple[Tensor, Tensor]:
-        """(x, y) of these rows: x (B, *input_shape) in the job's dtype, y (B,) int64, or scaled targets in the job's dtype."""
+        """A batch: `scaled`, on the device."""
+        x, y = self.scaled(index)
+        return (x, y) if self.device == HOST else (x.to(self.device), y.to(self.device))
+
+    def scaled(self, index: Any) -> tuple[Tensor, Tensor]:
+        """(x, y) of these rows, in host memory: x (B, *input_shape) in the job's dtype, y (B,) int64, or scaled targets in the job's dtype."""
         stored, y = self.x[index], self.y[index]
         x = stored.to(self.shift.dtype)
         shift, divide = (each[index] if each.dim() == self.x.dim() else each for each in (self.shift, self.divide))
@@ -83,8 +91,13 @@ class Takeable(Protocol):
 
     def __len__(self) -> int: ...
 
+    @property
+    def y(self) -> Tensor:
+        """The targets of all rows, in host memory."""
+        ...
+
     def take(self, index: Any) -> tuple[Tensor, Tensor]:
-        """As of Examples. index: int64, on the device."""
+        """As of Examples. index: int64, in host memory."""
         ...
 
 
@@ -92,7 +105,7 @@ class RowSource(Protocol):
     """Where the training rows of slots come from."""
 
     def train(self, slot: int) -> Takeable:
-        """The slot's training rows, on the device."""
+        """The slot's training rows."""
         ...
 
 
@@ -102,14 +115,14 @@ class SentRows:
     def __init__(self, sent: Mapping[int, Mapping[str, Tensor]], device: torch.device, dtype: torch.dtype, classes: int) -> None:
         self._rows: dict[int, Examples] = {}
         for slot, value in sent.items():
-            x, y, shift, divide = (value[name].to(device) for name in ("x", "y", "shift", "divide"))
+            x, y, shift, divide = (value[name] for name in ("x", "y", "shift", "divide"))
             if y.is_floating_point():
-                targets = value["target_shift"].to(device), value["target_divide"].to(device)
-                self._rows[slot] = Examples(x, y, shift, divide, dtype, targets)
+                targets = value["target_shift"], value["target_divide"]
+                self._rows[slot] = Examples(x, y, shift, divide, dtype, targets, device)
                 continue
             if len(y) and (wrong := [label for label in (int(y.max()), int(y.min())) if not 0 <= label < classes]):
                 raise OpError(f"slot {slot} sent label {wrong[0]}, the model has {classes} outputs")
-            self._rows[slot] = Examples(x, y.to(torch.int64), shift, divide, dtype)
+            self._rows[slot] = Examples(x, y.to(torch.int64), shift, divide, dtype, device=device)
 
     def train(self, slot: int) -> Examples:
         return self._rows[slot]
@@ -225,9 +238,9 @@ class FileRows:
             parts = ((x, y), (tests[slot], dataset.test_y)) if shared else ((x[train], y[train]), (x[held], y[held]))
             for part, rows in zip(("train", "held"), parts, strict=True):
                 if len(rows[1]) or data.views:
-                    self._rows[part, slot] = self._to_device(*rows, slot)
+                    self._rows[part, slot] = self._examples_of(*rows, slot)
                 else:
-                    self._rows[part, slot] = empty = self._to_device(*rows, slot) if empty is None else empty
+                    self._rows[part, slot] = empty = self._examples_of(*rows, slot) if empty is None else empty
             if dataset.ids is not None:
                 ids = dataset.ids[train]
                 order = np.argsort(ids)
@@ -236,9 +249,9 @@ class FileRows:
             x, y = dataset.test_x, dataset.test_y
             if data.views:
                 x, y = np.concatenate(list(tests.values())), np.concatenate([y] * len(tests))
-            self._rows["test", -1] = self._to_device(x, y, -1)
+            self._rows["test", -1] = self._examples_of(x, y, -1)
         if dataset.public_x is not None:
-            self._rows["public", -1] = self._to_device(dataset.public_x, np.zeros(len(dataset.public_x), np.int64), -1)
+            self._rows["public", -1] = self._examples_of(dataset.public_x, np.zeros(len(dataset.public_x), np.int64), -1)
         self._dataset = None
 
     def _part(self, part: str, slot: int) -> Examples:
@@ -286,15 +299,15 @@ class FileRows:
         shuffled = stream("holdout", self._job.seed, slot).permutation(rows)
         return np.sort(shuffled[held:]), np.sort(shuffled[:held])
 
-    def _to_device(self, x: Index, y: Index, slot: int) -> Examples:
-        inputs, targets = (torch.from_numpy(part if part.flags.writeable else part.copy()).to(self._device.place) for part in (x, y))
+    def _examples_of(self, x: Index, y: Index, slot: int) -> Examples:
+        inputs, targets = (torch.from_numpy(part if part.flags.writeable else part.copy()) for part in (x, y))
         return self._scaled(inputs, targets, slot)
 
     def _scaled(self, x: Tensor, y: Tensor, slot: int) -> Examples:
         """slot: whose view the rows are; -1: all views, one after another."""
         kind = (x.dtype, x.dim(), y.dtype, y.dim())
         if (known := self._scales.get(kind)) is not None:
-            return Examples(x, y, known[0], known[1], self._device.dtype, known[2])
+            return Examples(x, y, known[0], known[1], self._device.dtype, known[2], self._device.place)
         told, job, data = self._told or inputs_of(self._job.data, [self.examples()]), self._device, self._job.data
         scale = Scale(told.shift, told.divide) if told.shift else own_scale(self.examples())
         views = list(data.seen.values()) if slot < 0 and data.views else [data.view(slot)]
@@ -303,7 +316,7 @@ class FileRows:
         targets = (_column(of_targets[0], y, torch.float64), _column(of_targets[1], y, torch.float64)) if y.is_floating_point() else None
         if not data.views:
             self._scales[kind] = shift, divide, targets
-        return Examples(x, y, shift, divide, job.dtype, targets)
+        return Examples(x, y, shift, divide, job.dtype, targets, job.place)
 
 
 def _columns(views: Sequence[Sequence[float]], rows: Tensor, dtype: torch.dtype) -> Tensor:
@@ -314,5 +327,5 @@ def _columns(views: Sequence[Sequence[float]], rows: Tensor, dtype: torch.dtype)
 
 
 def _column(values: Sequence[float], rows: Tensor, dtype: torch.dtype) -> Tensor:
-    """One value per channel or feature, in the shape and on the device in which it meets `rows`."""
-    return torch.tensor(values, dtype=dtype, device=rows.device).reshape(-1, *(1,) * (rows.dim() - 2))
+    """One value per channel or feature, in the shape in which it meets `rows`."""
+    return torch.tensor(values, dtype=dtype).reshape(-1, *(1,) * (rows.dim() - 2))

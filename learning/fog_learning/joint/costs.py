@@ -112,7 +112,7 @@ def _way(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int, test_ex
     rating = Phase("junction", rated, (slots + 1) * (1 + examples // 512), often=1 / job.evaluation.every, rates=True)
     # the last update of a round is part of its step's op, and overlaps nothing
     saving = Phase("junction", update.flops, 0.0, saves=plan.round_steps / (plan.save_every or plan.round_steps))
-    state = 3 if job.train.optimizer == "adam" else 2 if job.train.momentum else 1
+    state = 3 if job.train.optimizer != "sgd" else 2 if job.train.momentum else 1
     return Demands(
         title=f"sources joined before {spec.block_names[first]}",
         settings=plan.said(),

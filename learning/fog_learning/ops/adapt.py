@@ -11,9 +11,8 @@ from fog_learning.backend.base import OpResult
 from fog_learning.backend.tensors import TensorBackend
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.ops.arrays import blocks_of
-from fog_learning.ops.evaluate import rate
 from fog_learning.ops.row import Arguments
-from fog_learning.ops.train import slope_of
+from fog_learning.training.supervised import evaluate_rows, slope_of
 
 ADAPTING: Final = "adapting"
 """Lane of the batches."""
@@ -28,7 +27,7 @@ def adapt(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
     lr, pull = float(numbers.get("adapt_lr", backend.job.train.lr)), float(numbers.get("pull", 0.0))
     module = backend.models.training()
     backend.models.load(module, inputs["weights"], inputs.get("own"))
-    tensors, slope, layers = backend.models.tensors(module), slope_of(backend, module), blocks_of(numbers.get("layers"))
+    tensors, slope, layers = backend.models.tensors(module), slope_of(backend, module, backend.rows.train(slot).y), blocks_of(numbers.get("layers"))
     fixed = shared_blocks(layers, tensors.state) if layers else set()
     for step, batch in zip(steps, backend.batches.over(slot, steps, prod(backend.models.spec.input_shape), lane=ADAPTING), strict=True):
         backend.models.seed_draws(ADAPTING, slot, step)
@@ -44,4 +43,4 @@ def adapt(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
 
 def evaluate_adapted(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """As `evaluate_local`, of the model that `adapt` gives."""
-    return {}, rate(backend, backend.rows.held(backend.slot_of(task, numbers)), adapt(backend, task, inputs, numbers)[0]["weights"])
+    return {}, evaluate_rows(backend, backend.rows.held(backend.slot_of(task, numbers)), adapt(backend, task, inputs, numbers)[0]["weights"])

@@ -16,10 +16,11 @@ from fog_learning.backend.tensors import TensorBackend
 from fog_learning.data.streams import stream
 from fog_learning.ops.arrays import Array, Arrays
 from fog_learning.ops.dual import ascend, batch_rows
-from fog_learning.ops.evaluate import BATCH, rate
 from fog_learning.ops.relation import with_last_layer
 from fog_learning.ops.row import Arguments
 from fog_learning.ops.values import as_arrays, as_weights
+from fog_learning.training.batch_size import evaluation_batch
+from fog_learning.training.supervised import evaluate_rows
 
 
 def ascend_duals(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
@@ -52,20 +53,20 @@ def try_ascend(backend: TensorBackend, slot: int) -> None:
 def rate_last_layer(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """As evaluate_local, of the model in the call `weights`."""
     model = with_last_layer(as_arrays(backend.models.first_weights()), inputs["weights"]["model"].numpy())
-    return {}, rate(backend, backend.rows.held(backend.slot_of(task, numbers)), as_weights(model))
+    return {}, evaluate_rows(backend, backend.rows.held(backend.slot_of(task, numbers)), as_weights(model))
 
 
 def _mark(examples: Examples) -> int:
     """Tells the slot's rows from those that it had before, e.g. in a smaller roster."""
-    return crc32(examples.take(slice(0, 1))[0].numpy(force=True).tobytes(), crc32(examples.y.numpy(force=True).tobytes()))
+    return crc32(examples.scaled(slice(0, 1))[0].numpy(force=True).tobytes(), crc32(examples.y.numpy(force=True).tobytes()))
 
 
 def _features(backend: TensorBackend, examples: Examples, rows: Array) -> tuple[Array, Array]:
     """(inputs of the last layer and a 1 for its bias, in float64; targets)."""
-    x, y = examples.take(torch.from_numpy(rows).to(backend.device))
+    x, y = examples.scaled(torch.from_numpy(rows))
     if last := len(backend.models.spec.blocks) - 1:
         front = backend.models.module(0, last).eval()
         backend.models.load(front)
         with torch.no_grad():
-            x = torch.cat([front(part) for part in x.split(BATCH)])
+            x = torch.cat([front(part.to(backend.device)).cpu() for part in x.split(evaluation_batch(backend))])
     return np.column_stack([x.flatten(1).numpy(force=True), np.ones(len(x))]), y.numpy(force=True)

@@ -33,11 +33,11 @@ from fog_learning.models.layers import Shape
 from fog_learning.models.sources import JointSpec, check_ours
 from fog_learning.models.spec import Block
 from fog_learning.ops.cut import finite, leaves, packed, stepped, unpacked
-from fog_learning.ops.evaluate import BATCH
 from fog_learning.ops.optimise import state_of
 from fog_learning.ops.passes import Graph, backward, forward
 from fog_learning.ops.row import Arguments
 from fog_learning.ops.values import Weights
+from fog_learning.training.batch_size import evaluation_batch
 
 COLUMNS: Final = "junction.columns."
 """Prefix of the junction layer's columns of a slot."""
@@ -153,8 +153,8 @@ def branch_init(backend: TensorBackend, task: str, inputs: dict[str, Any], numbe
 def _rows(backend: TensorBackend, slot: int) -> Weights:
     ids = backend.rows.ids(slot)
     index, _ = backend.rows.find(slot, ids.numpy())
-    _, y = backend.rows.train(slot).take(torch.from_numpy(index).to(backend.device))
-    return Weights({"ids": ids, "labels": as_sent(y.cpu(), backend.models.spec.classes)})
+    y = backend.rows.train(slot).scaled(torch.from_numpy(index))[1]
+    return Weights({"ids": ids, "labels": as_sent(y, backend.models.spec.classes)})
 
 
 def try_branch(backend: TensorBackend, slot: int) -> None:
@@ -186,10 +186,10 @@ def branch_held(backend: TensorBackend, task: str, inputs: dict[str, Any], numbe
     index, there = backend.rows.find(slot, ids.numpy())
     rows = backend.rows.train(slot)
     z = torch.zeros(len(ids), *joint.spec.features[slot], dtype=backend.dtype, device=backend.device)
-    places = torch.from_numpy(there).nonzero().flatten()
+    places, size = torch.from_numpy(there).nonzero().flatten(), evaluation_batch(backend)
     with torch.no_grad():
-        for part in (slice(first, first + BATCH) for first in range(0, len(index), BATCH)):
-            x, _ = rows.take(torch.from_numpy(index[part]).to(backend.device))
+        for part in (slice(first, first + size) for first in range(0, len(index), size)):
+            x, _ = rows.take(torch.from_numpy(index[part]))
             z[places[part]] = evaluated(joint.branches[slot], inputs["weights"], x)
     return {"features": Weights(packed("z", z, joint.wire))}, {}
 

@@ -15,12 +15,13 @@ from fog_learning.backend.base import OpResult
 from fog_learning.backend.tensors import TensorBackend
 from fog_learning.methods.base import BY_LOSS
 from fog_learning.ops.cut import unpacked
-from fog_learning.ops.evaluate import BATCH
 from fog_learning.ops.joint import COLUMNS, evaluated, joint_of, segment_of, slots_of
 from fog_learning.ops.row import Arguments
 from fog_learning.ops.values import Weights
 from fog_learning.rounds.rating import EXAMPLES, rated_numbers
 from fog_learning.rounds.worth import ADDS, SHARE
+from fog_learning.training.batch_size import evaluation_batch
+from fog_learning.training.supervised import scores_of
 
 
 def joint_rate(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
@@ -44,7 +45,7 @@ def joint_rate(backend: TensorBackend, task: str, inputs: dict[str, Any], number
 
 @dataclass(slots=True)
 class _Parts:
-    """Examples by which a model is rated, in parts of BATCH."""
+    """Examples by which a model is rated, in batches."""
 
     features: list[dict[int, Tensor]]
     """slot -> z of the part."""
@@ -56,10 +57,10 @@ class _Parts:
 def _seen_parts(backend: TensorBackend, inputs: dict[str, Any], slots: list[int]) -> _Parts:
     """The test part as the sources see it."""
     branches, rows = joint_of(backend).branches, {slot: backend.rows.held(slot) for slot in slots}
-    some = rows[slots[0]]
-    parts = [slice(first, first + BATCH) for first in range(0, len(some), BATCH)]
+    some, size = rows[slots[0]], evaluation_batch(backend)
+    parts = [slice(first, first + size) for first in range(0, len(some), size)]
     features = [{slot: evaluated(branches[slot], inputs[f"branch{slot}"], rows[slot].take(part)[0]) for slot in slots} for part in parts]
-    return _Parts(features, [some.take(part)[1] for part in parts], lambda outputs: backend.loss.score(*some.in_own_unit(outputs)))
+    return _Parts(features, [some.take(part)[1] for part in parts], lambda outputs: scores_of(backend, *some.in_own_unit(outputs.cpu())))
 
 
 def _sent_parts(backend: TensorBackend, inputs: dict[str, Any], slots: list[int]) -> _Parts:
@@ -68,9 +69,10 @@ def _sent_parts(backend: TensorBackend, inputs: dict[str, Any], slots: list[int]
     held = {slot: unpacked("z", inputs[f"held{slot}"], backend, joint_of(backend).wire) for slot in slots}
     if wrong := [slot for slot, z in held.items() if len(z) != len(labels)]:
         raise OpError(f"slot {wrong[0]} sent features of {len(held[wrong[0]])} examples, the model is rated by {len(labels)}")
-    features = zip(*(z.split(BATCH) for z in held.values()), strict=True)
+    size = evaluation_batch(backend)
+    features = zip(*(z.split(size) for z in held.values()), strict=True)
     return _Parts(
-        [dict(zip(slots, each, strict=True)) for each in features], list(labels.split(BATCH)), lambda outputs: backend.loss.score(outputs, labels)
+        [dict(zip(slots, each, strict=True)) for each in features], list(labels.split(size)), lambda outputs: scores_of(backend, outputs, labels)
     )
 
 

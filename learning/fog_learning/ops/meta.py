@@ -13,7 +13,8 @@ from torch import Tensor
 from fog_learning.backend.base import OpResult
 from fog_learning.backend.tensors import TensorBackend
 from fog_learning.ops.row import Arguments
-from fog_learning.ops.train import Gradients, slope_of, train
+from fog_learning.ops.train import train
+from fog_learning.training.supervised import Gradients, slope_of, steps_of
 
 OUTER: Final = "outer"
 CURVED: Final = "curved"
@@ -27,9 +28,9 @@ def train_meta(backend: TensorBackend, task: str, inputs: dict[str, Any], number
     """
     slot, steps, number = backend.slot_of(task, numbers), int(numbers["steps"]), int(numbers["round"])
     alpha, delta, module = float(numbers["adapt_lr"]), float(numbers["delta"]), backend.models.training()
-    span, values = range((number - 1) * steps, number * steps), prod(backend.models.spec.input_shape)
+    span, values = steps_of(backend, slot, number, steps), prod(backend.models.spec.input_shape)
     outer, curved = (backend.batches.over(slot, span, values, lane=lane) for lane in (OUTER, CURVED))
-    plain, counter = slope_of(backend, module), count(span.start)
+    plain, counter = slope_of(backend, module, backend.rows.train(slot).y), count(span.start)
 
     def moved(way: Gradients, factor: float, x: Tensor, y: Tensor, *draws: int | str) -> tuple[Tensor, Gradients]:
         """Loss and gradients at w + factor way; the module has w again afterwards, bit for bit."""

@@ -21,8 +21,8 @@ from fog_learning.data.streams import stream
 from fog_learning.ops.optimise import state_of
 from fog_learning.ops.parcels import pack_rows, require_rows, sent_rows
 from fog_learning.ops.row import Arguments
-from fog_learning.ops.train import descend
 from fog_learning.ops.values import Weights
+from fog_learning.training.supervised import descend
 
 FROM = "from"
 """Beginning of the names of parcels."""
@@ -99,21 +99,21 @@ def train_interval(backend: TensorBackend, task: str, inputs: dict[str, Any], nu
     slot, interval = backend.slot_of(task, numbers), int(numbers["interval"])
     kept = inputs["kept"]
     own = (kept["interval"] >= int(numbers["first"])) & (kept["interval"] <= interval)
-    parts = [backend.rows.train(slot).take(kept["row"][own].to(backend.device))]
+    parts = [backend.rows.train(slot).scaled(kept["row"][own])]
     for name in sorted(name for name in inputs if name.startswith(FROM)):
         parcel, since = inputs[name], int(numbers[f"since{name.removeprefix(FROM)}"])
         now = (parcel["interval"] >= since) & (parcel["interval"] <= min(interval - 1, int(numbers[f"last{name.removeprefix(FROM)}"])))
-        theirs, targets = sent_rows(backend, parcel).take(now.to(backend.device))
+        theirs, targets = sent_rows(backend, parcel).scaled(now)
         parts.append((theirs, targets.reshape(len(targets), *parts[0][1].shape[1:])))
     x, y = (torch.cat(each) for each in zip(*parts, strict=True))
     before, loss = int(numbers.get("examples", 0)), float(numbers.get("loss", 0.0))
     if not len(y):
         return {name: inputs[name] for name in ("weights", "opt") if name in inputs}, {"examples": float(before), "loss": loss}
-    order = torch.from_numpy(stream("interval", backend.job.seed, slot, interval).permutation(len(y))).to(backend.device)
+    order = torch.from_numpy(stream("interval", backend.job.seed, slot, interval).permutation(len(y)))
     module, opt = backend.models.module().train(), state_of(inputs.get("opt"), backend.device)
     backend.models.load(module, inputs["weights"])
     backend.models.seed_draws("interval", slot, interval)
-    batches = ((x[part], y[part]) for part in order.split(backend.job.train.batch_size))
+    batches = ((x[part].to(backend.device), y[part].to(backend.device)) for part in order.split(backend.job.train.batch_size))
     mean, examples = descend(backend, module, batches, backend.job.train.lr, opt), before + len(y)
     return {"weights": backend.models.weights_of(module), "opt": opt}, {
         "examples": float(examples),

@@ -1,4 +1,4 @@
-"""SGD and Adam with plain in-place arithmetic: the same numbers as torch.optim, without its 1.3 s and 75 MB of imports."""
+"""SGD, Adam and AdamW with plain in-place arithmetic: the same numbers as torch.optim, without its 1.3 s and 75 MB of imports."""
 
 from __future__ import annotations
 
@@ -34,21 +34,32 @@ def update(parameters: Iterable[tuple[str, Tensor]], gradients: Iterable[Tensor 
     """One optimiser step, in place, on parameters and state. step: 1 for the first (Adam's bias correction).
 
     sgd: v = momentum v + g, w -= lr v (as torch.optim.SGD). adam: Kingma and Ba 2015 with the usual betas (as torch.optim.Adam).
-    weight_decay is added to the gradient. A gradient that is None leaves its parameter alone.
+    weight_decay is added to the gradient; adamw shrinks the weights by it instead (as torch.optim.AdamW). clip_norm applies first, to all the
+    gradients given (as torch.nn.utils.clip_grad_norm_). A gradient that is None leaves its parameter alone.
     """
     given = [(name, parameter, gradient) for (name, parameter), gradient in zip(parameters, gradients, strict=True) if gradient is not None]
     if not given:
         return
     names, weights, slopes = zip(*given, strict=True)
     with torch.no_grad():
-        if train.weight_decay:
+        if train.clip_norm:
+            slopes = _clipped(slopes, train.clip_norm)
+        if train.weight_decay and train.optimizer == "adamw":
+            torch._foreach_mul_(weights, 1 - lr * train.weight_decay)
+        elif train.weight_decay:
             slopes = torch._foreach_add(slopes, weights, alpha=train.weight_decay)
-        if train.optimizer == "adam":
+        if train.optimizer != "sgd":
             together = len(names) if sum(map(Tensor.numel, weights)) <= FEW_VALUES else 1
             for at in range(0, len(names), together):
                 _adam(names[at : at + together], weights[at : at + together], slopes[at : at + together], state, lr, step)
         else:
             torch._foreach_add_(weights, _momenta(names, slopes, state, train.momentum) if train.momentum else slopes, alpha=-lr)
+
+
+def _clipped(gradients: tuple[Tensor, ...], most: float) -> tuple[Tensor, ...]:
+    """New tensors, because autograd may give the same memory for several parameters."""
+    norm = torch.linalg.vector_norm(torch.stack(torch._foreach_norm(gradients)))
+    return torch._foreach_mul(gradients, (most / (norm + 1e-6)).clamp(max=1.0))
 
 
 def _momenta(names: Sequence[str], gradients: Sequence[Tensor], state: State, momentum: float) -> list[Tensor]:

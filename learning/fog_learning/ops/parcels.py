@@ -21,11 +21,10 @@ def pack_rows(backend: TensorBackend, slot: int, index: Tensor) -> Weights:
     if not backend.job.privacy.share_samples:
         raise Refused("rows stay on this node: the job does not say `privacy: {share_samples: true}`")
     rows = backend.rows.train(slot)
-    at = index.to(rows.x.device)
-    value = Weights({"x": rows.x[at].cpu(), "y": as_sent(rows.y[at], backend.models.spec.classes).cpu()})
-    value.update(shift=rows.shift.cpu(), divide=rows.divide.cpu())
+    value = Weights({"x": rows.x[index], "y": as_sent(rows.y[index], backend.models.spec.classes)})
+    value.update(shift=rows.shift, divide=rows.divide)
     if rows.targets is not None:
-        value["target_shift"], value["target_divide"] = (each.cpu() for each in rows.targets)
+        value["target_shift"], value["target_divide"] = rows.targets
     return value
 
 
@@ -46,7 +45,7 @@ def require_rows(backend: TensorBackend, value: Mapping[str, Tensor]) -> None:
             raise OpError(f"{len(x)} rows came with targets of shape {tuple(y.shape)} and type {y.dtype}")
         if regression and {value[name].numel() for name in ("target_shift", "target_divide")} != {outputs}:
             raise OpError("rows came whose targets have the scale of others")
-        taken = sent_rows(backend, value).take(slice(None))
+        taken = sent_rows(backend, value).scaled(slice(None))
     except (KeyError, RuntimeError, TypeError) as error:
         raise OpError(f"rows came that are none: {error}") from None
     if not all(bool(torch.isfinite(each).all()) for each in taken):

@@ -6,10 +6,10 @@ from typing import Any, Final
 
 from fog_learning.backend.base import OpResult
 from fog_learning.backend.tensors import TensorBackend
-from fog_learning.ops.evaluate import rate
 from fog_learning.ops.row import Arguments
-from fog_learning.ops.train import check_finite, descend, seeded, train
+from fog_learning.ops.train import train
 from fog_learning.ops.values import as_arrays
+from fog_learning.training.supervised import check_finite, descend, evaluate_rows, rates_of, seeded, slope_of
 
 OWN: Final = "own"
 """Lane of the batches of a node's own model."""
@@ -20,13 +20,14 @@ def train_both(backend: TensorBackend, task: str, inputs: dict[str, Any], number
     outputs, measured = train(backend, task, {"weights": inputs["weights"]}, numbers)
     steps, number, module = int(numbers["own_steps"]), int(numbers["round"]), backend.models.training()
     backend.models.load(module, inputs["weights"], inputs.get("own"))
-    batches = seeded(backend, backend.slot_of(task, numbers), range((number - 1) * steps, number * steps), lane=OWN)
-    descend(backend, module, batches, backend.job.train.lr, prox_mu=float(numbers["pull"]), towards=inputs["weights"])
+    slot, span = backend.slot_of(task, numbers), range((number - 1) * steps, number * steps)
+    batches, slope = seeded(backend, slot, span, lane=OWN), slope_of(backend, module, backend.rows.train(slot).y)
+    descend(backend, module, batches, rates_of(backend, span), prox_mu=float(numbers["pull"]), towards=inputs["weights"], slope=slope)
     own = backend.models.weights_of(module)
-    check_finite(backend, as_arrays(own), backend.models.tensors(module).trained, steps)
+    check_finite(backend, as_arrays(own), steps)
     return {**outputs, "own": own}, measured
 
 
 def evaluate_own(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """As `evaluate_local`, of `own`; of `weights` on a node that has not trained yet."""
-    return {}, rate(backend, backend.rows.held(backend.slot_of(task, numbers)), inputs["weights"], inputs.get("own"))
+    return {}, evaluate_rows(backend, backend.rows.held(backend.slot_of(task, numbers)), inputs["weights"], inputs.get("own"))

@@ -16,7 +16,7 @@ from torch import Tensor
 from fog_common.errors import OpError
 from fog_common.runtime.slots import Slots
 from fog_learning.backend.base import OpResult
-from fog_learning.backend.rows import Takeable
+from fog_learning.backend.rows import Examples, Takeable
 from fog_learning.backend.tensors import TensorBackend
 from fog_learning.data.streams import stream
 from fog_learning.ops.parcels import pack_rows, require_rows, sent_rows
@@ -34,8 +34,8 @@ def sample_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], numbe
     wanted = min(ceil(_shared(backend).part * len(rows) - 1e-9), _most(backend, rows.x))
     counts = torch.zeros(backend.models.spec.classes, dtype=torch.int64)
     if not rows.y.is_floating_point():  # one row of each class in turn
-        counts = rows.y.cpu().bincount(minlength=len(counts))
-        y = rows.y.cpu().numpy()[order]
+        counts = rows.y.bincount(minlength=len(counts))
+        y = rows.y.numpy()[order]
         nth = np.zeros(len(y), np.int64)
         for label in np.unique(y):
             nth[y == label] = np.arange((y == label).sum())
@@ -120,23 +120,27 @@ class SharedRows:
 
     def train(self, slot: int) -> Takeable:
         own = self._backend.rows.train(slot)
-        others = [sent_rows(self._backend, value).take(slice(None)) for owner, value in self._shared.items() if owner != slot]
+        others = [sent_rows(self._backend, value).scaled(slice(None)) for owner, value in self._shared.items() if owner != slot]
         return _Both(own, *(torch.cat(each) for each in zip(*others, strict=True))) if others else own
 
 
 class _Both:
-    def __init__(self, own: Takeable, x: Tensor, y: Tensor) -> None:
-        """x, y: of others, scaled."""
+    def __init__(self, own: Examples, x: Tensor, y: Tensor) -> None:
+        """x, y: of others, scaled, in host memory."""
         self._own, self._x, self._y = own, x, y
 
     def __len__(self) -> int:
         return len(self._own) + len(self._y)
 
+    @property
+    def y(self) -> Tensor:
+        return torch.cat([self._own.y, self._y.reshape(-1, *self._own.y.shape[1:])])
+
     def take(self, index: Tensor) -> tuple[Tensor, Tensor]:
         theirs = index >= len(self._own)
-        own_x, own_y = self._own.take(index[~theirs])
+        own_x, own_y = self._own.scaled(index[~theirs])
         others = index[theirs] - len(self._own)
         x, y = own_x.new_empty(len(index), *own_x.shape[1:]), own_y.new_empty(len(index), *own_y.shape[1:])
         x[~theirs], y[~theirs] = own_x, own_y
         x[theirs], y[theirs] = self._x[others], self._y[others].reshape(len(others), *own_y.shape[1:])
-        return x, y
+        return x.to(self._own.device), y.to(self._own.device)

@@ -20,11 +20,11 @@ from fog_learning.backend.rows import Examples
 from fog_learning.backend.tensors import TensorBackend
 from fog_learning.data.streams import stream
 from fog_learning.ops.average import on_grid
-from fog_learning.ops.evaluate import BATCH
 from fog_learning.ops.outputs import OUTPUTS, TURN, checked, others_mean, turn_of
 from fog_learning.ops.row import Arguments
-from fog_learning.ops.train import descend
 from fog_learning.ops.values import Weights, as_arrays
+from fog_learning.training.batch_size import evaluation_batch
+from fog_learning.training.supervised import descend
 
 TOLD: Final = "#told"
 TOLD_FOR: Final = "#told_for"
@@ -41,12 +41,12 @@ def digest(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: A
     if rows and turn:
         chosen = public_rows(backend, turn, rows)
         _check(backend, consensus, len(chosen))
-        x, targets = backend.rows.public().take(chosen)[0], inputs["weights"][OUTPUTS].to(backend.device)
+        x, targets = backend.rows.public().scaled(chosen)[0], inputs["weights"][OUTPUTS]
         size, steps = min(backend.job.train.batch_size, len(x)), int(numbers["digest_steps"])
         random = stream("digest", backend.job.seed, slot, turn)
         order = np.concatenate([random.permutation(len(x)) for _ in range(-(-steps * size // len(x)))])[: steps * size]
         backend.models.seed_draws("digest", slot, turn)
-        batches = ((x[at], targets[at]) for at in torch.from_numpy(order).to(backend.device).split(size))
+        batches = ((x[at].to(backend.device), targets[at].to(backend.device)) for at in torch.from_numpy(order).split(size))
         descend(backend, module, batches, backend.job.train.lr)
     return {"own": backend.models.weights_of(module)}, {}
 
@@ -59,7 +59,7 @@ def revisit(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: 
     the state before, has the node's own part of the consensus.
     """
     slot, rows, steps = backend.slot_of(task, numbers), int(numbers["rows"]), int(numbers["steps"])
-    consensus, classes = as_arrays(inputs["weights"]), backend.models.spec.classes
+    consensus, classes, size = as_arrays(inputs["weights"]), backend.models.spec.classes, evaluation_batch(backend)
     module, turn, targets = backend.models.training(), turn_of(consensus), None
     backend.models.load(module, inputs["model"])
     if turn and not rows and (gamma := float(numbers["gamma"])):
@@ -72,7 +72,9 @@ def revisit(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: 
     batches = backend.batches.over(slot, range(first, first + steps), prod(backend.models.spec.input_shape))
     loss = descend(backend, module, ((x, y if targets is None else targets[y]) for x, y in batches), backend.job.train.lr)
     state, examples = backend.models.weights_of(module), backend.rows.train(slot)
-    outputs = _outputs(module, backend.rows.public(), public_rows(backend, turn + 1, rows)) if rows else _label_means(module, examples, classes)
+    outputs = (
+        _outputs(module, backend.rows.public(), public_rows(backend, turn + 1, rows), size) if rows else _label_means(module, examples, classes, size)
+    )
     if not bool(outputs.isfinite().all()):
         raise OpError(f"training diverged: the outputs are not finite after {steps} steps; lower train.lr ({backend.job.train.lr:g})")
     update = Weights({OUTPUTS: outputs.to("cpu", backend.dtype)})
@@ -89,8 +91,8 @@ def try_revisit(backend: TensorBackend, slot: int) -> None:
 
 
 def public_rows(backend: TensorBackend, turn: int, rows: int) -> Tensor:
-    """int64, on the device: the public rows of a turn, the same on every node."""
-    return torch.from_numpy(stream("public rows", backend.job.seed, turn).permutation(len(backend.rows.public()))[:rows]).to(backend.device)
+    """int64: the public rows of a turn, the same on every node."""
+    return torch.from_numpy(stream("public rows", backend.job.seed, turn).permutation(len(backend.rows.public()))[:rows])
 
 
 def _check(backend: TensorBackend, consensus: dict[str, Any], rows: int) -> None:
@@ -100,22 +102,22 @@ def _check(backend: TensorBackend, consensus: dict[str, Any], rows: int) -> None
         raise OpError(f"the consensus of turn {int(consensus[TURN])} was refused: {error}") from None
 
 
-def _chunks(module: nn.Module, rows: Examples, chosen: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-    """(distributions (B, classes), labels (B,)) of the chosen rows, in evaluation mode."""
+def _chunks(module: nn.Module, rows: Examples, chosen: Tensor, size: int) -> Iterator[tuple[Tensor, Tensor]]:
+    """(distributions (B, classes), labels (B,)) of the chosen rows in batches of `size`, in evaluation mode; in host memory."""
     module.eval()
-    for part in chosen.split(BATCH):
+    for part in chosen.split(size):
         x, y = rows.take(part)
         with torch.no_grad():
             outputs = module(x).double().softmax(1)
-        yield outputs, y
+        yield outputs.cpu(), y.cpu()
 
 
-def _outputs(module: nn.Module, rows: Examples, chosen: Tensor) -> Tensor:
-    return torch.cat([outputs for outputs, _ in _chunks(module, rows, chosen)])
+def _outputs(module: nn.Module, rows: Examples, chosen: Tensor, size: int) -> Tensor:
+    return torch.cat([outputs for outputs, _ in _chunks(module, rows, chosen, size)])
 
 
-def _label_means(module: nn.Module, rows: Examples, classes: int) -> Tensor:
+def _label_means(module: nn.Module, rows: Examples, classes: int, size: int) -> Tensor:
     """float64 (labels, classes); zeros for a label without rows."""
-    every = torch.arange(len(rows), device=rows.y.device)
-    sums = sum(one_hot(y, classes).double().t() @ outputs for outputs, y in _chunks(module, rows, every))
+    every = torch.arange(len(rows))
+    sums = sum(one_hot(y, classes).double().t() @ outputs for outputs, y in _chunks(module, rows, every, size))
     return sums / rows.y.bincount(minlength=classes).clamp(min=1)[:, None]

@@ -14,6 +14,7 @@ from fog_learning.backend.tensors import TensorBackend
 from fog_learning.ops.optimise import STEPS, state_of, update
 from fog_learning.ops.row import Arguments
 from fog_learning.ops.values import Weights
+from fog_learning.training.supervised import rates_of, slope_of
 
 
 def samples(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
@@ -22,9 +23,9 @@ def samples(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: 
         raise Refused("samples stay on this node: the job does not say `privacy: {share_samples: true}`")
     rows = backend.rows.train(backend.slot_of(task, numbers))
     y = as_sent(rows.y, backend.models.spec.classes)
-    value = Weights({"x": rows.x.cpu(), "y": y.cpu(), "shift": rows.shift.cpu(), "divide": rows.divide.cpu()})
+    value = Weights({"x": rows.x, "y": y, "shift": rows.shift, "divide": rows.divide})
     if rows.targets is not None:
-        value["target_shift"], value["target_divide"] = (each.cpu() for each in rows.targets)
+        value["target_shift"], value["target_divide"] = rows.targets
     return {"samples": value}, {"examples": float(len(rows))}
 
 
@@ -47,14 +48,15 @@ def train_union(backend: TensorBackend, task: str, inputs: dict[str, Any], numbe
     backend.models.load(module, weights)
     named = [(name, parameter) for name, parameter in module.named_parameters() if parameter.requires_grad]
     total, seen = 0.0, 0
-    for step in range((int(numbers["round"]) - 1) * steps, int(numbers["round"]) * steps):
+    span = range((int(numbers["round"]) - 1) * steps, int(numbers["round"]) * steps)
+    slope = slope_of(backend, module, torch.cat([source.train(slot).y for slot in slots]) if train.class_weights == "balanced" else None)
+    for step, lr in zip(span, rates_of(backend, span), strict=True):
         batches = [backend.batches.at(slot, step, source) for slot in slots]
         y = torch.cat([y for _, y in batches])
         backend.models.seed_draws("union", step)
-        loss = backend.loss.of_batch(module, torch.cat([x for x, _ in batches]), y)
-        gradients = torch.autograd.grad(loss, [parameter for _, parameter in named], allow_unused=bool(backend.models.spec.factory))
+        loss, gradients = slope(torch.cat([x for x, _ in batches]), y)
         opt[STEPS] += 1
-        update(named, gradients, opt, train, train.lr, int(opt[STEPS]))
+        update(named, gradients, opt, train, lr, int(opt[STEPS]))
         total, seen = total + float(loss.detach()) * len(y), seen + len(y)
     if not isfinite(total):
         raise OpError(f"training diverged in round {int(numbers['round'])}: the loss is {total}; lower train.lr ({train.lr:g})")

@@ -19,8 +19,8 @@ from fog_common.runtime.machine import Numbers
 from fog_learning.backend.torch import TorchBackend
 from fog_learning.job.reading import job_from
 from fog_learning.job.sections import JobFile
-from fog_learning.ops.evaluate import BATCH
 from fog_learning.ops.values import Weights
+from fog_learning.training.batch_size import MOST_ROWS
 from fog_sim.experiments.backend import read_once
 
 VIEWS: Final = {
@@ -211,7 +211,7 @@ def rate_each(backend: TorchBackend, models: Sequence[tuple[Any, ...]]) -> ViewR
         backend.models.load(module, *weights)
         rows = backend.rows.held(slot)
         with torch.no_grad():
-            outputs = torch.cat([module(rows.take(slice(first, first + BATCH))[0]) for first in range(0, len(rows), BATCH)])
+            outputs = torch.cat([module(rows.take(slice(first, first + MOST_ROWS))[0]) for first in range(0, len(rows), MOST_ROWS)])
         loss += float(cross_entropy(outputs, rows.y)) / len(models)
         alone.append(_accuracy(outputs, rows.y))
         chances.append(outputs.softmax(1))

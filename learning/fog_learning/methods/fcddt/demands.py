@@ -57,7 +57,7 @@ def _cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: i
         cycle = (forward, replace(down, flops=TRAIN * trunk * n - late, ops=parts, parts=parts), *after)
     exact = not plan.frozen and not plan.own  # the last update of a round comes before its Save, and overlaps nothing
     last = (replace(down, often=1.0 / parts), after[0]) if plan.own or parts > 1 else ()  # the last Cuts, and the backward pass after them
-    whole, optimiser = local + rest, 2 if job.train.optimizer == "adam" else 1 if job.train.momentum else 0
+    whole, optimiser = local + rest, 2 if job.train.optimizer != "sgd" else 1 if job.train.momentum else 0
     return Demands(
         title=f"cut after {spec.block_names[first - 1]}",
         settings={"cut": first},

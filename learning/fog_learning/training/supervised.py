@@ -1,0 +1,391 @@
+"""The built-in training loop, and `SupervisedLearner`, which offers it as a Learner.
+
+A job with `model:` reaches the loop through the ops in fog_learning.ops, a job with `learner:` through the class. Both call `train_round` and
+`evaluate_rows`, so they give the same bits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property, partial
+from itertools import repeat
+from math import isfinite, prod
+from typing import Any, ClassVar, Final
+
+import torch
+from msgspec import UNSET
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
+
+from fog_common.errors import ConfigError, OpError
+from fog_common.runtime.machine import Numbers
+from fog_learning.backend.dense import DenseNetwork
+from fog_learning.backend.rows import Examples, RowSource
+from fog_learning.backend.tensors import TensorBackend
+from fog_learning.backend.torch import TorchBackend
+from fog_learning.data.known import known
+from fog_learning.job.reading import job_from
+from fog_learning.job.sections import JobFile
+from fog_learning.job.train_options import check_class_weights
+from fog_learning.methods import plan_of
+from fog_learning.ops import arrays
+from fog_learning.ops.average import on_grid
+from fog_learning.ops.losses import Measure
+from fog_learning.ops.optimise import STEPS, update
+from fog_learning.ops.values import Weights, as_arrays, as_weights
+from fog_learning.ops.vetting import is_finite
+from fog_learning.rounds.rating import EXAMPLES
+from fog_learning.star.settings import StarSettings
+from fog_learning.training.batch_size import evaluation_batch
+from fog_learning.training.learner import Arrays, Context, Learner, Round
+from fog_learning.training.metrics import as_numbers, class_counts
+
+Gradients = list[Tensor | None]
+"""By the trained parameters of a module; None for one that the loss does not depend on."""
+Slope = Callable[[Tensor, Tensor], tuple[Tensor, Gradients]]
+"""A batch (x, y) -> its mean loss and the gradients, at the weights that a module has now."""
+TRIAL_STEPS: Final = 10
+"""Steps of a SupervisedLearner in the preflight."""
+ANY_ROUNDS: Final = 10**9
+"""Stands for `train.rounds` while the arguments of a SupervisedLearner are checked; each Round tells the true number."""
+
+
+class SupervisedLearner(Learner):
+    """The built-in loop, on the built-in models and data formats. Subclass it to replace `loss` or `metrics` and keep the rest.
+
+    Args:
+        context: Where the Learner runs.
+        model: As the section `model` of a job file.
+        data: As the section `data`.
+        train: As the section `train`, without `rounds`, which the job sets.
+        loss: As the key `loss`.
+        evaluation: `where`, `holdout`, `batch_size` and `metrics`, as in the section `evaluation`. With `where: federated` each node holds rows out.
+        local_steps: As `method.local_steps`.
+        prox_mu: As `method.prox_mu`.
+
+    Raises:
+        ConfigError: An argument is wrong, or the node's data does not fit the model.
+    """
+
+    allow_models: ClassVar[Sequence[str]] = ()
+    """The modules that `model.import` may name. Only a subclass can allow one, so the arguments of a job never choose code."""
+
+    def __init__(
+        self,
+        context: Context,
+        model: Mapping[str, Any],
+        data: Mapping[str, Any] | None = None,
+        train: Mapping[str, Any] | None = None,
+        loss: str = "cross_entropy",
+        evaluation: Mapping[str, Any] | None = None,
+        local_steps: int | None = None,
+        prox_mu: float = 0.0,
+    ) -> None:
+        super().__init__(context)
+        method = {"name": "fedavg", "prox_mu": prox_mu} | ({} if local_steps is None else {"local_steps": local_steps})
+        sections = {"method": method, "model": model, "data": data or {}, "train": train or {}, "loss": loss, "evaluation": evaluation or {}}
+        job = _job_of(sections, context.seed, self.allow_models)
+        plan = plan_of(job)[1]
+        assert isinstance(plan, StarSettings)
+        self._plan = plan
+        self._unchecked = TorchBackend(
+            job,
+            {} if context.central else {"": context.slot},
+            context.slots,
+            context.datasets,
+            weights=context.weight_files,
+            allow_models=self.allow_models,
+            device=context.device,
+            threads=torch.get_num_threads(),
+            env={"FOGLEARN_DATA": context.data_folder} if context.data_folder else {},
+            evaluates=context.central,
+        )
+
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Compute the mean training loss of a batch: the job's `loss`, with `train.class_weights` and `train.label_smoothing`.
+
+        Args:
+            outputs: The model's outputs, (rows, classes).
+            targets: The class of each row, or the scaled targets of a regression.
+        """
+        return self._criterion(outputs, targets)
+
+    def metrics(self, outputs: Tensor, targets: Tensor) -> dict[str, float]:
+        """Compute the metrics of an evaluation: means over the rows, or `Count`s. The mean `loss` is added unless it is among them.
+
+        Args:
+            outputs: The model's outputs for all held-out rows, on the CPU.
+            targets: The class of each row. For a regression both are in the unit of the data.
+        """
+        return {**self._backend.loss.score(outputs, targets), **_confusion(self._backend, outputs, targets)}
+
+    def num_examples(self) -> int:
+        return len(self._backend.rows.train(self.context.slot))
+
+    def initial_weights(self) -> Arrays:
+        return {name: array.copy() for name, array in self._unchecked.first_arrays().items()}
+
+    def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
+        backend, slot = self._backend, self.context.slot
+        steps = steps_of(backend, slot, round.number, self._plan.local_steps)
+        if round.trial:
+            round.fraction, steps = len(steps[:TRIAL_STEPS]) / len(steps), steps[:TRIAL_STEPS]
+        own = None if type(self).loss is SupervisedLearner.loss else self.loss
+        trained, loss = train_round(backend, slot, [_tensors(weights)], steps, rounds=round.total, prox_mu=self._plan.prox_mu, criterion=own)
+        result = on_grid(as_arrays(trained))
+        check_finite(backend, result, len(steps))
+        return dict(result), {"loss": loss}
+
+    def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
+        backend = self._backend
+        if not self.context.central and backend.job.evaluation.where != "federated":
+            raise ConfigError("learner.arguments: this node holds no rows out; add `evaluation: {where: federated}` to the arguments, too")
+        rows = backend.rows.test() if self.context.central else backend.rows.held(self.context.slot)
+        if not len(rows):
+            return 0, {}
+        loss, outputs, targets = _predict(backend, rows, [_tensors(weights)])
+        return len(rows), {"loss": loss, **self.metrics(outputs, targets)}
+
+    def buffers(self) -> Collection[str]:
+        return sorted(self._unchecked.untrained & self._unchecked.first_arrays().keys())
+
+    def base_digest(self) -> str:
+        self._unchecked.first_arrays()  # reads the file of `model.weights`
+        return self._unchecked.weights
+
+    def module(self, weights: Arrays) -> nn.Module:
+        """Return the model with these weights. It takes rows as they are stored, and scales them as this node does."""
+        models = self._backend.models
+        module = models.built().eval()
+        models.load(module, _tensors(weights))
+        return _Scaled(module, self._some_rows)
+
+    def example_input(self) -> Tensor:
+        return self._some_rows.x[:2].to(self._backend.dtype)
+
+    @cached_property
+    def _backend(self) -> TorchBackend:
+        """The backend, once its preflight has read the node's rows."""
+        if problems := self._unchecked.preflight():
+            raise ConfigError("; ".join(problems))
+        return self._unchecked
+
+    @cached_property
+    def _criterion(self) -> Measure:
+        return criterion_of(self._backend, self._backend.rows.train(self.context.slot).y)
+
+    @property
+    def _some_rows(self) -> Examples:
+        return self._backend.rows.test() if self.context.central else self._backend.rows.train(self.context.slot)
+
+
+def _job_of(sections: Mapping[str, Any], seed: int, allow_models: Sequence[str]) -> JobFile:
+    """The job with `model:` that the arguments of a SupervisedLearner describe. ConfigError names the argument."""
+    train = sections["train"]
+    if isinstance(train, Mapping):
+        if "rounds" in train:
+            raise ConfigError("learner.arguments: train.rounds: the job's own section `train` sets the rounds; remove the key")
+        train = {**train, "rounds": ANY_ROUNDS}
+    job = job_from({**sections, "train": train, "name": "supervised", "seed": seed}, "learner.arguments")
+    if (key := next((key for key in ("module", "import") if key in job.model), "")) and (key == "module" or not allow_models):
+        raise ConfigError(
+            f"learner.arguments: model.{key}: arguments cannot name code; say model.import, and list it in `allow_models` of a subclass"
+        )
+    entry = known(job.data.name)
+    if job.data.local and (job.regression or (job.data.scale == "shared" and not (entry and entry.scale))):
+        raise ConfigError(
+            "learner.arguments: data.local: Learners do not pool the mean and deviation of their rows; "
+            + ("a regression on the nodes' own rows needs a job with `model:`" if job.regression else "say data.scale: per_node, none, or numbers")
+        )
+    return job
+
+
+def _tensors(weights: Arrays) -> Weights:
+    return as_weights(arrays.Arrays(weights, frozen=True))
+
+
+class _Scaled(nn.Module):
+    """A model between the scale of its inputs and that of its targets."""
+
+    def __init__(self, model: nn.Module, rows: Examples) -> None:
+        super().__init__()
+        self.model, self._rows = model, replace(rows, x=rows.x[:0].clone(), y=rows.y[:0].clone())
+
+    def forward(self, x: Tensor) -> Tensor:
+        rows = self._rows
+        outputs: Tensor = self.model(((x.to(rows.shift.dtype) - rows.shift) / rows.divide).to(rows.dtype))
+        return outputs if rows.targets is None else (outputs * rows.targets[1] + rows.targets[0]).to(rows.dtype)
+
+
+# -- training ----------------------------------------------------------------------------------
+
+
+def steps_of(backend: TensorBackend, slot: int, number: int, local_steps: int, source: RowSource | None = None) -> range:
+    """The slot's steps in round `number`, counted from 0 over the whole job. source: of its rows, if others share theirs."""
+    train = backend.job.train
+    count = local_steps if train.local_epochs is UNSET else train.steps_for(len((source or backend.rows).train(slot)), local_steps)
+    return range((number - 1) * count, number * count)
+
+
+def rates_of(backend: TensorBackend, steps: range, lr: float | None = None, rounds: int | None = None) -> list[float]:
+    """The learning rate of each of the steps of a round. lr, rounds: in place of those of the job."""
+    train = backend.job.train
+    lr, schedule = train.lr if lr is None else lr, train.lr_schedule
+    return [lr] * len(steps) if schedule is None else [schedule.lr_at(lr, step, len(steps), rounds or train.rounds) for step in steps]
+
+
+def train_round(
+    backend: TensorBackend,
+    slot: int,
+    weights: Sequence[Mapping[str, Tensor] | None],
+    steps: range,
+    *,
+    lr: float | None = None,
+    rounds: int | None = None,
+    prox_mu: float = 0.0,
+    correction: Mapping[str, Tensor] | None = None,
+    source: RowSource | None = None,
+    criterion: Measure | None = None,
+    slope: Slope | None = None,
+) -> tuple[Weights, float]:
+    """Train on the slot's batches of these steps with a new optimiser, and return the weights and the mean loss.
+
+    weights: as in Models.load. lr, rounds: as of `rates_of`. source: as of `steps_of`. criterion: as of `slope_of`. The others: as of `descend`.
+    """
+    module = backend.models.training()
+    backend.models.load(module, *weights)
+    if criterion is None and not backend.job.train.plain_loss:
+        criterion = criterion_of(backend, (source or backend.rows).train(slot).y)
+    with torch.inference_mode(criterion is None and _dense(backend, module) is not None):
+        batches, rates = seeded(backend, slot, steps, source), rates_of(backend, steps, lr, rounds)
+        loss = descend(backend, module, batches, rates, None, prox_mu, correction, slope=slope or slope_of(backend, module, criterion=criterion))
+    return backend.models.weights_of(module), loss
+
+
+def check_finite(backend: TensorBackend, weights: Mapping[str, arrays.Array], steps: int) -> None:
+    """Raise OpError if so many steps have left a trained tensor with a value that is not finite."""
+    if bad := next((name for name in backend.models.tensors(backend.models.module()).trained if not is_finite(weights[name])), None):
+        raise OpError(f"training diverged: {bad} is not finite after {steps} steps; lower train.lr ({backend.job.train.lr:g})")
+
+
+def seeded(backend: TensorBackend, slot: int, steps: range, source: RowSource | None = None, lane: str = "") -> Iterator[tuple[Tensor, Tensor]]:
+    """The slot's batches of these steps, each with the random numbers of its step. source, lane: as of Batches.at."""
+    for step, batch in zip(steps, backend.batches.over(slot, steps, prod(backend.models.spec.input_shape), source, lane), strict=True):
+        backend.models.seed_draws(lane or "module", slot, step)
+        yield batch
+
+
+def criterion_of(backend: TensorBackend, labels: Tensor | None) -> Measure:
+    """The job's loss with its class weights and label smoothing. labels: of all rows that are trained on; only balanced weights need them."""
+    train, classes = backend.job.train, backend.models.spec.classes
+    if train.class_weights is UNSET:
+        return partial(cross_entropy, label_smoothing=train.label_smoothing) if train.label_smoothing else backend.loss.mean
+    if train.class_weights == "balanced":
+        assert labels is not None
+        counts = labels.bincount(minlength=classes).double()
+        weight = torch.where(counts > 0, len(labels) / (counts.count_nonzero() * counts), 0.0)
+    else:
+        check_class_weights(train.class_weights, classes)
+        weight = torch.tensor(train.class_weights, dtype=torch.float64)
+    return partial(cross_entropy, weight=weight.to(backend.device, backend.dtype), label_smoothing=train.label_smoothing or 0.0)
+
+
+def _dense(backend: TensorBackend, module: nn.Module) -> DenseNetwork | None:
+    """The module without a graph, if it is dense and the job's loss is the plain cross entropy that this computes."""
+    return backend.models.tensors(module).dense if backend.loss.mean is cross_entropy and backend.job.train.plain_loss else None
+
+
+def slope_of(backend: TensorBackend, module: nn.Module, labels: Tensor | None = None, criterion: Measure | None = None) -> Slope:
+    """The gradients of the job's training loss. labels: as of `criterion_of`. criterion: in place of that loss."""
+    if criterion is None and (dense := _dense(backend, module)) is not None:
+        return dense.gradients
+    parameters, foreign = list(backend.models.tensors(module).trained.values()), bool(backend.models.spec.factory)
+    of_batch = replace(backend.loss, mean=criterion or criterion_of(backend, labels)).of_batch
+    if backend.job.train.precision == "bfloat16":
+        of_batch = torch.autocast(backend.device.type, torch.bfloat16)(of_batch)
+
+    def slope(x: Tensor, y: Tensor) -> tuple[Tensor, Gradients]:
+        loss = of_batch(module, x, y)
+        return loss, list(torch.autograd.grad(loss, parameters, allow_unused=foreign))
+
+    return slope
+
+
+def descend(
+    backend: TensorBackend,
+    module: nn.Module,
+    batches: Iterable[tuple[Tensor, Tensor]],
+    lr: float | list[float],
+    opt: Weights | None = None,
+    prox_mu: float = 0.0,
+    correction: Mapping[str, Tensor] | None = None,
+    towards: Mapping[str, Tensor] | None = None,
+    slope: Slope | None = None,
+) -> float:
+    """Train `module` in place, a step for each batch, and return the mean of their losses; 0 without any.
+
+    lr: of all steps, or of each. opt: state of the optimiser that goes on, in place; None: it begins anew. prox_mu: adds prox_mu/2 |w - towards|²
+    to the loss; towards None: the module's weights now. correction: added to every gradient. slope: None: that of the job's loss.
+    """
+    named, slope = backend.models.tensors(module).trained.items(), slope or slope_of(backend, module)
+    parameters = [parameter for _, parameter in named]
+    anchor = [towards[name].to(backend.device) if towards else each.detach().clone() for name, each in named] if prox_mu else []
+    state, before, count = Weights() if opt is None else opt, 0 if opt is None else int(opt[STEPS]), 0
+    total: Tensor | float = 0.0
+    for (x, y), rate in zip(batches, lr if isinstance(lr, list) else repeat(lr), strict=False):
+        count += 1
+        loss, gradients = slope(x, y)
+        if prox_mu:
+            with torch.no_grad():
+                pairs = zip(gradients, parameters, anchor, strict=True)
+                gradients = [None if g is None else g.add_(p - start, alpha=prox_mu) for g, p, start in pairs]
+        if correction is not None:
+            with torch.no_grad():
+                pulls = [correction[name].to(backend.device) for name, _ in named]
+                gradients = [c if g is None else g.add_(c) for g, c in zip(gradients, pulls, strict=True)]
+        update(named, gradients, state, backend.job.train, rate, before + count)
+        total += loss.item() if loss.is_cpu else loss.detach().double()  # reading a number waits for a GPU
+    if opt is not None:
+        opt[STEPS] += count
+    mean = float(total) / max(1, count)
+    if not isfinite(mean):
+        raise OpError(f"training diverged: the mean loss of {count} steps is {mean}; lower train.lr ({backend.job.train.lr:g})")
+    return mean
+
+
+# -- evaluation --------------------------------------------------------------------------------
+
+
+def evaluate_rows(backend: TensorBackend, rows: Examples, *weights: Mapping[str, Tensor] | None) -> Numbers:
+    """Evaluate the model on these rows, and return a part in the sense of `rounds.rating`. weights: as in Models.load."""
+    if not len(rows):
+        return {EXAMPLES: 0.0}
+    loss, outputs, targets = _predict(backend, rows, weights)
+    return {**scores_of(backend, outputs, targets), "loss": loss, EXAMPLES: float(len(rows))}
+
+
+def scores_of(backend: TensorBackend, outputs: Tensor, targets: Tensor) -> Numbers:
+    """The metrics of the job's loss, and with `evaluation.metrics` the confusion matrix, as the numbers of an op."""
+    return {**backend.loss.score(outputs, targets), **as_numbers(_confusion(backend, outputs, targets), training=False)}
+
+
+def _confusion(backend: TensorBackend, outputs: Tensor, targets: Tensor) -> dict[str, float]:
+    if backend.job.evaluation.metrics is UNSET:
+        return {}
+    predicted = torch.where(outputs.isnan().any(1), (targets + 1) % outputs.shape[1], outputs.argmax(1))  # a row with NaN is never right
+    return class_counts(targets.cpu(), predicted.cpu())
+
+
+def _predict(backend: TensorBackend, rows: Examples, weights: Sequence[Mapping[str, Tensor] | None]) -> tuple[float, Tensor, Tensor]:
+    """(mean loss without class weights or smoothing, outputs, targets) of at least one row, in host memory and in the unit of the data."""
+    size, module = evaluation_batch(backend), backend.models.module().eval()
+    backend.models.load(module, *weights)
+    loss, outputs = 0.0, []
+    with torch.no_grad():
+        for first in range(0, len(rows), size):
+            x, y = rows.take(slice(first, first + size))
+            output = module(x)
+            loss += float(backend.loss.total(output, y))
+            outputs.append(output.cpu())
+    return loss / len(rows), *rows.in_own_unit(torch.cat(outputs))
