@@ -11,7 +11,7 @@ from fog_common.runtime.machine import Command, Numbers, Ref, Run, Tag
 from fog_learning.buffered.messages import Base, CodedTurnCall, TurnUpdate
 from fog_learning.buffered.stepping import SlotUpdate
 from fog_learning.codecs.scheme import Scheme
-from fog_learning.compression.descriptor import seed_of
+from fog_learning.compression.descriptor import is_drawn, seed_of
 from fog_learning.compression.follower import Follower
 from fog_learning.compression.held import HeldModel, first
 from fog_learning.compression.receipts import Receipts
@@ -19,7 +19,6 @@ from fog_learning.compression.reference import ReferenceModel
 from fog_learning.compression.residual import Residual
 from fog_learning.compression.trail import ChangeTrail
 from fog_learning.job.sections import JobFile
-from fog_learning.models import is_own
 
 
 def _schemes(job: JobFile) -> tuple[Scheme, Scheme]:
@@ -54,7 +53,7 @@ class BufferCoding(Struct):
     @classmethod
     def of(cls, job: JobFile) -> BufferCoding | None:
         """None unless the job compresses."""
-        return None if job.compression is None else cls(*_schemes(job), job.seed, not is_own(job.model))
+        return None if job.compression is None else cls(*_schemes(job), job.seed, is_drawn(job))
 
     def begin(self, refs: Mapping[str, Ref], numbers: Numbers) -> Ref:
         """Takes the outputs of `held.first`; returns the first weights."""

@@ -18,7 +18,7 @@ With compression `code_update` takes the place of `difference`, and `expand_upda
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
@@ -37,7 +37,9 @@ from fog_learning.rater import descriptor as rater
 from fog_learning.rater.messages import RATER
 from fog_learning.rater.remote import RemoteRating
 from fog_learning.rater.task import Rater
+from fog_learning.rounds import first_weights
 from fog_learning.rounds.conduct import Conduct
+from fog_learning.rounds.learner_state import LearnerState
 from fog_learning.star.settings import StarSettings
 
 
@@ -51,7 +53,7 @@ def asynchronous(method: Method) -> Method:
             Role("trainer", BufferTrainer, bound="slot", talks_to=(SERVER,)),
             rater.role(SERVER),
         ),
-        messages=(TurnCall, TurnUpdate, TurnTrouble, CodedTurnCall, TurnBehind, *rater.MESSAGES),
+        messages=(TurnCall, TurnUpdate, TurnTrouble, CodedTurnCall, TurnBehind, *rater.MESSAGES, *first_weights.MESSAGES),
         ops=(*rows("init", "train", "evaluate", "difference", "vet", "advance"), *compression.OPS),
         summed="",
         build=build,
@@ -67,9 +69,18 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     if peer.role == RATER:
         return Rater()
     if peer.role == SERVER:
-        rules, coding = job.averaging, BufferCoding.of(job)
-        return BufferServer(job.rounds, ledger_of(job), rules, Conduct(rules.strikes), job.stragglers.deadline_s, RemoteRating.of(job, peer), coding)
-    return BufferTrainer(peer.slot, plan.local_steps, plan.prox_mu, TurnCoding.of(job))
+        return BufferServer(
+            job.rounds,
+            ledger_of(job),
+            job.averaging,
+            Conduct(job.averaging.strikes),
+            job.stragglers.deadline_s,
+            RemoteRating.of(job, peer),
+            BufferCoding.of(job),
+            learner=job.learner is not UNSET or UNSET,
+            first_weights=first_weights.FirstWeightsRequest.of(job),
+        )
+    return BufferTrainer(peer.slot, plan.local_steps, plan.prox_mu, TurnCoding.of(job), state=LearnerState.of(job))
 
 
 def check(job: JobFile, plan: Struct) -> None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
-from fog_common.runtime.machine import Catching, Ref
+from fog_common.runtime.machine import Catching, Numbers, Ref
 from fog_common.wire.types import AnyFloat, Round, Text, Whole, Word
 from fog_learning.compression.messages import Delivery, Receipt, Stamp
 
@@ -60,10 +60,17 @@ class TurnUpdate(Struct, frozen=True, tag="TurnUpdate", omit_defaults=True):
     base: Base
     change: Ref
     examples: Whole
-    loss: AnyFloat
+    loss: AnyFloat | UnsetType = UNSET
     digest: Whole = 0
     """With compression: that of the base's reference model."""
     stamp: Stamp | None = None
+    metrics: Numbers | UnsetType = UNSET
+    """A Learner's `train_NAME`."""
+
+    @property
+    def numbers(self) -> Numbers:
+        """The loss and the metrics, as far as there are any."""
+        return {**(self.metrics or {}), **({} if self.loss is UNSET else {"loss": self.loss})}
 
 
 class TurnTrouble(Struct, frozen=True, tag="TurnTrouble"):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, Self
 
-from msgspec import field
+from msgspec import UNSET, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
@@ -40,9 +40,11 @@ from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.asynchrony import Asynchrony
 from fog_learning.rater.remote import RemoteRating, rated_remotely
 from fog_learning.rounds.conduct import Conduct
+from fog_learning.rounds.first_weights import FirstWeightsRequest, asks_first_weights
 from fog_learning.rounds.ledger import Ledger
 from fog_learning.rounds.merging import few
 from fog_learning.rounds.rating import rated_numbers
+from fog_learning.rounds.train_metrics import measure_loss
 from fog_learning.star.messages import branch_of
 
 PATIENCE_S: Final = 30.0
@@ -81,7 +83,11 @@ class BufferServer(Machine):
     few: int = 0
     """The last round that had too few updates for the job's rule."""
     stopping: bool = False
+    learner: bool | UnsetType = UNSET
+    """The job has a Learner, which chooses the metrics of its training."""
+    first_weights: FirstWeightsRequest | UnsetType = UNSET
 
+    @asks_first_weights
     @rated_remotely
     def step(self, event: Event, now: float) -> list[Command]:
         if self.ledger.over:
@@ -137,6 +143,8 @@ class BufferServer(Machine):
         return []
 
     def waiting(self, now: float) -> Waiting | None:
+        if self.first_weights:
+            return self.first_weights.waiting()
         if not self._is_open or self.taken:
             return None if self.remote is None else self.remote.waiting(self.ledger)
         have, training = len(self.buffer) + len(self.unchecked), self.turns.training
@@ -305,14 +313,16 @@ class BufferServer(Machine):
         arrivals, before, ledger = self._taken, self.base, self.ledger
         for arrival in arrivals:
             del self.buffer[arrival.slot]
-        record = record_of(before.version, arrivals, Slots.of(*self.turns.on_time(self._oldest), *self.buffer, *self.unchecked), now)
+        record = record_of(
+            before.version, arrivals, Slots.of(*self.turns.on_time(self._oldest), *self.buffer, *self.unchecked), now, bool(self.learner)
+        )
         if self.coding is not None:
             record = replace(record, numbers=record.numbers | self.coding.receipts.numbers)
         parts = [(arrival.update.turn, (arrival.slot,), arrival.update.base.branch) for arrival in arrivals]
         number = record.round
         self.weights, self.base, self.taken = weights, Base(number, branch_of(before.branch, parts)), 0
         closed = ledger.close(record, rate=ledger.rates(number), weights=weights)
-        measured = [Measure("loss", record.numbers["loss"]), Measure("staleness_rounds", record.numbers["most_staleness"])]
+        measured = [*measure_loss(record.numbers), Measure("staleness_rounds", record.numbers["most_staleness"])]
         rating = self._rating(number)
         if ledger.last:
             self.buffer, self.unchecked = {}, {}

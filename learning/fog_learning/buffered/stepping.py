@@ -12,7 +12,7 @@ from fog_common.runtime.slots import Slots
 from fog_learning.buffered.messages import TurnUpdate
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.rounds.closing import stale_weight
-from fog_learning.rounds.rating import weighted_mean
+from fog_learning.rounds.train_metrics import mean_metrics
 
 DAMPING: Final = 0.5
 """An update that is s rounds stale counts with (1 + s) ** -DAMPING (Nguyen et al. 2022, section 5)."""
@@ -41,16 +41,17 @@ def advance(rules: Aggregation, server_lr: float, version: int, weights: Ref, ar
     return Run("advance", refs, ("advanced", version + 1), numbers)
 
 
-def record_of(version: int, arrivals: Sequence[SlotUpdate], busy: Slots, now: float) -> RoundRecord:
-    """The record of the round after this version. busy: slots whose updates are left for later rounds."""
+def record_of(version: int, arrivals: Sequence[SlotUpdate], busy: Slots, now: float, learner: bool = False) -> RoundRecord:
+    """The record of the round after this version. busy: slots whose updates are left for later rounds. learner: the job has one."""
     stale = [arrival.staleness(version) for arrival in arrivals]
-    loss = weighted_mean((arrival.update.examples, arrival.update.loss) for arrival in arrivals)
+    means = mean_metrics((arrival.update.examples, arrival.update.numbers) for arrival in arrivals)
+    trained = means if learner else {"loss": means.get("loss", 0.0)}
     return RoundRecord(
         version + 1,
         now,
         len(arrivals),
         sum(arrival.update.examples for arrival in arrivals),
-        {"loss": loss, "mean_staleness": sum(stale) / len(stale), "most_staleness": float(max(stale))},
+        {**trained, "mean_staleness": sum(stale) / len(stale), "most_staleness": float(max(stale))},
         Slots.of(*(arrival.slot for arrival in arrivals)).bits(),
         busy.bits(),
         order=tuple((arrival.slot, arrival.update.turn, arrival.update.base.version) for arrival in arrivals),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from msgspec import field
+from msgspec import UNSET, UnsetType, field
 
 from fog_common.runtime.machine import (
     Cancel,
@@ -15,7 +15,6 @@ from fog_common.runtime.machine import (
     Failed,
     Joined,
     Machine,
-    Measure,
     Numbers,
     OpNumbers,
     Peer,
@@ -31,12 +30,15 @@ from fog_common.runtime.machine import (
 )
 from fog_learning.buffered.coding import TurnCoding
 from fog_learning.buffered.messages import Base, CodedTurnCall, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
+from fog_learning.rounds.first_weights import gives_first_weights
+from fog_learning.rounds.learner_state import LearnerState
+from fog_learning.rounds.train_metrics import measure_loss, train_metrics
 
 SERVER: Final = "server"
 
 
 class BufferTrainer(Machine):
-    """Without compression it saves nothing: a call is all that it takes to make an update again."""
+    """Without compression and a Learner's state it saves nothing: a call is all that it takes to make an update again."""
 
     slot: int
     steps: int
@@ -57,7 +59,11 @@ class BufferTrainer(Machine):
     update: TurnUpdate | None = None
     """The finished update of `turn`, for a server that asks again."""
     since: float = 0.0
+    state: LearnerState | UnsetType = UNSET
+    saves: int | UnsetType = UNSET
+    """Checkpoints that were made for that state alone."""
 
+    @gives_first_weights
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
             case Started(roster) | Rewound(_, roster):
@@ -95,6 +101,8 @@ class BufferTrainer(Machine):
         if same and self.weights is not None and made is None:
             return []
         obsolete: list[Command] = [Cancel(self.running)] if self.running else []
+        if self.state:
+            self.state.drop()
         self.turn, self.base, self.update, self.running, self.weights = call.turn, made.base if made else call.bases[-1], made, (), None
         if made is not None:
             return [*obsolete, Send(SERVER, made, latest=True)]
@@ -123,7 +131,7 @@ class BufferTrainer(Machine):
     def _train(self, weights: Ref) -> Run:
         self.weights = weights
         numbers: OpNumbers = {"slot": self.slot, "round": self.turn, "steps": self.steps, "prox_mu": self.prox_mu}
-        return Run("train", {"weights": weights}, self._begin("trained"), numbers)
+        return Run("train", {"weights": weights, **(self.state.begin(self.turn) if self.state else {})}, self._begin("trained"), numbers)
 
     def _ran(self, what: str, refs: Mapping[str, Ref], numbers: Numbers) -> list[Command]:
         if what == "prepared" and self.coding is not None:
@@ -132,10 +140,24 @@ class BufferTrainer(Machine):
         assert self.weights is not None
         if what == "trained":
             self.measured = numbers
+            if self.state:
+                self.state.trained(refs)
             if self.coding is not None:
                 return [self.coding.encode(self.slot, self.turn, refs["weights"], self.weights, self._begin("changed"))]
             return [Run("difference", {"trained": refs["weights"], "base": self.weights}, self._begin("changed"))]
-        update = TurnUpdate(self.turn, self.base, refs["coded" if self.coding else "change"], int(self.measured["examples"]), self.measured["loss"])
+        change, examples, metrics = refs["coded" if self.coding else "change"], int(self.measured["examples"]), train_metrics(self.measured)
+        update = TurnUpdate(self.turn, self.base, change, examples, self.measured.get("loss", UNSET), metrics=metrics or UNSET)
         self.update, self.weights = update if self.coding is None else self.coding.encoded(update, self.weights, refs, numbers), None
-        saved: list[Command] = [] if self.coding is None else [Save(self.coding.saves)]
-        return [*saved, Send(SERVER, self.update, latest=True), Measure("loss", update.loss)]
+        return [*self._save(), Send(SERVER, self.update, latest=True), *measure_loss(self.measured)]
+
+    def _save(self) -> list[Command]:
+        """The residual and a Learner's state are durable before the update leaves."""
+        was_used = bool(self.state and self.state.is_used)
+        if self.state:
+            self.state.commit()
+        if self.coding is not None:
+            return [Save(self.coding.saves)]
+        if not (was_used or (self.state and self.state.is_used)):
+            return []
+        self.saves = (self.saves or 0) + 1
+        return [Save(self.saves)]

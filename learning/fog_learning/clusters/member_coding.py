@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from fog_common.runtime.machine import Command, Delivered, Event, Failed, Ran, Send
+from fog_common.runtime.machine import Blob, Command, Delivered, Event, Failed, Ran, Send
 from fog_learning.clusters.coded_messages import Lagging, LeanCall, ModelWay
 from fog_learning.clusters.messages import Call, NoContribution
 from fog_learning.compression import held
@@ -26,7 +26,7 @@ class MemberCoding(Struct):
     due: bool = False
     """The owner has not got that call yet."""
     started: bool = False
-    """The op that makes the first model has ended."""
+    """The op that makes the first model has ended, or this task cannot run it."""
     running: bool = False
     """An op of this part runs."""
     asked: bool = False
@@ -60,6 +60,8 @@ class MemberCoding(Struct):
                     self.head, self.call, self.due = sender, call, True
             case Delivered(_, ModelWay(model)):
                 self.follower.take(model)
+                if self.started and not self.follower.log.model_bytes and isinstance(model.whole, Blob):  # it bounds the changes that are kept
+                    self.follower.log.model_bytes = model.whole.size
                 self.asked = False
             case Ran(("first",), refs, numbers):
                 self.follower.begin(refs, numbers)

@@ -8,7 +8,6 @@ side fog_learning.clusters.member; `server` and `aggregator` of fog are heads, `
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from typing import Annotated
 
@@ -25,6 +24,7 @@ from fog_learning.job.sections import Count, NotNegative, Positive
 from fog_learning.movement.messages import Lost, Portions
 from fog_learning.rounds.rating import credible
 from fog_learning.rounds.sampling import Gains, Showings
+from fog_learning.rounds.train_metrics import mean_metrics
 
 # -- the section `consensus` ---------------------------------------------------------------
 
@@ -255,8 +255,7 @@ class Agreed(Struct, frozen=True):
     def of(cls, weights: Ref, inputs: Sequence[Input], error: float | None) -> Agreed:
         """The result from these inputs. error: consensus error of their average; None if the members did not average among themselves."""
         examples = sum(each.examples for each in inputs)
-        known = [(each.examples, loss) for each in inputs if (loss := each.numbers.get("loss")) is not None and credible(loss)]
-        numbers = {"loss": math.fsum(n * loss for n, loss in known) / max(1, sum(n for n, _ in known))} if known else {}
+        numbers = mean_metrics((each.examples, each.numbers) for each in inputs)
         errors = [each for one in inputs if (each := one.numbers.get("consensus_error")) is not None and credible(each, 0.0)]
         if error is not None or errors:
             numbers["consensus_error"] = max([*errors, *([] if error is None else [error])])

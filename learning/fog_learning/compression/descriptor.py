@@ -2,7 +2,7 @@
 
 | op               | inputs                                           | numbers in                          | outputs                   | numbers out         |
 |------------------|--------------------------------------------------|-------------------------------------|---------------------------|---------------------|
-| first_reference  |                                                  | layers                              | reference                 | digest, bytes       |
+| first_reference  | first?                                           | layers                              | reference                 | digest, bytes       |
 | code_change      | weights, reference, known?                       | scheme, seed, remember              | coded?, reference, known? | digest, bytes, left |
 | follow_changes   | reference?, known?, page0 …, change0 …           | digest, remember, layers            | reference, known?         | digest              |
 | bind_changes     | change0 …                                        |                                     | page                      |                     |
@@ -17,10 +17,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from msgspec import UNSET
+
 from fog_common.errors import ConfigError
 from fog_learning.codecs.scheme import Scheme
 from fog_learning.job.checks import refuse_idle
 from fog_learning.job.sections import JobFile
+from fog_learning.models import is_own
 from fog_learning.ops import rows
 
 OPS: Final = rows("first_reference", "code_change", "follow_changes", "bind_changes", "code_update", "accumulate_coded", "apply_sum", "expand_update")
@@ -31,6 +34,11 @@ CODING_COPIES: Final = 8
 def allowing(schemes: Iterable[Scheme]) -> str:
     """The number `allowed` of an op that decodes updates."""
     return ",".join(map(str, schemes))
+
+
+def is_drawn(job: JobFile) -> bool:
+    """Whether any node can draw the same first weights from the seed. A user's code may give others elsewhere, or not be there at all."""
+    return job.learner is UNSET and not is_own(job.model)
 
 
 def seed_of(job_seed: int, slot: int, number: int) -> int:

@@ -18,6 +18,7 @@ from fog_learning.job.participation import Participation, SlotStanding, lot
 from fog_learning.job.sections import JobFile
 from fog_learning.rounds import importance
 from fog_learning.rounds.rating import credible
+from fog_learning.rounds.train_metrics import train_metrics
 
 Gain = Annotated[float, Meta(gt=0, le=MANY)]
 """Factor by which a trainer multiplies its way from the round's weights."""
@@ -46,7 +47,7 @@ def gained(gain: float | UnsetType) -> dict[str, float]:
 
 def reported(numbers: Numbers) -> Numbers:
     """Those numbers of a training op that go with its update."""
-    return {name: numbers[name] for name in ("loss", "norm", "gap") if name in numbers}
+    return {name: numbers[name] for name in ("loss", "norm", "gap") if name in numbers} | train_metrics(numbers)
 
 
 class ClientSampler(Struct, omit_defaults=True):

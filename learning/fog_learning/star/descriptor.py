@@ -8,7 +8,7 @@ Ops (run by fog_learning.ops; `weights` is a mapping of tensors):
 
 | op             | inputs                        | numbers in                                   | outputs             | numbers out             |
 |----------------|-------------------------------|----------------------------------------------|---------------------|-------------------------|
-| init           |                               | layers                                       | weights             | bytes                   |
+| init           | first?                        | layers                                       | weights             | bytes                   |
 | train          | weights, own?                 | round, slot, steps, prox_mu, layers, gain?   | weights, own?       | examples, loss, norm? … |
 | evaluate_local | weights, own?                 | slot, layers                                 |                     | metrics, loss, examples |
 | server_opt     | weights, mean, m?, v?         | kind, lr, beta1, beta2, eps, round           | weights, m?, v?     |                         |
@@ -17,6 +17,9 @@ Ops (run by fog_learning.ops; `weights` is a mapping of tensors):
 `layers` is a comma-separated string, '' = all: then `weights` holds only those blocks and `own` holds the rest (absent: as
 `init` of the whole model makes it). metrics: those of the job's loss, e.g. accuracy. `rounds.merging` lists the ops that make one
 model of the updates.
+
+With a Learner `own` is its `round.state`, `loss` is optional, and `train` may give further metrics (`rounds.train_metrics`). A server that does not
+evaluate has no Learner, and gets `first` from a trainer (`rounds.first_weights`).
 
 An update must fit the weights that the server sent out, in names, shapes and dtypes, hold finite values, and claim no more examples than
 its node told before the job began. Any other is refused, and after `aggregation.strikes` of them the node is out of the job.
@@ -51,6 +54,7 @@ from fog_learning.rater.remote import RemoteRating
 from fog_learning.rater.task import Rater
 from fog_learning.rounds.closing import Closing
 from fog_learning.rounds.conduct import Conduct
+from fog_learning.rounds.first_weights import FirstWeightsRequest
 from fog_learning.rounds.sampling import ClientSampler
 from fog_learning.star.coded_messages import Behind, CatchUp, CodedCall, CodedUpdate
 from fog_learning.star.messages import NoUpdate, RoundCall, Update
@@ -88,6 +92,8 @@ def build(job: JobFile, plan: Struct, peer: Peer, ops: TrainerOps | UnsetType = 
             remote=RemoteRating.of(job, peer),
             coding=ServerCoding.of(job, plan.local_steps),
             adaptation=job.adaptation or UNSET,
+            learner=job.learner is not UNSET or UNSET,
+            first_weights=FirstWeightsRequest.of(job),
         )
     return Trainer(
         plan=plan,

@@ -1,4 +1,4 @@
-"""The state that a trainer keeps from round to round and never sends: blocks that are not averaged, or a model of its own."""
+"""The state that a trainer keeps from round to round and never sends: blocks that are not averaged, a model of its own, or a Learner's `round.state`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class OwnRound(Struct, frozen=True, array_like=True):
 class OwnState(Machine, kw_only=True):
     """A round that is called again begins with the same state as the first time, so the state takes each round once (ADR 9).
 
-    None stands for the state before the first training. A server that falls back by more than UNDONE trainings gets the oldest state.
+    None stands for an empty state, as before the first training. A server that falls back by more than UNDONE trainings gets the oldest state.
     """
 
     own: Ref | None = None
@@ -50,5 +50,5 @@ class OwnState(Machine, kw_only=True):
         if any((each.round, each.branch) == (number, branch) for each in done):
             return
         self.own, self.grown, self.at = self.using, state, number
-        if state is not None:
+        if state is not None or done:
             self.undo = [*(each for each in done if each.round < number), OwnRound(number, branch, self.using)][-UNDONE:]

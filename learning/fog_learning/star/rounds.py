@@ -30,8 +30,10 @@ from fog_learning.rounds.adapting import adapted_numbers
 from fog_learning.rounds.batching import UpdateBatches
 from fog_learning.rounds.closing import Closing
 from fog_learning.rounds.conduct import Conduct
+from fog_learning.rounds.first_weights import FirstWeightsRequest
 from fog_learning.rounds.ledger import Ledger
 from fog_learning.rounds.rating import federated_numbers, weighted_mean
+from fog_learning.rounds.train_metrics import mean_metrics, measure_loss
 from fog_learning.star.averaging import averaging
 from fog_learning.star.coded_messages import CodedUpdate
 from fog_learning.star.counted import Counted, summed
@@ -79,6 +81,9 @@ class ServerRounds(Machine):
     coding: ServerCoding | None = None
     """With `compression`; `weights` are the true ones then, and the trainers hold a reference."""
     adaptation: Adaptation | UnsetType = UNSET
+    learner: bool | UnsetType = UNSET
+    """The job has a Learner, which chooses the metrics of its training."""
+    first_weights: FirstWeightsRequest | UnsetType = UNSET
 
     @property
     def round(self) -> int:
@@ -214,9 +219,10 @@ class ServerRounds(Machine):
         if self.coding is not None:
             self.coding.close(self.round, parts)
         slots = Slots.of(*(slot for answer in good for slot in answer.slots), *(slot for _, late, _ in self.mixed for slot in late))
-        numbers = {"loss": self._loss(), **summed(good if self.eras else []), **(self.coding.receipts.numbers if self.coding else {})}
+        trained = mean_metrics((answer.examples, answer.numbers) for answer in good) if self.learner else {"loss": self._loss()}
+        numbers = {**trained, **summed(good if self.eras else []), **(self.coding.receipts.numbers if self.coding else {})}
         if not good and self.trainers.in_vain(stuck=False):
-            del numbers["loss"]
+            numbers.pop("loss", None)
         record = RoundRecord(
             self.round, now, len(good), sum(answer.examples for answer in good), numbers, slots.bits(), self.trainers.unchosen(slots)
         )
@@ -226,7 +232,7 @@ class ServerRounds(Machine):
         # federated: the trainers of this round rated the weights of the one before
         before = [] if self.remote else [command for command in ledger.rate(number - 1, self._federated()) if isinstance(command, Close)]
         closed = [*before, *ledger.close(self._recorded(record), rate=ledger.rates(number), weights=self.model)]
-        measured = [*([Measure("loss", numbers["loss"])] if "loss" in numbers else []), Measure("staleness_rounds", float(self.stale))]
+        measured = [*measure_loss(numbers), Measure("staleness_rounds", float(self.stale))]
         saved: list[Command] = [*closed, Save(number), *measured]
         if not ledger.waits_for(number):
             return [*saved, *(ledger.finish(self.model) if last else self._open(now))]

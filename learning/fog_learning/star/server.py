@@ -31,6 +31,7 @@ from fog_common.runtime.slots import Slots
 from fog_learning.compression.held import first
 from fog_learning.rater.remote import rated_remotely
 from fog_learning.rounds.closing import stale_weight
+from fog_learning.rounds.first_weights import asks_first_weights
 from fog_learning.rounds.merging import few, take
 from fog_learning.rounds.rating import rated_numbers
 from fog_learning.star.coded_messages import Behind, CodedUpdate
@@ -43,6 +44,7 @@ AHEAD: Final = 8
 
 
 class Server(ServerRounds):
+    @asks_first_weights
     @rated_remotely
     def step(self, event: Event, now: float) -> list[Command]:
         if self.ledger.over:
@@ -133,6 +135,8 @@ class Server(ServerRounds):
         return [Send(task, self.trainers.call_for(slot, self._call()), latest=True)]
 
     def waiting(self, now: float) -> Waiting | None:
+        if self.first_weights:
+            return self.first_weights.waiting()
         if self.phase == "idle" or (self.phase == "open" and not self.trainers.live):
             return Waiting("trainers that are not held out" if self.trainers.newcomers else "trainers", 0, 1, (), self.since)
         if self.phase != "open":

@@ -10,13 +10,12 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import Blob, Cast, Command, Handle, Numbers, OpNumbers, Ref, Run, Send, Tag
 from fog_learning.choosing.chooser import SchemeChooser
 from fog_learning.codecs.scheme import Scheme
-from fog_learning.compression.descriptor import allowing, seed_of
+from fog_learning.compression.descriptor import allowing, is_drawn, seed_of
 from fog_learning.compression.messages import Delivery
 from fog_learning.compression.receipts import Receipts
 from fog_learning.compression.reference import ReferenceModel
 from fog_learning.compression.trail import ChangeTrail
 from fog_learning.job.sections import JobFile
-from fog_learning.models import is_own
 from fog_learning.star.coded_messages import Behind, CatchUp, CodedCall, CodedUpdate, branch_at
 from fog_learning.star.messages import Part, RoundCall, Update
 
@@ -59,9 +58,7 @@ class ServerCoding(Struct, omit_defaults=True):
             return None
         up, down, chooser = section.up_scheme or Scheme(), section.down_scheme or Scheme(), SchemeChooser.of(job, local_steps)
         late_rounds = job.stragglers.late_rounds if job.stragglers.late == "accept" else 0
-        return cls(
-            up, down, [up], Receipts(late_rounds), job.seed, section.step if up.codec == "sign" else 0.0, drawn=not is_own(job.model), chooser=chooser
-        )
+        return cls(up, down, [up], Receipts(late_rounds), job.seed, section.step if up.codec == "sign" else 0.0, drawn=is_drawn(job), chooser=chooser)
 
     @property
     def main(self) -> ReferenceModel:

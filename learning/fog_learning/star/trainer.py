@@ -31,8 +31,10 @@ from fog_learning.compression.held import HeldModel, first
 from fog_learning.job.adaptation import Adaptation
 from fog_learning.movement.stock import Stock
 from fog_learning.rounds.adapting import adapted_name
+from fog_learning.rounds.first_weights import gives_first_weights
 from fog_learning.rounds.rating import first_metric
 from fog_learning.rounds.sampling import gained, reported
+from fog_learning.rounds.train_metrics import measure_loss
 from fog_learning.sharing.sharer import SampleSharer
 from fog_learning.star.coded_messages import CatchUp, CodedCall
 from fog_learning.star.messages import Branch, NoUpdate, RoundCall, Update
@@ -82,9 +84,10 @@ class Trainer(OwnState):
 
     @property
     def keeps(self) -> bool:
-        """Whether the trainer has a state of its own."""
+        """Whether the method gives the trainer a model or blocks of its own."""
         return bool(self.plan.layers) or (self.ops or AVERAGING).keeps
 
+    @gives_first_weights
     def step(self, event: Event, now: float) -> list[Command]:
         if self.held_out and isinstance(event, Delivered) and isinstance(event.message, RoundCall | CodedCall) and event.message.train:
             return []
@@ -125,7 +128,9 @@ class Trainer(OwnState):
 
     def own_model(self, shared: Ref | None) -> Ref | Run | None:
         op = (self.ops or AVERAGING).derive
-        return Run(op, {"weights": shared}, (), self._numbers) if op and shared is not None else self.grown
+        if op and shared is not None:
+            return Run(op, {"weights": shared}, (), self._numbers)
+        return self.grown if self.keeps else None  # a Learner's state is no model
 
     def _does(self, number: str | int) -> bool:
         return self.doing is not None and self.doing.round.number == number
@@ -202,12 +207,12 @@ class Trainer(OwnState):
             return [Measure("updates", 1, "late"), *after]  # the round is closed or called anew, so the update would not count
         keep = number + self.late_rounds if self.late == "accept" else number
         save, send = Save(number if self.stock is None else 2 * number), Send(sender, update, keep=keep)
-        return [*((send, save) if self._repeatable else (save, send)), *told, Measure("loss", numbers["loss"]), *after]
+        return [*((send, save) if self._repeatable else (save, send)), *told, *measure_loss(numbers), *after]
 
     @property
     def _repeatable(self) -> bool:
         """Whether a call is all that it takes to make its update again, which then travels while it is saved (ADR 27)."""
-        return self.late == "drop" and not self.keeps and self.stock is None and self.sharer is None
+        return self.late == "drop" and not self.keeps and not self.undo and self.stock is None and self.sharer is None
 
     def _failed(self, what: str, why: str, now: float) -> list[Command]:
         assert self.doing is not None
@@ -283,7 +288,7 @@ class Trainer(OwnState):
         sent, server = coding.encoded(number, refs, numbers, self.scores, now), self.doing.sender
         told = Measure("updates", 1, "late") if sent.verdict == "returned" and self.next is not None else Send(server, coding.message(sent))
         after = self._go_on(now)
-        return [Save(number), told, Measure("loss", sent.numbers["loss"]), *after]
+        return [Save(number), told, *measure_loss(sent.numbers), *after]
 
 
 _OPS = {"adapted": "adaptation", "scored": "evaluation", "trained": "training", "followed": "making the model", "encoded": "coding the update"}

@@ -12,6 +12,7 @@ from fog_learning.compression import descriptor as compression
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import LOSS, RATING, Method, Role
 from fog_learning.rater import descriptor as rater
+from fog_learning.rounds import first_weights
 from fog_learning.sharing import descriptor as sharing
 from fog_learning.sharing.keeper import RowKeeper
 from fog_learning.star import descriptor as star
@@ -46,7 +47,7 @@ METHOD = Method(
     source="McMahan et al. 2017, Algorithm 1",
     plan=StarSettings,
     roles=(star.SERVER, Role("trainer", Trainer, bound="slot", talks_to=("server", sharing.ROLE.name)), sharing.ROLE, rater.role("server")),
-    messages=(*star.MESSAGES, *star.CODED_MESSAGES, *sharing.MESSAGES),
+    messages=(*star.MESSAGES, *star.CODED_MESSAGES, *sharing.MESSAGES, *first_weights.MESSAGES),
     ops=(*star.OPS, *compression.OPS, *sharing.OPS),
     root="server",
     build=build,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Mapping
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
@@ -15,7 +15,7 @@ from fog_learning.clusters.head_coding import HeadCoding
 from fog_learning.clusters.member_coding import MemberCoding
 from fog_learning.clusters.messages import Agreed
 from fog_learning.codecs.scheme import Scheme
-from fog_learning.compression.descriptor import check_compression, seed_of
+from fog_learning.compression.descriptor import check_compression, is_drawn, seed_of
 from fog_learning.compression.follower import Follower
 from fog_learning.compression.held import ChangeLog, HeldModel
 from fog_learning.compression.reference import ReferenceModel
@@ -25,7 +25,6 @@ from fog_learning.job.checks import refuse_idle
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fog.plan import Plan
 from fog_learning.methods.fog.residuals import HeadResidual, TreeReceipts
-from fog_learning.models import is_own
 
 
 class LeafCoding(Struct):
@@ -47,11 +46,20 @@ class InnerCoding(Struct):
     residual: HeadResidual
     agreed: Agreed | None = None
     """The result that is being coded."""
+    learner: bool | UnsetType = UNSET
+    """The job has a Learner, which does not run here: the first model comes whole from the parent."""
 
     def copied(self) -> InnerCoding:
         """Without models and residuals."""
         follower = Follower(self.member.follower.remembers, self.member.follower.relays)
-        return InnerCoding(self.me, self.up, self.seed, MemberCoding(follower), HeadResidual(self.residual.feedback))
+        return InnerCoding(
+            self.me,
+            self.up,
+            self.seed,
+            MemberCoding(follower, started=bool(self.learner)),
+            HeadResidual(self.residual.feedback),
+            learner=self.learner,
+        )
 
     def encode(self, agreed: Agreed, base: HeldModel, number: int, tag: Tag) -> Run:
         self.agreed = agreed
@@ -110,6 +118,7 @@ class TreeCodecs(Struct, frozen=True):
     feedback: bool
     seed: int
     plain_layers: int
+    learner: bool = False
 
     @classmethod
     def of(cls, job: JobFile, plan: Plan) -> TreeCodecs | None:
@@ -119,7 +128,7 @@ class TreeCodecs(Struct, frozen=True):
         up, down = section.up_scheme, section.down_scheme
         assert up is not None
         assert down is not None
-        return cls(up, down, section.feedback, job.seed, plan.plain_layers)
+        return cls(up, down, section.feedback, job.seed, plan.plain_layers, job.learner is not UNSET)
 
     @property
     def _remembers(self) -> bool:
@@ -129,11 +138,11 @@ class TreeCodecs(Struct, frozen=True):
         return LeafCoding(self.up, self.seed, MemberCoding(Follower(self._remembers)), Residual(self.feedback))
 
     def inner(self, peer: Peer) -> InnerCoding:
-        member = MemberCoding(Follower(self._remembers, relays=self.head(peer) is not None))
-        return InnerCoding(peer.task, self.up, self.seed, member, HeadResidual(self.feedback))
+        member = MemberCoding(Follower(self._remembers, relays=self.head(peer) is not None), started=self.learner)
+        return InnerCoding(peer.task, self.up, self.seed, member, HeadResidual(self.feedback), learner=self.learner or UNSET)
 
     def root(self, job: JobFile) -> RootCoding:
-        return RootCoding(self.down, self._remembers, self.seed, TreeReceipts(self.plain_layers), not is_own(job.model))
+        return RootCoding(self.down, self._remembers, self.seed, TreeReceipts(self.plain_layers), is_drawn(job))
 
     def head(self, peer: Peer) -> HeadCoding | None:
         """None if the cluster of this aggregator or root is not compressed."""

@@ -71,8 +71,10 @@ from fog_learning.rater import descriptor as rater
 from fog_learning.rater.messages import RATER
 from fog_learning.rater.remote import RemoteRating
 from fog_learning.rater.task import Rater
+from fog_learning.rounds import first_weights
 from fog_learning.rounds.closing import Closing
 from fog_learning.rounds.conduct import Conduct
+from fog_learning.rounds.learner_state import LearnerState
 from fog_learning.rounds.sampling import ClientSampler
 from fog_learning.sharing import descriptor as sharing
 from fog_learning.sharing.keeper import RowKeeper
@@ -98,7 +100,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     if peer.role == "trainer":
         stock = None if plan.rows is None else plan.rows.stock(peer.slot, plan.local_steps, job.train.rounds * plan.in_block(1))
         sharer, coding = sharing.sharer(job, peer.slot), codecs.leaf() if codecs else UNSET
-        return Leaf(plan=plan, blocks=blocks, slot=peer.slot, member=member, stock=stock, sharer=sharer, coding=coding)
+        return Leaf(plan=plan, blocks=blocks, slot=peer.slot, member=member, stock=stock, sharer=sharer, coding=coding, state=LearnerState.of(job))
     head = ClusterHead(
         me=peer.task,
         seed=job.seed,
@@ -129,6 +131,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         sampler=ClientSampler.of(job),
         remote=RemoteRating.of(job, peer),
         coding=codecs.root(job) if codecs else UNSET,
+        first_weights=first_weights.FirstWeightsRequest.of(job),
     )
 
 
@@ -158,6 +161,8 @@ def check(job: JobFile, plan: Struct) -> None:
             raise ConfigError(
                 f"method.{key}: by: {job.participation.by} scales one update from the root's weights; remove the key, or say another rule"
             )
+    if plan.has_blocks:
+        refuse_idle(job.train, "train", ("schedule",), "with method.period a node counts the rounds of its cluster, not those of the job")
     layers = job.topology.layers
     if isinstance(plan.period, list) and layers is not None and len(plan.period) > len(layers):
         raise ConfigError(
@@ -219,6 +224,7 @@ METHOD = Method(
         *movement.MESSAGES,
         *sharing.MESSAGES,
         *rater.MESSAGES,
+        *first_weights.MESSAGES,
     ),
     ops=(
         *rows("init", "train", "evaluate", "accumulate", "vet", "mean", "combine", "pair", "mix", "settle", "join", "sketch", "spread"),

@@ -15,7 +15,6 @@ from fog_common.runtime.machine import (
     Handle,
     Joined,
     Left,
-    Measure,
     Numbers,
     Peer,
     Ran,
@@ -36,9 +35,11 @@ from fog_learning.methods.fog.coding import RootCoding, without_models
 from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.rater.remote import RemoteRating, rated_remotely
 from fog_learning.rounds.alarm import Alarm
+from fog_learning.rounds.first_weights import FirstWeightsRequest, asks_first_weights
 from fog_learning.rounds.ledger import Ledger
 from fog_learning.rounds.rating import rated_numbers
 from fog_learning.rounds.sampling import ClientSampler
+from fog_learning.rounds.train_metrics import measure_loss
 
 
 class Root(Alarm, kw_only=True):
@@ -56,7 +57,9 @@ class Root(Alarm, kw_only=True):
     since: float = 0.0
     remote: RemoteRating | None = None
     coding: RootCoding | UnsetType = UNSET
+    first_weights: FirstWeightsRequest | UnsetType = UNSET
 
+    @asks_first_weights
     @rated_remotely
     def react(self, event: Event, now: float) -> list[Command]:
         below, head = self.head.intake.coding, self.head
@@ -128,6 +131,8 @@ class Root(Alarm, kw_only=True):
         return "; ".join(part for part in (self.head.note(), lost, self.remote and self.remote.note) if part)
 
     def waiting(self, now: float) -> Waiting | None:
+        if self.first_weights:
+            return self.first_weights.waiting()
         if self.phase == "idle":
             return Waiting("nodes", 0, 1, (), self.since)
         if self.phase == "running":
@@ -197,7 +202,7 @@ class Root(Alarm, kw_only=True):
         unchosen = b"" if self.sampler is None else self.sampler.unchosen().bits()
         numbers = {**agreed.numbers, "slots": float(len(agreed.slots)), **(self.coding.accounts.receipts.numbers if self.coding else {})}
         record = RoundRecord(number, now, agreed.members, agreed.examples, numbers, slots, unchosen)
-        measured = [Measure(name, agreed.numbers[name]) for name in sorted(agreed.numbers) if name != "consensus_error"]
+        measured = measure_loss(agreed.numbers)
         rated = self.ledger.rates_here(number)
         refs = {"weights": self.weights} if self.base in (None, self.weights) else {"weights": self.weights, "own": self.base}
         rating = [Run("evaluate", refs, ("rated", number), {"round": number})] if rated else []

@@ -18,7 +18,10 @@ from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.movement.messages import Flows, RowParcel, Used
 from fog_learning.movement.stock import Stock
 from fog_learning.rounds.alarm import Alarm
+from fog_learning.rounds.first_weights import gives_first_weights
+from fog_learning.rounds.learner_state import LearnerState
 from fog_learning.rounds.sampling import gained, reported
+from fog_learning.rounds.train_metrics import measure_loss
 from fog_learning.sharing.messages import SharedSet
 from fog_learning.sharing.sharer import SampleSharer
 
@@ -55,13 +58,17 @@ class Leaf(Alarm, kw_only=True):
     sharer: SampleSharer | None = None
     """Rows that nodes share; None: each trains on its own."""
     coding: LeafCoding | UnsetType = UNSET
+    state: LearnerState | UnsetType = UNSET
 
+    @gives_first_weights
     def react(self, event: Event, now: float) -> list[Command]:
         moved = [] if self.stock is None else self.stock.step(event, self.saved + 1)
         self.saved += any(isinstance(command, Save) for command in moved)
         moved += [] if self.sharer is None else self.sharer.step(event)
         if isinstance(event, Delivered) and isinstance(event.message, RowMessages):
             return moved
+        if self.state and self.doing and isinstance(event, Ran) and event.tag == ("trained", self.doing.number, self.begun):
+            self.state.trained(event.refs)
         return [*moved, *self._react(event, now)]
 
     def _react(self, event: Event, now: float) -> list[Command]:
@@ -140,12 +147,15 @@ class Leaf(Alarm, kw_only=True):
             return self._give(call, sent)
         self.doing, self.newest, self.using = call, call.number, own
         self.begun += 1
+        if self.state:
+            self.state.drop()
         if self.coding and call.model and self.coding.residual.full:
             return self._encode(self.coding, call, call.weights, self.coding.trained)
         if self.stock is not None:
             return self.stock.train(call.number, call.weights, call.lost, ("trained", call.number, self.begun))
         refs = {"weights": call.weights} if own is None else {"weights": call.weights, "own": own}
         refs |= {} if self.sharer is None else self.sharer.refs()
+        refs |= self.state.begin(call.root, call.number) if self.state else {}
         numbers: dict[str, float | int | str] = {
             "round": call.number,
             "slot": self.slot,
@@ -171,6 +181,8 @@ class Leaf(Alarm, kw_only=True):
         after = self._go_on(now)
         if after:  # the head has closed this round or begun it anew, so the update would not count
             return [Measure("updates", 1, "late"), *after]
+        if self.state:
+            self.state.commit()
         if self.blocks.deep:
             self.own, self.grown, self.at, self.basis = own, grown, (call.root, call.number), self.blocks.newest_whole(call.root)
         self.saved = max(self.saved + 1, call.number)
@@ -178,7 +190,7 @@ class Leaf(Alarm, kw_only=True):
             return [Save(self.saved), Send(call.head, NoContribution(call.number, call.line, "no rows to process", empty=True), latest=True), *told]
         self.member.stamps = UNSET
         given = self.member.give(call, weights, examples, Slots.of(self.slot), reported(numbers), (), era, used)
-        return [Save(self.saved), *given, *told, Measure("loss", numbers["loss"])]
+        return [Save(self.saved), *given, *told, *measure_loss(numbers)]
 
     def _go_on(self, now: float) -> list[Command]:
         call, self.doing, self.next, self.using, self.since = self.next, None, None, None, now
@@ -202,9 +214,11 @@ class Leaf(Alarm, kw_only=True):
         """An update that is late already is saved and not sent; it returns to the residual like any other that has not counted."""
         base, late = base_of(call), self.next is not None
         assert base is not None
+        if self.state:
+            self.state.commit()
         sent = coding.residual.encoded(call.number, base, refs, numbers)
         sent.examples, sent.numbers = int(coding.trained["examples"]), reported(coding.trained)
-        given = [Measure("updates", 1, "late")] if late else [*self._give(call, sent), Measure("loss", sent.numbers["loss"])]
+        given = [Measure("updates", 1, "late")] if late else [*self._give(call, sent), *measure_loss(sent.numbers)]
         self.saved = max(self.saved + 1, call.number)
         return [Save(self.saved), *given, *self._go_on(now)]
 

@@ -43,7 +43,7 @@ from fog_common.runtime.machine import Machine, Peer
 from fog_learning.clusters.messages import Consensus
 from fog_learning.clusters.mixing import Mixing, Share
 from fog_learning.compression.descriptor import CODING_COPIES
-from fog_learning.job.checks import refuse_rule
+from fog_learning.job.checks import refuse_idle, refuse_rule
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import LOSS, RATING, Method, Role, ledger_of
 from fog_learning.methods.gossip.copies import check_copies, public_copies
@@ -55,6 +55,7 @@ from fog_learning.rater import descriptor as rater
 from fog_learning.rater.messages import RATER
 from fog_learning.rater.remote import RemoteRating
 from fog_learning.rater.task import Rater
+from fog_learning.rounds.learner_state import LearnerState
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
@@ -64,7 +65,8 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     if peer.role == "observer":
         return Observer(ledger=ledger_of(job), seed=job.seed, remote=RemoteRating.of(job, peer))
     mixing = Mixing(clip=job.averaging.clip or 0.0, copies=public_copies(job, plan, peer.slot))
-    return GossipPeer(plan=plan, me=peer.task, slot=peer.slot, seed=job.seed, rounds=job.train.rounds, mixing=mixing)
+    state = LearnerState.of(job, rounds=1)  # a peer repeats only the round that it has not finished
+    return GossipPeer(plan=plan, me=peer.task, slot=peer.slot, seed=job.seed, rounds=job.train.rounds, mixing=mixing, state=state)
 
 
 def check(job: JobFile, plan: Struct) -> None:
@@ -75,6 +77,10 @@ def check(job: JobFile, plan: Struct) -> None:
     if plan.tracking and (job.train.optimizer != "sgd" or job.train.momentum):
         optimiser = job.train.optimizer if job.train.optimizer != "sgd" else f"momentum {job.train.momentum:g}"
         raise ConfigError(f"method.tracking corrects plain gradient steps: expected train.optimizer sgd with momentum 0, got {optimiser}")
+    if plan.tracking:
+        refuse_idle(
+            job.train, "train", ("schedule", "local_epochs", "clip_norm"), "method.tracking corrects plain gradient steps of one size and number"
+        )
     usual, say = Consensus(), plan.consensus
     if unused := [key for key in ("shrink", "max_error", "max_turns") if getattr(say, key) != getattr(usual, key)]:
         raise ConfigError(f"method.consensus.{unused[0]}: gossip exchanges for a fixed number of turns; say turns, and remove the key")

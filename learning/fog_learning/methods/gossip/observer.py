@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import random
 from typing import Final
 
@@ -33,7 +32,8 @@ from fog_common.runtime.machine import (
 from fog_learning.methods.gossip.messages import AskModel, Halted, Report, Told
 from fog_learning.rater.remote import RemoteRating, rated_remotely
 from fog_learning.rounds.ledger import Ledger
-from fog_learning.rounds.rating import credible, rated_numbers
+from fog_learning.rounds.rating import rated_numbers
+from fog_learning.rounds.train_metrics import mean_metrics
 
 MOST_SKETCHES: Final = 128
 """Sketches that the observer keeps of rounds to come, or more if the peers' graph may let one peer run so far ahead of another. After an outage
@@ -167,8 +167,7 @@ class Observer(Machine):
             self.since = now
             reports = [report for _, report in sorted(self.reports.pop(self.round, {}).items()) if report.examples]
             n = sum(report.examples for report in reports)
-            told = [(report.examples, loss) for report in reports if (loss := report.numbers.get("loss")) is not None and credible(loss)]
-            numbers = {"loss": math.fsum(count * loss for count, loss in told) / sum(count for count, _ in told)} if told else {}
+            numbers = mean_metrics((report.examples, report.numbers) for report in reports)
             self.ledger.close(RoundRecord(self.round, now, len(reports), n, numbers), rate=True)
             sketches = [report for report in reports if report.sketch is not None]
             commands.append(Save(self.round))

@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Iterable
 from typing import Literal
 
-from msgspec import field
+from msgspec import UNSET, UnsetType, field
 
 from fog_common.runtime.machine import (
     Cast,
@@ -17,6 +17,7 @@ from fog_common.runtime.machine import (
     Joined,
     Left,
     Measure,
+    Numbers,
     Peer,
     Ran,
     Ref,
@@ -34,6 +35,8 @@ from fog_learning.clusters.mixing import Epoch, Mixing, Share
 from fog_learning.methods.gossip.messages import AskModel, Cut, Halted, Here, Instance, Model, Plan, Report, Silent, Told
 from fog_learning.rounds.alarm import Alarm
 from fog_learning.rounds.conduct import MOST_EXAMPLES
+from fog_learning.rounds.learner_state import LearnerState
+from fog_learning.rounds.train_metrics import measure_loss, train_metrics
 
 _OPS = {
     "init": "making the first weights",
@@ -88,7 +91,7 @@ class GossipPeer(Alarm, kw_only=True):
     """tracking: c_i, added to each gradient; None: 0."""
     examples: int = 0
     """n_i: training rows of the slot."""
-    loss: float = 0.0
+    loss: float | None = 0.0
     begun: int = 0
     mixing: Mixing = field(default_factory=Mixing)
     cuts: list[Cut] = field(default_factory=list)
@@ -101,6 +104,9 @@ class GossipPeer(Alarm, kw_only=True):
     since: float = 0.0
     first: int = 0
     """With compression: digest of the first weights; 0 once an exchange has changed them."""
+    metrics: Numbers | UnsetType = UNSET
+    """A Learner's `train_NAME` of the last training."""
+    state: LearnerState | UnsetType = UNSET
 
     def react(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -142,7 +148,11 @@ class GossipPeer(Alarm, kw_only=True):
                 self.meeting = max(1, self.meeting)
                 return [*told, *self._announce(now)]
             case Ran(("trained", begun), refs, numbers) if begun == self.begun and self.phase == "training":
-                self.input, self.examples, self.loss = refs["weights"], int(numbers["examples"]), numbers["loss"]
+                self.input, self.examples, self.loss = refs["weights"], int(numbers["examples"]), numbers.get("loss")
+                self.metrics = train_metrics(numbers) or UNSET
+                if self.state:
+                    self.state.trained(refs)
+                    self.state.commit()
                 return self._mix(now)
             case Ran(("settled", *epoch), refs) if tuple(epoch) == self.mixing.epoch and self.phase == "settling":
                 return self._settled(refs["weights"], now)
@@ -285,6 +295,7 @@ class GossipPeer(Alarm, kw_only=True):
             "tracking": int(self.plan.tracking),
         }
         refs = {"weights": self.weights} if self.correction is None else {"weights": self.weights, "correction": self.correction}
+        refs |= self.state.begin(self.done + 1) if self.state else {}
         return [Run("train", refs, ("trained", self.begun), numbers)]
 
     def _mix(self, now: float) -> list[Command]:
@@ -349,8 +360,9 @@ class GossipPeer(Alarm, kw_only=True):
         self.done += 1
         self.input, self.gift, self.new, self.since = None, None, False, now
         self.mixing.value, self.mixing.sent = None, None
-        report = self._report(Report(self.done, self.examples, Slots.of(self.slot), {"loss": self.loss}, sketch, exact))
-        return [Save(self.done), *report, Measure("loss", self.loss), *self._train(now)]
+        numbers = {**({} if self.loss is None else {"loss": self.loss}), **(self.metrics or {})}
+        report = self._report(Report(self.done, self.examples, Slots.of(self.slot), numbers, sketch, exact))
+        return [Save(self.done), *report, *measure_loss(numbers), *self._train(now)]
 
     def _report(self, report: Report) -> list[Command]:
         return [Send(self.observer, report, keep=report.round)]
