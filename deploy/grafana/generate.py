@@ -111,6 +111,7 @@ def fleet() -> Json:
                 },
                 by="job",
             ),
+            series("Metrics of the jobs", "short", ("fog_job_headline", "{{job}} {{name}}"), width=24, bottom=None),
             series("Traffic by plane", "Bps", (rate("fog_job_bytes_total", "plane", sent("")), "{{plane}}"), stack=True),
             series(
                 "Acknowledgement round trip",
@@ -155,7 +156,7 @@ def job() -> Json:
         "foglearn-job",
         "Job",
         "How a job learns, what it waits for, what it costs.",
-        [JOB],
+        [JOB, variable("metric", f"label_values(fog_job_headline{J}, name)", "Metric")],
         [
             stat("State", "short", f"fog_job_state{J} == 1", legend="{{job}}: {{state}}", text="name"),
             stat("Round", "short", f"fog_job_round{J}", legend="{{job}}"),
@@ -165,11 +166,19 @@ def job() -> Json:
             ),
             stat("Time", "s", f"fog_job_wall_seconds{J}", "Since training began.", legend="{{job}}"),
             stat("No progress for", "s", f"time() - fog_job_progress_timestamp_seconds{J}", legend="{{job}}", red_above=300),
+            series(
+                "Metric $metric",
+                "short",
+                (f'fog_job_headline{{{plane},name=~"$metric"}}', "{{job}} {{name}}"),
+                about="A panel for each metric that the job names, or by which its method is judged. rated_loss is the evaluation loss.",
+                width=24,
+                bottom=None,
+            )
+            | {"repeat": "metric", "repeatDirection": "h", "maxPerRow": 3},
             *(
                 series(each.title.capitalize(), unit_of(each), (f"{each.metric}{J}", "{{job}}"), top=each.most, bottom=bottom_of(each))
                 for each in HEADLINES
             ),
-            series("Headline numbers of the method", "short", (f"fog_job_headline{J}", "{{job}} {{name}}"), bottom=None),
             series("Duration of rounds", "s", (f"fog_job_round_seconds{J}", "{{job}}")),
             series(
                 "What each source adds",

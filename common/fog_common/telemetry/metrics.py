@@ -106,7 +106,7 @@ METRICS: Final = (
     Metric("fog_job_accuracy", "gauge", "Accuracy of the last evaluation, 0 to 1.", ("job",)),
     Metric("fog_job_return", "gauge", "Mean sum of the team's rewards in the last rated episodes.", ("job",)),
     Metric("fog_job_served_ratio", "gauge", "Served fraction of the requests in the last rated episodes, 0 to 1.", ("job",)),
-    Metric("fog_job_headline", "gauge", "Last value of each number by which the job's method is judged.", ("job", "name")),
+    Metric("fog_job_headline", "gauge", "Last value of each metric that the job names, or by which its method is judged.", ("job", "name")),
     Metric(
         "fog_job_source_adds",
         "gauge",

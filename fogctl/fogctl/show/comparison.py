@@ -35,7 +35,7 @@ class JobComparison(Struct, frozen=True, kw_only=True):
     headline: tuple[Figure, ...]
     """Of any of the jobs."""
     by: Figure | None
-    """The first headline number that all jobs have measured."""
+    """The first headline number that all jobs have measured, and on whose direction they agree."""
     target: float | None
     jobs: tuple[ComparedJob, ...]
 
@@ -54,7 +54,8 @@ def settings_of(spec: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
 def compared(statuses: Sequence[JobStatus], target: float | None = None) -> JobComparison:
     """statuses: with their whole histories. target: the value up to which costs are compared; None: the best that all jobs reached."""
     headline = tuple({figure.name: figure for status in statuses for figure in status.headline}.values())
-    by = next((figure for figure in headline if all(_curve(status, figure) for status in statuses)), None)
+    disputed = {figure.name for figure in headline for status in statuses for own in status.headline if _opposed(own, figure)}
+    by = next((figure for figure in headline if figure.name not in disputed and all(_curve(status, figure) for status in statuses)), None)
     sign = -1.0 if by is not None and by.better == "less" else 1.0
     curves = [_curve(status, by) if by is not None else [] for status in statuses]
     bests = [sign * max(sign * value for _, value in curve) if curve else None for curve in curves]
@@ -79,6 +80,10 @@ def compared(statuses: Sequence[JobStatus], target: float | None = None) -> JobC
         for status, curve, best, own in zip(statuses, curves, bests, settings, strict=True)
     )
     return JobComparison(headline=headline, by=by, target=target, jobs=jobs)
+
+
+def _opposed(one: Figure, other: Figure) -> bool:
+    return one.name == other.name and one.better != other.better
 
 
 def _curve(status: JobStatus, figure: Figure) -> list[tuple[RoundShown, float]]:

@@ -8,7 +8,8 @@ import re
 from itertools import islice
 from typing import Final
 
-from fog_common.wire.api.jobs import JobStatus, RoundShown
+from fog_common.wire.api.jobs import Figure, JobStatus, RoundShown
+from fog_learning.training.counts import RESERVED
 from fogctl.show.output import duration, figure_text, label, listing, size
 from fogctl.show.usage import joules_text, marked
 
@@ -27,6 +28,16 @@ def numbers_of(entry: RoundShown) -> dict[str, float | None]:
     names = (name for name in entry.numbers if PLAIN_NAME.fullmatch(name) and name not in ("round", *REMARKS))
     own = {name: entry.numbers[name] for name in islice(names, MOST_NUMBERS)}
     return own | dict(zip(COSTS, (entry.updates, entry.examples, entry.wall_s, *usage), strict=True))
+
+
+def unnamed_figures(status: JobStatus) -> list[Figure]:
+    """Return the metrics that a Learner has returned and that are not in its job's headline."""
+    if "learner" not in status.spec:
+        return []
+    titles = {"rated_loss": "evaluation loss"}
+    shown = {figure.name for figure in status.headline} | (RESERVED - titles.keys())
+    names = (name for name in status.metrics if name not in shown and PLAIN_NAME.fullmatch(name))
+    return [Figure(name=name, title=titles.get(name, name)) for name in islice(names, MOST_NUMBERS)]
 
 
 def csv_lines(status: JobStatus) -> list[str]:
@@ -57,11 +68,12 @@ def order_lines(status: JobStatus) -> list[str]:
 def history_lines(status: JobStatus) -> list[str]:
     if not status.history:
         return [f"{status.job} has closed no round: {status.line}"]
-    columns = ("round", *map(label, status.headline), "updates", "bytes", "energy", "bytes so far", "energy so far", "time so far")
+    figures = (*status.headline, *unnamed_figures(status))
+    columns = ("round", *map(label, figures), "updates", "bytes", "energy", "bytes so far", "energy so far", "time so far")
     rows = [
         (
             str(entry.round),
-            *(figure_text(entry.numbers.get(figure.name), figure.unit) for figure in status.headline),
+            *(figure_text(entry.numbers.get(figure.name), figure.unit) for figure in figures),
             str(entry.updates),
             *(
                 marked(entry, text)

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure as Picture
 
+MOST_AXES: Final = 4
+"""Headline numbers in one chart; more are drawn in pairs, one chart below the other."""
 KINDS: Final = (".png", ".svg", ".pdf")
 
 
@@ -58,10 +60,12 @@ def picture(status: JobStatus) -> Picture:
     from matplotlib.figure import Figure  # pyplot would need a display and global state
 
     figures = columns(status)
-    figure = Figure(figsize=(16 if status.pairs else 8, 8), layout="constrained")
+    shown = [each for index, each in enumerate(status.headline) if not index or any(value is not None for value in figures[each.name])]
+    groups = [shown] if len(shown) <= MOST_AXES else [shown[first : first + 2] for first in range(0, len(shown), 2)]
+    figure = Figure(figsize=(16 if status.pairs else 8, 8 / 3 * (len(groups) + 2)), layout="constrained")
     figure.suptitle(f"{status.job}: {status.method}, {status.line}")
     halves = figure.add_gridspec(1, 2 if status.pairs else 1)
-    learning, traffic, power = cast("Sequence[Axes]", halves[0].subgridspec(3, 1).subplots(sharex=True))
+    *learning, traffic, power = cast("Sequence[Axes]", halves[0].subgridspec(len(groups) + 2, 1).subplots(sharex=True))
 
     def line(axes: Axes, name: str, style: str, label: str, scale: float = 1.0) -> bool:
         points = [(x, y * scale) for x, y in zip(figures["round"], figures[name], strict=True) if x is not None and y is not None]
@@ -69,24 +73,24 @@ def picture(status: JobStatus) -> Picture:
             axes.plot(*zip(*points, strict=True), style, label=label)
         return bool(points)
 
-    handles = []
-    shown = [each for index, each in enumerate(status.headline) if not index or any(value is not None for value in figures[each.name])]
-    for axes, (index, figure_) in zip(_axes(learning, len(shown)), enumerate(shown), strict=True):
-        text = f"{figure_.title} ({figure_.unit})" if figure_.unit else figure_.title
-        if line(axes, figure_.name, f"C{index}{'o-' if index == 0 else '.--'}", text):
-            handles += axes.get_legend_handles_labels()[0]
-        axes.set_ylabel(text)
-        if figure_.most is not None:
-            axes.set_ylim(lowest(figures[figure_.name]), figure_.most)
-    if handles:
-        learning.legend(handles=handles)
+    for chart, group in zip(learning, groups, strict=True):
+        handles = []
+        for axes, (index, figure_) in zip(_axes(chart, len(group)), enumerate(group), strict=True):
+            text = f"{figure_.title} ({figure_.unit})" if figure_.unit else figure_.title
+            if line(axes, figure_.name, f"C{index}{'o-' if index == 0 else '.--'}", text):
+                handles += axes.get_legend_handles_labels()[0]
+            axes.set_ylabel(text)
+            if figure_.most is not None:
+                axes.set_ylim(lowest(figures[figure_.name]), figure_.most)
+        if handles:
+            chart.legend(handles=handles)
     spread = ",\nspread where reports were lost" if any(entry.counted == "spread" for entry in status.history) else ""
     line(traffic, "bytes", ".-", "bytes", 1e-6)
     traffic.set_ylabel(f"MB per round, all planes{spread}")
     measured = line(power, "joules", "C2.-", "joules")
     power.set_ylabel(f"J of training per round\n({status.energy_j.source}){spread}" if measured else "energy unknown")
     power.set_xlabel("round")
-    for axes in (learning, traffic, power):
+    for axes in (*learning, traffic, power):
         axes.grid(alpha=0.3)
     if status.pairs:
         draw_pairs(figure.add_subplot(halves[1]), status.pairs)

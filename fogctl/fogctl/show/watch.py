@@ -16,7 +16,9 @@ from fog_common.wire.api.plans import PlanReport, StepBytes
 from fog_common.wire.api.serving import ServingShown
 from fog_common.wire.api.states import ENDED, FAILED, FINISHED, PAUSED, PREPARING, QUEUED, RUNNING, WAITING
 from fog_common.wire.text import gist
+from fogctl.show.classes import class_lines
 from fogctl.show.heat_map import heat_map_lines
+from fogctl.show.history import unnamed_figures
 from fogctl.show.output import Output, aligned, duration, figure_text, label, listing, size, step_time, visible, write
 from fogctl.show.rows import moved_rows
 from fogctl.show.servers import server_lines
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
     from rich.live import Live
 
 BEGINNINGS: Final = {WAITING: "waiting for nodes", QUEUED: "queued", PREPARING: "workers start", RUNNING: "training begins"}
+COLUMNS_SHOWN: Final = 6
+"""Headline numbers in the refreshed view."""
 WAITS_SHOWN: Final = 6
 SLOW_S: Final = 3.0
 """Length of a wait from which the plain lines mention it."""
@@ -128,10 +132,10 @@ class Watch:
             visible(f"sent {size(status.bytes.total)}"),
         )
         table = Table(box=None, pad_edge=False, header_style="dim")
-        for column in ("round", *map(label, status.headline), "updates", "bytes so far", "time so far"):
+        for column in ("round", *map(label, status.headline[:COLUMNS_SHOWN]), "updates", "bytes so far", "time so far"):
             table.add_column(column, justify="right")
         for entry in [*self._history[-self.rounds_shown :], *self._pending][-self.rounds_shown :]:
-            figures = (figure_text(entry.numbers.get(figure.name), figure.unit) for figure in status.headline)
+            figures = (figure_text(entry.numbers.get(figure.name), figure.unit) for figure in status.headline[:COLUMNS_SHOWN])
             table.add_row(str(entry.round), *figures, str(entry.updates), bytes_so_far(entry), duration(entry.wall_s))
         parts: list[RenderableType] = [head]
         if table.rows:
@@ -149,7 +153,8 @@ class Watch:
 
 def learning_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
     """The rows of `summary` that say how good the model is."""
-    known = [(figure, status.metrics.get(figure.name)) for figure in status.headline]
+    unnamed = [] if status.spec.get("learner", {}).get("metrics") else unnamed_figures(status)
+    known = [(figure, status.metrics.get(figure.name)) for figure in (*status.headline, *unnamed)]
     rows = [(figure.title, figure_text(value, figure.unit)) for figure, value in known if value is not None]
     return [*rows, *node_rows(status), *source_rows(status.sources, status.headline, details), *adaptation_rows(status)]
 
@@ -216,7 +221,7 @@ def _step_bytes(step: StepBytes, wall_s: float) -> list[tuple[str, str]]:
 
 def summary_lines(status: JobStatus, details: bool = True, *more: tuple[str, str]) -> list[str]:
     """The closing table of a job. more: further rows."""
-    return [*aligned([*summary(status, details), *more]), *heat_map_lines(status.pairs)]
+    return [*aligned([*summary(status, details), *more]), *heat_map_lines(status.pairs), *class_lines(status.class_metrics)]
 
 
 def details(status: JobStatus) -> Iterator[str]:
@@ -238,7 +243,7 @@ def details(status: JobStatus) -> Iterator[str]:
         yield f"  problem: {problem}"
     if status.watching:
         yield f"  no slot is free for {', '.join(status.watching)}: they watch, and take the next one"
-    yield from (f"  {line}" for line in summary_lines(status))
+    yield from (f"  {line}" if line else "" for line in summary_lines(status))
     if status.tasks:
         columns = ("task", "role", "node", "tier", "site", "state", "round", "memory")
         rows = [
