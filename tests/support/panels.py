@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 DASHBOARDS = sorted((DEPLOY / "grafana" / "dashboards").glob("*.json"))
-FILLED = {"$__rate_interval": "15s", "$__range": "1m", "$node": ".*", "$site": ".*", "$job": ".*"}
+FILLED = {"$__rate_interval": "15s", "$__range": "1m", "$node": ".*", "$site": ".*", "$job": ".*", "$metric": ".*"}
 
 
 class Asked(NamedTuple):
