@@ -56,7 +56,9 @@ class RemoteRating(Struct):
                 commands += self._ask()
             case Delivered(sender, ModelRated(ticket, part, why)):
                 answers = sender == RATER and asked and ticket == asked[0].ticket
-                events = [self._end(asked[0], believed(part), printable(why, 200) or "its numbers are not credible")] if answers else []
+                events = (
+                    [self._end(asked[0], believed(part, ledger.metrics), printable(why, 200) or "its numbers are not credible")] if answers else []
+                )
         wait_s = ledger.evaluation.wait_s
         if asked and asked == self.requests[:1] and now >= self.since + wait_s:
             events += [self._end(each, {}, f"no answer within {wait_s:g} s (evaluation.wait_s)") for each in list(self.requests)]

@@ -256,7 +256,9 @@ class ServerRounds(Machine):
         """The rating of all held-out rows, from those of the trainers' own."""
         ratings = {answer.slots.members[0]: answer.rating for answer in self._good()}
         return (
-            federated_numbers(ratings) if self.adaptation is UNSET or self.round <= self.ledger.rounds else adapted_numbers(self.adaptation, ratings)
+            federated_numbers(ratings, self.ledger.metrics)
+            if self.adaptation is UNSET or self.round <= self.ledger.rounds
+            else adapted_numbers(self.adaptation, ratings)
         )
 
     def _rated(self, number: int, numbers: Numbers) -> list[Command]:

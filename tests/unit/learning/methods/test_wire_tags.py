@@ -10,9 +10,9 @@ from fog_learning.job.reading import job_from
 from fog_learning.methods import METHODS, method_of
 
 TAGS = {
-    "fedavg": "Round Update Trouble RateModel ModelRated C U Behind CatchUp Given Shared",
+    "fedavg": "Round Update Trouble RateModel ModelRated C U Behind CatchUp Given Shared AskFirstWeights FirstWeights",
     "fog": "Call Lacking Pass Passed Unserved Ready Update Trouble Links Settled More Pull Stuck Share LeanCall Lagging ModelWay "
-    "Parcel Used Report Flows Given Shared RateModel ModelRated",
+    "Parcel Used Report Flows Given Shared RateModel ModelRated AskFirstWeights FirstWeights",
     **dict.fromkeys(("per_fedavg", "ditto", "fedper"), "Round Update Trouble RateModel ModelRated C U Behind CatchUp"),
     "distill": "Round Update Trouble",
     "network_aware": "Round Update Trouble RateModel ModelRated Parcel Used Report Flows",
