@@ -119,7 +119,7 @@ def learner_backend(
     backend = LearnerBackend(job, slots, roster_size, weights=weights, allow_models=allow_models, project=project)
     if backend.preflight() or backend.examples is None:
         return backend, nominal_costs(job, 0)
-    rows, flops = backend.examples.rows, {op: seconds * HOST_FLOPS for op, seconds in backend.seconds.items()}
+    rows, flops = backend.examples.rows or {0: 1}, {op: seconds * HOST_FLOPS for op, seconds in backend.seconds.items()}
     flops["train"] /= rows[min(rows)]
     return backend, replace(nominal_costs(job, backend.shared.size_bytes // 4), measured=flops, rows=rows)
 

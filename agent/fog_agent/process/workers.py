@@ -9,6 +9,7 @@ Two things end the workers when the daemon dies: their sockets close, and the ke
 from __future__ import annotations
 
 import contextlib
+import glob
 import os
 import queue
 import signal
@@ -145,11 +146,11 @@ class Workers:
         self._running.pop(job, None)
 
     def resident_bytes(self) -> dict[str, int]:
-        """Resident memory by job, from /proc, of the workers that have a process."""
+        """Resident memory by job, from /proc, of the workers that have a process, each with that of its Learner."""
         sizes = {}
         for job, worker in self._running.items():
             if worker.pid and (size := resident_bytes(worker.pid)):
-                sizes[job] = size
+                sizes[job] = size + (sum(map(resident_bytes, children(worker.pid))) if worker.has_learner else 0)
         return sizes
 
     def kill_all(self) -> None:
@@ -178,12 +179,14 @@ class _Worker:
         self._nonsense = ""
         self._last_lines: deque[str] = deque(maxlen=LAST_LINES)
         self.pid = 0
+        self.has_learner = False
 
     def start(self) -> None:
         for name, run in (("life", self._live), ("write", self._write)):
             threading.Thread(target=run, name=f"{name} {self._setup.job}", daemon=True).start()
 
     def assign(self, desired: DesiredJob) -> None:
+        self.has_learner = "learner" in desired.spec
         self._assignment.append(desired)
         self._orders.put(True)
 
@@ -311,6 +314,16 @@ def oom_kills() -> int | None:
             return next((int(line.split()[1]) for line in file if line.startswith("oom_kill ")), None)
     except OSError:
         return None
+
+
+def children(pid: int) -> list[int]:
+    """The processes that this one has started; [] if this system has no /proc. Not every kernel has /proc/PID/task/TID/children."""
+    found = []
+    for stat in glob.glob("/proc/[0-9]*/stat"):
+        with contextlib.suppress(OSError, IndexError, ValueError):
+            if int(Path(stat).read_bytes().rpartition(b")")[2].split()[1]) == pid:
+                found.append(int(Path(stat).parent.name))
+    return found
 
 
 def resident_bytes(pid: int) -> int:

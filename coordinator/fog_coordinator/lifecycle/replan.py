@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
+from fog_coordinator.lifecycle.measured import learner_blocks, note_memory
 from fog_coordinator.placement import choice, planner
 from fog_coordinator.placement.eligible import eligible, task_of, worker_of
 from fog_coordinator.state.jobs import Job
@@ -19,8 +21,17 @@ from fog_learning.models import is_own
 def replan(job: Job, file: JobFile, method: Method, registry: Registry, taken: Mapping[str, str]) -> str:
     """Replace the plan if another one is clearly better by the workers' measurements; returns a line for the log, '' if the plan stays.
 
-    A job with a user's own module gets its first plan here, because a worker has reported its blocks by now.
+    A job with a user's own module or Learner gets its first plan here, because the workers have measured it by now.
     """
+    if file.learner is UNSET or job.replanned:
+        return _replan(job, file, method, registry, taken)
+    job.blocks = learner_blocks(job, file, registry)
+    lines = (_replan(job, file, method, registry, taken), note_memory(job, file, method, registry))
+    job.replanned = True
+    return "; ".join(filter(None, reversed(lines)))
+
+
+def _replan(job: Job, file: JobFile, method: Method, registry: Registry, taken: Mapping[str, str]) -> str:
     if not job.blocks and is_own(file.model):
         workers = (worker_of(job, registry.get(name)) for name in sorted(job.participants()))
         job.blocks = next((worker.blocks for worker in workers if worker is not None and worker.blocks), ())

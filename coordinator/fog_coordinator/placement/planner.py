@@ -114,6 +114,8 @@ def ways(file: JobFile, slots: int, told: Told = ()) -> tuple[Demands, ...]:
     if method.demands is None:
         raise ConfigError(f"the costs of method {method.name} are not known")
     options = method.demands(file, plan, model_of(file, told), slots, test_examples(file))
+    if file.learner is not UNSET:  # its steps are unknown, so a round counts as one
+        options = tuple(replace(option, steps=1) for option in options)
     asked = told_memory(file, method)
     return tuple(replace(option, memory=asked) for option in options) if asked else options
 

@@ -35,7 +35,6 @@ from fog_learning.data.known import known_value_bytes
 from fog_learning.job.sections import JobFile, Placing
 from fog_learning.methods import resolve_method
 from fog_learning.methods.base import Method
-from fog_learning.models import is_own
 
 MOST_TRIED: Final = 100
 """Entries of a serving job whose helpers a dry run chooses."""
@@ -190,7 +189,7 @@ def dense_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> floa
 
 
 def _by_formula(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> Count | None:
-    if not records or is_own(file.model):
+    if not records or planner.is_measured(file):
         return None
     fixed = replace(file, method={**file.method, **job.settled})
     method, plan = resolve_method(fixed)

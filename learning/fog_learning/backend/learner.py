@@ -19,6 +19,7 @@ from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import ExampleSet, Inputs, LearnerCosts, SharedWeights
 from fog_learning.backend.arrays import run_plain
 from fog_learning.backend.base import OpResult
+from fog_learning.job.metrics import missing_metrics
 from fog_learning.job.sections import JobFile
 from fog_learning.methods import method_of
 from fog_learning.ops.arrays import ARRAY_TYPES, TYPE_NAMES, Arrays
@@ -106,13 +107,13 @@ class LearnerBackend:
             return {}, self._evaluate(inputs["weights"], central=True)["numbers"]
         slot = int(numbers.get("slot", self._slots.get(task, 0)))
         if op == "evaluate_local":
-            return {}, self._evaluate(inputs["weights"], slot=slot)["numbers"]
+            return {}, self._evaluate(inputs["weights"], slot, state=inputs.get("own"))["numbers"]
         if op != "train":
             raise OpError(f"a Learner cannot run the op {op}")
         answer, outputs = self._train(inputs["weights"], inputs.get("own") or Arrays(), slot, int(numbers["round"]))
         scaled = {"norm": self._scale(outputs["weights"], inputs["weights"], float(numbers["gain"]))} if "gain" in numbers else {}
         on_grid(outputs["weights"])
-        return outputs, {**answer["numbers"], "examples": float(self.count_rows(slot)), **scaled}
+        return outputs, {**answer["numbers"], "examples": float(answer.get("examples") or self.count_rows(slot)), **scaled}
 
     def encode(self, value: Arrays) -> bytearray:
         return value.encode()
@@ -144,7 +145,7 @@ class LearnerBackend:
 
     def count_rows(self, slot: int) -> int:
         if slot not in self._rows:
-            self._describe(slot=slot)
+            self._describe(slot, count=True)
         return self._rows[slot]
 
     @property
@@ -162,10 +163,11 @@ class LearnerBackend:
             self._process = LearnerProcess(self._section, **self._options, **facts)
         return self._process.call(name, groups, slots=max(1, self._roster_size), **values)
 
-    def _describe(self, slot: int = 0, central: bool = False) -> None:
-        """Build an instance. The first one gives the first weights."""
-        answer, groups = self._call("describe", slot=slot, central=central, first=self._first is None)
-        if not central:
+    def _describe(self, slot: int = 0, central: bool = False, count: bool = False) -> None:
+        """Build an instance. The first one gives the first weights. count: also of a Flower client, which must train to tell its examples."""
+        count = count or not (central or self._section.flower)
+        answer, groups = self._call("describe", slot=slot, central=central, count=count, first=self._first is None)
+        if count:
             self._rows[slot] = answer["examples"]
         if self._first is None:
             first = on_grid(Arrays(groups["weights"]))
@@ -203,8 +205,9 @@ class LearnerBackend:
             raise OpError(f"train returned weights in which {error}; {hint}") from None
         return answer, {"weights": Arrays(groups["weights"]), **({"own": Arrays(groups["state"])} if groups["state"] else {})}
 
-    def _evaluate(self, weights: Arrays, slot: int = 0, central: bool = False, trial_s: float = 0.0) -> dict[str, Any]:
-        return self._call("evaluate", {"weights": self._ordered(weights)}, slot=slot, central=central, trial_s=trial_s)[0]
+    def _evaluate(self, weights: Arrays, slot: int = 0, central: bool = False, trial_s: float = 0.0, state: Arrays | None = None) -> dict[str, Any]:
+        groups = {"weights": self._ordered(weights), "state": state or {}}
+        return self._call("evaluate", groups, slot=slot, central=central, trial_s=trial_s)[0]
 
     def _scale(self, weights: Arrays, start: Arrays, gain: float) -> float:
         """Multiply the update by `gain`, in place; returns its norm before that."""
@@ -249,7 +252,10 @@ class LearnerBackend:
             self._try_evaluation("evaluate", 0, central=True)
 
     def _try_evaluation(self, op: str, slot: int, central: bool) -> None:
-        self.seconds[op] = self._evaluate(self.first_arrays(), slot, central, TRIAL_S)["seconds"]
+        answer = self._evaluate(self.first_arrays(), slot, central, TRIAL_S)
+        self.seconds[op] = answer["seconds"]
+        if "numbers" in answer and (missing := missing_metrics(self.job, answer["numbers"])):
+            raise OpError("; ".join(missing))
 
 
 def _layout(arrays: Arrays) -> str:

@@ -63,9 +63,9 @@ class Learners:
         sys.argv = [setup["reference"]]
 
     def describe(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
-        """Return the number of examples, and with `first` all that is the same on every node. The Learner must not have trained yet."""
+        """Return, with `count`, the number of examples, and with `first` all that is the same on every node. The Learner must not have trained yet."""
         learner = self._learner(request)
-        examples = 0 if request["central"] else _count("num_examples", self._call("num_examples", learner.num_examples))
+        examples = self._examples(learner) if request["count"] else 0
         if not request["first"]:
             return {"examples": examples}, {}
         weights = _arrays("initial_weights", self._call("initial_weights", learner.initial_weights))
@@ -81,12 +81,14 @@ class Learners:
             answer = self._call("train", lambda: learner.train(groups["weights"], round_), seed)
             weights, metrics = _pair("train", answer, "(weights, metrics)")
             values = {"numbers": _numbers("train", metrics), "seconds": (time.perf_counter() - began) / _fraction(round_.fraction)}
-            return values, {"weights": _arrays("train", weights), "state": _arrays("train", round_.state, "round.state")}
+            arrays = {"weights": _arrays("train", weights), "state": _arrays("train", round_.state, "round.state")}
+            return values | ({"examples": self._examples(learner)} if setup["flower"] else {}), arrays
         return {"seconds": time.perf_counter() - began}, {}
 
     def evaluate(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
         learner, began = self._learner(request), time.perf_counter()
         with _at_most(request["trial_s"]):
+            self._call("restore", lambda: learner.restore(groups["state"]))
             examples, metrics = _pair("evaluate", self._call("evaluate", lambda: learner.evaluate(groups["weights"])), "(examples, metrics)")
             count = _count("evaluate", examples, least=0)
             numbers = {**(_numbers("evaluate", metrics) if count else {}), "examples": float(count)}
@@ -103,6 +105,9 @@ class Learners:
         learner, (module, _, name) = self._learner(request), request["function"].partition(":")
         arrays, value = self._call(name, lambda: getattr(import_module(module), name)(learner, groups["arrays"], **request["arguments"]))
         return {"value": value}, {"arrays": _arrays(name, arrays)}
+
+    def _examples(self, learner: Learner) -> int:
+        return _count("num_examples", self._call("num_examples", learner.num_examples))
 
     def _learner(self, request: Mapping[str, Any]) -> Learner:
         key = (request["slot"], request["central"])
@@ -122,7 +127,7 @@ class Learners:
             return getattr(namespace, name)
         from fog_learning.training.flower import FlowerLearner
 
-        return lambda context, **arguments: FlowerLearner(context, getattr(namespace, name), arguments, self._setup["config"])
+        return lambda context, **arguments: FlowerLearner(context, getattr(namespace, name), arguments, self._setup["config"], self._setup["project"])
 
     def _build(self, factory: Callable[..., Any], request: Mapping[str, Any]) -> Learner:
         setup = self._setup
@@ -227,9 +232,10 @@ def _report(error: BaseException, learners: Learners) -> str:
     """One line about the error, with the last line of the user's code on the way to it."""
     if isinstance(error, Mistake):
         return str(error)
-    traceback.print_exception(error)
-    frames, folder = traceback.extract_tb(error.__traceback__), learners.folder
-    own = [frame for frame in frames if folder and is_own_file(frame.filename, folder)]
+    trace, folder = traceback.TracebackException.from_exception(error), learners.folder
+    own = [frame for frame in trace.stack if folder and is_own_file(frame.filename, folder)]
+    del trace.stack[: trace.stack.index(own[0]) if own else 0]
+    sys.stderr.writelines(trace.format())
     place = f" ({Path(own[-1].filename).name}:{own[-1].lineno}: {(own[-1].line or '')[:120]})" if own else ""
     if isinstance(error, ModuleNotFoundError) and error.name:
         return f"Python package {error.name} is not installed{place}; install it for {sys.executable}"

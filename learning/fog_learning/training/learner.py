@@ -112,6 +112,9 @@ class Learner(ABC):
         """Return the number of held-out examples, and metrics of `weights` on them: means over the examples, or `Count`s."""
         raise NotImplementedError(f"{type(self).__name__} has no method evaluate; write one, or say `evaluation: {{where: none}}`")
 
+    def restore(self, state: Arrays) -> None:  # noqa: B027
+        """Take this node's `round.state` before `evaluate`, if evaluation needs it, as it does with layers that stay on the node."""
+
     def buffers(self) -> Collection[str]:
         """Return the names of shared arrays that no optimiser trains, such as running statistics. They are averaged, but never compressed."""
         return ()

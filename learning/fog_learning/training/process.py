@@ -103,8 +103,8 @@ class LearnerProcess:
         return answer, arrays
 
     def call_function(self, function: str, arrays: Arrays, **arguments: Any) -> tuple[Arrays, Any]:
-        """Run "pkg.mod:function" as function(learner, arrays, **arguments) on the central instance; returns its (arrays, JSON value)."""
-        answer, groups = self.call("function", {"arrays": arrays}, central=True, function=function, arguments=arguments)
+        """Run "pkg.mod:function" as function(learner, arrays, **arguments) on the instance of slot 0; returns its (arrays, JSON value)."""
+        answer, groups = self.call("function", {"arrays": arrays}, function=function, arguments=arguments)
         return groups["arrays"], answer["value"]
 
     def close(self) -> None:

@@ -1,0 +1,19 @@
+"""The server. foglearn takes the first weights and the train config from it, and aggregates by itself."""
+
+from flwr.app import ArrayRecord, ConfigRecord, Context
+from flwr.serverapp import Grid, ServerApp
+from flwr.serverapp.strategy import FedAvg
+
+from blobs_app import task
+
+app = ServerApp()
+
+
+@app.main()
+def main(grid: Grid, context: Context):
+    return FedAvg().start(
+        grid=grid,
+        initial_arrays=ArrayRecord(task.first_weights()),
+        train_config=ConfigRecord({"lr": context.run_config["learning-rate"]}),
+        num_rounds=context.run_config["num-server-rounds"],
+    )
