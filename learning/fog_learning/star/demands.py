@@ -9,6 +9,7 @@ from msgspec import Struct
 from fog_learning.compression.descriptor import CODING_COPIES
 from fog_learning.compression.link_bytes import link_bytes
 from fog_learning.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, evaluation, role_bytes, value_bytes
+from fog_learning.costs.steps import expected_steps
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 from fog_learning.models.layers import Flatten, Linear, Relu
@@ -24,7 +25,7 @@ WITHOUT_GRAPH: Final = 0.4
 
 def _block_overhead(job: JobFile, spec: ModelSpec) -> float:
     dense = all(isinstance(layer, Linear | Relu | Flatten) for block in spec.blocks for layer in block.layers)
-    return WITHOUT_GRAPH if dense and not (spec.factory or spec.exits) and job.loss == "cross_entropy" else 1.0
+    return WITHOUT_GRAPH if dense and not (spec.factory or spec.exits) and job.loss == "cross_entropy" and job.train.plain_loss else 1.0
 
 
 def demands(
@@ -32,7 +33,7 @@ def demands(
 ) -> tuple[Demands, ...]:
     """The only way to run the job. slots: number of trainers. passes: gradients of a batch per local step. keeps: a trainer has a whole model of its own."""
     assert isinstance(plan, StarSettings)
-    steps, batch, parameters = plan.local_steps, job.train.batch_size, spec.parameters
+    steps, batch, parameters = expected_steps(job, plan.local_steps, slots), job.train.batch_size, spec.parameters
     shared = shared_values(spec, plan.layers)
     weights, slots = float(shared * value_bytes(job)), max(1, slots - job.held_out)
     own = (UNDONE + 1) * (1.0 if keeps else 1.0 - shared / parameters if parameters else 0.0)

@@ -9,6 +9,7 @@ from msgspec import Struct
 from fog_common.runtime.machine import RoundRecord
 from fog_learning.compression.link_bytes import link_bytes
 from fog_learning.costs.demands import value_bytes as job_value_bytes
+from fog_learning.costs.steps import expected_steps
 from fog_learning.costs.traffic import Count, Traffic
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.sections import JobFile
@@ -38,7 +39,8 @@ def paper(spec: ModelSpec, nodes: int) -> int:
 
 def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
     assert isinstance(plan, StarSettings)
-    size, steps = job_value_bytes(job), plan.local_steps
+    slots = job.nodes.count or max((record.updates + int.from_bytes(record.unchosen).bit_count() for record in records), default=1)
+    size, steps = job_value_bytes(job), expected_steps(job, plan.local_steps, slots)
     formula = sum(steps * per_step(spec, record.updates, steps, size, plan.layers, job.participation is not None).total for record in records)
     if coded := [(record.updates, sizes) for record in records if (sizes := link_bytes(job, spec, record.updates, plan.layers))]:
         formula = sum(updates * up + (updates if job.participation else 1) * down for updates, (up, down) in coded)

@@ -35,9 +35,10 @@ from fog_learning.ops.losses import Measure
 from fog_learning.ops.optimise import STEPS, update
 from fog_learning.ops.values import Weights, as_arrays, as_weights
 from fog_learning.ops.vetting import is_finite
-from fog_learning.rounds.rating import EXAMPLES
+from fog_learning.rounds.rating import EXAMPLES, rated_numbers
 from fog_learning.star.settings import StarSettings
 from fog_learning.training.batch_size import evaluation_batch
+from fog_learning.training.counts import MOST_CLASSES
 from fog_learning.training.learner import Arrays, Context, Learner, Round
 from fog_learning.training.metrics import as_numbers, class_counts
 
@@ -60,7 +61,7 @@ class SupervisedLearner(Learner):
         data: As the section `data`.
         train: As the section `train`, without `rounds`, which the job sets.
         loss: As the key `loss`.
-        evaluation: `where`, `holdout`, `batch_size` and `metrics`, as in the section `evaluation`. With `where: federated` each node holds rows out.
+        evaluation: `where`, `holdout` and `batch_size`, as in the section `evaluation`. With `where: federated` each node holds rows out.
         local_steps: As `method.local_steps`.
         prox_mu: As `method.prox_mu`.
 
@@ -114,11 +115,18 @@ class SupervisedLearner(Learner):
     def metrics(self, outputs: Tensor, targets: Tensor) -> dict[str, float]:
         """Compute the metrics of an evaluation: means over the rows, or `Count`s. The mean `loss` is added unless it is among them.
 
+        For classes these are `accuracy` and the counts behind `macro_f1` and each class's recall. For a regression they are `mse`, and in a
+        central evaluation also `rmse` and `r2`.
+
         Args:
             outputs: The model's outputs for all held-out rows, on the CPU.
             targets: The class of each row. For a regression both are in the unit of the data.
         """
-        return {**self._backend.loss.score(outputs, targets), **_confusion(self._backend, outputs, targets)}
+        scores = self._backend.loss.score(outputs, targets)
+        if not self._backend.job.regression:
+            return {**scores, **(_confusion(outputs, targets) if outputs.shape[1] <= MOST_CLASSES else {})}
+        derived = rated_numbers(scores)
+        return {"mse": derived["rmse"] ** 2, **(derived if self.context.central else {})}
 
     def num_examples(self) -> int:
         return len(self._backend.rows.train(self.context.slot))
@@ -192,6 +200,8 @@ def _job_of(sections: Mapping[str, Any], seed: int, allow_models: Sequence[str])
         raise ConfigError(
             f"learner.arguments: model.{key}: arguments cannot name code; say model.import, and list it in `allow_models` of a subclass"
         )
+    if key := next((key for key in sections["evaluation"] if key not in ("where", "holdout", "batch_size")), ""):
+        raise ConfigError(f"learner.arguments: evaluation.{key}: only the job itself reads this key; move it out of the arguments")
     entry = known(job.data.name)
     if job.data.local and (job.regression or (job.data.scale == "shared" and not (entry and entry.scale))):
         raise ConfigError(
@@ -367,14 +377,13 @@ def evaluate_rows(backend: TensorBackend, rows: Examples, *weights: Mapping[str,
 
 def scores_of(backend: TensorBackend, outputs: Tensor, targets: Tensor) -> Numbers:
     """The metrics of the job's loss, and with `evaluation.metrics` the confusion matrix, as the numbers of an op."""
-    return {**backend.loss.score(outputs, targets), **as_numbers(_confusion(backend, outputs, targets), training=False)}
+    counts = {} if backend.job.evaluation.metrics is UNSET else as_numbers(_confusion(outputs, targets), training=False)
+    return {**backend.loss.score(outputs, targets), **counts}
 
 
-def _confusion(backend: TensorBackend, outputs: Tensor, targets: Tensor) -> dict[str, float]:
-    if backend.job.evaluation.metrics is UNSET:
-        return {}
+def _confusion(outputs: Tensor, targets: Tensor) -> dict[str, float]:
     predicted = torch.where(outputs.isnan().any(1), (targets + 1) % outputs.shape[1], outputs.argmax(1))  # a row with NaN is never right
-    return class_counts(targets.cpu(), predicted.cpu())
+    return class_counts(targets, predicted)
 
 
 def _predict(backend: TensorBackend, rows: Examples, weights: Sequence[Mapping[str, Tensor] | None]) -> tuple[float, Tensor, Tensor]:
