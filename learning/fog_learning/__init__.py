@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fog_common import deprecation
+from fog_common.errors import ConfigError
 
 if TYPE_CHECKING:
     from fog_learning.models.loaded import LoadedModel
@@ -27,29 +28,46 @@ def load(
     trained_on: str | Path = "",
     scale: str | Mapping[str, Any] | None = None,
     model: Mapping[str, Any] | None = None,
-) -> LoadedModel:
-    """Open the result of a job. The keyword-only arguments supply what a result of format version 1 never stored.
+    project: str | Path | None = None,
+    datasets: Mapping[str, str | Path] | None = None,
+    weights: Mapping[str, str | Path] | None = None,
+) -> LoadedModel | Any:
+    """Open the result of a job. `trained_on`, `scale` and `model` supply what a result of format version 1 never stored.
 
     Args:
         path: JOB.safetensors.
         node: The node whose personalised model or whose scale is wanted.
-        allow_models: Custom modules that the file may run: "pkg.mod", "pkg.mod:Factory" or "FILE.py".
+        allow_models: Custom modules or installed Learners that the file may run: "pkg.mod", "pkg.mod:Factory" or "FILE.py".
         trained_on: The job's data set, from which scale, shape, columns and classes follow: a known name such as "digits", "NAME=PATH",
             or the path alone if the result stores the name.
         scale: In place of `trained_on`: "none", or {"shift": [..], "divide": [..]}.
         model: The job file's `model` section, or keys to add to it, such as `input_shape`.
+        project: For the result of a Learner: the folder with its code, which then runs in this process.
+        datasets: The places that the Learner's `context.data(NAME)` gives here, by name. Others are looked up in $FOGLEARN_DATA.
+        weights: The same for `context.weights(NAME)`.
 
     Returns:
-        A torch module in evaluation mode that takes rows as they are stored.
+        A torch module in evaluation mode that takes rows as they are stored. The result of a Learner gives a dict of numpy arrays, which
+        needs neither torch nor its code; with `project`, or if `allow_models` names the Learner, it gives `Learner.module` of these arrays,
+        unless the Learner has no module.
 
     Raises:
-        ConfigError: The file is no result, has an unknown format version, or lacks something that was not supplied.
+        ConfigError: The file is no result, has an unknown format version, or lacks something that was not supplied; or the Learner
+            cannot be built here, or has another frozen base than in the job.
         Refused: Its module is not allowed.
     """
-    from fog_learning.models import loaded
-    from fog_learning.models.result_file import Supplied, assumptions
+    from fog_learning.models.result_file import Supplied, assumptions, learner_card
 
-    opened = loaded.load(path, node, allow_models, Supplied(str(trained_on), scale, model))
+    supplied = Supplied(str(trained_on), scale, model)
+    if (card := learner_card(Path(path), supplied)) is not None:
+        from fog_learning.models.learner_result import load_learner
+
+        if node:
+            raise ConfigError(f"{path} is the result of a Learner, which is the same for all nodes; leave out `node`")
+        return load_learner(Path(path), card, allow_models, project, datasets or {}, weights or {})
+    from fog_learning.models import loaded
+
+    opened = loaded.load(path, node, allow_models, supplied)
     for text in assumptions(opened.card):
         warnings.warn(text, stacklevel=2)
     return opened

@@ -20,8 +20,8 @@ JOB = {"name": "m", "method": {"name": "fedavg", "local_steps": 30}, "model": {"
 
 
 class Fleet:
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.world = Simulation(2, PRESETS["lan"], partial(torch_backend, allow_models=("support.own_models",)), seed=1)
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, allow_models: tuple[str, ...] = ("support.own_models",)) -> None:
+        self.world = Simulation(2, PRESETS["lan"], partial(torch_backend, allow_models=allow_models), seed=1)
         self.terminal = Terminal(monkeypatch, 200, self.world)
         self.terminal.client.wait(3.0)
         self.world.kernel.after(600.0, lambda: pytest.fail("a command waits without end"))

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Final, get_args
 
 import typer
+from msgspec import UNSET
 
 from fog_common.errors import ConfigError, JobFailed, Refused, TimedOut
 from fog_common.wire.api.jobs import JobStatus
@@ -44,6 +45,7 @@ def export(
 ) -> None:
     """Write a version as ONNX on a node with its data, and measure the accuracy that smaller weights and early exits lose."""
     from fog_common.config import suggest
+    from fog_learning.export.limits import NO_INT8
     from fog_learning.models import is_own
     from fogctl.show.versions import version_lines
     from foglearn.following import poll
@@ -54,9 +56,13 @@ def export(
         version = client.ask(ReadModel(model)).version
         if version.card is None:
             raise ConfigError(f"{version.ref} is not the result of a job, so it has no other precisions")
-        own, heads = is_own(version.card.model), bool(version.card.model.get("exits"))
+        learner = version.card.learner is not UNSET
+        if learner and "int8" in (precision or ()):
+            raise ConfigError(f"--precision: {NO_INT8}")
+        own, heads = learner or is_own(version.card.model), bool(version.card.model.get("exits"))
         complete = [name for name, each in version.exports.items() if each.exit_table is not None or not heads]
-        wanted = [each for each in PRECISIONS if (each in precision if precision else each not in complete)]
+        possible = [each for each in PRECISIONS if not (learner and each == "int8")]
+        wanted = [each for each in possible if (each in precision if precision else each not in complete)]
         specs = {each: _spec(client, version, each, on or (), sets or ()) for each in wanted if own or heads or each != "float32"}
         if not own:  # the coordinator writes it, or says why no node can
             poll(client, ReadModel(version.ref, "float32"), lambda details: "float32" in details.version.exports)
@@ -90,7 +96,7 @@ def _spec(client: Client, version: ModelVersion, precision: Precision, on: Seque
         file["method"]["views"] = file["data"].pop("views", {})
     elif version.data or any(text.startswith(("data.name=", "data=")) for text in sets):
         file["data"] = {"name": version.data, "label": card.label, "features": list(card.inputs.features if card.inputs else ())}
-    elif precision != "float32" or card.model.get("exits"):
+    elif card.learner is UNSET and (precision != "float32" or card.model.get("exits")):
         lack = "was trained without a data set" if version.job else "was pushed, so its data is unknown"
         plain = "" if card.model.get("exits") else "; `--precision float32` needs none"
         raise ConfigError(f"{version.ref} {lack}; name a data set of the nodes: --set data.name=NAME{plain}")

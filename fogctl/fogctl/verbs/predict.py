@@ -41,7 +41,13 @@ def predict(
 ) -> None:
     """Ask the model of a finished job about the rows of a file."""
     from fog_common.errors import ConfigError
+    from fog_learning.models.result_file import learner_card
 
+    if learner_card(result.expanduser()) is not None:
+        raise ConfigError(
+            f"{result} is the result of a Learner, and only your code knows how a file becomes its inputs. In Python, "
+            f"foglearn.load({str(result)!r}, project=FOLDER) gives the model; `fogctl model export` prepares it for `fogctl serve` and `infer`"
+        )
     if find_spec("torch") is None:
         raise ConfigError("a model needs torch to answer: pip install 'foglearn[torch]'")
     from fogctl.answers import answers

@@ -9,6 +9,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, FogError
@@ -20,12 +21,13 @@ from fog_learning.backend.outline import whole_dataset
 from fog_learning.data import Dataset, load_dataset
 from fog_learning.exits.holdout import is_held, training_part
 from fog_learning.export.plan import ExportPlan
-from fog_learning.job.registered import registered_model
+from fog_learning.job.registered import card_learner, registered_model
 from fog_learning.job.sections import JobFile
 from fog_learning.methods import plan_of
 from fog_learning.models import is_own, resolve_model
 from fog_learning.models.exits import exit_keys
 from fog_learning.ops.row import function_of
+from fog_learning.training.process import LearnerProcess
 
 
 class ExportBackend:
@@ -73,14 +75,23 @@ class ExportBackend:
     def _whole(self) -> Dataset:
         return whole_dataset(self.job, load_dataset, self._paths, os.environ, self.job.data)
 
+    def learner_process(self) -> LearnerProcess:
+        """Prepare the process of the version's Learner, which starts with its first call. Raises Refused if its code may not run here."""
+        section = card_learner(self.card)
+        assert section is not None
+        places: dict[str, Any] = {"project": self._project, "paths": self._paths, "weights": self._weight_files}
+        return LearnerProcess(section, allow_models=self.allow_models, seed=self.card.seed or 0, threads=self.job.resources.threads, **places)
+
     def preflight(self) -> list[str]:
-        own = is_own(self.card.model)
+        own = is_own(self.card.model)  # a Learner may have an environment of its own, and its process names what that lacks
         if lacking := [name for name in ("onnx", "onnxruntime", *(("torch", "onnxscript") if own else ())) if find_spec(name) is None]:
             extra = "foglearn[export-torch]" if own else "foglearn[export]"
             return [f"this node lacks {', '.join(lacking)}: pip install '{extra}', or choose another node"]
         try:
             if own:
                 resolve_model(self.card.model, (1,), 1, self.allow_models)
+            elif self.card.learner is not UNSET:
+                self.learner_process()
         except FogError as error:
             return [str(error)]
         return []

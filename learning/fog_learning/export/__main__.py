@@ -37,10 +37,11 @@ def main() -> int:
     parser.add_argument("--card", type=Path, help="JSON file with the card, for a result without one")
     parser.add_argument("--card-out", type=Path, help="file for the card that SOURCE has inside, as JSON")
     parser.add_argument("--claimed", type=Path, help="JSON file with an Export that a node has made of SOURCE: check its files in FOLDER, write none")
-    parser.add_argument("--cpu-s", type=int, help="default: 20, and 1 for each 4 MB of SOURCE")
-    parser.add_argument("--memory-mb", type=int, help="default: 1024, and 12 times the size of SOURCE")
+    parser.add_argument("--cpu-s", type=int, help="default: 20, and 1 for each 4 MB of SOURCE or the claimed file")
+    parser.add_argument("--memory-mb", type=int, help="default: 1024, and 12 times that size")
     options = parser.parse_args()
     size_mb = options.source.stat().st_size >> 20 if options.source.is_file() else 0
+    size_mb = max(size_mb, _claimed_mb(options.claimed, options.folder))
     cpu_s, memory_mb = options.cpu_s or 20 + size_mb // 4, options.memory_mb or 1024 + 12 * size_mb
     parent = os.getpid()
     if not (child := os.fork()):
@@ -55,6 +56,14 @@ def main() -> int:
     if code in (-signal.SIGALRM, -signal.SIGTERM, -signal.SIGKILL):
         return _say("the model's trial was stopped, or this machine is too busy for it", NOT_HERE)
     return _say(f"the model's trial has crashed, or needs more than {memory_mb} MB (exit code {code})")
+
+
+def _claimed_mb(claimed: Path | None, folder: Path) -> int:
+    """Size of the claimed export, which holds a Learner's frozen base although SOURCE does not; 0 if it is unknown."""
+    with contextlib.suppress(OSError, msgspec.MsgspecError):
+        if claimed is not None:
+            return (FileFolder(folder).size(msgspec.json.decode(claimed.read_bytes(), type=Export).whole.digest) or 0) >> 20
+    return 0
 
 
 def _limit(cpu_s: int, memory_mb: int) -> None:

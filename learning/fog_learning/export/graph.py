@@ -93,6 +93,14 @@ def protobuf_parts(message: Any) -> Iterator[Any]:
                     yield from protobuf_parts(inner)
 
 
+def anonymous(proto: ModelProto) -> ModelProto:
+    """Remove the source lines and paths that torch's exporter notes in a model, and return it."""
+    for part in protobuf_parts(proto):
+        for field in {"metadata_props", "doc_string"}.intersection(part.DESCRIPTOR.fields_by_name):
+            part.ClearField(field)
+    return proto
+
+
 def fed_inputs(graph: GraphProto) -> list[ValueInfoProto]:
     """Inputs that a caller has to give; old files list their weights as inputs, too."""
     weights = {tensor.name for tensor in graph.initializer}

@@ -15,6 +15,7 @@ LEAST_CALIBRATION_ROWS: Final = 100
 """The ranges in an int8 file would tell too much about each of fewer rows."""
 EXIT_ROWS: Final = "exit_rows"
 """Among the numbers of a conversion: the rows of its table of side heads; 0: the model has such heads, and the node too few rows."""
+NO_INT8: Final = "int8 needs rows to calibrate and evaluate it, which only the Learner can read; use float16"
 
 
 def judged_metric(lost: Mapping[str, float]) -> str:

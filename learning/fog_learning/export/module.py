@@ -7,9 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from itertools import pairwise
-from typing import Any, Final
+from typing import Any
 
-import numpy as np
 import torch
 from onnx import ModelProto, compose
 from torch import Tensor, nn
@@ -17,17 +16,14 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from fog_common.errors import ConfigError
 from fog_common.wire.tensors import Buffer
-from fog_learning.export.graph import INPUT, OPSET, GraphWriter, protobuf_parts, rows_info
+from fog_learning.export.graph import INPUT, OPSET, GraphWriter, anonymous, rows_info
 from fog_learning.export.result import SUBJECT
-from fog_learning.export.trial import TrialSession
+from fog_learning.export.tracing import exported
+from fog_learning.export.trial import TOLERANCE, TRIAL_ROWS, TrialSession, largest_difference
 from fog_learning.models import imported
 from fog_learning.models.loaded import built_module
 from fog_learning.models.spec import ModelSpec
 from fog_learning.ops.values import decode
-
-TOLERANCE: Final = 1e-4
-"""Largest difference from torch's outputs."""
-TRIAL_ROWS: Final = (1, 3, 32)
 
 
 class _Tapped(nn.Module):  # type: ignore[misc]
@@ -92,25 +88,7 @@ def _block_flops(module: nn.Module, names: tuple[str, ...], spec: ModelSpec) -> 
 
 def _exported(tapped: _Tapped, spec: ModelSpec) -> ModelProto:
     example = imported.trial_examples(tapped.module, spec.input_shape, 2)
-    try:
-        with imported.quiet_export():
-            proto: ModelProto = torch.onnx.export(
-                tapped,
-                (example,),
-                dynamo=True,
-                opset_version=OPSET,
-                input_names=[INPUT],
-                dynamic_shapes=({0: torch.export.Dim.DYNAMIC},),
-                verbose=False,
-            ).model_proto
-    except Exception as error:  # a user's module may raise any exception
-        cause = str(error.__cause__ or error).strip().partition("\n")[0][:300]
-        why = "its control flow depends on data; write forward without Python branches on tensor values" if "data-dependent" in cause else cause
-        raise ConfigError(f"torch cannot export model {spec.name}: {why}") from None
-    for part in protobuf_parts(proto):  # these hold the module's source lines and the node's paths
-        for field in {"metadata_props", "doc_string"}.intersection(part.DESCRIPTOR.fields_by_name):
-            part.ClearField(field)
-    return proto
+    return anonymous(exported(tapped, (example,), ({0: torch.export.Dim.DYNAMIC},), f"model {spec.name}", OPSET, [INPUT]))
 
 
 def _compare(module: nn.Module, proto: ModelProto, spec: ModelSpec) -> None:
@@ -120,8 +98,7 @@ def _compare(module: nn.Module, proto: ModelProto, spec: ModelSpec) -> None:
         made = session.run({INPUT: rows.numpy()})[0]
         with torch.no_grad():
             expected = module(rows).reshape(-1, spec.classes).numpy()
-        same = made.shape == expected.shape and np.array_equal(np.isfinite(made), finite := np.isfinite(expected))
-        difference = float(np.abs(made[finite] - expected[finite]).max(initial=0)) if same else np.inf
+        difference = largest_difference(made, expected)
         if difference > TOLERANCE:
             raise ConfigError(
                 f"the export of model {spec.name} differs from torch by {difference:.2g} in a batch of {size}; allowed is {TOLERANCE:g}"

@@ -20,6 +20,7 @@ from fog_learning.exits.table import exit_table
 from fog_learning.export.blocks import exactly_cut
 from fog_learning.export.files import ExportFiles, model_files
 from fog_learning.export.graph import BlockModel
+from fog_learning.export.learner import learner_files
 from fog_learning.export.limits import EXIT_ROWS, LEAST_CALIBRATION_ROWS
 from fog_learning.export.precision import with_float16, with_int8
 from fog_learning.export.rating import exit_scores, lost, metrics, outputs_of
@@ -38,7 +39,10 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
     With side heads it gives EXIT_ROWS, too.
     """
     card, precision, job = backend.card, backend.precision, backend.job
-    model = _float32(backend, load_file(inputs["files"], backend.source))
+    source = load_file(inputs["files"], backend.source)
+    if card.learner is not msgspec.UNSET:
+        return {"converted": msgspec.msgpack.encode(learner_files(backend, source))}, {}
+    model = _float32(backend, source)
     session = held = None
     if precision != "float32" and not (why := _unrated(backend)):
         session = TrialSession(model.proto.SerializeToString())

@@ -18,6 +18,7 @@ from fog_learning.export.graph import INPUT, BlockModel, GraphWriter
 from fog_learning.export.heads import side_models
 from fog_learning.export.scale import write_input, write_output
 from fog_learning.export.zoo import joint_flops, write_blocks, write_joint
+from fog_learning.job.registered import card_learner
 from fog_learning.models import resolve_model
 from fog_learning.models.card import check_shapes, check_whole, class_names, joint_spec, node_inputs, read_card, source_inputs
 from fog_learning.models.spec import ModelSpec
@@ -32,9 +33,11 @@ ModuleWriter = Callable[[GraphWriter, str, ModelSpec, Buffer], tuple[str, int]]
 def result_model(content: Buffer, card: ModelCard | None = None, write_module: ModuleWriter | None = None) -> BlockModel:
     """The model of a result. card: replaces that of the file.
 
-    ConfigError: not a result, blocks are missing, card and weights do not fit. Refused: a user's own module without `write_module`.
+    ConfigError: not a result, blocks are missing, card and weights do not fit. Refused: a user's own module without `write_module`, or a Learner.
     """
     card, inputs = read_card(SUBJECT, content, card)
+    if (learner := card_learner(card)) is not None:
+        raise Refused(f"{SUBJECT} is the result of the Learner {learner.reference}, which only a node with its code and torch can export")
     if len(card.sources) > FEW or not all(map(is_id, card.sources)):
         raise ConfigError(f"{SUBJECT} may have {FEW} sources, with names of small letters, digits and -")
     writer, arrays, heads = GraphWriter(), Arrays.decode(content), {}

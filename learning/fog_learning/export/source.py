@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+from msgspec import UNSET
 from msgspec.structs import replace
 from onnx import ModelProto
 
@@ -17,9 +18,10 @@ from fog_learning.export.borders import Chain
 from fog_learning.export.files import ExportFiles, checked_file, model_files
 from fog_learning.export.graph import BlockModel, GraphWriter
 from fog_learning.export.limits import loss_refusal
-from fog_learning.export.result import result_model
+from fog_learning.export.result import SUBJECT, result_model
 from fog_learning.export.screening import screen
 from fog_learning.export.trial import ROWS, TrialSession, drawn_inputs
+from fog_learning.models.card import read_card
 from fog_learning.models.spec import ModelSpec
 
 
@@ -50,6 +52,9 @@ def check_claimed(claimed: Export, store: FileStore, source: bytes, card: ModelC
     ConfigError: a file may not be served, or takes or gives other tensors than the result's model;
     the blocks are not those of the whole; it loses too much. BadFile: the store lacks one.
     """
+    card, _ = read_card(SUBJECT, source, card)
+    if card.learner is not UNSET:
+        return _checked_learner(claimed, store)
     model = result_model(source, card, _ends_only)
     if claimed.precision == "float32" and model.heads:
         return _with_table(model_files(model).export, claimed)
@@ -66,6 +71,14 @@ def check_claimed(claimed: Export, store: FileStore, source: bytes, card: ModelC
     borders = chain.borders(model.block_flops or {name: border.flops for name, border in claimed.borders.items()})
     checked = replace(claimed, signature=tried.signature, memory_bytes=tried.memory_bytes, borders=borders)
     return _with_table(replace(checked, exits=_checked_heads(checked, model, store)), claimed)
+
+
+def _checked_learner(claimed: Export, store: FileStore) -> Export:
+    """Only the Learner knows what its module takes and gives, so the file is checked like a pushed one."""
+    tried = checked_file(load_file(store, claimed.whole)).export
+    if claimed.precision == "int8" or claimed.blocks or claimed.exits or tried.signature.own_scale:
+        raise ConfigError("the export of a Learner is one file in float32 or float16, without inputs named shift and divide")
+    return replace(tried, precision=claimed.precision, flops=claimed.flops)
 
 
 def _checked_heads(claimed: Export, model: BlockModel, store: FileStore) -> dict[str, ExitHead]:

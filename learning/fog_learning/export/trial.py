@@ -25,6 +25,10 @@ _TYPES: Final[dict[str, Datatype]] = {f"tensor({_RENAMED.get(name, name.lower())
 ROWS: Final = 5
 LENGTHS: Final = {1: 32, 32: 64, 224: 256}
 """Lengths at which free axes are tried, in order -> a second one, which shows the axes of outputs that follow them."""
+TOLERANCE: Final = 1e-4
+"""Largest difference from torch's outputs."""
+TRIAL_ROWS: Final = (1, 3, 32)
+"""Sizes of the batches on which an export is compared with torch."""
 
 
 class TrialSession:
@@ -51,6 +55,13 @@ class TrialSession:
             return list(self._session.run(None, {name: np.asarray(values[name], dtype) for name, dtype in self.dtypes.items()}))
         except Exception as error:
             raise ConfigError(f"the model fails on a trial input: {error}") from None
+
+
+def largest_difference(made: Array, expected: Array) -> float:
+    """Compare two outputs; infinite if they differ in shape, or in where they are finite."""
+    if made.shape != expected.shape or not np.array_equal(np.isfinite(made), finite := np.isfinite(expected)):
+        return np.inf
+    return float(np.abs(np.subtract(made[finite], expected[finite], dtype=np.float64)).max(initial=0))
 
 
 def tried_signature(session: TrialSession) -> Signature:

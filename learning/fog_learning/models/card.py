@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import msgspec
+from blake3 import blake3
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, WireError
@@ -29,7 +30,11 @@ from fog_learning.models.layers import Shape
 from fog_learning.models.sources import JointSpec, branch, check_ours
 from fog_learning.models.spec import ModelSpec
 
-OWN_HINT: Final = "take JOB.nodes/NODE.safetensors of `fogctl job result` (--node NODE); `fogctl model push` puts it into the registry"
+ON_NODES: Final = (
+    "if the models stayed on the nodes, as they do with fedavg unless the job says `own_models: {to: result}`, "
+    "each is the file models/JOB.safetensors in its agent's state folder"
+)
+OWN_HINT: Final = f"take JOB.nodes/NODE.safetensors of `fogctl job result` (--node NODE); {ON_NODES}; `fogctl model push` puts one into the registry"
 LARGEST_OFFSET: Final = 32.0
 """In deviations. Here float32 rounds a raw value by up to 2e-6 deviations, which a model may amplify 50 times before its answer is off by 1e-4."""
 
@@ -61,6 +66,20 @@ def job_card(name: str, job: JobFile, outputs: int | None, inputs: Inputs | None
         label=job.data.label,
         loss=job.loss,
     )
+
+
+def short_digest(base: str) -> str:
+    """Shorten what `Learner.base_digest` returns to the form in which jobs and cards store it."""
+    return base and str(blake3(base.encode()).hexdigest()[:16])
+
+
+def check_base(path: str, card: ModelCard, base: str) -> None:
+    """Raise ConfigError unless a Learner whose `base_digest` gives `base` has the frozen weights with which a result was trained."""
+    if card.base_digest and card.base_digest != short_digest(base):
+        raise ConfigError(
+            f"{path} was trained on the frozen base {card.base_digest}, but the Learner has {short_digest(base) or 'none'} here; "
+            "give it the code and the pretrained weights with which the job ran"
+        )
 
 
 def own_file(card: ModelCard, node: str, model: dict[str, Any], own: tensors.Buffer, shared: tensors.Buffer | None) -> bytes:

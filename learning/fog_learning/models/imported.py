@@ -10,12 +10,8 @@ weights on both sides, buffers that training changes (BatchNorm), outputs of an 
 
 from __future__ import annotations
 
-import contextlib
 import copy
-import io
-import logging
-import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from math import prod
 from typing import Any, Final
 
@@ -23,6 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from fog_common.errors import ConfigError
+from fog_learning.export.quiet import quiet_export
 from fog_learning.models.layers import Shape
 from fog_learning.models.own import takes_whole
 from fog_learning.models.spec import BlockFacts
@@ -145,20 +142,6 @@ def _splitter() -> tuple[Callable[..., Any], Any]:
             "install torch 2.5 or newer, built with distributed"
         ) from None
     return pipeline, SplitPoint
-
-
-@contextlib.contextmanager
-def quiet_export() -> Iterator[None]:
-    """Silence torch.export, which prints whole graphs when it fails; our error names the reason."""
-    logger = logging.getLogger("torch")
-    level = logger.level
-    with warnings.catch_warnings(), contextlib.redirect_stderr(io.StringIO()):
-        warnings.simplefilter("ignore")
-        logger.setLevel(logging.CRITICAL)
-        try:
-            yield
-        finally:
-            logger.setLevel(level)
 
 
 def _reason(error: BaseException) -> str:

@@ -14,7 +14,17 @@ from fog_common.wire.inputs import Inputs
 from fog_common.wire.modules import ShippedModule
 from fog_learning.models import is_allowed, resolve_model
 from fog_learning.models.build import build
-from fog_learning.models.card import check_shapes, check_whole, class_names, joint_spec, node_inputs, own_path, result_metadata, source_inputs
+from fog_learning.models.card import (
+    ON_NODES,
+    check_shapes,
+    check_whole,
+    class_names,
+    joint_spec,
+    node_inputs,
+    own_path,
+    result_metadata,
+    source_inputs,
+)
 from fog_learning.models.joint import network
 from fog_learning.models.layers import Shape
 from fog_learning.models.result_file import Supplied, check_replaceable, file_card
@@ -155,9 +165,9 @@ def load(path: str | Path, node: str = "", allow_models: Collection[str] = (), s
 def _own(file: Path, node: str) -> Path:
     """ConfigError unless the file of that node's own model is there."""
     if not (node and file.is_file()):
-        known = ", ".join(sorted(each.stem for each in file.parent.glob("*.safetensors"))[:20]) or "none"
+        known = ", ".join(sorted(each.stem for each in file.parent.glob("*.safetensors"))[:20])
         lack = f"{node} has no model in {file.parent}" if node else "each node of the job has a model of its own: say which node's"
-        raise ConfigError(f"{lack}; there are: {known}")
+        raise ConfigError(f"{lack}; there are: {known}" if known else f"{lack}; there are none, and {ON_NODES}")
     return file
 
 

@@ -88,6 +88,16 @@ def file_card(path: Path, content: tensors.Buffer, supplied: Supplied = Supplied
     return _completed(str(path), card, shapes, supplied)
 
 
+def learner_card(path: Path, supplied: Supplied = Supplied()) -> ModelCard | None:
+    """Read the card of a Learner's result; return None for other results, and for a file that cannot be read. Errors as of `file_card`."""
+    try:
+        content = mapped(path)
+    except OSError:
+        return None
+    card = stored_card(str(path), content) or _card_beside(path, content)
+    return None if card is None or card.learner is msgspec.UNSET else file_card(path, content, supplied)
+
+
 def assumptions(card: ModelCard) -> list[str]:
     """List what the answers of a result of version 1 depend on, although it was never stored."""
     if not card.version1 or card.scale != "shared" or card.version1.name == "digits":

@@ -15,9 +15,10 @@ from msgspec import Struct
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
+from fog_learning.export.limits import NO_INT8
 from fog_learning.export.plan import ExportPlan
 from fog_learning.job.checks import refuse_idle
-from fog_learning.job.registered import registered_model
+from fog_learning.job.registered import card_learner, registered_model
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import Method, Role, no_rounds
 from fog_learning.methods.export.converter import Converter
@@ -34,6 +35,8 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
 def check(job: JobFile, plan: Struct) -> None:
     refuse_idle(job.data, "data", ("views",), "one node has the rows of all views, which method.views names")
     refuse_idle(job.data, "data", ("scale", "partition"), "the model has its scale, and one node has all rows")
+    if (wanted := registered_model(job)) is not None and wanted.precision == "int8" and card_learner(wanted.card) is not None:
+        raise ConfigError(f"model.precision: {NO_INT8}")
     if (job.nodes.count or len(job.nodes.select.names)) != 1:
         raise ConfigError("nodes: one node exports a model; say `nodes: {count: 1}`")
 

@@ -1,0 +1,62 @@
+"""Learners whose results the tests load and export. `tokens` imports torch only when it is called."""
+
+from __future__ import annotations
+
+import numpy as np
+
+import foglearn
+
+
+class Mean(foglearn.Learner):
+    """Has no module."""
+
+    def num_examples(self):
+        return 10
+
+    def initial_weights(self):
+        return {"w": np.zeros(2, np.float32), "b": np.zeros(1, np.float32)}
+
+    def train(self, weights, round):
+        return {name: array + 1 for name, array in weights.items()}, {}
+
+
+class Offset(Mean):
+    """Its frozen base is a random number, and with `pretrained` a file. Its module is a list."""
+
+    def __init__(self, context, data="", pretrained=""):
+        self.base = np.random.random() + (float(context.weights(pretrained).read_text()) if pretrained else 0)
+        self.rows = context.data(data) if data else None
+
+    def base_digest(self):
+        return repr(self.base)
+
+    def module(self, weights):
+        return [self.base, *np.concatenate(list(weights.values())).tolist()]
+
+
+def tokens(context):
+    """Token ids and their mask go through a frozen random embedding and a trained head; the output is a dict."""
+    import torch
+
+    class Net(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.embedding, self.head = torch.nn.Embedding(20, 8).requires_grad_(False), torch.nn.Linear(8, 2)
+
+        def forward(self, attention_mask, input_ids):
+            pooled = (self.embedding(input_ids) * attention_mask[..., None]).sum(1)
+            return {"pooled": pooled, "loss": None, "logits": self.head(pooled)}
+
+    def train(model, loader, optimizer):
+        for batch in loader:
+            optimizer.zero_grad()
+            torch.nn.functional.cross_entropy(model(batch["attention_mask"], batch["input_ids"])["logits"], batch["labels"]).backward()
+            optimizer.step()
+
+    model, ids = Net(), torch.randint(20, (16, 6))
+    rows = [{"input_ids": row, "attention_mask": (row > 3).long(), "labels": row[0] % 2} for row in ids]
+    learner = foglearn.TorchLearner(
+        context, model, torch.utils.data.DataLoader(rows, 4), train=train, optimizer=torch.optim.SGD(model.head.parameters(), 0.1)
+    )
+    learner.classes = ["even", "odd"]
+    return learner
