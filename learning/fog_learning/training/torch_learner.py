@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from fnmatch import fnmatchcase
 from functools import cached_property
 from itertools import islice
+from time import perf_counter
 from typing import Any, Final
 
 import numpy as np
@@ -125,6 +126,7 @@ class TorchLearner(Learner):
         return {name: array.copy() for name, array in self._initial.items()}
 
     def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
+        began = perf_counter()
         self._write(weights)
         state = _unpack(round.state) if self._keep_state and STRUCTURE in round.state else copy.deepcopy(self._fresh)
         for name, each in self._stateful.items():
@@ -133,13 +135,16 @@ class TorchLearner(Learner):
         self.model.train()
         loader = _reseeded(self.train_loader)
         if round.trial and (batches := self._count_batches(loader)) > TRIAL_BATCHES:
-            loader, round.fraction = _FirstBatches(loader), TRIAL_BATCHES / batches
+            loader = _FirstBatches(loader, batches)
         returned = self.train_model(loader, round)
         self._check_unshared()
         if self._keep_state and self._stateful:
             for name in [name for name in round.state if name.startswith("torch/")]:
                 del round.state[name]
             round.state.update(_pack(self._state()))
+        if isinstance(loader, _FirstBatches) and loader.skipped_s:
+            spent_s = perf_counter() - began
+            round.fraction = spent_s / (spent_s + loader.skipped_s)
         return self._read(), _detached({} if returned is None else returned if isinstance(returned, Mapping) else {"loss": returned})
 
     def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
@@ -224,11 +229,17 @@ class TorchLearner(Learner):
 class _FirstBatches:
     """A loader whose every pass ends after TRIAL_BATCHES batches."""
 
-    def __init__(self, loader: Any) -> None:
-        self._loader = loader
+    def __init__(self, loader: Any, batches: float) -> None:
+        self._loader, self._skipped = loader, batches - TRIAL_BATCHES
+        self.skipped_s = 0.0
+        """How long the other batches would have taken, going by the last one: the first also pays for warming up."""
 
     def __iter__(self) -> Iterator[Any]:
-        return islice(self._loader, TRIAL_BATCHES)
+        began = ended = perf_counter()
+        for batch in islice(self._loader, TRIAL_BATCHES):
+            yield batch
+            began, ended = ended, perf_counter()
+        self.skipped_s += (ended - began) * self._skipped
 
     def __len__(self) -> int:
         return TRIAL_BATCHES
