@@ -3,9 +3,9 @@
 `python sample.py FOLDER NODES` writes those of several nodes, into FOLDER/slot-0, FOLDER/slot-1 and so on.
 """
 
+import os
 import sys
 import tempfile
-from functools import cache
 from pathlib import Path
 
 import numpy as np
@@ -31,16 +31,19 @@ def write_photos(folder, slot=0, train=256, test=64):
             image.save(file, quality=90)
 
 
-@cache
-def _temporary(slot):
-    folder = tempfile.TemporaryDirectory(prefix="sample-photos-")
-    write_photos(folder.name, slot)
-    return folder
-
-
 def sample_photos(slot=0):
-    """Return a folder with the photos of one node. It is removed when the process exits."""
-    return Path(_temporary(slot).name)
+    """Return a temporary folder with the photos of one node, which are drawn on first use."""
+    folder = Path(tempfile.gettempdir(), f"foglearn-sample-photos-{os.getuid()}", f"slot-{slot}")
+    if not folder.is_dir():
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=folder.parent) as draft:
+            write_photos(Path(draft, "photos"), slot)
+            try:
+                Path(draft, "photos").rename(folder)
+            except OSError:
+                if not folder.is_dir():  # otherwise another process was faster
+                    raise
+    return folder
 
 
 if __name__ == "__main__":
