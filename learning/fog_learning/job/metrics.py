@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from msgspec import UNSET
 
 from fog_common.errors import ConfigError
@@ -9,11 +11,13 @@ from fog_common.runtime.machine import Numbers
 from fog_common.wire.api.shown import TAKEN
 from fog_learning.job.learner import Metric
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.base import RATING, Method
 from fog_learning.rounds.formula import names_in
 from fog_learning.rounds.metrics import OF_CLASS, JobMetrics, named_metrics, recorded_name
 from fog_learning.rounds.rating import EXAMPLES, rated_numbers
 from fog_learning.training.counts import COUNT, MOST_CLASSES, RESERVED, TRAIN, counts_of, is_class_count
+
+if TYPE_CHECKING:
+    from fog_learning.methods.base import Method
 
 
 def check_metrics(job: JobFile, method: Method) -> None:
@@ -68,7 +72,7 @@ def _check_built_in(job: JobFile, names: tuple[str, ...], method: Method) -> Non
     reasons = (
         (job.loss != "cross_entropy", f"these are metrics of classes, and the job has `loss: {job.loss}`"),
         (job.evaluation.where == "none", "nothing is evaluated with where: none"),
-        (RATING not in method.headline or method.rates_at_slots, f"method {method.name} has no common classifier to evaluate"),
+        (not method.rates_model or method.rates_at_slots, f"method {method.name} has no common classifier to evaluate"),
         (job.adaptation is not None, "adaptation is measured by accuracy alone; remove one of the two"),
         (method.branches and names[0] != "accuracy", f"method {method.name} measures what a source adds by accuracy; name that first"),
         (len(set(names)) < len(names), "a metric is listed twice"),

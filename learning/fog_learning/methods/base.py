@@ -283,6 +283,11 @@ class Method(Struct, frozen=True):
         return "data" in self.sections
 
     @property
+    def rates_model(self) -> bool:
+        """Whether its rounds are judged by the evaluation of a model."""
+        return RATING in self.headline
+
+    @property
     def asks_link(self) -> bool:
         """Whether its root heeds `participation.grants`."""
         return "participation" in self.sections and any(row.name == GRANT for row in self.ops)
