@@ -1,4 +1,4 @@
-# Targets: setup demo check test test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean.
+# Targets: setup demo check test test-flower test-models test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean.
 # All work in a fresh clone. `make demo` installs only what the demo needs into .venv; `make setup` and the other targets add the rest.
 #
 #   make setup PYTHON=python3.12                 another interpreter (3.11 or newer)
@@ -33,13 +33,15 @@ TORCH ?=
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test pytest-check pytest-test test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean
+.PHONY: help setup demo lint check test pytest-check pytest-test test-flower test-models test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean
 
 help:
 	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
 	@echo "make demo    train a classifier on four agents over a real broker (ARGS=... for fogctl demo)"
 	@echo "make check   format, lint, types, import rules, and the unit tests with a few seeds of each campaign; no broker"
 	@echo "make test    the same with more seeds, and the integration, compatibility, contract, broker and end-to-end tests"
+	@echo "make test-flower  install Flower into build/flower, and run its clients as Learners"
+	@echo "make test-models  install transformers and peft, and run the tests that download a pretrained model (DistilBERT, 268 MB)"
 	@echo "make test-floors  install the oldest versions that pyproject.toml allows into build/floors; train, serve and export with them"
 	@echo "make digests BASE=COMMIT  run small seeded jobs of every method with this tree and that commit, and compare the weights"
 	@echo "make screens record the screens of fogctl anew in tests/golden/screens, after a change of what it prints"
@@ -82,6 +84,19 @@ pytest-check: $(READY)
 
 pytest-test: $(READY)
 	$(PYTEST) -n $(WORKERS) --tier test $(TESTS) $(ARGS)
+
+# Flower's pins conflict with the tested versions, so it gets an environment of its own
+build/flower/.ready: tests/flower/requirements.txt
+	"$(or $(PYTHON),python3)" -m venv build/flower
+	build/flower/bin/python -m pip install --quiet $(PIP_ARGS) -r $<
+	@touch $@
+
+test-flower: $(READY) build/flower/.ready
+	FOGLEARN_PYTHON=$(CURDIR)/build/flower/bin/python $(BIN)/python -m pytest --tier chaos tests/flower $(ARGS)
+
+test-models: $(READY)
+	$(BIN)/python -m pip install --quiet -c constraints.txt $(PIP_ARGS) -e '.[models]'
+	HF_HUB_DISABLE_TELEMETRY=1 $(BIN)/python -m pytest --tier chaos tests/models $(ARGS)
 
 test-floors:
 	"$(or $(PYTHON),python3)" tests/floors/run.py --pip-args="$(PIP_ARGS)" -- $(ARGS)

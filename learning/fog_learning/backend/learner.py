@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
-from blake3 import blake3
 from msgspec import UNSET
 
 from fog_common.errors import FogError, OpError
@@ -22,6 +21,7 @@ from fog_learning.backend.base import OpResult
 from fog_learning.job.metrics import missing_metrics
 from fog_learning.job.sections import JobFile
 from fog_learning.methods import method_of
+from fog_learning.models.card import short_digest
 from fog_learning.ops.arrays import ARRAY_TYPES, TYPE_NAMES, Arrays
 from fog_learning.ops.average import on_grid
 from fog_learning.ops.vetting import is_finite, require_fit
@@ -170,10 +170,10 @@ class LearnerBackend:
         if count:
             self._rows[slot] = answer["examples"]
         if self._first is None:
-            first = on_grid(Arrays(groups["weights"]))
+            first = Arrays(groups["weights"])
             self._shared = _described(first, answer["buffers"])
             self._first, self.layout = Arrays(first, frozen=True), self._shared.layout
-            self.weights = answer["base"] and str(blake3(answer["base"].encode()).hexdigest()[:16])
+            self.weights = short_digest(answer["base"])
 
     def _prepare_late(self) -> None:
         """Build the Learner for a task that came after the preflight."""

@@ -21,6 +21,7 @@ from fog_learning.data.known import known_shape
 from fog_learning.job.checks import check, refuse_idle
 from fog_learning.job.groups import check_groups, check_section, job_of
 from fog_learning.job.learner_checks import check_learner, with_project
+from fog_learning.job.metrics import check_metrics
 from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import GivenScale, JobFile, Nodes, Partition, Select
 from fog_learning.job.views import unequal
@@ -93,6 +94,7 @@ def _checked(document: config.Document) -> JobFile:
         if job.learner is UNSET and registered_model(job) is None:
             check_model(job.model)
         method, plan = resolve_method(job)
+        check_metrics(job, method)
         job = _with_count(_with_shape(job, method, plan), method, plan)
         check_groups(job)
         _check_views(job, method)

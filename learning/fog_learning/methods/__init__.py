@@ -20,7 +20,6 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.collecting import OwnTerms
 from fog_common.telemetry.metrics import METRICS
 from fog_common.wire.api.shown import TAKEN
-from fog_learning.job.metrics import check_metrics
 from fog_learning.job.own_models import OwnModels
 from fog_learning.job.sections import JobFile
 from fog_learning.job.train_options import check_train_options
@@ -126,7 +125,6 @@ def resolve_method(job: JobFile) -> tuple[Method, Struct]:
     check_train_options(job, method.ops)
     method.check(job, plan)
     _check_grants(job, method)
-    check_metrics(job, method)
     return method, plan
 
 

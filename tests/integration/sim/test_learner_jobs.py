@@ -1,0 +1,75 @@
+"""Jobs with a Learner in the simulator, under every protocol that takes one."""
+
+from __future__ import annotations
+
+import importlib.util
+
+import numpy as np
+import pytest
+
+import foglearn
+from fog_learning.job.reading import job_from
+from fog_sim.costs import torch_backend
+from fog_sim.links import PRESETS
+from fog_sim.local import run_local
+from fog_sim.world import Simulation
+from support.learner_jobs import PROJECT, faulty_spec, learner_spec, line_of
+
+MAE = {"metrics": {"mae": "min"}}
+TOP = {"up": {"topk": 0.5}, "down": {"quantize": 8}}
+FOG, GOSSIP = {"name": "fog", "mode": "vertical"}, {"name": "gossip"}
+TREE = {"layers": [{"size": 2}]}
+
+
+def simulated(spec, nodes=4):
+    world = Simulation(nodes, PRESETS["lan"], torch_backend)
+    name = world.submit(spec)
+    return world.run(name, 3600.0), world.coordinator.core.book[name].job
+
+
+def test_fedavg_gives_the_weighted_mean_of_learners_that_keep_their_state():
+    module = importlib.util.module_from_spec(found := importlib.util.spec_from_file_location("linear", PROJECT / "linear.py"))
+    found.loader.exec_module(module)
+    nodes = [(module.Linear(foglearn.Context(slot, 3), momentum=0.5), {}) for slot in range(3)]
+    weights, rows = nodes[0][0].initial_weights(), [learner.num_examples() for learner, _ in nodes]
+    for number in (1, 2, 3):
+        updates = [each.train({k: v.copy() for k, v in weights.items()}, foglearn.Round(number, state=state))[0] for each, state in nodes]
+        weights = {k: np.asarray(np.average([update[k] for update in updates], axis=0, weights=rows), v.dtype) for k, v in weights.items()}
+    run = run_local(job_from(learner_spec(learner={"arguments": {"momentum": 0.5}})), 3)
+    assert run.weights["seen"] == 3
+    for name in ("w", "bias"):
+        np.testing.assert_allclose(run.weights[name], weights[name], atol=1e-6)
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"evaluation": {"where": "federated"}, "compression": TOP},
+        {"evaluation": {"by": "data_node"}, "aggregation": "median"},
+        {"participation": {"count": 2, "by": "importance"}},
+        {"method": {"name": "fedavg", "server_optimizer": "momentum", "beta1": 0.2}, "aggregation": {"rule": "krum", "byzantine": 0}},
+        {"rounds": {"mode": "async", "buffer": 2}, "compression": TOP},
+        {"method": FOG, "topology": TREE, "compression": TOP, "aggregation": "median"},
+        {"method": {"name": "fog", "mode": "d2d", "uplink": "diversity"}, "topology": TREE},
+        {"method": GOSSIP, "aggregation": {"rule": "clipped", "clip": 5}},
+        {"method": GOSSIP, "compression": {"up": {"quantize": 8}}},
+    ],
+    ids=lambda keys: "-".join(keys),
+)
+def test_a_learner_learns(keys):
+    status, _ = simulated(learner_spec(learner=MAE, train={"rounds": 12}, **keys))
+    assert status["state"] == "finished", status["line"]
+    assert status["history"][-1]["mae"] < 0.3  # the first weights have about 3
+
+
+def test_the_preflight_gives_placement_the_time_and_memory():
+    _, job = simulated(learner_spec(evaluation={"where": "federated"}))
+    assert job.needs["trainer"] > job.needs["server"] + 10_000_000
+    assert job.plan.seconds > 0 and job.plan.round_steps == 1
+
+
+@pytest.mark.parametrize("keys", [{}, {"rounds": {"mode": "async", "buffer": 2}}, {"method": FOG, "topology": TREE}, {"method": GOSSIP}], ids=str)
+def test_code_that_fails_later_ends_the_job_with_node_and_line(keys):
+    status, _ = simulated(faulty_spec("raises", since=2, train={"rounds": 8}, **keys))
+    assert status["state"] == "failed"
+    assert "node-" in status["line"] and line_of("reshape(3)") in status["line"], status["line"]
