@@ -19,7 +19,7 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
     """The weights after these rounds. orders: RoundRecord.order of round 1, 2 …; backend: one that has the rows of all slots.
 
     The bits are the job's if each training gives the same bits here as on its node: the same torch, kind of processor and number of threads.
-    ConfigError for a job that compresses.
+    ConfigError for a job that compresses, and for a Learner whose state holds a training that no round has counted.
     """
     if job.compression is not None:
         raise ConfigError("compression: the model of this job also follows from the nodes' residuals, which the history does not keep")
@@ -28,15 +28,20 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
     assert job.rounds is not None
     needed_until = {base: version for version, order in enumerate(orders) for _, _, base in order}
     models = {0: backend.run("init", "", {}, {})[0]["weights"]}
+    states: dict[int, tuple[int, Any]] = {}  # slot -> (its last turn, a Learner's state after it)
     for version, order in enumerate(orders):
         values: dict[Ref, Any] = {Handle("weights"): models[version]}
         arrivals = []
         for slot, turn, base in order:
             numbers = {"slot": slot, "round": turn, "steps": plan.local_steps, "prox_mu": plan.prox_mu}
-            trained, measured = backend.run("train", "", {"weights": models[base]}, numbers)
+            last, state = states.get(slot, (0, None))
+            trained, measured = backend.run("train", "", {"weights": models[base], **({} if state is None else {"own": state})}, numbers)
+            if turn != last + 1 and (state is not None or "own" in trained):
+                raise ConfigError(f"turn {last + 1} of slot {slot} was refused, so the history does not say what it added to the Learner's state")
+            states[slot] = turn, trained.get("own")
             change = Handle(f"change{slot}")
             values[change] = backend.run("difference", "", {"trained": trained["weights"], "base": models[base]}, {})[0]["change"]
-            arrivals.append(SlotUpdate(slot, TurnUpdate(turn, Base(base, ""), change, int(measured["examples"]), measured["loss"])))
+            arrivals.append(SlotUpdate(slot, TurnUpdate(turn, Base(base, ""), change, int(measured["examples"]))))
         run = advance(job.averaging, job.rounds.server_lr, version, Handle("weights"), arrivals)
         models = {base: model for base, model in models.items() if needed_until.get(base, 0) > version}
         models[version + 1] = backend.run(run.op, "", {name: values[ref] for name, ref in run.refs.items()}, run.numbers)[0]["weights"]

@@ -21,11 +21,12 @@ Ops are exact numbers (fog_sim.campaign.books), so that what is counted can be c
 - where nodes exchange outputs, a consensus is the sum that it names, and a node's model has each round once and loses none that counted;
 - the models of multi-task learning are those of the duals that the history names, and the dual objective does not fall;
 - agents that learn to act draw the same transitions by the same ids, and learn of each round once (fog_sim.campaign.teams);
+- a Learner's state has each round at most once and every training that counted, its metrics reach the history, and only its roles run it;
 - the states of the hosts and of the coordinator break none of their invariants, looked at every second.
 
 Scenarios take turns: a star that drops late updates, one with a quorum that takes them and with a second cloud node, trees over sites with
 brokers of their own, once averaged upwards and once from neighbour to neighbour; peers on a ring without a server; sources of one model; rows that move; rows that are shared;
-a star and a tree that sample their clients; asynchronous rounds; stars that compress, whose nodes also lose disks.
+a star and a tree that sample their clients; asynchronous rounds; stars that compress, whose nodes also lose disks; a Learner under each protocol.
 A job that serves gets as many schedules as each of these, on top (fog_sim.campaign.serving),
 and so does one whose model is split (fog_sim.campaign.split).
 """
@@ -60,6 +61,7 @@ from fog_sim.campaign.distilled import OutputBook
 from fog_sim.campaign.duals import DualBook
 from fog_sim.campaign.granted import GrantBook
 from fog_sim.campaign.inspector import Inspector, Played
+from fog_sim.campaign.learners import LearnerBook
 from fog_sim.campaign.personal import PersonalBook
 from fog_sim.campaign.rows import RowBook
 from fog_sim.campaign.sampled import unlike_the_draw
@@ -216,6 +218,28 @@ TEAMS: Final = tuple(
     Scenario(name, read(JOBS / f"{name}.yaml").root, (*uniform(4), CLOUD_2), QUICK, TeamBook, LOSING, slots=3)
     for name in ("team-summed", "team-mixed", "team-sharing")
 )
+LEARNER_JOB: Final[dict[str, Any]] = read(JOBS / "learner.yaml").root
+LEARNER = Scenario("learner", LEARNER_JOB, (*uniform(4), CLOUD_2), SLOW, LearnerBook)
+UNEVALUATED: Final = {**LEARNER_JOB, "evaluation": {"where": "none"}}
+SPARSE: Final = {"compression": {"up": {"ternary": 0.1}, "down": {"quantize": 4}}}
+ANY_TWO: Final = {**UNEVALUATED, "train": {"rounds": 30}, "rounds": {"mode": "async", "buffer": 2}}
+IN_A_TREE: Final = {**UNEVALUATED, "method": {"name": "fog", "mode": "vertical"}, "nodes": TREE["nodes"]}
+IN_BLOCKS: Final = {"method": {"name": "fog", "period": 2, **CLOSELY}, "train": {"rounds": 6}, "evaluation": {"by": "data_node", "every": 3}}
+ON_A_RING: Final = {**UNEVALUATED, "method": {"name": "gossip", "consensus": RING["method"]["consensus"]}, "train": {"rounds": 8}}
+LEARNERS: Final = (
+    LEARNER,
+    replace(LEARNER, name="learner-sampled", job={**LEARNER_JOB, **TWO_A_ROUND, "evaluation": {"every": 8}, "aggregation": "median"}, fleet=LONG),
+    replace(LEARNER, name="learner-coded", job={**UNEVALUATED, **SPARSE, "stragglers": CODED_JOB["stragglers"]}, fleet=CODING),
+    replace(LEARNER, name="learner-buffered", job=ANY_TWO, fleet=UNEQUAL),
+    replace(LEARNER, name="learner-buffered-coded", job={**ANY_TWO, **SPARSE}, fleet=UNEQUAL),
+    replace(UPWARDS, name="learner-tree", job=IN_A_TREE, book=LearnerBook),
+    replace(UPWARDS, name="learner-blocks", job={**IN_A_TREE, **IN_BLOCKS}, book=LearnerBook),
+    replace(
+        UPWARDS, name="learner-tree-coded", job={**IN_A_TREE, **SPARSE, "stragglers": {"quorum": 0.5}}, nodes=UPWARDS_CODED.nodes, book=LearnerBook
+    ),
+    replace(LEARNER, name="learner-ring", job=ON_A_RING),
+    replace(LEARNER, name="learner-ring-coded", job={**ON_A_RING, "compression": {"up": {"ternary": 0.1}}}),
+)
 SCENARIOS: Final = (
     *(STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE),
     *(BUFFERED, BUFFERED_CODED, AROUND_CODED, UPWARDS_CODED, SIDEWAYS_CODED, CODED, CODED_LATE, CODED_SAMPLED, CODED_AUTO),
@@ -225,6 +249,7 @@ SCENARIOS: Final = (
     DISTILLED,
     RELATED,
     *TEAMS,
+    *LEARNERS,
 )
 SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[..., serving.ServingRun]]]] = {
     serving.NAME: (serving.serving_schedule, serving.ServingRun),
@@ -285,11 +310,21 @@ def play(seed: int, schedule: Schedule, scenario: Scenario = STAR, reference: by
             violations += books[-1].against_grants(verdict, world.station.log, TWO_BLOCKS, calm=not schedule.faults)
         if isinstance(books[-1], PersonalBook) and look.all_live:
             violations += books[-1].unadapted(status)
-        if whole and scenario.name in (STAR.name, SAMPLED.name) and reference is not None and weights != reference:
+        if whole and reference is not None and weights != reference and not _may_differ(scenario, books[-1], weights, reference):
             violations.append("every update was counted, and the weights differ from the undisturbed run's")
+    for book in books:
+        if isinstance(book, LearnerBook):
+            book.close()
     story = look.story() if violations else ()
     outcome = Played(seed, scenario.name, tuple(schedule.faults), status["state"], status["line"], status["wall_s"], whole, tuple(violations), story)
     return outcome, weights
+
+
+def _may_differ(scenario: Scenario, book: Any, weights: bytes, reference: bytes) -> bool:
+    """Whether a run that counted every update may end with these weights in place of the undisturbed run's."""
+    if scenario.name == "learner-tree":  # faults change the shape of the tree, and with it the rounding
+        return bool(book.distance(weights, reference) <= 1e-5)
+    return scenario.name not in (STAR.name, SAMPLED.name, LEARNER.name, "learner-sampled")
 
 
 def _over(schedule: Schedule, began: float, by: float) -> bool:
@@ -358,11 +393,14 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="fog_sim.campaign.chaos", description=str(__doc__).splitlines()[0])
     parser.add_argument("--schedules", type=int, default=5000)
     parser.add_argument("--first", type=int, default=0, help="seed of the first schedule")
-    parser.add_argument("--only", choices=[*(scenario.name for scenario in SCENARIOS), *SERVICES], help="one kind of job")
+    parser.add_argument(
+        "--only", choices=[*(scenario.name for scenario in SCENARIOS), "learners", *SERVICES], help="one kind of job, or all with a Learner"
+    )
     parser.add_argument("--sealed", action="store_true", help="all jobs are sealed")
     options = parser.parse_args(arguments)
     began = time.perf_counter()
-    played = tuple(replace(scenario, sealed=options.sealed) for scenario in SCENARIOS if options.only in (None, scenario.name))
+    chosen = LEARNERS if options.only == "learners" else [scenario for scenario in SCENARIOS if options.only in (None, scenario.name)]
+    played = tuple(replace(scenario, sealed=options.sealed) for scenario in chosen)
     count = options.schedules if options.only else options.schedules // len(SCENARIOS)
     services = {name: serving_campaign(options.first, count, name, options.sealed) for name in SERVICES if count and options.only in (None, name)}
     outcomes = [

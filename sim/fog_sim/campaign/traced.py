@@ -1,0 +1,35 @@
+"""The Learner of the fault campaign. Its state lists its trainings, and its metrics name them, so that a job's history can be checked against both."""
+
+from __future__ import annotations
+
+import zlib
+
+import numpy as np
+
+from fog_learning.training.learner import Arrays, Learner, Round
+
+
+def examples(slot: int) -> int:
+    return 10 + slot
+
+
+class TracedLearner(Learner):
+    """Gradient steps with momentum towards a noisy target of the slot. It reports no loss."""
+
+    def num_examples(self) -> int:
+        return examples(self.context.slot)
+
+    def initial_weights(self) -> Arrays:
+        return {"w": np.random.normal(size=128).astype(np.float32)}
+
+    def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
+        slot, state = self.context.slot, round.state
+        gradient = weights["w"] - slot - np.random.normal(size=128).astype(np.float32)
+        state["momentum"] = 0.5 * state.get("momentum", np.zeros_like(gradient)) + gradient
+        before = state.get("trainings", np.zeros((0, 2), np.uint32))
+        name = zlib.crc32(f"{slot}/{round.number}".encode() + weights["w"].tobytes() + before.tobytes())
+        state["trainings"] = np.vstack([before, np.array([round.number, name], np.uint32)])
+        return {"w": weights["w"] - 0.1 * state["momentum"]}, {f"slot{slot}": name, "slot": slot}
+
+    def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
+        return 5, {"size": float(np.abs(weights["w"]).mean())}
