@@ -1,4 +1,4 @@
-"""Which shipped modules may run on a node: the section `policy.modules` of its agent. Pure."""
+"""Which shipped modules and projects may run on a node: the section `policy.modules` of its agent. Pure."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from msgspec import Meta, Struct
 
 from fog_common.signing import is_signed
 from fog_common.wire.modules import PUBLIC_KEY, ShippedModule
+from fog_common.wire.projects import ShippedProject
 
 KeyLine = Annotated[str, Meta(pattern=rf"^{PUBLIC_KEY}( .*)?\Z", description="a line 'ssh-ed25519 AAAA…', as `fogctl model key` prints it")]
 FileDigest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z", description="all 64 hex digits of a digest, as `fogctl model show` prints it")]
@@ -18,9 +19,9 @@ class ModuleTrust(Struct, frozen=True, forbid_unknown_fields=True):
     """Nothing is trusted by default."""
 
     keys: tuple[KeyLine, ...] = ()
-    """Public keys, each with a comment if wanted: all modules that one of them has signed may run."""
+    """Public keys, each with a comment if wanted: all modules and projects that one of them has signed may run."""
     digests: tuple[FileDigest, ...] = ()
-    """BLAKE3 of files whose models may run, signed or not."""
+    """Digests of modules and projects that may run, signed or not."""
 
     def refusal(self, module: ShippedModule, verify: bool = True) -> str:
         """Why a file with the module's digest may not run; '' if it may.
@@ -35,4 +36,16 @@ class ModuleTrust(Struct, frozen=True, forbid_unknown_fields=True):
             return f"module {module.title} is signed by a key that this node does not trust, {module.key} ({WHERE})"
         if verify and not is_signed(module):
             return f"module {module.title} does not match its signature: file, name or factory were altered after signing; push it again"
+        return ""
+
+    def project_refusal(self, project: ShippedProject, verify: bool = True) -> str:
+        """Why a project may not run; '' if it may. verify: as for `refusal`."""
+        if project.digest in self.digests:
+            return ""
+        if not project.key:
+            return f"project {project.title} is unsigned; submit it signed, or add {project.digest} to the node's digests ({WHERE})"
+        if not any(line.startswith(project.key) for line in self.keys):
+            return f"project {project.title} is signed by a key that this node does not trust; add {project.key} to its keys ({WHERE})"
+        if verify and not is_signed(project):
+            return f"project {project.title} does not match its signature: code or entry point were altered after signing; submit it again"
         return ""

@@ -23,6 +23,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from fog_agent.module_trust import ModuleTrust
 from fog_common.errors import ConfigError
@@ -31,6 +32,7 @@ from fog_common.runtime.peers import groups_on
 from fog_common.wire.consent import RowPolicies, RowPolicy, RowTerms, Sharer, Statistic, request_refusal, row_refusal
 from fog_common.wire.messages import DesiredJob
 from fog_common.wire.modules import pinned_modules
+from fog_common.wire.projects import job_learner_files
 from fog_common.wire.text import printable
 
 Pattern = Annotated[str, Meta(pattern=r"^[a-z0-9*-]{1,32}\Z", description="the name of a job, in which * stands for any letters")]
@@ -63,7 +65,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     logs: bool = True
     """Whether operators may read the logs of this node's workers over the bus."""
     modules: ModuleTrust = ModuleTrust()
-    """Shipped modules that may run here."""
+    """Shipped modules and projects that may run here."""
 
     def refusal(self, node: str, desired: DesiredJob) -> str:
         """The first reason for which the job may not run on this node as it is placed now; '' if it may."""
@@ -80,9 +82,11 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
 
     def _module_refusal(self, node: str, desired: DesiredJob) -> str:
         try:
-            modules = pinned_modules(desired.spec)
+            modules, learner = pinned_modules(desired.spec), job_learner_files(desired.spec)
         except ConfigError as error:
             return str(error)
+        if learner.shipped is not None and learner.needed_by(roles_on(desired, node)):
+            return self.modules.project_refusal(learner.shipped, verify=False)
         needed = (modules[group] for group in groups_on(desired.placement.tasks, node) if group in modules)
         return next((why for module in needed if (why := self.modules.refusal(module, verify=False))), "")
 
@@ -134,6 +138,18 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         keys, digests = len(self.modules.keys), len(self.modules.digests)
         trusted = [f"modules of {keys} key(s) and {digests} digest(s)"] if keys or digests else []
         return "; ".join([*(said or ["all jobs of the coordinator"]), *trusted])
+
+
+def roles_on(desired: DesiredJob, node: str) -> set[str]:
+    return {peer.role for peer in desired.placement.tasks if peer.node == node}
+
+
+def with_needed_files(desired: DesiredJob, node: str) -> DesiredJob:
+    """Return the job without its Learner's project and weights, unless a task on this node runs the Learner. The policy has accepted the job."""
+    learner = job_learner_files(desired.spec)
+    if learner.needed_by(roles_on(desired, node)):
+        return desired
+    return replace(desired, files=tuple(file for file in desired.files if file not in learner.files))
 
 
 def _circles(policy: RowPolicy) -> list[str]:

@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_agent.effects import AssignWorker, Effect, Exit, KillWorker, Say, StartWorker, StopWorker
-from fog_agent.policy import Policy
+from fog_agent.policy import Policy, with_needed_files
 from fog_agent.presence import earliest
 from fog_agent.remains import Remains
 from fog_agent.supervised import Slot, exit_reason, failed_versions, memory_need_mb, versions_of, worker_state
@@ -79,6 +79,7 @@ class Supervisor:
         self._remains = Remains(incarnations, submitted, effects)
         self.slots: dict[str, Slot] = {}
         """Slots in the order in which the jobs came, which is the queue."""
+        self._node = node
         self.warden = Warden(node, limits.policy)
         self.files: FileCache | None = None
         """Set by the core when a job first names a file."""
@@ -124,7 +125,7 @@ class Supervisor:
         """Take over all jobs that should run here; returns whether there is a change. paused, removed: as in Desired."""
         news = False
         if self.files is not None:
-            self.files.on_desired(now, [job for job in wanted.values() if not self.warden.refusal(job)])
+            self.files.on_desired(now, [with_needed_files(job, self._node) for job in wanted.values() if not self.warden.refusal(job)])
             wanted = {name: self.files.marked(job) for name, job in wanted.items()}
         for name, slot in self.slots.items():
             if name not in wanted and slot.desired is not None:

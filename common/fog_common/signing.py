@@ -1,16 +1,19 @@
-"""Ed25519 keys, and signatures of modules. The package cryptography is imported by the first call."""
+"""Ed25519 keys, and signatures of modules and projects. The package cryptography is imported by the first call."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
 from fog_common.wire.modules import ShippedModule
+from fog_common.wire.projects import ShippedProject
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+Code = TypeVar("Code", ShippedModule, ShippedProject)
 
 
 def new_key() -> bytes:
@@ -51,12 +54,12 @@ def public_line(key: Ed25519PrivateKey) -> str:
     return key.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()
 
 
-def signed(module: ShippedModule, key: Ed25519PrivateKey) -> ShippedModule:
+def signed(module: Code, key: Ed25519PrivateKey) -> Code:
     return replace(module, key=public_line(key), signature=key.sign(module.statement).hex())
 
 
-def is_signed(module: ShippedModule) -> bool:
-    """Whether the key that the module names has signed its digest, name and factory."""
+def is_signed(module: ShippedModule | ShippedProject) -> bool:
+    """Whether the key that the module or project names has signed its statement."""
     from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
     from cryptography.hazmat.primitives.serialization import load_ssh_public_key

@@ -29,6 +29,7 @@ from fog_coordinator.lifecycle.adoption import Adoption
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.lifecycle.settling import Settling
 from fog_coordinator.lifecycle.watchdog import BY_USER, Watchdog
+from fog_coordinator.models.projects import project_digests
 from fog_coordinator.models.registrar import Registrar
 from fog_coordinator.models.results import ResultFiles
 from fog_coordinator.serving.ingress import Ingress
@@ -87,6 +88,7 @@ class Core:
         self.models, self.broker_users, self.revocations = self._docket.models, self._docket.broker_users, self._docket.revocations
         self.job_keys = self._docket.desk.keys
         self.registrar = Registrar(self._docket, self.files, self.audit, self.operators, len(self.book) == len((tables or {}).get("jobs", [])))
+        self.files.claims.append(lambda: project_digests(self.book, self.models))
         self._settling = Settling(self._docket)
         self._watchdog = Watchdog(self._docket)
         self.director = self._watchdog.director

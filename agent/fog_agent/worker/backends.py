@@ -11,16 +11,21 @@ from typing import Any, Final
 
 from msgspec import UNSET
 
+from fog_agent.policy import roles_on
 from fog_agent.worker.frames import WorkerSetup
 from fog_agent.worker.hosting import slots_of
 from fog_common.errors import Refused
 from fog_common.files.folder import FileFolder
+from fog_common.files.project import unpack
 from fog_common.runtime.peers import groups_on
 from fog_common.wire.messages import DesiredJob
 from fog_common.wire.modules import pinned_modules
+from fog_common.wire.projects import job_learner_files
 from fog_learning.backend.base import Backend, open_backend
 from fog_learning.job.sections import JobFile
+from fog_learning.job.weights import local_name, pinned_base
 from fog_learning.methods import method_of
+from fog_learning.models import is_allowed
 from fog_learning.models.shipped import admit_module
 
 log = logging.getLogger(__name__)
@@ -30,7 +35,7 @@ UNFIT: Final = 4
 
 
 def first_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
-    """Before its preflight. ConfigError without a library or a file that it needs. Refused: a shipped module that may not run here."""
+    """Before its preflight. ConfigError without a library or a file that it needs. Refused: shipped code that may not run here."""
     for group, module in pinned_modules(desired.spec).items():
         if not (why := setup.modules.refusal(module)):  # a task with this model may come later
             admit_module(module, FileFolder.under(Path(setup.state_dir)).path(module.file.digest))
@@ -46,7 +51,9 @@ def first_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Back
 
 def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
     slots = slots_of(desired, setup.node)
-    options: dict[str, Any] = {"paths": setup.datasets, "weights": setup.weights, "allow_models": setup.allow_models}
+    files = FileFolder.under(Path(setup.state_dir))
+    bases = {reference: str(files.path(file.digest)) for reference, file in pinned_base(job.model).items()}
+    options: dict[str, Any] = {"paths": setup.datasets, "weights": setup.weights | bases, "allow_models": setup.allow_models}
     if job.models and setup.backend == "torch":
         options["groups"] = groups_on(desired.placement.tasks, setup.node)
     if desired.light:
@@ -54,9 +61,11 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
     if method_of(job).serves:
         return open_backend("onnx" if setup.backend == "torch" else "standin_sessions", job, *slots)
     if method_of(job).gives_exports:
-        return open_backend("exports", job, *slots, paths=setup.datasets, allow_models=setup.allow_models)
+        return open_backend("exports", job, *slots, **options | _learner_options(setup, job, desired))
     if job.learner is not UNSET and setup.backend == "torch":
-        roles = {peer.role for peer in desired.placement.tasks if peer.node == setup.node}
+        roles = roles_on(desired, setup.node)
+        if not roles.isdisjoint(method_of(job).learner_roles(job)):
+            options |= _learner_options(setup, job, desired)
         return open_backend("learner", job, *slots, roles=roles, on_unfit=_end, **options)
     if desired.light and setup.backend == "torch" and find_spec("numpy") is not None:
         from fog_learning.backend.plain import PlainBackend
@@ -65,6 +74,24 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
         if plain.knows_model or find_spec("torch") is None:
             return plain
     return open_backend(setup.backend, job, *slots, **options)
+
+
+def _learner_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> dict[str, Any]:
+    """The options `weights` and `project` of a backend that runs a Learner. Only a trusted archive becomes the project, never a path in the job."""
+    files, pinned = FileFolder.under(Path(setup.state_dir)), job_learner_files(desired.spec)
+    bases = {local_name(reference): str(files.path(file.digest).absolute()) for reference, file in pinned.weight_files.items()}
+    folder = None
+    if (project := pinned.shipped) is not None:
+        if why := setup.modules.project_refusal(project):
+            raise Refused(why)
+        folder = Path(setup.state_dir).absolute() / "jobs" / setup.job / "project"
+        unpack(project, files.path(project.file.digest), folder)
+    elif job.learner is not UNSET and job.learner.project and not is_allowed(job.learner.reference, setup.allow_models):
+        raise Refused(
+            f"learner {job.learner.reference}: its project folder was not shipped, and a node imports from no path that a job names; "
+            "submit the job with `fogctl submit`"
+        )
+    return {"weights": setup.weights | bases, "project": folder}
 
 
 def _end(why: str) -> None:

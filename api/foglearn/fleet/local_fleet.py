@@ -31,12 +31,14 @@ from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.program.child import environment
 from fog_common.program.logs import last_lines
 from fog_common.program.ports import free_port
+from fog_common.signing import public_line
 from fog_common.wire.api.states import ONLINE
 from fog_common.wire.api.verbs import ListNodes
 from foglearn.client import Client
 from foglearn.fleet.broker import Broker
 from foglearn.fleet.identities import Identities
 from foglearn.fleet.tap import Tap
+from foglearn.keys import read_key, write_new_key
 from foglearn.settings import Settings
 
 if TYPE_CHECKING:
@@ -99,11 +101,15 @@ class LocalFleet:
         self.taps: dict[str, Tap] = {}
         """broker (a site, or `cloud`) -> its tap; only with sites."""
         self.identities = Identities(folder / "keys", fleet) if sealed else None
+        self.signing_key = folder / "signing.pem"
+        """The key of the fleet's operator. Its clients sign projects with it, and its agents trust it unless they get a `policy.modules`."""
         self.metrics_port = free_port() if metrics else 0
 
     def __enter__(self) -> Self:
         allow_files(2 * (len(self.agents) + 1) + OWN_FILES)
         self.folder.mkdir(parents=True, exist_ok=True)
+        if not self.signing_key.exists():
+            write_new_key(self.signing_key)
         try:
             self.broker = self._start_broker("mosquitto" if self.sites else self._broker_kind)
             self._start_sites()
@@ -199,7 +205,8 @@ class LocalFleet:
 
     @property
     def _settings(self) -> Settings:
-        return Settings(fleet=self.fleet, broker=self.broker_config, identity=self._identity("operator", "operator"))
+        identity = self._identity("operator", "operator")
+        return Settings(fleet=self.fleet, broker=self.broker_config, identity=identity, signing_key=str(self.signing_key))
 
     def _identity(self, name: str, kind: HolderKind) -> IdentityConfig | None:
         return self.identities.of(name, kind) if self.identities is not None else None
@@ -244,6 +251,7 @@ class LocalFleet:
         if self._backend == "torch":
             config["spawner"] = str(self._spawner_socket)
         config |= self._options | options
+        config["policy"] = {"modules": {"keys": [public_line(read_key(self.signing_key))]}, **msgspec.to_builtins(config.get("policy", {}))}
         self.spawn(node, [sys.executable, "-m", "fog_agent.app", "run", "--config", str(self._write(node, config))])
 
     @property

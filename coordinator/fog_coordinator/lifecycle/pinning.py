@@ -1,19 +1,23 @@
-"""The model of a new job, looked up in the registry: a tag that moves, or a newer version, changes no job. Pure."""
+"""The model and the base weights of a new job, looked up in the registry: a tag that moves, or a newer version, changes no job. Pure."""
 
 from __future__ import annotations
 
 from typing import Any
 
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
+from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.modules import ShippedModule, pinned_module
+from fog_common.wire.projects import job_learner_files
 from fog_common.wire.serving import StoredFile
 from fog_coordinator.models.modules import check_model_name, held_module, named_module
-from fog_coordinator.models.registry import ModelRegistry, only_code
+from fog_coordinator.models.registry import ModelRegistry, only_code, only_weights
 from fog_learning.job.registered import registered_model
-from fog_learning.job.sections import JobFile
+from fog_learning.job.sections import JobFile, job_spec
+from fog_learning.job.weights import in_registry, pinned_base, with_local_weights
 from fog_learning.methods.base import Method
 from fog_learning.models import model_name
 from fog_learning.models.card import card_for
@@ -26,7 +30,36 @@ def pin(file: JobFile, method: Method, models: ModelRegistry) -> tuple[JobFile, 
     others = {name: _named(group.model, models) for name, group in (file.models or {}).items()}
     groups = file.models and {name: replace(group, model=_with(group.model, others[name])) for name, group in file.models.items()}
     code = dict.fromkeys(each.file for each in (module, *others.values()) if each is not None)
-    return replace(file, model=_with(file.model, module), models=groups), (*files, *code)
+    file = _pin_learner(replace(file, model=_pin_base(_with(file.model, module), models), models=groups), method, models)
+    return file, tuple(dict.fromkeys((*files, *code, *pinned_base(file.model).values(), *job_learner_files(job_spec(file)).files)))
+
+
+def _pin_base(model: dict[str, Any], models: ModelRegistry) -> dict[str, Any]:
+    rest = {key: value for key, value in model.items() if key != "weights_file"}
+    if not in_registry(model.get("weights") or ""):
+        return rest
+    version = _weights("model.weights", model["weights"], models)
+    return {**rest, "weights": version.ref, "weights_file": msgspec.to_builtins(version.source)}
+
+
+def _pin_learner(file: JobFile, method: Method, models: ModelRegistry) -> JobFile:
+    if (learner := file.learner) is UNSET:
+        return file
+    versions = {name: _weights("learner.weights", name, models) for name in learner.weight_references if in_registry(name)}
+    weights = tuple(versions[name].ref if name in versions else name for name in learner.weight_references)
+    files = {version.ref: version.source for version in versions.values()}
+    roles = tuple(method.learner_roles(file)) if files or learner.shipped else ()
+    return replace(file, learner=replace(learner, weights=weights, weight_files=files, roles=roles))
+
+
+def _weights(key: str, reference: str, models: ModelRegistry) -> ModelVersion:
+    try:
+        version = models.resolve(reference)
+    except ConfigError as error:
+        raise ConfigError(f"{key}: {error}") from None
+    if version.format != "safetensors":
+        raise ConfigError(f"{key}: {version.ref} is a .{version.format} file; `fogctl model push FILE.safetensors` adds weights")
+    return version
 
 
 def _with(model: dict[str, Any], module: ShippedModule | None) -> dict[str, Any]:
@@ -40,6 +73,8 @@ def _module(file: JobFile, method: Method, models: ModelRegistry) -> ShippedModu
         version = models.resolve(wanted.registry)
         if version.module is not None:
             raise ConfigError(only_code(version))
+        if version.is_base:
+            raise ConfigError(only_weights(version))
         trained = None if method.serves else version.trained_module
         return None if trained is None else held_module(models, trained)
     if method.gives_model:
@@ -69,6 +104,10 @@ def _pin_version(file: JobFile, method: Method, models: ModelRegistry) -> tuple[
 
 def unpinned(spec: dict[str, Any]) -> dict[str, Any]:
     """What a job file and the same job after `pin` have in common."""
+    spec = with_local_weights(spec)
+    if learner := spec.get("learner"):
+        named = learner.get("weights", [])
+        spec["learner"] = {**learner, "weights": [named] if isinstance(named, str) else list(named), "weight_files": {}, "roles": ()}
     if spec.get("models"):
         spec = {**spec, "models": {name: unpinned(group) for name, group in spec["models"].items()}}
     model = {key: value for key, value in _as_written(spec["model"]).items() if key != "module"}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from fog_common import config
@@ -34,9 +34,13 @@ def only_code(version: ModelVersion) -> str:
     return f"{version.ref} is a module without weights; train it first, by a job with `model: {{module: {version.ref}}}`"
 
 
+def only_weights(version: ModelVersion) -> str:
+    return f"{version.ref} is base weights without a model; a job uses them by `weights: {version.ref}` in its section `model` or `learner`"
+
+
 def needs_torch(version: ModelVersion) -> bool:
     """Whether only a node can export it."""
-    return version.card is not None and is_own(version.card.model)
+    return version.card is not None and (is_own(version.card.model) or version.card.learner is not UNSET)
 
 
 def check_of(version: ModelVersion, claimed: Export | None = None) -> CheckModel:
@@ -100,6 +104,8 @@ class ModelRegistry:
             return pending
         if version.module is not None:
             return NoExport(only_code(version))
+        if version.is_base:
+            return NoExport(only_weights(version))
         if version.format == "onnx":
             return NoExport(f"{version.ref} was pushed as ONNX and runs as it is; leave out the precision")
         if precision != "float32" or needs_torch(version):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from fog_common.wire.api.models import ModelUse, UsePurpose
 from fog_common.wire.modules import pinned_modules
+from fog_coordinator.models.projects import job_bases, result_bases
 from fog_coordinator.models.registry import ModelRegistry
 from fog_coordinator.serving.reports import serving_state
 from fog_coordinator.state.book import Book
@@ -12,7 +13,7 @@ from fog_coordinator.state.registry import Registry
 
 
 def model_uses(book: Book, nodes: Registry, models: ModelRegistry) -> dict[str, tuple[ModelUse, ...]]:
-    """`NAME:N` -> its uses by jobs that have not ended and, of a module, by versions with its weights."""
+    """`NAME:N` -> its uses by jobs that have not ended and, of a module or of base weights, by versions that were trained with it."""
     uses: dict[str, tuple[ModelUse, ...]] = {}
     for job in (entry.job for entry in book.live):
         for name, number in sorted(job.model_versions()):
@@ -21,8 +22,12 @@ def model_uses(book: Book, nodes: Registry, models: ModelRegistry) -> dict[str, 
             uses[f"{name}:{number}"] = (*uses.get(f"{name}:{number}", ()), ModelUse(job=job.id, purpose=_purpose(job, number), nodes=answering))
         for code in pinned_modules(job.spec).values():
             uses[code.reference] = (*uses.get(code.reference, ()), ModelUse(job=job.id, purpose="code"))
+        for base in job_bases(job.spec):
+            uses[base] = (*uses.get(base, ()), ModelUse(job=job.id, purpose="input"))
     trained: dict[tuple[str, ...], list[ModelUse]] = {}
     for version in models:
+        for base in result_bases(version):
+            uses[base] = (*uses.get(base, ()), ModelUse(model=version.ref, purpose="input"))
         if (module := version.trained_module) is not None:
             trained.setdefault((module.name, *module.code), []).append(ModelUse(model=version.ref, purpose="code"))
     for version in models:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, FogError, Refused
 from fog_common.wire.api.models import LATEST, ModelDetails, ModelList, ModelRemoved, ModelRow, ModelTagged, ModelVersion, Pushed, split_reference
-from fog_common.wire.api.verbs import PushModel, PushModule, ReadModel, ReadPush, TagModel
+from fog_common.wire.api.verbs import PushModel, PushModule, PushWeights, ReadModel, ReadPush, TagModel
 from fog_common.wire.serving import StoredFile
 from fog_coordinator.core import Core
 from fog_coordinator.models.modules import check_model_name
@@ -125,6 +125,14 @@ def push_module(core: Core, now: float, user: str, question: PushModule) -> Push
     if versions and versions[-1].module == replace(module, version=versions[-1].number):
         return Pushed(model=versions[-1].ref, repeated=True)
     return Pushed(model=core.registrar.add(now, ModelVersion(name=name, source=module.file, format="py", user=user, module=module)).ref)
+
+
+def push_weights(core: Core, now: float, user: str, question: PushWeights) -> Pushed:
+    _check_uploaded(core, question.file)
+    check_model_name(core.models, question.model)
+    if same := next((version for version in core.models.versions(question.model) if version.source == question.file), None):
+        return Pushed(model=same.ref, repeated=True)
+    return Pushed(model=core.registrar.add(now, ModelVersion(name=question.model, source=question.file, user=user)).ref)
 
 
 def _check_uploaded(core: Core, file: StoredFile) -> None:

@@ -32,6 +32,7 @@ from fog_common.wire.api.verbs import (
     PlanJob,
     PushModel,
     PushModule,
+    PushWeights,
     PutFile,
     Question,
     ReadAudit,
@@ -194,6 +195,8 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
             body = models.push(core, user, question)
         case PushModule():
             body = models.push_module(core, now, user, question)
+        case PushWeights():
+            body = models.push_weights(core, now, user, question)
         case ReadPush():
             body = models.push_state(core, question)
         case TagModel():

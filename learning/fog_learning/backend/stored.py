@@ -1,4 +1,4 @@
-"""Weights that a job begins with instead of drawn ones: a safetensors file that every node of the job has under one name."""
+"""Weights that a job begins with instead of drawn ones: a safetensors file that the nodes have under one name, or fetch from the registry."""
 
 from __future__ import annotations
 
@@ -13,12 +13,15 @@ from msgspec import Struct
 from fog_common.errors import ConfigError, FogError
 from fog_common.formats import FormatError
 from fog_common.wire import tensors
+from fog_learning.job.weights import local_name
 from fog_learning.models.card import check_mark
 from fog_learning.ops.arrays import Arrays, narrowed, widened
 
 SUFFIX = ".safetensors"
 UNTRAINED = "foglearn.untrained"
 """Key of the metadata of a file that has all tensors of a model: names of those that are not trained, as JSON."""
+FROZEN = "foglearn.frozen"
+"""Key of the same metadata: names of the tensors that training never changes, as JSON."""
 
 
 class StoredWeights(Struct, frozen=True):
@@ -27,15 +30,18 @@ class StoredWeights(Struct, frozen=True):
     """Of the file."""
     untrained: frozenset[str] | None
     """Names of the tensors that are not trained; None unless the file says that it has the whole model."""
+    frozen: frozenset[str] = frozenset()
 
 
-def whole_file(arrays: Arrays, untrained: Collection[str]) -> bytearray:
+def whole_file(arrays: Arrays, untrained: Collection[str], frozen: Collection[str] = ()) -> bytearray:
     """Content of a file with all that a node without torch must know of a model."""
-    return arrays.encode({UNTRAINED: msgspec.json.encode(sorted(untrained)).decode()})
+    names = {UNTRAINED: untrained, **({FROZEN: frozen} if frozen else {})}
+    return arrays.encode({key: msgspec.json.encode(sorted(each)).decode() for key, each in names.items()})
 
 
 def places(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> list[Path]:
-    """Files on this node that may hold weights of that name."""
+    """Files on this node that may hold weights of that name. Where no registry has supplied `NAME:N`, the local file NAME stands for it."""
+    name = name if name in paths else local_name(name)
     if name in paths:
         return [Path(paths[name]).expanduser()]
     return [Path(env["FOGLEARN_DATA"]).expanduser() / f"{name}{SUFFIX}"] if env.get("FOGLEARN_DATA") else []
@@ -60,7 +66,8 @@ def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) ->
         metadata = tensors.metadata(content)
         check_mark(f"model.weights {name}: {file}", metadata)
         untrained = msgspec.json.decode(metadata.get(UNTRAINED, "null"), type=frozenset[str] | None)
-        return StoredWeights(Arrays.decode(content), hashlib.sha256(content).hexdigest()[:16], untrained)
+        frozen = msgspec.json.decode(metadata.get(FROZEN, "[]"), type=frozenset[str])
+        return StoredWeights(Arrays.decode(content), hashlib.sha256(content).hexdigest()[:16], untrained, frozen)
     except FormatError:
         raise
     except (OSError, FogError, msgspec.DecodeError) as error:

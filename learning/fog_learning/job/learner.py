@@ -6,10 +6,15 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct, field
 
+from fog_common.wire.api import models
+from fog_common.wire.projects import ShippedProject
+from fog_common.wire.serving import StoredFile
+
 Reference = Annotated[str, Meta(pattern=r"^([A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*)?\Z", description='"module:Name", such as "train:MyLearner"')]
 MetricName = Annotated[str, Meta(pattern=r"^[A-Za-z][A-Za-z0-9_]{0,39}\Z", description="letters, digits and _, at most 40")]
 Goal = Literal["max", "min"]
 MOST_METRICS: Final = 20
+MOST_WEIGHTS: Final = 16
 
 
 class Metric(Struct, frozen=True, forbid_unknown_fields=True):
@@ -32,6 +37,23 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
     """Longest time that one call of the Learner may take."""
     project: str = ""
     """Folder with the code, relative to the job file. '': the job file's folder if the module is there; else the module is installed."""
+    weights: models.Reference | Annotated[tuple[models.Reference, ...], Meta(max_length=MOST_WEIGHTS)] = ()
+    """Pretrained weights in the registry, as `NAME:N` or `NAME:TAG`; `context.weights(NAME)` gives the file on the node."""
+    shipped: ShippedProject | None = None
+    """Set at submit, in place of `project`: the folder's archive and its signature."""
+    weight_files: dict[str, StoredFile] = {}
+    roles: tuple[str, ...] = ()
+    """Set by the coordinator: the files of `weights`, and the roles whose nodes need them and the project."""
+
+    def __post_init__(self) -> None:
+        names = [reference.partition(":")[0] for reference in self.weight_references]
+        if twice := next((name for name in names if names.count(name) > 1), ""):
+            raise ValueError(f"weights names {twice} twice, but context.weights({twice!r}) gives one file; keep one")
+
+    @property
+    def weight_references(self) -> tuple[str, ...]:
+        """The key `weights`, whichever way it is written."""
+        return (self.weights,) if isinstance(self.weights, str) else self.weights
 
     @property
     def reference(self) -> str:

@@ -135,7 +135,10 @@ def nominal_spec(model: dict[str, Any]) -> ModelSpec:
 def _parse(model: dict[str, Any]) -> tuple[ModelEntry | None, Any, Shape | None, int | None]:
     rest = dict(model)
     classes, input_shape, weights = rest.pop("classes", None), rest.pop("input_shape", None), rest.pop("weights", None)
-    if weights is not None and not (isinstance(weights, str) and is_id(weights)):
+    rest.pop("weights_file", None)
+    if isinstance(weights, str) and ":" in weights:
+        config.convert(weights, Reference, key="model.weights")
+    elif weights is not None and not (isinstance(weights, str) and is_id(weights)):
         raise ConfigError(f"model.weights must be a name (letters, digits, - and _), got {weights!r}; agents' weights: say which file it is")
     if classes is not None and (not isinstance(classes, int) or isinstance(classes, bool) or classes < 1):
         raise ConfigError(f"model.classes must be a whole number of at least 1, got {classes!r}")
@@ -154,8 +157,10 @@ def _parse(model: dict[str, Any]) -> tuple[ModelEntry | None, Any, Shape | None,
             raise ConfigError(f'model.import must look like "package.module:Factory", got {factory!r}')
         if not isinstance(arguments, dict) or any(not isinstance(key, str) for key in arguments):
             raise ConfigError("model.arguments must be a mapping of names to values")
+        if not isinstance(rest.pop("send_frozen", False), bool):
+            raise ConfigError("model.send_frozen must be true or false")
         if rest:
-            raise ConfigError(f"model.{min(rest)} is unknown beside model.{kind}; allowed: arguments, classes, input_shape, weights")
+            raise ConfigError(f"model.{min(rest)} is unknown beside model.{kind}; allowed: arguments, classes, input_shape, weights, send_frozen")
         return None, arguments, shape, classes
     name = rest.pop("name", None)
     if not isinstance(name, str) or name not in MODELS:

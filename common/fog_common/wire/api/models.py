@@ -63,7 +63,7 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     metrics: dict[str, float] = {}
     """The method's headline numbers come first."""
     card: ModelCard | None = None
-    """Architecture, classes and scaling; null for a pushed ONNX file."""
+    """Architecture, classes and scaling; null for a pushed ONNX file and for base weights."""
     module: ShippedModule | None = None
     """Not null: the version is the code of a model, without weights."""
     tags: tuple[str, ...] = ()
@@ -74,6 +74,11 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     @property
     def ref(self) -> str:
         return f"{self.name}:{self.number}"
+
+    @property
+    def is_base(self) -> bool:
+        """Whether it is plain pretrained weights, which jobs name as `weights`."""
+        return self.format == "safetensors" and self.card is None and not self.job
 
     @property
     def trained_module(self) -> ShippedModule | None:

@@ -201,6 +201,14 @@ class PushModule(Question[Pushed], frozen=True):
     module: ShippedModule
 
 
+class PushWeights(Question[Pushed], frozen=True):
+    """An uploaded safetensors file becomes a version that jobs can name as `weights`. The nodes that load it check it."""
+
+    verb, body, needs = "weights.push", Pushed, "submit"
+    model: Id
+    file: StoredFile
+
+
 class ReadPush(Question[Pushed], frozen=True):
     """An error with the reason if the file has failed its check."""
 

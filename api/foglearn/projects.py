@@ -1,0 +1,175 @@
+"""Ship the project folder of a Learner: choose its files, check them, and sign and upload their archive (ADR 31). Nothing here runs them."""
+
+from __future__ import annotations
+
+import os
+import re
+import warnings
+from collections import Counter
+from collections.abc import Callable, Iterator
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from fog_common.errors import ConfigError
+from fog_common.files.project import is_safe_name, pack
+from fog_common.files.store import stored_file
+from fog_common.signing import signed
+from fog_common.wire.projects import MAX_NAME_BYTES, MAX_PROJECT_BYTES, MAX_PROJECT_FILES, ShippedProject, entry_point
+from foglearn.files import upload
+from foglearn.keys import read_key
+
+if TYPE_CHECKING:
+    from foglearn.client import Client
+
+IGNORE_FILE: Final = ".fogignore"
+IGNORED: Final = (
+    *(".*", "__pycache__/", "*.pyc", "*.egg-info/", "*~", "*.ipynb", "*.log"),
+    *("*.safetensors", "*.onnx", "*.pt", "*.pth", "*.ckpt", "/outputs/", "/runs/", "/mlruns/", "/wandb/"),
+)
+"""Patterns that come before those of the ignore file, which can take them back with `!`."""
+SECRETS: Final = ("*.key", "*.p12", "*.pfx", "fogctl.yaml", ".env")
+"""Files that never travel, and neither does any file with a private key in PEM."""
+LARGEST_NAMED: Final = 3
+_PRIVATE_KEY: Final = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY[A-Z ]*-----\s+\S")
+_JOB_KEYS: Final = [re.compile(rb"^%s\s*:" % key, re.MULTILINE) for key in (b"method", b"learner")]
+
+Note = Callable[[str], None]
+
+
+def ship(client: Client, spec: dict[str, Any], key: Path | None = None, unsigned: bool = False, note: Note = lambda text: None) -> dict[str, Any]:
+    """Upload the project folder of a job, unless the coordinator has these files already.
+
+    Args:
+        client: Of an operator with the role `submit`.
+        spec: A checked job. One without `learner.project` is returned as it is.
+        key: File of the private key that signs the project; by default that of the client's settings.
+        unsigned: Do not sign: the project then runs only on nodes that list its digest.
+        note: Is told of each link and key file that is left out.
+
+    Returns:
+        The job to submit, with `learner.shipped` in place of the folder.
+
+    Raises:
+        ConfigError: The folder is too large or has a syntax error, or there is no key. Nothing was sent.
+        FogError: The upload failed.
+    """
+    learner = spec.get("learner") or {}
+    if not learner.get("project"):
+        return spec
+    if key and unsigned:
+        raise ConfigError("--unsigned and --key exclude each other")
+    folder, entry = Path(learner["project"]).expanduser(), entry_point(learner)
+    files = project_files(folder, note)
+    _check_entry(folder, entry, files)
+    archive = pack(files)
+    project = ShippedProject(file=stored_file(archive), entry=entry)
+    if not unsigned:
+        project = signed(project, read_key(key or (Path(client.settings.signing_key) if client.settings.signing_key else None)))
+    upload(client, archive)
+    return {**spec, "learner": {**{name: value for name, value in learner.items() if name != "project"}, "shipped": msgspec.to_builtins(project)}}
+
+
+def project_files(folder: Path, note: Note = lambda text: None) -> dict[str, bytes]:
+    """Read the files of a project that travel to the nodes.
+
+    Args:
+        folder: The project.
+        note: Is told of each link and key file that is left out.
+
+    Returns:
+        Their contents, by path inside the folder.
+
+    Raises:
+        ConfigError: The folder cannot be read, is too large, or has a Python file with a syntax error or a private key.
+    """
+    try:
+        folder = folder.resolve()
+        sizes = _sizes(folder, note)
+        files = {name: (folder / name).read_bytes() for name in sizes}
+    except OSError as error:
+        raise ConfigError(f"learner.project: cannot read {error.filename or folder}: {error.strerror}") from None
+    for name, content in list(files.items()):
+        if _PRIVATE_KEY.search(content):
+            if name.endswith(".py"):
+                raise ConfigError(f"{folder / name} holds a private key, which is never shipped; remove it, or name the file in {IGNORE_FILE}")
+            note(f"{name} is not shipped: it holds a private key")
+            del files[name]
+        elif name.endswith(".py"):
+            _check_syntax(folder / name, content)
+        elif name.endswith((".yaml", ".yml")) and all(key.search(content) for key in _JOB_KEYS):  # so a sweep over job files is one project
+            del files[name]
+    return files
+
+
+def _sizes(folder: Path, note: Note) -> dict[str, int]:
+    """Path -> bytes, without opening any of these files. ConfigError as soon as there are too many."""
+    ignore = folder / IGNORE_FILE
+    lines = ignore.read_text(encoding="utf-8-sig", errors="replace").splitlines() if ignore.is_file() else []
+    patterns = [*IGNORED, *(line.strip() for line in lines if line.strip() and not line.startswith("#"))]
+    advice = f"name what the nodes do not need in {ignore}"
+    sizes: dict[str, int] = {}
+    for name, size in _walk(folder, folder, patterns, note):
+        if not is_safe_name(name):
+            raise ConfigError(f"learner.project: the path {name!r} is longer than {MAX_NAME_BYTES} B or has odd characters; rename it, or {advice}")
+        sizes[name] = size
+        if len(sizes) > MAX_PROJECT_FILES:
+            ((top, _),) = Counter("".join(each.partition("/")[:2]) if "/" in each else "./" for each in sizes).most_common(1)
+            raise ConfigError(f"learner.project: {folder} has more than {MAX_PROJECT_FILES} files, most of them in {top}; {advice}")
+    if (total := sum(sizes.values())) > MAX_PROJECT_BYTES:
+        largest = ", ".join(f"{name} ({size / 1e6:.1f} MB)" for name, size in Counter(sizes).most_common(LARGEST_NAMED))
+        raise ConfigError(
+            f"learner.project: {folder} has {total / 1e6:.1f} MB, and at most {MAX_PROJECT_BYTES / 1e6:g} MB are shipped. The largest files are "
+            f"{largest}; {advice}. Data belongs on the nodes, and weights in the registry (learner.weights)"
+        )
+    return sizes
+
+
+def _walk(root: Path, folder: Path, patterns: list[str], note: Note) -> Iterator[tuple[str, int]]:
+    with os.scandir(folder) as found:
+        entries = {entry.name: entry for entry in found}
+    for _, entry in sorted(entries.items()):
+        path = Path(entry.path)
+        name = path.relative_to(root).as_posix()
+        is_result = path.suffix == ".json" and f"{path.stem}.safetensors" in entries
+        if _is_ignored(name, os.path.isdir(path), patterns, is_result):
+            continue
+        target = Path(os.path.realpath(path)) if entry.is_symlink() else path
+        if entry.is_symlink() and not (target.is_relative_to(root) and os.path.isfile(target)):
+            note(f"{name} is not shipped: it is a link, and not to a file of the project")
+        elif entry.is_dir():
+            if not any(os.path.exists(path / sign) for sign in ("pyvenv.cfg", "conda-meta")):
+                yield from _walk(root, path, patterns, note)
+        elif any(fnmatchcase(each.name, secret) for each in (path, target) for secret in SECRETS):
+            note(f"{name} is not shipped: such files hold keys or passwords")
+        elif entry.is_file():
+            yield name, entry.stat().st_size
+
+
+def _is_ignored(name: str, is_folder: bool, patterns: list[str], default: bool) -> bool:
+    """The last pattern that matches decides. One with a slash before its end matches the whole path, any other the last part."""
+    for line in reversed(patterns):
+        pattern = line.removeprefix("!").removesuffix("/")
+        subject = name if "/" in pattern else name.rpartition("/")[2]
+        if (is_folder or not line.endswith("/")) and fnmatchcase(subject, pattern.removeprefix("/")):
+            return not line.startswith("!")
+    return default
+
+
+def _check_syntax(path: Path, source: bytes) -> None:
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            compile(source, str(path), "exec", dont_inherit=True)
+    except SyntaxError as error:
+        raise ConfigError(f"{path}:{error.lineno or 1}: {type(error).__name__}: {error.msg}") from None
+    except (ValueError, RecursionError, MemoryError) as error:
+        raise ConfigError(f"{path} is not Python: {error}") from None
+
+
+def _check_entry(folder: Path, entry: str, files: dict[str, bytes]) -> None:
+    module = entry.partition(" ")[2].partition(":")[0].replace(".", "/")
+    for name in (f"{module}.py", f"{module}/__init__.py"):
+        if name not in files and os.path.lexists(folder / name):
+            raise ConfigError(f"learner: {folder / name} would not be shipped, because it is ignored ({IGNORE_FILE}) or a link out of the folder")

@@ -1,0 +1,70 @@
+"""The archive of a project: a zip file without compression, dates or permissions, so that the same files give the same digest."""
+
+from __future__ import annotations
+
+import io
+import shutil
+import zipfile
+from collections.abc import Mapping
+from pathlib import Path
+
+from fog_common.errors import Refused
+from fog_common.files.store import stored_file
+from fog_common.wire.projects import MAX_NAME_BYTES, MAX_PROJECT_BYTES, MAX_PROJECT_FILES, ShippedProject
+
+
+def is_safe_name(name: str) -> bool:
+    """Tell whether a path may stand in an archive: it is short, printable, and stays inside the folder."""
+    inside = not {"", ".", ".."} & set(name.split("/")) and "\\" not in name
+    return inside and name.isprintable() and len(name.encode()) <= MAX_NAME_BYTES
+
+
+def pack(files: Mapping[str, bytes]) -> bytes:
+    """Make the archive of these files, given by their paths inside the project."""
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w") as archive:
+        for name in sorted(files):
+            member = zipfile.ZipInfo(name)
+            member.create_system, member.external_attr = 3, 0o100644 << 16  # a plain Unix file, wherever it is packed
+            archive.writestr(member, files[name])
+    return buffer.getvalue()
+
+
+def unpack(project: ShippedProject, archive: Path, folder: Path) -> None:
+    """Write a project's files into a folder. The archive is read once, so the bytes that were checked are those that are written.
+
+    Args:
+        project: Names the archive's digest. Whether its code may run is the caller's decision.
+        archive: The stored file.
+        folder: Is replaced, with all that it holds.
+
+    Raises:
+        Refused: The archive is missing, altered or malformed, or the folder cannot be written.
+    """
+    try:
+        with archive.open("rb") as stream:
+            content = stream.read(project.file.size_bytes + 1)
+        if stored_file(content) != project.file:
+            raise ValueError(f"{archive} is altered or another file")
+        files = _members(content)
+        if folder.exists():
+            shutil.rmtree(folder)
+        folder.mkdir(parents=True, mode=0o700)
+        for name, data in files.items():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_bytes(data)
+    except (OSError, ValueError, EOFError, RuntimeError, zipfile.BadZipFile) as error:
+        raise Refused(f"project {project.title} cannot be unpacked: {error}; submit the job again") from None
+
+
+def _members(content: bytes) -> dict[str, bytes]:
+    with zipfile.ZipFile(io.BytesIO(content)) as archive:
+        members = archive.infolist()
+        if len(members) > MAX_PROJECT_FILES or sum(max(each.file_size, each.compress_size) for each in members) > MAX_PROJECT_BYTES:
+            raise ValueError(f"it has more than {MAX_PROJECT_FILES} files or {MAX_PROJECT_BYTES} B")
+        files: dict[str, bytes] = {}
+        for member in members:
+            if not is_safe_name(member.filename) or member.filename in files or member.compress_type != zipfile.ZIP_STORED:
+                raise ValueError(f"its file {member.filename[:80]!r} is outside the folder, compressed, or there twice")
+            files[member.filename] = archive.read(member)
+        return files

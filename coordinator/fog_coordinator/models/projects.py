@@ -1,0 +1,46 @@
+"""The projects and base weights that jobs and results need. The coordinator keeps these files and never opens them (ADR 31). Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from fog_common.errors import ConfigError
+from fog_common.wire.api.models import ModelVersion
+from fog_common.wire.projects import LearnerFiles, job_learner_files, learner_files
+from fog_coordinator.files.holdings import Holdings
+from fog_coordinator.models.registry import ModelRegistry
+from fog_coordinator.state.book import Book
+from fog_learning.job.weights import pinned_base
+
+
+def check_learner_files(spec: Mapping[str, Any], files: Holdings) -> None:
+    """Raise ConfigError unless the project and the weights of a new job's Learner are here."""
+    learner = job_learner_files(spec)
+    if learner.shipped is not None and not files.has(learner.shipped.file):
+        raise ConfigError(f"learner: the coordinator does not have project {learner.shipped.title}; submit a job file from the project's folder")
+    if lost := next((name for name, file in learner.weight_files.items() if not files.has(file)), ""):
+        raise ConfigError(f"learner.weights: the coordinator does not have the file of {lost}; push it again")
+
+
+def project_digests(book: Book, models: ModelRegistry) -> Iterator[str]:
+    """List the archives that stay: those of results, and of jobs until they are removed, so that a second try uploads nothing."""
+    learners = (*(job_learner_files(job.spec) for job in book.jobs), *map(_of_result, models))
+    return (learner.shipped.file.digest for learner in learners if learner.shipped is not None)
+
+
+def job_bases(spec: Mapping[str, Any]) -> list[str]:
+    """List `NAME:N` of the base weights that a submitted job reads."""
+    return [*pinned_base(spec.get("model", {})), *job_learner_files(spec).weight_files]
+
+
+def result_bases(version: ModelVersion) -> list[str]:
+    """List `NAME:N` of the base weights that the result of a Learner needs. Other results hold their whole model."""
+    return [name for name in _of_result(version).weight_files if name != version.ref]
+
+
+def _of_result(version: ModelVersion) -> LearnerFiles:
+    try:
+        return learner_files((version.card and version.card.learner) or {})
+    except ConfigError:  # the card of a pushed file may hold anything
+        return LearnerFiles()

@@ -1,0 +1,37 @@
+"""Base weights from the registry: `NAME:N` or `NAME:TAG` in `model.weights` and `learner.weights`. A name alone is the node's own file."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from fog_common.errors import ConfigError
+from fog_common.wire.serving import StoredFile
+
+
+def in_registry(reference: str) -> bool:
+    return ":" in reference
+
+
+def local_name(reference: str) -> str:
+    return reference.partition(":")[0]
+
+
+def pinned_base(model: Mapping[str, Any]) -> dict[str, StoredFile]:
+    """Return `NAME:N` -> file for a submitted `model` section whose weights are in the registry, else {}. Raises ConfigError if it is malformed."""
+    try:
+        return {str(model.get("weights")): msgspec.convert(model["weights_file"], StoredFile)} if "weights_file" in model else {}
+    except msgspec.ValidationError:
+        raise ConfigError("model.weights_file is set by the coordinator; remove the key, and say `weights: NAME:N`") from None
+
+
+def with_local_weights(spec: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a job's spec with the node's own file NAME in place of each `NAME:N`, for a fleet that has no registry."""
+    local = dict(spec)
+    for key in ("model", "learner"):
+        if named := local.get(key, {}).get("weights"):
+            rest = {other: value for other, value in local[key].items() if other not in ("weights_file", "weight_files")}
+            local[key] = {**rest, "weights": local_name(named) if isinstance(named, str) else [*map(local_name, named)]}
+    return local
