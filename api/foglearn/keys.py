@@ -16,11 +16,11 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 
-def key_path(given: Path | None) -> Path:
-    return config_home() / "signing.pem" if given is None else given.expanduser()
+def key_path(given: Path | str | None) -> Path:
+    return Path(given).expanduser() if given else config_home() / "signing.pem"
 
 
-def read_key(given: Path | None) -> Ed25519PrivateKey:
+def read_key(given: Path | str | None) -> Ed25519PrivateKey:
     """A passphrase is asked at the terminal. ConfigError if the file has no such key."""
     path = key_path(given)
 

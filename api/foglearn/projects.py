@@ -67,7 +67,7 @@ def ship(client: Client, spec: dict[str, Any], key: Path | None = None, unsigned
     archive = pack(files)
     project = ShippedProject(file=stored_file(archive), entry=entry)
     if not unsigned:
-        project = signed(project, read_key(key or (Path(client.settings.signing_key) if client.settings.signing_key else None)))
+        project = signed(project, read_key(key or client.settings.signing_key))
     upload(client, archive)
     return {**spec, "learner": {**{name: value for name, value in learner.items() if name != "project"}, "shipped": msgspec.to_builtins(project)}}
 

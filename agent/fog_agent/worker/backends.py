@@ -66,7 +66,9 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
         roles = roles_on(desired, setup.node)
         if not roles.isdisjoint(method_of(job).learner_roles(job)):
             options |= _learner_options(setup, job, desired)
-        return open_backend("learner", job, *slots, roles=roles, on_unfit=_end, **options)
+        elif job.learner.shipped is not None or job.learner.weight_files:
+            options["allow_models"] = ()  # a task that comes later ends this worker, and the next one has the files
+        return open_backend("learner", job, *slots, roles=roles, trial=desired.inputs is None, on_unfit=_end, **options)
     if desired.light and setup.backend == "torch" and find_spec("numpy") is not None:
         from fog_learning.backend.plain import PlainBackend
 

@@ -17,10 +17,10 @@ KeyOption = Annotated[
 
 
 def key_(session: Session, key: KeyOption = None, new: Annotated[bool, typer.Option("--new", help="Make the key first.")] = False) -> None:
-    """Print the public key of your signed modules, for policy.modules.keys of the agents."""
+    """Print the public key of your signed modules and projects, for policy.modules.keys of the agents."""
     from foglearn.keys import key_path, read_key, write_new_key
 
-    path = key_path(key)
+    path = key_path(key or session.settings().signing_key)
     if new:
         write_new_key(path)
         session.out.note(f"wrote {path}; keep it secret: with it, anybody's code runs on the nodes that trust this line")
