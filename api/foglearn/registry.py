@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 
 from fog_common import config
 from fog_common.config import suggest
-from fog_common.errors import ConfigError, WireError
+from fog_common.errors import ConfigError, TooLarge, WireError
 from fog_common.files.store import stored_file
 from fog_common.ids import checked_id, is_id
 from fog_common.signing import signed
 from fog_common.wire import tensors
 from fog_common.wire.api.models import ModelRow, ModelTagged, ModelVersion, Pushed
-from fog_common.wire.api.verbs import ListModels, PushModel, PushModule, ReadModel, ReadPush, RemoveModel, TagModel
+from fog_common.wire.api.verbs import ListModels, PushModel, PushModule, PushWeights, ReadModel, ReadPush, RemoveModel, TagModel
 from fog_common.wire.inputs import Scale
 from fog_common.wire.modules import ShippedModule
 from fog_common.wire.serving import Export, Precision
@@ -57,12 +57,13 @@ class Registry:
         """
         return self._client.ask(ReadModel(model)).version
 
-    def push(self, file: str | os.PathLike[str], name: str = "") -> str:
+    def push(self, file: str | os.PathLike[str], name: str = "", *, weights: bool = False) -> str:
         """Add a file as the next version of a model, and wait for the coordinator's check.
 
         Args:
-            file: A .onnx file, or the .safetensors file of a result.
+            file: A .onnx file, or a .safetensors file: a result, or pretrained weights that jobs name as `weights: NAME:N`.
             name: The model's name; by default that of the file.
+            weights: Take it as pretrained weights even if it looks like a result.
 
         Returns:
             NAME:N. A file that is a version of this model already keeps its number.
@@ -71,6 +72,9 @@ class Registry:
             ConfigError: The file cannot be read or fails the check.
         """
         path = Path(file).expanduser()
+        if weights or is_base(path):
+            check_base(path)
+            return push_weights(self._client, model_name(path, name), path).model
         source = model_source(path)
         return push_model(self._client, model_name(path, name), source).model
 
@@ -187,6 +191,41 @@ def push_model(client: Client, name: str, source: Path | bytes, on_check: Callab
         return body
     on_check()
     return poll(client, ReadPush(name, stored), lambda pushed: bool(pushed.model))
+
+
+def is_base(file: Path) -> bool:
+    """Tell whether a file is plain safetensors: neither it, its tensors nor a JSON file of its name describe a model. FormatError for a newer result."""
+    if file.suffix != ".safetensors" or file.with_suffix(".json").exists():
+        return False
+    from fog_learning.models.card import stored_card, tensor_shapes
+    from fog_learning.models.result_file import mapped
+    from fog_learning.models.version1 import weights_card
+
+    try:
+        content = mapped(file)
+        tensors.unpack(content)
+    except TooLarge:
+        return True  # so that check_base names the limit
+    except (OSError, WireError):
+        return False
+    return stored_card(str(file), content) is None and weights_card("", tensor_shapes(content)) is None
+
+
+def check_base(file: Path) -> None:
+    """Raise ConfigError unless the file is whole safetensors within the limits. Only its header is read."""
+    from fog_learning.models.result_file import mapped
+
+    try:
+        if not tensors.unpack(mapped(file)):
+            raise ConfigError(f"{file} holds no tensor")
+    except OSError as error:
+        raise ConfigError(f"{file}: {error.strerror}") from None
+    except WireError as error:
+        raise ConfigError(f"{file} cannot be pushed as weights: {error}; expected a whole .safetensors file of at most 2 GiB") from None
+
+
+def push_weights(client: Client, name: str, file: Path) -> Pushed:
+    return client.ask(PushWeights(name, upload(client, file)))
 
 
 def signed_module(file: Path, name: str, factory: str, key: Path | None, unsigned: bool) -> tuple[ShippedModule, bytes]:

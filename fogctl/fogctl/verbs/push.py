@@ -16,7 +16,7 @@ from fogctl.verbs.supplied import ModelOption, ScaleOption, TrainedOnOption, sup
 
 def push(
     session: Session,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="A .onnx file, or a .safetensors file of `fogctl job result` or `model pull`.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="A .onnx file, or a .safetensors file: a result, or pretrained weights.")],
     name: Annotated[str, typer.Option("--name", metavar="NAME", help="Of the model (default: that of the file).", autocompletion=model_names)] = "",
     module: Annotated[bool, typer.Option("--module", help="FILE is Python code for jobs (model.module). It is signed, and not run here.")] = False,
     factory: Annotated[str, typer.Option(metavar="NAME", help="The module's class or function that makes the model.")] = "",
@@ -25,6 +25,7 @@ def push(
     trained_on: TrainedOnOption = "",
     scale: ScaleOption = "",
     model: ModelOption = "",
+    weights: Annotated[bool, typer.Option("--weights", help="FILE is pretrained weights for jobs, even if it looks like a result.")] = False,
 ) -> None:
     """Add a file as the next version of a model, if it passes the coordinator's check, or of a module."""
     from foglearn import registry
@@ -32,11 +33,16 @@ def push(
     file = file.expanduser()
     if (trained_on or scale or model) and (module or file.suffix != ".safetensors"):
         raise ConfigError("--trained-on, --scale and --model describe a .safetensors file of format version 1; leave them out")
+    if weights and (module or trained_on or scale or model):
+        raise ConfigError("--weights takes the file as it is; leave out --module, --trained-on, --scale and --model")
     if module:
         _push_module(session, file, registry.model_name(file, name), factory, key, unsigned)
         return
     if factory or key or unsigned or file.suffix == ".py":
         raise ConfigError("code is pushed as `fogctl model push --module FILE.py --factory NAME`; other files take no --factory, --key or --unsigned")
+    if weights or (not (trained_on or scale or model) and registry.is_base(file)):
+        _push_weights(session, file, registry.model_name(file, name))
+        return
     source = registry.model_source(file, supplied(trained_on, scale, model) if file.suffix == ".safetensors" else None, session.out.note)
     name = registry.model_name(file, name)
     with session.client() as client:
@@ -44,9 +50,22 @@ def push(
     session.out.result(body, [f"{file.name} is {body.model}{' already' if body.repeated else ''}"])
 
 
+def _push_weights(session: Session, file: Path, name: str) -> None:
+    from foglearn.registry import check_base, push_weights
+
+    check_base(file)
+    with session.client() as client:
+        body = push_weights(client, name, file)
+    again = " already" if body.repeated else ""
+    session.out.result(body, [f"{file.name} is {body.model}{again}, as weights without a model; a job says `weights: {body.model}`"])
+
+
 def _push_module(session: Session, file: Path, name: str, factory: str, key: Path | None, unsigned: bool) -> None:
+    from foglearn.keys import key_path
     from foglearn.registry import push_module, signed_module
 
+    if not (key or unsigned):
+        key = key_path(session.settings().signing_key)
     module, source = signed_module(file, name, factory, key, unsigned)
     with session.client() as client:
         body = push_module(client, module, source)

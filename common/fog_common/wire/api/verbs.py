@@ -378,6 +378,7 @@ QUESTIONS: Final[dict[str, type[Question[Any]]]] = {
         ReadModel,
         PushModel,
         PushModule,
+        PushWeights,
         ReadPush,
         TagModel,
         RemoveModel,
