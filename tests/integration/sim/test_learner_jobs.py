@@ -21,7 +21,7 @@ FOG, GOSSIP = {"name": "fog", "mode": "vertical"}, {"name": "gossip"}
 TREE = {"layers": [{"size": 2}]}
 
 
-def simulated(spec, nodes=4):
+def simulated(spec, nodes=5):
     world = Simulation(nodes, PRESETS["lan"], torch_backend)
     name = world.submit(spec)
     return world.run(name, 3600.0), world.coordinator.core.book[name].job
@@ -47,9 +47,9 @@ def test_fedavg_gives_the_weighted_mean_of_learners_that_keep_their_state():
         {"evaluation": {"where": "federated"}, "compression": TOP},
         {"evaluation": {"by": "data_node"}, "aggregation": "median"},
         {"participation": {"count": 2, "by": "importance"}},
-        {"method": {"name": "fedavg", "server_optimizer": "momentum", "beta1": 0.2}, "aggregation": {"rule": "krum", "byzantine": 0}},
+        {"method": {"name": "fedavg", "server_optimizer": "momentum", "beta1": 0.2}, "aggregation": {"rule": "krum", "byzantine": 1}},
         {"rounds": {"mode": "async", "buffer": 2}, "compression": TOP},
-        {"method": FOG, "topology": TREE, "compression": TOP, "aggregation": "median"},
+        {"method": FOG, "topology": TREE, "compression": {"up": {"quantize": 8}}, "aggregation": "median"},
         {"method": {"name": "fog", "mode": "d2d", "uplink": "diversity"}, "topology": TREE},
         {"method": GOSSIP, "aggregation": {"rule": "clipped", "clip": 5}},
         {"method": GOSSIP, "compression": {"up": {"quantize": 8}}},

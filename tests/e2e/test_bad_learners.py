@@ -1,0 +1,67 @@
+"""Learners that go wrong on a live fleet: each ends its own job with node and line, while another job runs."""
+
+from __future__ import annotations
+
+import os
+
+import psutil
+import pytest
+
+from fog_learning.training.output import MOST_LINES
+from foglearn.fleet.local_fleet import CLOUD_NODE
+from support.learner_jobs import PROJECT, faulty_spec, learner_spec, line_of
+
+from .conftest import Fleet
+
+
+def installed(spec, node):
+    """The job on one node, with its Learner as an installed module."""
+    del spec["learner"]["project"]
+    return spec | {"nodes": {"select": {"names": [node]}}, "placement": {"names": [node]}, "evaluation": {"where": "federated"}}
+
+
+@pytest.fixture(scope="module")
+def fleet(tmp_path_factory):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(PROJECT), prepend=os.pathsep)
+        options = {"allow_models": ["linear", "faulty"], "spawner": ""}
+        with Fleet(tmp_path_factory.mktemp("fleet"), 2, agent_options=options) as fleet, fleet.client(30.0) as client:
+            fleet.wait_for_nodes(client, 3)
+            yield fleet, client
+
+
+@pytest.mark.parametrize(
+    ("how", "since", "words"),
+    [
+        ("imports", 0, ["a_package_that_nobody_has is not installed", line_of("import a_package")]),
+        ("crashes", 2, ["signal 11", line_of("string_at")]),
+        pytest.param("exits", 2, ["called exit(3)", line_of("sys.exit")], marks=pytest.mark.slow),
+        pytest.param("prints", 2, ["did not return within 8 s", "faulty.py:"], marks=pytest.mark.slow),
+        pytest.param("hangs", 2, ["did not return within 8 s", line_of("sum(range")], marks=pytest.mark.slow),
+    ],
+)
+def test_bad_code_ends_its_own_job_and_no_other(fleet, how, since, words):
+    fleet, client = fleet
+    limit_s = 8.0 if how in ("prints", "hangs") else 600.0
+    bad = client.request("job.submit", spec=installed(faulty_spec(how, since, limit_s, name=how), "agent-1"))["job"]
+    beside = client.request("job.submit", spec=installed(learner_spec(name=f"beside-{how}"), "agent-2"))["job"]
+    behind = client.request("job.submit", spec=installed(learner_spec(name=f"behind-{how}"), "agent-1"))["job"]
+    status = fleet.until(client, bad, lambda status: status["state"] == "failed", "failed", 120.0)
+    assert [word for word in ("agent-1", *words) if word not in status["line"]] == [], status["line"]
+    ends = [fleet.until(client, job, lambda status: status["state"] == "finished", "finished") for job in (beside, behind)]
+    assert ends[0]["digest"] == ends[1]["digest"]
+    assert fleet.worker_log("agent-1", bad).count("spam" * 20) <= 10 * MOST_LINES
+
+
+def test_a_server_needs_no_code_and_a_learner_ends_with_its_worker(fleet):
+    fleet, client = fleet
+    spec = installed(learner_spec(name="long", train={"rounds": 100_000}), "agent-2") | {"placement": {"names": [CLOUD_NODE]}}
+    job = client.request("job.submit", spec=spec)["job"]
+    fleet.until(client, job, lambda status: status["round"] >= 2, "second round")
+    server, trainer = (psutil.Process(fleet.workers_of(node)[0]) for node in (CLOUD_NODE, "agent-2"))
+    (learner,) = trainer.children()
+    assert server.children() == []
+    assert not [each.path for process in (server, trainer, learner) for each in process.memory_maps() if "libtorch" in each.path]
+    trainer.kill()
+    fleet.until(client, job, lambda status: not learner.is_running() or learner.status() == psutil.STATUS_ZOMBIE, "end of the Learner")
+    fleet.cancel(client, job)
