@@ -33,7 +33,7 @@ def fleet(tmp_path_factory):
 @pytest.mark.parametrize(
     ("how", "since", "words"),
     [
-        ("imports", 0, ["a_package_that_nobody_has is not installed", line_of("import a_package")]),
+        pytest.param("imports", 0, ["a_package_that_nobody_has is not installed", line_of("import a_package")], marks=pytest.mark.slow),
         ("crashes", 2, ["signal 11", line_of("string_at")]),
         pytest.param("exits", 2, ["called exit(3)", line_of("sys.exit")], marks=pytest.mark.slow),
         pytest.param("prints", 2, ["did not return within 8 s", "faulty.py:"], marks=pytest.mark.slow),

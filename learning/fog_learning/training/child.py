@@ -279,6 +279,6 @@ def main(parent: int, socket_fd: int, stack_fd: int) -> None:
                 values, groups = {"error": _report(error, learners)}, {}
             if os.getpid() != me:  # the user's code has forked
                 break
-            pipe.send(sock, {**values, **_usage()}, groups)
+            pipe.send(sock, {**values, **_usage(), "folder": learners.folder}, groups)
             del groups
     os._exit(0)

@@ -67,8 +67,9 @@ class LearnerProcess:
             "weight_files": {name: _absolute(path) for name, path in (weights or {}).items()},
             "data_folder": _absolute(env.get("FOGLEARN_DATA", "")),
         }
-        self._project = _absolute(str(project or ""))
-        code = {"reference": section.reference, "flower": bool(section.flower), "project": self._project, "arguments": section.arguments}
+        self._folder = _absolute(str(project or ""))
+        """Of the user's code; of an installed Learner the process tells it."""
+        code = {"reference": section.reference, "flower": bool(section.flower), "project": self._folder, "arguments": section.arguments}
         self._setup = {**code, "config": section.config, "places": places, "seed": seed, "rounds": rounds, "device": device}
         self._python, self._threads, self._timeout_s = env.get(PYTHON) or sys.executable, threads, section.timeout_s
         self._child: _Child | None = None
@@ -98,6 +99,7 @@ class LearnerProcess:
             raise
         children.add_cpu(answer["cpu_s"] - child.cpu_s)
         child.cpu_s, self.peak_bytes = answer["cpu_s"], max(self.peak_bytes, answer["peak_bytes"])
+        self._folder = answer["folder"]
         if "error" in answer:
             raise OpError(answer["error"])
         return answer, arrays
@@ -137,7 +139,7 @@ class LearnerProcess:
     def _place(self, stack: str) -> str:
         """The innermost line of the user's code in a dump of faulthandler, which lists the main thread last."""
         frames = re.findall(r'File "(.+)", line (\d+)', stack.rstrip().rpartition("\n\n")[2])
-        own = [frame for frame in frames if self._project and is_own_file(frame[0], self._project)] or frames
+        own = [frame for frame in frames if self._folder and is_own_file(frame[0], self._folder)] or frames
         return f" ({Path(own[0][0]).name}:{own[0][1]})" if own else ""
 
 
