@@ -112,7 +112,8 @@ class LearnerBackend:
             raise OpError(f"a Learner cannot run the op {op}")
         answer, outputs = self._train(inputs["weights"], inputs.get("own") or Arrays(), slot, int(numbers["round"]))
         scaled = {"norm": self._scale(outputs["weights"], inputs["weights"], float(numbers["gain"]))} if "gain" in numbers else {}
-        on_grid(outputs["weights"])
+        if self._roster_size > 1:  # the grid makes sums independent of their order; a single node computes what a plain script does
+            on_grid(outputs["weights"])
         return outputs, {**answer["numbers"], "examples": float(answer.get("examples") or self.count_rows(slot)), **scaled}
 
     def encode(self, value: Arrays) -> bytearray:
