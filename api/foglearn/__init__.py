@@ -1,4 +1,7 @@
-"""The public API of foglearn. A name's module is imported when the name is first used, so `import foglearn` loads neither torch nor numpy."""
+"""The public API of foglearn. A name's module is imported when the name is first used, so `import foglearn` loads neither torch nor numpy.
+
+Start with connection.py (a live fleet) and simulation.py; docs/python.md is the manual.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +11,17 @@ from typing import TYPE_CHECKING, Any, Final
 from fog_common import deprecation
 
 if TYPE_CHECKING:
+    from fog_common.errors import ConfigError as ConfigError
+    from fog_common.errors import FogError as FogError
+    from fog_common.errors import JobFailed as JobFailed
+    from fog_common.errors import Refused as Refused
+    from fog_common.errors import TimedOut as TimedOut
+    from fog_common.errors import Unreachable as Unreachable
+    from fog_common.wire.api.fleet import NodeSummary as NodeSummary
+    from fog_common.wire.api.jobs import JobStatus as JobStatus
+    from fog_common.wire.api.models import ModelRow as ModelRow
+    from fog_common.wire.api.models import ModelVersion as ModelVersion
+    from fog_common.wire.api.plans import DryRun as DryRun
     from fog_learning import load as load
     from fog_learning.training.learner import Arrays as Arrays
     from fog_learning.training.learner import Context as Context
@@ -15,26 +29,51 @@ if TYPE_CHECKING:
     from fog_learning.training.learner import Round as Round
     from fog_learning.training.metrics import Count as Count
     from fog_learning.training.metrics import class_counts as class_counts
+    from fog_learning.training.supervised import SupervisedLearner as SupervisedLearner
     from fog_learning.training.torch_learner import TorchLearner as TorchLearner
+    from foglearn.bundled import write_examples as write_examples
+    from foglearn.connection import Fleet as Fleet
+    from foglearn.connection import connect as connect
+    from foglearn.connection import local_fleet as local_fleet
+    from foglearn.jobs import Job as Job
+    from foglearn.prediction import Prediction as Prediction
+    from foglearn.registry import Registry as Registry
+    from foglearn.result import Result as Result
+    from foglearn.simulation import Run as Run
+    from foglearn.simulation import simulate as simulate
 
 deprecation.install()
 
 _HOMES: Final = {
+    "fog_common.errors": ("ConfigError", "FogError", "JobFailed", "Refused", "TimedOut", "Unreachable"),
+    "fog_common.wire.api.fleet": ("NodeSummary",),
+    "fog_common.wire.api.jobs": ("JobStatus",),
+    "fog_common.wire.api.models": ("ModelRow", "ModelVersion"),
+    "fog_common.wire.api.plans": ("DryRun",),
     "fog_learning": ("load",),
     "fog_learning.training.learner": ("Arrays", "Context", "Learner", "Round"),
     "fog_learning.training.metrics": ("Count", "class_counts"),
     "fog_learning.training.supervised": ("SupervisedLearner",),
     "fog_learning.training.torch_learner": ("TorchLearner",),
+    "foglearn.bundled": ("write_examples",),
+    "foglearn.connection": ("Fleet", "connect", "local_fleet"),
+    "foglearn.jobs": ("Job",),
+    "foglearn.prediction": ("Prediction",),
+    "foglearn.registry": ("Registry",),
+    "foglearn.result": ("Result",),
+    "foglearn.simulation": ("Run", "simulate"),
 }
 _MODULE_OF: Final = {name: module for module, names in _HOMES.items() for name in names}
-__all__ = sorted(_MODULE_OF)  # noqa: PLE0605
 
 
-def __getattr__(name: str) -> Any:
-    if name not in _MODULE_OF:
-        raise AttributeError(f"module 'foglearn' has no attribute {name!r}")
-    return getattr(import_module(_MODULE_OF[name]), name)
+if not TYPE_CHECKING:  # a type checker would take every misspelt name for Any
 
+    def __getattr__(name: str) -> Any:
+        if name not in _MODULE_OF:
+            raise AttributeError(f"module 'foglearn' has no attribute {name!r}")
+        return getattr(import_module(_MODULE_OF[name]), name)
 
-def __dir__() -> list[str]:
-    return __all__
+    def __dir__() -> list[str]:
+        return __all__
+
+    __all__ = sorted(_MODULE_OF)  # noqa: PLE0605

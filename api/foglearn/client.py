@@ -1,4 +1,4 @@
-"""fogctl's connection: requests to the coordinator over the same broker as everything else, replies on the user's own inbox.
+"""An operator's connection: requests to the coordinator over the same broker as everything else, replies on the user's own inbox.
 
 Requests carry an id and are sent again until they are answered; the coordinator answers a repeated one without doing it twice
 (`job.submit` by its token, all others by being idempotent).
@@ -61,7 +61,7 @@ class Client:
         self._codec = ControlCodec(self.session)
         self._look = look
         self._heard_at = time.monotonic()
-        self._connected = False
+        self._connected = self._closed = False
         self._why = "no answer"
         self.max_payload = 0
         """Largest payload that the broker takes, in bytes; 0 = unknown."""
@@ -96,6 +96,7 @@ class Client:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._closed = True
         self._bus.close()
 
     def ask(self, question: Question[Body], timeout_s: float | None = None) -> Body:
@@ -120,6 +121,8 @@ class Client:
         return shown(self.ask(config.convert({key: value for key, value in arguments.items() if value is not None}, QUESTIONS[verb])))
 
     def _answer(self, question: Question[Body], timeout_s: float) -> Any:
+        if self._closed:
+            raise Unreachable(f"the connection to {self.where} is closed; use the fleet and its jobs inside the `with` block, or connect again")
         request = Request(secrets.token_hex(8), question.verb, msgspec.to_builtins(question))
         topic = topics.REQUEST.at(fleet=self.settings.fleet, sender=self.user, kind=f"request~{self.session}")
         deadline, again = time.monotonic() + timeout_s, 0.0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import tempfile
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -19,8 +20,73 @@ from fog_common.wire.api.jobs import JobResult, ModelCard
 from fog_common.wire.api.shown import shown
 from fog_common.wire.api.verbs import FetchResult
 from fog_common.wire.own_models import LACKS
+from fog_learning import load
 from foglearn.client import Client
 from foglearn.files import fetch_into
+
+
+class Result:
+    """The model and metrics of a job that has ended, from `Job.result` or `Run.result`. It is held in memory and needs no connection.
+
+    Attributes:
+        job: The job's name.
+        metrics: The metrics of this model.
+        digest: The digest of the weights; '' if the nodes share none.
+        version: NAME:N of the job's last model in the registry; '' if it is not there.
+    """
+
+    def __init__(self, body: JobResult, read: Callable[[str], memoryview], project: str = "") -> None:
+        """read: digest -> the bytes of a stored file. project: the folder that the caller has given the job as its Learner's code."""
+        digests = [body.digest, *(model.digest for model in body.status.own_models if not body.round)]
+        self._body, self._project, self._files = body, project, {digest: read(digest) for digest in set(digests) if digest}
+        self.job, self.metrics, self.digest, self.version = body.job, body.numbers, body.digest, body.status.version
+
+    def __repr__(self) -> str:
+        return f"Result({self.job!r}, metrics={self.metrics})"
+
+    def save(self, folder: str | os.PathLike[str] = ".") -> Path:
+        """Write the files of `fogctl job result`: JOB.safetensors, JOB.json, and JOB.nodes/ if the nodes have personalised models.
+
+        Args:
+            folder: It is made if it is missing. An earlier result of the same name is replaced.
+
+        Returns:
+            The path of JOB.safetensors, or of JOB.json if the job has no shared weights.
+
+        Raises:
+            ConfigError: A file is in the way.
+        """
+        written = self.write(Path(folder).expanduser())
+        return Path(written["weights"] or written["metrics"])
+
+    def write(self, folder: Path) -> dict[str, Any]:
+        """Do what `save` does, and return the data of `fogctl job result --json`."""
+        check_folder(folder)
+        return write_result(self._body, self._files.__getitem__, folder)
+
+    def load(self, node: str = "", **options: Any) -> Any:
+        """Open the model, as `foglearn.load` opens the saved file.
+
+        Args:
+            node: The node whose personalised model or whose scale is wanted.
+            **options: Further arguments of `foglearn.load`, such as `allow_models`. If this program has submitted or simulated the job,
+                `project` is by default the folder of its Learner; `project=None` gives the arrays without running any code.
+
+        Returns:
+            A torch module that takes rows as they are stored. For a Learner's job, what its `module` method returns, or else the arrays.
+
+        Raises:
+            ConfigError: The result has no such model.
+            Refused: The model needs code that is not allowed.
+        """
+        with tempfile.TemporaryDirectory(prefix="foglearn-") as folder:
+            defaults: dict[str, Any] = {"project": self._project} if self._project else {}
+            return load(self.save(folder).with_suffix(".safetensors"), node, **defaults | options)
+
+
+def download_result(client: Client, job: str, round_: str = "", project: str = "") -> Result:
+    """Errors as of `fetch`."""
+    return Result(client.ask(FetchResult(job, round_)), partial(_weights, client), project)
 
 
 def fetch(client: Client, job: str, folder: Path, round_: str = "") -> dict[str, Any]:
@@ -58,6 +124,7 @@ def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Pat
         "weights": str(weights) if content is not None else None,
         "weights_bytes": len(content) if content is not None else 0,
         **({"by_node": shown(body.status.by_node)} if body.status.by_node and not body.round else {}),
+        **({"class_metrics": shown(body.status.class_metrics)} if body.status.class_metrics and not body.round else {}),
         **own,
     }
 

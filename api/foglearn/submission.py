@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import secrets
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fog_common.wire.api.models import split_reference
 from fog_common.wire.api.verbs import PlanJob, SubmitJob
 
 if TYPE_CHECKING:
@@ -13,7 +15,7 @@ if TYPE_CHECKING:
     from foglearn.client import Client
 
 
-def submit(client: Client, spec: dict[str, Any], token: str | None = None) -> Submitted:
+def submit(client: Client, spec: dict[str, Any], token: str | None = None, *, key: Path | None = None, unsigned: bool = False) -> Submitted:
     """Submit a checked job. token: one token submits one job, however often it is sent. Errors of the coordinator."""
     return client.ask(SubmitJob(spec, token or secrets.token_hex(16)))
 
@@ -21,3 +23,14 @@ def submit(client: Client, spec: dict[str, Any], token: str | None = None) -> Su
 def plan(client: Client, spec: dict[str, Any]) -> DryRun:
     """Ask where a checked job would run now. Errors of the coordinator."""
     return client.ask(PlanJob(spec))
+
+
+def submit_now(client: Client, spec: dict[str, Any]) -> Submitted:
+    """Submit a checked job that is not to wait for nodes. Refused if no node could take it now."""
+    plan(client, spec)
+    return submit(client, spec)
+
+
+def serving_job(model: str) -> dict[str, Any]:
+    """The least job that serves a version of the registry. ConfigError if the text cannot name one."""
+    return {"name": f"serve-{split_reference(model)[0]}"[:32], "method": {"name": "serve"}, "model": {"registry": model}}

@@ -6,7 +6,7 @@ import dataclasses
 import re
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,21 +14,19 @@ import numpy as np
 
 from fog_agent.http.errors import HttpError
 from fog_agent.http.request import parse_request
-from fog_common.errors import ConfigError, WireError
-from fog_common.wire.serving import Signature, TensorSpec
+from fog_common.errors import ConfigError
+from fog_common.wire.serving import Signature
 from fog_learning.data import Columns
 from fog_learning.data.asked import Asked, matched
-from fog_learning.inference.checks import DTYPES, fits, request_problem
-from fog_learning.inference.messages import InferAnswer, InferRequest, InferTensor
+from fog_learning.inference.checks import request_problem
+from fog_learning.inference.messages import InferRequest
 from fogctl.rows import WHOLE, fitting_rows, row_answers, source_files
 from foglearn.inference import InferenceClient
+from foglearn.prediction import cast, predict, tensor_array
 
 if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]
 
-REQUEST_BYTES: Final = 1 << 19
-REQUEST_ROWS: Final = 256
-"""A file with more is sent in several requests."""
 SUFFIXES: Final = {rb"\x89PNG": ".png", rb"\xff\xd8": ".jpg", rb"\x93NUMPY": ".npy", rb"PK\x03\x04": ".npz", rb"\s*[\[{]": ".json", rb"": ".csv"}
 """Pattern of the first bytes of standard input -> its format."""
 
@@ -39,25 +37,20 @@ def served_answers(model: InferenceClient, words: Sequence[str], id: str, deadli
     words: FILE, `-`, or NAME=FILE for each input. deadline_s: of each request. ConfigError if the rows do not fit; errors of `infer`.
     """
     asked, arrays = _piped(model.signature) if list(words) == ["-"] else _read(words, model.signature)
-    replies, version = [], 0
-    for number, inputs in enumerate(_requests(arrays, model.signature)):
-        replies.append(model.infer(inputs, f"{id}-{number}" if id and number else id, deadline_s, version))
-        version = replies[0][1].version  # during a rollout, too, one version answers for the whole file
-    signature = model.signature_of(version)
-    outputs = _joined(replies, signature)
-    first = outputs[signature.outputs[0].name]
+    found = predict(model, arrays, id, deadline_s)
+    first = found.output
     if first.shape[:1] != (len(asked.names),):  # not one answer for each row
         asked, first = Asked(asked.x, ("all",)), first[None]
     first = first.reshape(len(first), -1)
     if asked.targets is not None and asked.targets.size != first.size:  # classes of a model that does not name them
         asked = dataclasses.replace(asked, targets=None)
     return {
-        "model": model.route.model,
-        "version": version,
-        "nodes": sorted({node for node, _ in replies}),
-        "id": replies[0][1].id,
-        **row_answers(asked, first, signature.classes if first.shape[1] == len(signature.classes) else ()),
-        "outputs": {name: values.tolist() for name, values in outputs.items()},
+        "model": found.model,
+        "version": found.version,
+        "nodes": list(found.nodes),
+        "id": found.id,
+        **row_answers(asked, first, found.classes if first.shape[1] == len(found.classes) else ()),
+        "outputs": {name: values.tolist() for name, values in found.outputs.items()},
     }
 
 
@@ -91,7 +84,7 @@ def _read(words: Sequence[str], signature: Signature) -> tuple[Asked, list[Array
     for file, own in zip(files, rows, strict=True):
         if own.min() < 0:
             raise ConfigError(f"{file} has no row {asked.names[own.argmin()]}; a served model needs all its inputs")
-    return asked, [_cast(file, files[file].x[own], spec) for file, own, spec in zip(files, rows, specs, strict=True)]
+    return asked, [cast(file, files[file].x[own], spec) for file, own, spec in zip(files, rows, specs, strict=True)]
 
 
 def _posted(file: Path, signature: Signature) -> list[Array]:
@@ -104,37 +97,4 @@ def _posted(file: Path, signature: Signature) -> list[Array]:
         raise ConfigError(f"{file}: {error}") from None
     if problem := request_problem(InferRequest(inputs), signature):
         raise ConfigError(f"{file}: {problem}")
-    return [_array(tensor) for spec in signature.inputs for tensor in inputs if tensor.name == spec.name]
-
-
-def _cast(file: str, x: Array, spec: TensorSpec) -> Array:
-    with np.errstate(all="ignore"):
-        cast = x.astype(DTYPES[spec.datatype])
-    if (np.isfinite(cast) != np.isfinite(x) if cast.dtype.kind == "f" else cast != x).any():
-        raise ConfigError(f"{file} has a value that {spec.datatype}, which the model takes, cannot hold")
-    return cast
-
-
-def _requests(arrays: list[Array], signature: Signature) -> Iterator[list[InferTensor]]:
-    parts = [arrays]
-    if signature.batches:
-        step = max(1, min(REQUEST_ROWS, REQUEST_BYTES // sum(x[:1].nbytes for x in arrays)))
-        parts = [[x[first : first + step] for x in arrays] for first in range(0, len(arrays[0]), step)]
-    for part in parts:
-        yield [InferTensor(spec.name, spec.datatype, x.shape, x.tobytes()) for spec, x in zip(signature.inputs, part, strict=True)]
-
-
-def _joined(replies: list[tuple[str, InferAnswer]], signature: Signature) -> dict[str, Array]:
-    """Each output over all requests. WireError for an answer that the model cannot have given."""
-    parts: dict[str, list[Array]] = {spec.name: [] for spec in signature.outputs}
-    for node, answer in replies:
-        tensors = {tensor.name: tensor for tensor in answer.outputs}
-        for spec in signature.outputs:
-            if spec.name not in tensors or not fits(tensors[spec.name].shape, spec.shape):
-                raise WireError(f"the answer of {node} does not fit the model's output {spec.name!r}; ask another node with --node")
-            parts[spec.name].append(_array(tensors[spec.name]))
-    return {name: np.concatenate(each) if len(each) > 1 else each[0] for name, each in parts.items()}
-
-
-def _array(tensor: InferTensor) -> Array:
-    return np.frombuffer(tensor.data, DTYPES[tensor.datatype]).reshape(tensor.shape)
+    return [tensor_array(tensor) for spec in signature.inputs for tensor in inputs if tensor.name == spec.name]

@@ -208,7 +208,7 @@ def summary(status: JobStatus, broker: str, nodes: int) -> dict[str, Any]:
         "step_bytes": body["step_bytes"],
         "energy_j": body["energy_j"],
         "sources": body["sources"],
-        **{key: body[key] for key in ("by_node", "own_models", "pairs") if body[key]},
+        **{key: body[key] for key in ("by_node", "own_models", "pairs", "class_metrics") if body.get(key)},
         "broker": broker,
         "history": history,
     }

@@ -185,13 +185,14 @@ def result(
     round_: Annotated[str, typer.Option("--round", metavar="best|N", help="The model of an earlier round, if the job kept it (docs/jobs.md).")] = "",
 ) -> None:
     """Fetch the weights and figures of an ended job."""
+    from fogctl.show.classes import class_lines
     from fogctl.show.written import written_lines
     from foglearn.result import fetch
 
     with session.client() as client:
         written = fetch(client, job, out.expanduser(), round_)
     figures = ", ".join(f"{name} {number(value)}" for name, value in sorted(written["numbers"].items()))
-    session.out.result(written, [f"{job}: {figures or 'no figures'}", *written_lines(written)])
+    session.out.result(written, [f"{job}: {figures or 'no figures'}", *class_lines(written.get("class_metrics")), *written_lines(written)])
 
 
 @command(app, "plot")

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from fog_common.errors import ConfigError
-from fog_common.wire.api.verbs import PlanJob, SubmitJob
 from fogctl.jobfile import SetOption
 from fogctl.session import Session, command
 from fogctl.verbs.jobs import AtMost, show_answering
@@ -54,12 +52,12 @@ def serve(
     at_most: AtMost = None,
 ) -> None:
     """Let nodes answer requests with a model, until `fogctl job stop`. Waits until they answer, and says how to ask."""
+    from foglearn.submission import submit_now
+
     keys: dict[str, Any] = {"cut": cut, "activations": activations, "exits": exits, "exit_loss": exit_loss}
     spec = serving_spec(model, on or (), precision, name, sets or (), via=via or (), objective=objective, **keys)
     with session.client() as client:
-        client.ask(PlanJob(spec))  # refused if no node could take it now
-        job = client.ask(SubmitJob(spec, secrets.token_hex(16))).job
-        show_answering(session, client, job, at_most)
+        show_answering(session, client, submit_now(client, spec).job, at_most)
 
 
 def serving_spec(
@@ -75,11 +73,11 @@ def serving_spec(
 ) -> dict[str, Any]:
     """The job file that the options stand for. keys: of the method, named like their options. ConfigError names the option."""
     from fog_common import config
-    from fog_common.wire.api.models import split_reference
     from fog_learning.job.sections import job_spec
     from fogctl.jobfile import changed_job
+    from foglearn.submission import serving_job
 
-    document = config.Document({"name": f"{VERB}-{split_reference(model)[0]}"[:32], "method": {"name": VERB}, "model": {"registry": model}}, "")
+    document = config.Document(serving_job(model), "")
     document = document.overridden("--precision", "model.precision", precision)
     for key, value in keys.items():
         if value is not None:

@@ -1,0 +1,284 @@
+"""The connection to a fleet for Python programs: start with `connect`."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import tempfile
+from collections.abc import Iterable, Mapping
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
+
+from msgspec import Meta
+from msgspec.structs import replace
+
+from fog_common.config import convert
+from fog_common.errors import ConfigError
+from fog_common.wire.api.fleet import NodeSummary
+from fog_common.wire.api.plans import DryRun
+from fog_common.wire.api.verbs import ListJobs, ListNodes, Ping
+from fog_learning.methods import METHODS
+from foglearn import submission
+from foglearn.client import Client
+from foglearn.following import brief
+from foglearn.jobfile import JobSource, checked_spec
+from foglearn.jobs import Job
+from foglearn.registry import Registry
+from foglearn.settings import settings
+
+if TYPE_CHECKING:
+    from foglearn.prediction import Prediction
+
+_Seconds: Any = Annotated[float, Meta(gt=0, le=86_400)]
+
+
+class Fleet:
+    """An open connection to a fleet, from `connect` or `local_fleet`. Use it in a `with` block or call `close`, and from one thread at a time.
+
+    Every method raises Unreachable if broker or coordinator does not answer in time, and Refused if your role does not allow the request.
+
+    Attributes:
+        models: The registry.
+        address: HOST:PORT of the broker.
+    """
+
+    def __init__(self, client: Client, opened: contextlib.ExitStack) -> None:
+        self._client, self._opened = client, opened
+        self.models = Registry(client)
+        self.address = f"{client.settings.broker.host}:{client.settings.broker.port}"
+
+    def __repr__(self) -> str:
+        return f"Fleet({self._client.settings.fleet!r} at {self.address})"
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the connection. The jobs go on, unless this is a local fleet, which ends."""
+        self._opened.close()
+
+    def submit(
+        self,
+        job: JobSource,
+        *,
+        name: str | None = None,
+        changes: Mapping[str, Any] | None = None,
+        token: str | None = None,
+        key: str | os.PathLike[str] | None = None,
+        unsigned: bool = False,
+    ) -> Job:
+        """Check a job and submit it, with the project folder of its Learner. Does not wait for it.
+
+        Args:
+            job: A job file, or the same keys as a dict. Relative paths in a dict count from the working folder.
+            name: The job's name, in place of its own.
+            changes: Values that replace the job's, by dotted key: `{"train.lr": 0.05, "model.hidden": [256]}`.
+            token: Makes a repeated call safe: one token submits one job. At most 64 characters.
+            key: The private key that signs the project; by default that of the settings.
+            unsigned: Do not sign the project. It then runs only on nodes that trust its digest.
+
+        Returns:
+            The job.
+
+        Raises:
+            ConfigError: The job is wrong; the message names the key.
+            Refused: A job of this name has not ended.
+        """
+        spec = self._spec(job, name, changes)
+        if token is not None and not 0 < len(token) <= 64:
+            raise ConfigError("token: expected 1 to 64 characters")
+        submitted = submission.submit(self._client, spec, token, key=Path(key) if key else None, unsigned=unsigned)
+        project = spec.get("learner", {}).get("project", "")
+        return Job(self._client, submitted.job, METHODS[spec["method"]["name"]].serves, project if isinstance(project, str) else "")
+
+    def plan(self, job: JobSource, *, name: str | None = None, changes: Mapping[str, Any] | None = None) -> DryRun:
+        """Show where a job would run now and what a step would cost, without submitting it. The arguments are those of `submit`.
+
+        Raises:
+            ConfigError: The job is wrong.
+        """
+        return submission.plan(self._client, self._spec(job, name, changes))
+
+    def _spec(self, job: JobSource, name: str | None, changes: Mapping[str, Any] | None) -> dict[str, Any]:
+        METHODS.allow(self._client.settings.methods)
+        return checked_spec(job, name, changes)
+
+    def job(self, name: str) -> Job:
+        """Return the job of this name.
+
+        Raises:
+            ConfigError: There is none.
+        """
+        return Job(self._client, name, brief(self._client, name).serving is not None)
+
+    def jobs(self, *, active: bool = False) -> list[Job]:
+        """List the jobs, newest first.
+
+        Args:
+            active: Only those that have not ended.
+        """
+        return [Job(self._client, each.job, each.serving is not None) for each in self._client.ask(ListJobs(active)).jobs]
+
+    def nodes(self) -> list[NodeSummary]:
+        """List the nodes by name, with the fields of `fogctl node list --json`, such as `node`, `state`, `tier` and `datasets`."""
+        return list(self._client.ask(ListNodes()).nodes)
+
+    def serve(
+        self,
+        model: str,
+        *,
+        tier: str | Iterable[str] = (),
+        site: str | Iterable[str] = (),
+        nodes: str | Iterable[str] = (),
+        precision: str = "float32",
+        name: str | None = None,
+        changes: Mapping[str, Any] | None = None,
+        timeout: float | None = None,
+    ) -> Job:
+        """Let nodes answer requests with a model of the registry, and wait until they do. `Job.stop` ends that.
+
+        Args:
+            model: NAME:N, NAME:TAG, or NAME for its newest version.
+            tier: The tiers whose nodes serve; by default thing and edge.
+            site: Only nodes of these sites.
+            nodes: The nodes by name, in place of `tier`.
+            precision: float32, or float16 or int8 once the version has that export.
+            name: The job's name; by default serve-NAME.
+            changes: Further keys of the serving job, such as `{"method.cut": "auto"}`.
+            timeout: Seconds after which to stop waiting; by default there is no limit.
+
+        Returns:
+            The serving job.
+
+        Raises:
+            ConfigError: There is no such version, or an argument is wrong.
+            Refused: No node can serve it.
+            TimedOut: No node answers yet. The job goes on.
+        """
+        if tier and nodes:
+            raise ConfigError("nodes= names the nodes, whatever their tier; leave tier= out")
+        chosen = {"tier": tier, "site": site, "names": nodes}
+        select = {key: [value] if isinstance(value, str) else list(value) for key, value in chosen.items() if value}
+        job = submission.serving_job(model) | ({"nodes": {"select": select}} if select else {})
+        job["model"]["precision"] = precision
+        return Job(self._client, submission.submit_now(self._client, self._spec(job, name, changes)).job, serves=True).wait(timeout=timeout)
+
+    def infer(self, model: str, rows: Any, *, node: str = "", timeout: float = 10.0) -> Prediction:
+        """Ask a model that nodes serve. The requests go through the broker, so the nodes need not be reachable from here.
+
+        Args:
+            model: NAME for the version that is served, or NAME:N or NAME:TAG.
+            rows: Rows as they are stored, not scaled, along the first axis: an array, a tensor, a DataFrame or nested lists.
+                A model with several inputs takes a dict of them by name.
+            node: Ask only this node; by default any, and the next if it fails.
+            timeout: Seconds for each request with all its tries. A request has at most 256 rows.
+
+        Returns:
+            The outputs for all rows.
+
+        Raises:
+            ConfigError: No job serves the model, or the rows do not fit it.
+            JobFailed: The model failed on these rows.
+            TimedOut: No node answered in time.
+        """
+        if find_spec("numpy") is None:
+            raise ConfigError("infer needs numpy: pip install numpy")
+        from foglearn.inference import InferenceClient
+        from foglearn.prediction import input_arrays, predict
+
+        timeout = convert(timeout, _Seconds, key="timeout")
+        served = InferenceClient(self._client, model, node=node)
+        if served.signature.own_scale and not node:
+            raise ConfigError(f"{model} has a scale for each node (data.scale: per_node); say with node= whose rows these are")
+        return predict(served, input_arrays(rows, served.signature), "", timeout)
+
+
+def connect(
+    broker: str | None = None,
+    *,
+    fleet: str | None = None,
+    user: str | None = None,
+    password_file: str | os.PathLike[str] | None = None,
+    config: str | os.PathLike[str] | None = None,
+    timeout: float = 10.0,
+) -> Fleet:
+    """Connect to a fleet with the settings of fogctl: arguments win over the environment, which wins over fogctl.yaml.
+
+    Args:
+        broker: HOST[:PORT], or $FOGLEARN_BROKER; by default 127.0.0.1:1883.
+        fleet: The fleet's name on that broker, or $FOGLEARN_FLEET.
+        user: Your user at the broker, or $FOGLEARN_USER.
+        password_file: A file with its password, or $FOGLEARN_PASSWORD_FILE.
+        config: The settings, with TLS and your identity, or $FOGLEARN_CONFIG; by default ~/.config/foglearn/fogctl.yaml.
+        timeout: Seconds to wait for the connection, and for each answer.
+
+    Returns:
+        The open connection.
+
+    Raises:
+        ConfigError: The settings are wrong.
+        Unreachable: The broker or the coordinator does not answer.
+        Refused: The broker does not accept you.
+    """
+
+    def given(value: str | os.PathLike[str] | None, variable: str) -> str | None:
+        return os.fspath(value) if value is not None else os.environ.get(f"FOGLEARN_{variable}") or None
+
+    chosen = settings(
+        given(config, "CONFIG"),
+        broker=given(broker, "BROKER"),
+        fleet=given(fleet, "FLEET"),
+        user=given(user, "USER"),
+        password_file=given(password_file, "PASSWORD_FILE"),
+    )
+    with contextlib.ExitStack() as opened:
+        client = opened.enter_context(Client(chosen, timeout_s=convert(timeout, _Seconds, key="timeout")))
+        client.ask(Ping())
+        return Fleet(client, opened.pop_all())
+
+
+def local_fleet(
+    nodes: int = 4,
+    *,
+    folder: str | os.PathLike[str] | None = None,
+    datasets: Mapping[str, str | os.PathLike[str]] | None = None,
+    allow_models: Iterable[str] = (),
+    broker: Literal["auto", "mosquitto", "embedded"] = "auto",
+) -> Fleet:
+    """Start a fleet on this machine for trying things, and connect to it. Its processes end when it is closed, or with your program.
+
+    Args:
+        nodes: Agents with data, 1 to 64, beside a broker, a coordinator and one cloud agent.
+        folder: Keeps state and logs there; by default they go into a temporary folder that is deleted at the end.
+        datasets: The path of each data set that the agents have, by name.
+        allow_models: Installed modules of your own that jobs may run. Projects that you submit through this fleet are trusted.
+        broker: "auto" takes mosquitto if it is installed, otherwise the embedded broker of `foglearn[demo]`.
+
+    Returns:
+        The open connection, once all nodes are online.
+
+    Raises:
+        ConfigError: An argument is wrong, or there is no broker.
+        JobFailed: A process of the fleet has ended; the message has the last lines of its log.
+    """
+    from foglearn.fleet.local_fleet import LocalFleet
+
+    count: Any = Annotated[int, Meta(ge=1, le=64)]
+    kinds: Any = Literal["auto", "mosquitto", "embedded"]
+    nodes, broker = convert(nodes, count, key="nodes"), convert(broker, kinds, key="broker")
+    methods = {"methods": list(settings(os.environ.get("FOGLEARN_CONFIG")).methods)}
+    paths = {name: str(Path(path).expanduser().resolve()) for name, path in (datasets or {}).items()}
+    options = methods | {"allow_models": [allow_models] if isinstance(allow_models, str) else list(allow_models), "datasets": paths}
+    with contextlib.ExitStack() as opened:
+        place = Path(folder or opened.enter_context(tempfile.TemporaryDirectory(prefix="foglearn-", ignore_cleanup_errors=True)))
+        running = LocalFleet(place.expanduser().resolve(), nodes, broker=broker, agent_options=options, coordinator_options=methods)
+        opened.enter_context(running)
+        with running.patient_client(lambda text: None) as patient:
+            running.wait_for_nodes(patient, nodes + 1, math.inf)
+        client = Client(replace(patient.settings, methods=tuple(methods["methods"])), timeout_s=60.0, look=lambda silent_s: running.check())
+        return Fleet(opened.enter_context(client), opened.pop_all())

@@ -1,0 +1,58 @@
+"""The rounds of a job as records, and progress as they arrive."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any, Final, TypeAlias
+
+from fog_common.wire.api.jobs import JobStatus, RoundShown
+from fog_common.wire.api.states import ENDED, RUNNING
+from fog_common.wire.text import printable
+
+Record: TypeAlias = dict[str, Any]
+Progress: TypeAlias = bool | Callable[[Record], object]
+COUNTS: Final = ("updates", "examples")
+COSTS: Final = ("wall_s", "bytes", "joules", "round_bytes", "round_joules", "counted")
+
+
+def records(status: JobStatus, costs: bool = True) -> list[Record]:
+    """One flat dict per round, with the keys of `fogctl job history --json`. All have the same keys; a value that a round lacks is None."""
+    blank = dict.fromkeys(name for entry in status.history for name in entry.numbers)
+    return [_record(entry, blank, costs) for entry in status.history]
+
+
+def _record(entry: RoundShown, blank: dict[str, None], costs: bool) -> Record:
+    fields = {name: getattr(entry, name) for name in ("round", *COUNTS, *(COSTS if costs else ()))}
+    return {"round": entry.round, **blank, **entry.numbers, **fields}  # a node names the numbers, so they cannot replace a field
+
+
+class Reporter:
+    """Reports each round once, in order: to a function, or as a line on standard error."""
+
+    def __init__(self, progress: Progress, costs: bool = True) -> None:
+        if not isinstance(progress, bool) and not callable(progress):
+            raise TypeError(f"progress: expected True, False or a function, got {progress!r}; a time limit is given as timeout=SECONDS")
+        self._progress, self._costs = progress, costs
+        self._state = ""
+        self.last_round = 0
+
+    def note(self, text: str) -> None:
+        if self._progress is True:
+            sys.stderr.write(printable(text, 500) + "\n")
+
+    def report(self, status: JobStatus, final: bool = False) -> None:
+        """Report the new rounds of a status. Until it is `final`, a round waits for the bytes and joules of all nodes."""
+        for entry in status.history:
+            if entry.round <= self.last_round:
+                continue
+            if entry.counted == "pending" and not final:
+                break
+            self.last_round = entry.round
+            if callable(self._progress):
+                self._progress(_record(entry, {}, self._costs))
+            values = [f"{figure.name} {value:.4g}" for figure in status.headline if (value := entry.numbers.get(figure.name)) is not None]
+            self.note(f"{status.job}: " + ", ".join([f"round {entry.round} of {status.rounds}", *values]))
+        if status.state not in (self._state, RUNNING, *ENDED):
+            self.note(f"{status.job}: {status.line}")
+        self._state = status.state

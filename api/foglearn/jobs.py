@@ -1,0 +1,121 @@
+"""A job on a fleet, as a Python program sees it."""
+
+from __future__ import annotations
+
+from typing import Literal, Self
+
+from fog_common.wire.api.jobs import JobStatus
+from fog_common.wire.api.verbs import CancelJob, PauseJob, ResumeJob, StopJob
+from foglearn.client import Client
+from foglearn.following import brief, checked_end, follow, until_answering, until_ended, with_rounds
+from foglearn.history import Progress, Record, Reporter, records
+from foglearn.result import Result, download_result
+
+
+class Job:
+    """A job of a fleet, from `Fleet.submit`, `Fleet.serve` or `Fleet.job`. It lives on the coordinator, and goes on when your program ends.
+
+    Attributes:
+        name: Its name on the fleet. If an ended job has the name that was asked for, this is NAME-2, NAME-3 and so on.
+    """
+
+    def __init__(self, client: Client, name: str, serves: bool, project: str = "") -> None:
+        self._client, self._serves, self._project = client, serves, project
+        self.name = name
+
+    def __repr__(self) -> str:
+        return f"Job({self.name!r})"
+
+    def status(self) -> JobStatus:
+        """Return the job's present `state`, `round`, `metrics`, `bytes` and more, with the fields of `fogctl job status --json` but no history."""
+        return brief(self._client, self.name)
+
+    def history(self) -> list[Record]:
+        """Return one flat dict per closed round, ready for `pandas.DataFrame`.
+
+        Raises:
+            Refused: This is a serving job.
+        """
+        return records(with_rounds(self._client, self.name))
+
+    def wait(self, progress: Progress = False, timeout: float | None = None) -> Self:
+        """Wait until the job has finished, or until a serving job answers. Broker and coordinator may be away for a minute meanwhile.
+
+        Args:
+            progress: True prints a line per round on standard error. A function is called once with the record of each round.
+            timeout: Seconds after which to stop waiting; by default there is no limit.
+
+        Returns:
+            This job.
+
+        Raises:
+            JobFailed: The job failed or was cancelled.
+            ConfigError: The nodes' preflight refused it.
+            Refused: No node can serve the model of a serving job.
+            TimedOut: The time is over. The job goes on, as it does after Ctrl-C.
+            Unreachable: The coordinator has stayed silent.
+        """
+        reporter = Reporter(progress)
+        if self._serves:
+            until_answering(self._client, self.name, reporter.note, timeout)
+            return self
+        end = follow(self._client, self.name, reporter.report, at_most_s=timeout)
+        reporter.report(end, final=True)
+        checked_end(end)
+        return self
+
+    def result(self, round: int | Literal["best"] | None = None) -> Result:
+        """Download the model and metrics of a job that has ended.
+
+        Args:
+            round: "best" or the number of an earlier round, if the job kept its model; by default the last one.
+
+        Raises:
+            Refused: The job has not ended.
+            JobFailed: It ended without a model.
+            ConfigError: It has not kept that round.
+        """
+        return download_result(self._client, self.name, "" if round is None else str(round), self._project)
+
+    def pause(self) -> None:
+        """Free the job's nodes for other jobs, and keep its progress.
+
+        Raises:
+            Refused: The job has ended.
+        """
+        self._client.ask(PauseJob(self.name))
+
+    def resume(self) -> None:
+        """Let a paused job go on as soon as its nodes are free.
+
+        Raises:
+            Refused: The job has ended.
+        """
+        self._client.ask(ResumeJob(self.name))
+
+    def stop(self) -> JobStatus:
+        """Finish the job now with the model that it has, or end a serving job.
+
+        Returns:
+            Its status once it has ended. A paused job whose nodes are not free is returned as it waits for them.
+
+        Raises:
+            Refused: The job has not begun.
+        """
+        self._client.ask(StopJob(self.name))
+        return until_ended(self._client, self.name)
+
+    def cancel(self, *, discard: bool = False) -> JobStatus:
+        """End the job as cancelled. Its newest model stays available through `result`.
+
+        Args:
+            discard: End it at once, without its model.
+
+        Returns:
+            Its status, as `stop` does.
+
+        Raises:
+            Refused: The job has finished or failed.
+        """
+        self._client.ask(CancelJob(self.name, keep=not discard))
+        return until_ended(self._client, self.name)

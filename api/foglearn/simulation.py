@@ -1,0 +1,201 @@
+"""Running a job on a simulated fleet, in virtual time. Protocols, transfer and coordinator are the real ones, and the training is real."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TextIO
+
+from msgspec import UNSET, Meta, Struct
+
+from fog_common import config
+from fog_common.errors import ConfigError, Refused, TimedOut
+from fog_common.wire.api.jobs import JobStatus
+from fog_common.wire.api.states import ENDED
+from fog_common.wire.api.verbs import FetchResult, ReadJob
+from fog_learning.job.groups import check_fleet, model_sections
+from fog_learning.job.reading import job_from
+from fog_learning.job.sections import MAX_NODES, JobFile
+from fog_learning.methods import METHODS
+from fog_learning.models import is_allowed
+from fog_learning.models.shipped import NOT_SUBMITTED
+from fog_sim import costs
+from fog_sim.faults import load_schedule
+from fog_sim.links import fleet
+from fog_sim.local import NODES, fleet_for, hand_in, run_on
+from fog_sim.shape import load_shape, shape_for
+from fog_sim.world import Simulation
+from foglearn.following import checked_end, whole_status
+from foglearn.history import Progress, Record, Reporter, records
+from foglearn.jobfile import JobSource, checked_spec, refuse_registered
+from foglearn.result import Result
+from foglearn.settings import settings
+
+if TYPE_CHECKING:
+    from fog_learning.backend.base import Backend
+
+CHUNK_BYTES: Final = {"chunk": 256 * 1024, "message": 1 << 31}
+
+
+class SimSetting(Struct, frozen=True):
+    """All that a simulation depends on. nodes: None as the job says. topology, faults: paths of files; '' without one."""
+
+    spec: dict[str, Any]
+    nodes: Annotated[int, Meta(ge=1, le=MAX_NODES)] | None
+    topology: str
+    links: str
+    level: Literal["chunk", "message"]
+    faults: str
+    seed: int
+    limit_s: Annotated[float, Meta(gt=0)]
+    allow_models: tuple[str, ...]
+    local: bool = False
+
+
+@dataclass(frozen=True)
+class Run:
+    """A simulated job that has finished.
+
+    Attributes:
+        status: The job's last status. Its times, bytes and joules are simulated.
+        history: One record per round, as of `Job.history`. With `local=True` they have no times, bytes or joules.
+        metrics: The last value of each metric.
+    """
+
+    status: JobStatus = field(repr=False)
+    history: list[Record] = field(repr=False)
+    metrics: dict[str, float]
+    _result: Result = field(repr=False)
+
+    def result(self) -> Result:
+        """Return the trained model with its metrics."""
+        return self._result
+
+
+def simulate(
+    job: JobSource,
+    nodes: int | None = None,
+    *,
+    name: str | None = None,
+    changes: Mapping[str, Any] | None = None,
+    links: str | os.PathLike[str] = "wifi",
+    topology: str | os.PathLike[str] = "",
+    faults: str | os.PathLike[str] = "",
+    level: Literal["chunk", "message"] = "chunk",
+    seed: int = 0,
+    local: bool = False,
+    limit_s: float = 86_400.0,
+    allow_models: Sequence[str] = (),
+    progress: Progress = False,
+) -> Run:
+    """Run a job on modelled machines and links, as `fogctl sim` does. It needs no broker.
+
+    Args:
+        job: A job file, or the same keys as a dict. A Learner's project folder is run on this machine.
+        nodes: Nodes with data, beside one cloud node; by default as many as the job names, otherwise 4.
+        name: The job's name, in place of its own.
+        changes: Values that replace the job's, by dotted key: `{"train.lr": 0.05}`.
+        links: lan, wifi, lte, lte-cell, fog, sites, or a YAML file of links and node models.
+        topology: A file of all nodes with their tiers and sites, in place of `nodes`.
+        faults: A file with a fault schedule.
+        level: "chunk" sends frames as a live fleet does; "message" is faster for large models on many nodes.
+        seed: The seed of the fleet's spread, jitter and losses. The job has its own.
+        local: Only compute: the same learning in less time, without links, times, bytes and joules.
+        limit_s: Virtual seconds after which the run is given up.
+        allow_models: Installed modules of your own that the job may run.
+        progress: As for `Job.wait`. With `local=True` the rounds are reported at the end.
+
+    Returns:
+        The finished run.
+
+    Raises:
+        ConfigError: The job or an argument is wrong, or the preflight refuses the job.
+        Refused: The job names a module that is not allowed.
+        JobFailed: The job failed.
+        TimedOut: It has not ended after `limit_s`.
+    """
+    METHODS.allow(settings(os.environ.get("FOGLEARN_CONFIG")).methods)
+    if local and (faults or links != "wifi" or level != "chunk"):
+        raise ConfigError("local=True has no links or faults; leave it out, or leave out links, level and faults")
+    paths = {"links": links, "topology": topology, "faults": faults}
+    given = {"nodes": nodes, "level": level, "seed": seed, "limit_s": limit_s, "allow_models": allow_models, "local": local}
+    files = {key: os.path.expanduser(path) for key, path in paths.items()}
+    setting = config.convert({"spec": checked_spec(job, name, changes), **given, **files}, SimSetting)
+    reporter = Reporter(progress, costs=not local)
+
+    def on_progress(world: Simulation, closed: int, rounds: int) -> None:
+        if progress and not local and closed > reporter.last_round and world.coordinator.core is not None:
+            reporter.report(world.coordinator.ask(ReadJob(setting.spec["name"], reporter.last_round)))
+
+    world, status, _ = run_simulation(setting, on_progress)
+    reporter.report(status, final=True)
+    return Run(status, records(status, costs=not local), status.metrics, simulated_result(world, status.job))
+
+
+def run_simulation(
+    setting: SimSetting, on_progress: Callable[[Simulation, int, int], None], trace: TextIO | None = None, on_start: Callable[[], None] = lambda: None
+) -> tuple[Simulation, JobStatus, float]:
+    """Run the job; returns the fleet, the job's whole status and the real seconds. on_progress: gets (fleet, closed rounds, all rounds).
+
+    on_start: called once the setting is checked. Errors as of `simulate`.
+    """
+    refuse_registered(setting.spec)
+    began, job = time.perf_counter(), job_from(setting.spec, "the job")
+    places = load_shape(Path(setting.topology)) if setting.topology else shape_for(job, setting.nodes or job.nodes.count or NODES)
+    check_fleet(job, {place.name: (place.tier, place.site) for place in places})
+    schedule, models = load_schedule(Path(setting.faults)) if setting.faults else None, fleet(setting.links)
+    _check_code(job, setting.allow_models)
+    on_start()
+    with contextlib.ExitStack() as opened:
+
+        def backend(*arguments: Any, **options: Any) -> tuple[Backend, costs.Costs]:
+            made = costs.torch_backend(*arguments, allow_models=setting.allow_models, **options)
+            opened.callback(getattr(made[0], "close", lambda: None))  # a Learner's process must not wait for the garbage collector
+            return made
+
+        if setting.local:
+            world = fleet_for(job, places, backend)
+            hand_in(world, job, run_on(world, job, lambda closed, rounds: on_progress(world, closed, rounds)))
+            return world, whole_status(world.coordinator, job.name), time.perf_counter() - began
+        world = Simulation(places, models, backend, seed=setting.seed, trace=trace, chunk_bytes=CHUNK_BYTES[setting.level])
+        world.start(setting.limit_s)
+        name = world.submit(setting.spec, after_s=0.0)
+        if schedule is not None:
+            world.inject(schedule)
+        world.run(name, setting.limit_s, on_progress=lambda closed, rounds: on_progress(world, closed, rounds))
+    status = whole_status(world.coordinator, name)
+    if status.state not in ENDED:
+        raise TimedOut(f"{name} is {status.state} after {setting.limit_s:g} simulated seconds: {status.line}")
+    return world, checked_end(status), time.perf_counter() - began
+
+
+def _check_code(job: JobFile, allowed: Sequence[str]) -> None:
+    """Refused for code that the caller has not allowed; ConfigError for code that only a registry has."""
+    factories = {}
+    for key, model in model_sections(job).items():
+        if "module" in model:
+            raise ConfigError(NOT_SUBMITTED)
+        factories[f"{key}.import"] = str(model.get("import", ""))
+    if job.learner is not UNSET and not job.learner.project:
+        module = job.learner.reference.partition(":")[0]
+        if not is_allowed(job.learner.reference, allowed):
+            raise Refused(
+                f"learner: the job's folder has no module {module}; name its folder in learner.project, "
+                f"or if it is installed and you trust it, allow it: --allow-model {module}"
+            )
+    for key, factory in factories.items():
+        if factory and not is_allowed(factory, allowed):
+            raise Refused(f"{key}: {factory} is code that would run here; if you trust it, allow it: --allow-model {factory.partition(':')[0]}")
+
+
+def simulated_result(world: Simulation, job: str) -> Result:
+    """The result of a finished job. It holds no reference to the fleet."""
+    files = world.coordinator.files.contents
+    body = world.coordinator.ask(FetchResult(job))
+    learner = job_from(body.status.spec).learner
+    project = learner.project if learner is not UNSET and isinstance(learner.project, str) else ""
+    return Result(body, lambda digest: memoryview(files[digest]), project)
