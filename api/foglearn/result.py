@@ -56,13 +56,9 @@ class Result:
         Raises:
             ConfigError: A file is in the way.
         """
-        written = self.write(Path(folder).expanduser())
+        check_folder(place := Path(folder).expanduser())
+        written = write_result(self._body, self._files.__getitem__, place)
         return Path(written["weights"] or written["metrics"])
-
-    def write(self, folder: Path) -> dict[str, Any]:
-        """Do what `save` does, and return the data of `fogctl job result --json`."""
-        check_folder(folder)
-        return write_result(self._body, self._files.__getitem__, folder)
 
     def load(self, node: str = "", **options: Any) -> Any:
         """Open the model, as `foglearn.load` opens the saved file.

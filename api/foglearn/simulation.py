@@ -14,7 +14,7 @@ from msgspec import UNSET, Meta, Struct
 
 from fog_common import config
 from fog_common.errors import ConfigError, Refused, TimedOut
-from fog_common.wire.api.jobs import JobStatus
+from fog_common.wire.api.jobs import JobResult, JobStatus
 from fog_common.wire.api.states import ENDED
 from fog_common.wire.api.verbs import FetchResult, ReadJob
 from fog_learning.job.groups import check_fleet, model_sections
@@ -133,7 +133,8 @@ def simulate(
 
     world, status, _ = run_simulation(setting, on_progress)
     reporter.report(status, final=True)
-    return Run(status, records(status, costs=not local), status.metrics, simulated_result(world, status.job))
+    project = setting.spec.get("learner", {}).get("project", "")
+    return Run(status, records(status, costs=not local), status.metrics, Result(*simulated_result(world, status.job), project))
 
 
 def run_simulation(
@@ -192,10 +193,7 @@ def _check_code(job: JobFile, allowed: Sequence[str]) -> None:
             raise Refused(f"{key}: {factory} is code that would run here; if you trust it, allow it: --allow-model {factory.partition(':')[0]}")
 
 
-def simulated_result(world: Simulation, job: str) -> Result:
-    """The result of a finished job. It holds no reference to the fleet."""
+def simulated_result(world: Simulation, job: str) -> tuple[JobResult, Callable[[str], memoryview]]:
+    """The result of a finished job, and the function that reads its files by digest."""
     files = world.coordinator.files.contents
-    body = world.coordinator.ask(FetchResult(job))
-    learner = job_from(body.status.spec).learner
-    project = learner.project if learner is not UNSET and isinstance(learner.project, str) else ""
-    return Result(body, lambda digest: memoryview(files[digest]), project)
+    return world.coordinator.ask(FetchResult(job)), lambda digest: memoryview(files[digest])

@@ -27,6 +27,7 @@ from fogctl.verbs import (
     logs,
     methods,
     models,
+    new,
     nodes,
     plan,
     predict,
@@ -58,6 +59,7 @@ app.add_typer(methods.app, name="methods")
 app.add_typer(registry.app, name="model")
 app.add_typer(models.app, name="models")
 enroll.register(app)
+new.register(app)
 examples.register(app)
 validate.register(app)
 predict.register(app)

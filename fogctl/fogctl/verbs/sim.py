@@ -123,7 +123,8 @@ def _by_seed(setting: SimSetting, methods: tuple[str, ...], seeds: int, parallel
         return runner.results("", [(f"seed {each.seed}", partial(_run, each, methods)) for each in settings])
 
 
-def _run(setting: SimSetting, methods: tuple[str, ...]) -> SimResult:
+def _run(setting: Any, methods: tuple[str, ...]) -> SimResult:
+    """setting: a SimSetting. The runner evaluates these annotations, and that name is not imported at start-up."""
     from fog_learning.methods import METHODS
     from fog_sim.runs.progress import advance
 
@@ -134,6 +135,7 @@ def _run(setting: SimSetting, methods: tuple[str, ...]) -> SimResult:
 def _simulate(setting: SimSetting, show: Callable[..., None], trace: TextIO | None = None, out: Path | None = None) -> SimResult:
     """Run the job, and write its result to `out`. show: gets the fraction done and texts about it. Errors as of `foglearn.simulate`."""
     from fogctl.show.written import written_lines
+    from foglearn.result import write_result
     from foglearn.simulation import run_simulation, simulated_result
 
     def progress(world: Simulation, closed: int, rounds: int, ended: bool = False) -> None:
@@ -144,7 +146,7 @@ def _simulate(setting: SimSetting, show: Callable[..., None], trace: TextIO | No
     progress(world, status.round, status.rounds, ended=True)
     result = (_local if setting.local else _result)(setting, world, status, real_s)
     if out is not None:
-        result.data["result"] = simulated_result(world, status.job).write(out.expanduser())
+        result.data["result"] = write_result(*simulated_result(world, status.job), out.expanduser())
         result.lines.extend(written_lines(result.data["result"]))
     return result
 

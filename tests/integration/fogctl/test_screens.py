@@ -180,7 +180,11 @@ def catalogue(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
 def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Commands without a coordinator; findings that depend on the machine are given."""
     terminal.type("validate digits.yaml", "models init digits.yaml first.safetensors")
-    terminal.type("validate typo.yaml", code=2)
+    terminal.type("validate typo.yaml", "validate examples/digits.yaml", code=2)
+    monkeypatch.setattr("foglearn.bundled.PARTS", ("examples/digits.yaml", "deploy/prometheus/alerts.yml"))
+    terminal.type("examples")
+    Path("examples/digits.yaml").write_text("name: mine\n")
+    terminal.type("examples", "new mine --template sklearn")
     monkeypatch.setattr("fog_sim.costs.torch_backend", backend)
     monkeypatch.setattr("fogctl.verbs.broker._enterable", lambda folder: None)
     monkeypatch.setattr("fogctl.verbs.broker._program", lambda: "mosquitto")

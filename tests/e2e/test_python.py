@@ -1,0 +1,117 @@
+"""`import foglearn` as a user meets it: the manual's code, the sweep example, and a connection with TLS."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import json
+import re
+import runpy
+import sys
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+import foglearn
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.fleet.tls_fleet import TlsFleet
+from support.broker import needs
+from support.home import closed_port, nobody_at_home
+from support.paths import ROOT
+
+__all__ = ["closed_port", "nobody_at_home"]
+
+MANUAL = (ROOT / "docs/python.md").read_text(encoding="utf-8")
+
+
+@pytest.fixture(autouse=True)
+def with_examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    foglearn.write_examples()
+
+
+def run_blocks(text: str) -> dict[str, Any]:
+    names: dict[str, Any] = {}
+    try:
+        for block in re.findall(r"^```python\n(.*?)^```", text, re.DOTALL | re.MULTILINE):
+            exec(block, names)
+    finally:
+        if "fleet" in names:
+            names["fleet"].close()
+    return names
+
+
+def sweep(monkeypatch: pytest.MonkeyPatch, *arguments: str) -> None:
+    monkeypatch.setattr(sys, "argv", ["sweep.py", "--rounds", "2", *arguments])
+    names = runpy.run_path("examples/sweep.py")
+    accuracies = [result.metrics["accuracy"] for result in names["results"]]
+    assert len({result.digest for result in names["results"]}) == 6
+    assert json.loads(Path(f"out/{names['best'].job}.json").read_text())["numbers"]["accuracy"] == max(accuracies) > 0.7
+
+
+def test_the_manuals_simulations_run() -> None:
+    names = run_blocks(MANUAL.partition("## Connect to a fleet")[0])
+    assert len(names["run"].history) == 5 and names["best"] is names["runs"][0.1]
+    assert isinstance(names["model"], type(foglearn.load("out/small.safetensors")))
+
+
+@pytest.mark.slow
+def test_the_whole_manual_runs_and_leaves_no_process(capsys: pytest.CaptureFixture[str]) -> None:
+    before = psutil.Process().children()
+    names = run_blocks(MANUAL)
+    assert names["history"]["round"].tolist() == [1, 2, 3, 4, 5]
+    assert names["prediction"].output.argmax(1).tolist() == names["model"](names["images"][:5].reshape(5, 1, 8, 8)).argmax(1).tolist()
+    assert "digits-onnx:1\nchanges: train.lr: expected" in capsys.readouterr().out
+    assert psutil.Process().children() == before
+
+
+def test_the_reference_has_every_method_and_argument() -> None:
+    listed = {name: re.findall(r"\w+|\*", words) for name, words in re.findall(r"`((?:foglearn|[A-Z]\w+)\.\w+)\(([\w, *]*)\)`", MANUAL)}
+    functions = {f"foglearn.{name}": getattr(foglearn, name) for name in ("connect", "local_fleet", "simulate", "write_examples")}
+    for kind in (foglearn.Fleet, foglearn.Job, foglearn.Registry, foglearn.Run, foglearn.Result):
+        functions |= {f"{kind.__name__}.{name}": each for name, each in vars(kind).items() if inspect.isfunction(each) and name[0] != "_"}
+    actual = {}
+    for name, function in functions.items():
+        parameters = [each for each in inspect.signature(function).parameters.values() if each.name != "self"]
+        keywords = [each.name for each in parameters if each.kind == each.KEYWORD_ONLY]
+        actual[name] = [*(each.name for each in parameters if each.kind == each.POSITIONAL_OR_KEYWORD), *["*"] * bool(keywords), *keywords]
+    assert listed == actual
+
+
+def test_type_checkers_see_the_names_that_programs_get() -> None:
+    imports = [node for node in ast.walk(ast.parse(inspect.getsource(foglearn))) if isinstance(node, ast.ImportFrom)]
+    assert sorted(name.asname for node in imports for name in node.names if name.asname) == foglearn.__all__
+    assert not [name for name in foglearn.__all__ if inspect.ismodule(getattr(foglearn, name))]
+
+
+def test_the_sweep_keeps_its_best_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    sweep(monkeypatch)
+
+
+@pytest.mark.slow
+def test_the_sweep_runs_on_a_fleet(monkeypatch: pytest.MonkeyPatch) -> None:
+    with foglearn.local_fleet(2) as fleet:
+        monkeypatch.setenv("FOGLEARN_BROKER", fleet.address)
+        sweep(monkeypatch, "--live")
+        assert [job.status().state for job in fleet.jobs()] == ["finished"] * 6
+
+
+def test_connect_takes_tls_and_the_identity_from_the_settings_of_fogctl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    needs("mosquitto", find_mosquitto())
+    with TlsFleet(tmp_path / "fleet", 1, backend="standin") as running, running.client() as client:
+        running.wait_for_nodes(client, 2)
+        monkeypatch.setenv("FOGLEARN_CONFIG", str(running.SETTINGS))
+        with foglearn.connect() as fleet:
+            job = fleet.submit({"name": "toy", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": 2}}).wait(timeout=120)
+            assert job.status().sealed
+            result = job.result()
+    assert result.save("out").stat().st_size > 0, "a result needs no connection"
+    with pytest.raises(foglearn.Unreachable, match="is closed"):
+        job.status()
+
+
+def test_connect_names_the_broker_that_does_not_answer(closed_port: int) -> None:
+    with pytest.raises(foglearn.Unreachable, match=f"127.0.0.1:{closed_port} cannot be reached"):
+        foglearn.connect(f"127.0.0.1:{closed_port}", timeout=0.2)
