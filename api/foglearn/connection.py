@@ -94,7 +94,7 @@ class Fleet:
             raise ConfigError("token: expected 1 to 64 characters")
         submitted = submission.submit(self._client, spec, token, key=Path(key) if key else None, unsigned=unsigned)
         project = spec.get("learner", {}).get("project", "")
-        return Job(self._client, submitted.job, METHODS[spec["method"]["name"]].serves, project if isinstance(project, str) else "")
+        return Job(self._client, submitted.job, METHODS[spec["method"]["name"]].serves, project)
 
     def plan(self, job: JobSource, *, name: str | None = None, changes: Mapping[str, Any] | None = None) -> DryRun:
         """Show where a job would run now and what a step would cost, without submitting it. The arguments are those of `submit`.

@@ -20,6 +20,7 @@ from fog_common.wire.api.verbs import FetchResult, ReadJob
 from fog_learning.job.groups import check_fleet, model_sections
 from fog_learning.job.reading import job_from
 from fog_learning.job.sections import MAX_NODES, JobFile
+from fog_learning.job.weights import with_local_weights
 from fog_learning.methods import METHODS
 from fog_learning.models import is_allowed
 from fog_learning.models.shipped import NOT_SUBMITTED
@@ -145,7 +146,8 @@ def run_simulation(
     on_start: called once the setting is checked. Errors as of `simulate`.
     """
     refuse_registered(setting.spec)
-    began, job = time.perf_counter(), job_from(setting.spec, "the job")
+    spec = with_local_weights(setting.spec)
+    began, job = time.perf_counter(), job_from(spec, "the job")
     places = load_shape(Path(setting.topology)) if setting.topology else shape_for(job, setting.nodes or job.nodes.count or NODES)
     check_fleet(job, {place.name: (place.tier, place.site) for place in places})
     schedule, models = load_schedule(Path(setting.faults)) if setting.faults else None, fleet(setting.links)
@@ -164,7 +166,7 @@ def run_simulation(
             return world, whole_status(world.coordinator, job.name), time.perf_counter() - began
         world = Simulation(places, models, backend, seed=setting.seed, trace=trace, chunk_bytes=CHUNK_BYTES[setting.level])
         world.start(setting.limit_s)
-        name = world.submit(setting.spec, after_s=0.0)
+        name = world.submit(spec, after_s=0.0)
         if schedule is not None:
             world.inject(schedule)
         world.run(name, setting.limit_s, on_progress=lambda closed, rounds: on_progress(world, closed, rounds))

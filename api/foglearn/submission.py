@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import secrets
+import warnings
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fog_common.wire.api.models import split_reference
 from fog_common.wire.api.verbs import PlanJob, SubmitJob
+from foglearn.projects import Note, ship
 
 if TYPE_CHECKING:
     from fog_common.wire.api.jobs import Submitted
@@ -15,9 +17,11 @@ if TYPE_CHECKING:
     from foglearn.client import Client
 
 
-def submit(client: Client, spec: dict[str, Any], token: str | None = None, *, key: Path | None = None, unsigned: bool = False) -> Submitted:
-    """Submit a checked job. token: one token submits one job, however often it is sent. Errors of the coordinator."""
-    return client.ask(SubmitJob(spec, token or secrets.token_hex(16)))
+def submit(
+    client: Client, spec: dict[str, Any], token: str | None = None, *, key: Path | None = None, unsigned: bool = False, note: Note = warnings.warn
+) -> Submitted:
+    """Ship the project of a checked job, and submit the job. token: one token submits one job. The rest, and the errors, are as in `ship`."""
+    return client.ask(SubmitJob(ship(client, spec, key, unsigned, note), token or secrets.token_hex(16)))
 
 
 def plan(client: Client, spec: dict[str, Any]) -> DryRun:

@@ -16,6 +16,7 @@ import pytest
 
 import foglearn
 from foglearn.fleet.broker import find_mosquitto
+from foglearn.fleet.broker_folder import Member
 from foglearn.fleet.tls_fleet import TlsFleet
 from support.broker import needs
 from support.home import closed_port, nobody_at_home
@@ -102,7 +103,7 @@ def test_connect_takes_tls_and_the_identity_from_the_settings_of_fogctl(tmp_path
     needs("mosquitto", find_mosquitto())
     with TlsFleet(tmp_path / "fleet", 1, backend="standin") as running, running.client() as client:
         running.wait_for_nodes(client, 2)
-        monkeypatch.setenv("FOGLEARN_CONFIG", str(running.SETTINGS))
+        monkeypatch.setenv("FOGLEARN_CONFIG", str(running.lan / Member("operator", "operator").file))
         with foglearn.connect() as fleet:
             job = fleet.submit({"name": "toy", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": 2}}).wait(timeout=120)
             assert job.status().sealed

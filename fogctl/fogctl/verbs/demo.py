@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import shlex
 import shutil
 import tempfile
 import time
@@ -94,6 +95,7 @@ def _stay(session: Session, fleet: LocalFleet, model: str, data: dict[str, Any],
 
     address = f"{fleet.broker_config.host}:{fleet.broker_config.port}"
     commands = [f"  export FOGLEARN_BROKER={address}", f"  fogctl {VERB} {model} --on tier=edge" if model else f"  fogctl job result {data['job']}"]
+    commands.insert(1, f"  export FOGLEARN_SIGNING_KEY={shlex.quote(str(fleet.signing_key))}")
     with contextlib.suppress(KeyboardInterrupt):
         session.out.result({**data, "broker_address": address}, [*lines, "", "the fleet runs until Ctrl-C; in another terminal:", *commands])
         while True:
@@ -118,6 +120,7 @@ def run_demo(
     from fog_common.errors import ConfigError
     from fog_learning.job.groups import check_fleet
     from fog_learning.job.reading import job_from
+    from fog_learning.job.weights import with_local_weights
     from fogctl.show.watch import summary_lines
     from fogctl.watching import follow
     from foglearn.fleet.local_fleet import LocalFleet
@@ -145,7 +148,7 @@ def run_demo(
             out.note(f"{site}: broker {own.name}, bridged to it; {', '.join(name for name in fleet.agents if fleet.site_of(name) == site)}")
         with fleet.patient_client(out.note) as client:
             fleet.wait_for_nodes(client, agents + 1, math.inf, out.note)
-            name = submit(client, spec).job
+            name = submit(client, with_local_weights(spec), note=out.note).job
             status = follow(client, name, out)
             checked_end(status)
         label = fleet.broker.name

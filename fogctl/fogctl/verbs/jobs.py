@@ -17,6 +17,7 @@ from fogctl.completion import job_names
 from fogctl.jobfile import NameOption, SetOption, read_spec
 from fogctl.session import Session, command
 from fogctl.show.output import duration, number, rounds_text
+from fogctl.verbs.key import KeyOption
 
 if TYPE_CHECKING:
     from foglearn.client import Client
@@ -43,6 +44,8 @@ def submit(
     wait: WaitOption = False,
     token: Annotated[str | None, typer.Option(metavar="TEXT", help="Key that makes a repeated submit safe: one token submits one job.")] = None,
     at_most: AtMost = None,
+    key: KeyOption = None,
+    unsigned: Annotated[bool, typer.Option("--unsigned", help="Do not sign a Learner's project: it runs only where its digest is trusted.")] = False,
 ) -> None:
     """Check a job file as `fogctl validate` does, then submit it to the coordinator."""
     from fog_common.errors import ConfigError
@@ -54,7 +57,7 @@ def submit(
     if token is not None and not 0 < len(token) <= 64:
         raise ConfigError("--token: expected 1 to 64 characters")
     with session.client() as client:
-        body = submission.submit(client, spec, token)
+        body = submission.submit(client, spec, token, key=key, unsigned=unsigned, note=session.out.note)
         again = " (submitted before, with this token)" if body.repeated else ""
         if not again and body.job != spec["name"]:
             again = f" (an ended job has the name {spec['name']}; the new job is called {body.job})"
