@@ -33,7 +33,7 @@ IGNORED: Final = (
 SECRETS: Final = ("*.key", "*.p12", "*.pfx", "fogctl.yaml", ".env")
 """Files that never travel, and neither does any file with a private key in PEM."""
 LARGEST_NAMED: Final = 3
-_PRIVATE_KEY: Final = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY[A-Z ]*-----\s+\S")
+_PRIVATE_KEY: Final = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY[A-Z ]*-----(\s|\\n)+[A-Za-z0-9]")
 _JOB_KEYS: Final = [re.compile(rb"^%s\s*:" % key, re.MULTILINE) for key in (b"method", b"learner")]
 
 Note = Callable[[str], None]

@@ -1,0 +1,77 @@
+"""Which files of a project travel, and what is refused before anything is sent."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from fog_common import signing
+from fog_common.errors import ConfigError
+from fog_common.files.project import pack
+from fog_common.files.store import stored_file
+from fog_common.wire.projects import MAX_PROJECT_BYTES
+from foglearn.projects import project_files
+from support.projects import FILES, JOB, write_project
+
+
+def test_the_same_files_give_the_same_archive_wherever_and_whenever_they_were_written(tmp_path: Path):
+    clutter = (".git/HEAD", "parts/__pycache__/steps.pyc", "env/pyvenv.cfg", "env/bad.py", "line.safetensors", "line.json", "outputs/a.csv")
+    write_project(tmp_path / "a")
+    write_project(tmp_path / "b", {"faster.yaml": JOB + "seed: 2\n", **dict.fromkeys(clutter, "(")})
+    os.utime(tmp_path / "b" / "train.py", (0, 0))
+    (tmp_path / "b" / "goal.json").chmod(0o700)
+    one, other = project_files(tmp_path / "a"), project_files(tmp_path / "b")
+    assert one.keys() == FILES.keys() and pack(one) == pack(dict(reversed(other.items())))
+
+
+def test_the_archive_has_the_same_digest_on_every_machine():
+    assert stored_file(pack({"b/é.py": b"x = 1\n", "a.py": b""})).digest[:16] == "c4ed05fecac7a120"
+
+
+def test_the_ignore_file_leaves_files_out_and_takes_defaults_back(tmp_path: Path):
+    names = ("data/a.csv", "parts/data", "notes.md", "parts/notes.md", "parts/a.tmp", "small.pt", "large.pt", "config.yaml")
+    write_project(tmp_path, {".fogignore": "# large\ndata/\n/notes.md\n\n*.tmp \n!small.pt\n", **dict.fromkeys(names, "method: x")})
+    assert project_files(tmp_path).keys() - FILES.keys() == {"parts/data", "parts/notes.md", "small.pt", "config.yaml"}
+
+
+def test_keys_and_links_out_of_the_folder_never_travel_and_are_named(tmp_path: Path):
+    folder, notes = tmp_path / "project", []
+    write_project(folder, {".fogignore": "!*", ".env": "", "notes.txt": signing.new_key().decode(), "site.key": ""})
+    (tmp_path / "outside.txt").write_text("")
+    links = {"out.txt": "../outside.txt", "up": "..", "loop": "loop", "same.json": "goal.json", "renamed": "site.key"}
+    for name, target in links.items():
+        (folder / name).symlink_to(target)
+    os.mkfifo(folder / "pipe")
+    assert project_files(folder, notes.append).keys() - FILES.keys() == {".fogignore", "same.json"}
+    assert {note.split()[0] for note in notes} == {".env", "notes.txt", "site.key", "out.txt", "up", "loop", "renamed"}
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "why"),
+    [
+        ("parts/steps.py", "x = 1\ndef f(:\n", r"parts/steps.py:2: SyntaxError"),
+        ("parts/steps.py", "\n\nreturn 1\n", r"parts/steps.py:3: SyntaxError: 'return' outside function"),
+        ("parts/steps.py", "\0", r"parts/steps.py.* null bytes"),
+        ("login.py", f"KEY = {signing.new_key().decode()!r}", "login.py holds a private key"),
+        ("two\nlines.txt", "", "odd characters; rename it"),
+    ],
+    ids=["syntax", "misplaced", "binary", "key", "name"],
+)
+def test_a_bad_file_is_named(tmp_path: Path, name: str, text: str, why: str):
+    write_project(tmp_path, {name: text})
+    with pytest.raises(ConfigError, match=why):
+        project_files(tmp_path)
+
+
+def test_a_large_folder_is_refused_unread_with_its_largest_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    write_project(tmp_path, {"data/rows.npz": "", "data/more.npz": ""})
+    os.truncate(tmp_path / "data/rows.npz", MAX_PROJECT_BYTES)
+    os.truncate(tmp_path / "data/more.npz", 10**9)
+    monkeypatch.delattr(Path, "read_bytes")
+    with pytest.raises(ConfigError, match=r"at most 20 MB .* data/more.npz \(1000.0 MB\), data/rows.npz \(20.0 MB\).*\.fogignore"):
+        project_files(tmp_path)
+    monkeypatch.setattr("foglearn.projects.MAX_PROJECT_FILES", 2)
+    with pytest.raises(ConfigError, match="more than 2 files, most of them in data/"):
+        project_files(tmp_path)
