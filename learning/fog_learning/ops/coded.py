@@ -44,7 +44,7 @@ class VectorForm:
     def pack(self, vector: Array, scheme: Scheme, seed: int = 0, known: Array | None = None, model: Mapping[str, Array] | None = None) -> Arrays:
         """The coded value, with the buffers in which `model` differs from `like`. OpError if the vector is not finite."""
         code = np.frombuffer(coding.encode(vector, self.shapes, scheme, seed, known), np.uint8)
-        changed = {name: model[name] for name in self.buffers if model[name].tobytes() != self.like[name].tobytes()} if model else {}
+        changed = {name: model[name] for name in self.buffers if has_changed(model[name], self.like[name])} if model else {}
         return Arrays({**changed, CODE: code}, frozen=True)
 
     def unpack(self, coded: Mapping[str, Array], allowed: Collection[Scheme] | None = None, known: Array | None = None) -> tuple[Array, Arrays]:
@@ -60,6 +60,13 @@ class VectorForm:
             raise OpError(str(error)) from None
         require_fit(buffers, Arrays({name: self.like[name] for name in buffers}))
         return vector, buffers
+
+
+def has_changed(tensor: Array, before: Array) -> bool:
+    """Whether an untrained tensor differs by more than the rounding of training and averaging (the grid of `ops.average`, and float64's own)."""
+    if tensor.tobytes() == before.tobytes():
+        return False
+    return tensor.dtype.kind != "f" or not np.allclose(tensor, before, rtol=2.0**-45, atol=2.0**-31, equal_nan=True)
 
 
 def digest_of(*values: Mapping[str, Array] | None) -> int:

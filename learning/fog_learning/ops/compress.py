@@ -18,7 +18,7 @@ from fog_learning.backend.base import OpResult
 from fog_learning.codecs.scheme import Scheme
 from fog_learning.ops.arrays import Array, Arrays, narrowed
 from fog_learning.ops.average import COUNT, accumulate, on_grid
-from fog_learning.ops.coded import VectorForm, digest_of
+from fog_learning.ops.coded import VectorForm, digest_of, has_changed
 from fog_learning.ops.first import init
 from fog_learning.ops.row import Arguments
 from fog_learning.ops.vetting import is_finite
@@ -157,7 +157,7 @@ def expand_update(backend: ArrayBackend, task: str, inputs: dict[str, Any], numb
 def _mean(total: Array, n: float, before: Array) -> Array:
     """Of a buffer; one that no update has changed stays the same bit for bit, so that it need not travel."""
     mean = narrowed(total / n, before.dtype)
-    return before if np.allclose(mean, before, rtol=0, atol=2.0**-31) else mean
+    return mean if has_changed(mean, before) else before
 
 
 def _known(form: VectorForm, known: Arrays | None) -> Array | None:

@@ -15,7 +15,7 @@ from fog_learning.backend.arrays import ArrayBackend
 from fog_learning.backend.base import OpResult
 from fog_learning.codecs.scheme import Scheme
 from fog_learning.ops.arrays import Array, Arrays, narrowed, widened
-from fog_learning.ops.coded import VectorForm
+from fog_learning.ops.coded import VectorForm, has_changed
 from fog_learning.ops.consensus import stepped
 from fog_learning.ops.row import Arguments
 
@@ -29,7 +29,7 @@ def public_pair(backend: ArrayBackend, task: str, inputs: dict[str, Any], number
     form = VectorForm(before, backend.untrained)
     value = Arrays({name: np.asarray(tensor) for name, tensor in stepped(backend, weights, before, float(numbers["gain"])).items()})
     public = form.vector(inputs["public"]) if "public" in inputs else np.zeros_like(form.vector(before))
-    changed = [name for name in form.buffers if weights[name].tobytes() != before[name].tobytes()]
+    changed = [name for name in form.buffers if has_changed(weights[name], before[name])]
     return {"value": value, **_published(form, value, public, changed, str(numbers["scheme"]), int(numbers["seed"]))}, {}
 
 
