@@ -84,7 +84,7 @@ def run_on(world: Simulation, job: JobFile, on_round: Callable[[int, int], None]
     finish = tasks.run()
 
     def value(ref: Ref, task: str = placed.root) -> Any:
-        return tasks.refs.value(task, tasks.refs.blob(task, ref))
+        return tasks.refs.value(task, tasks.refs.whole(task, ref))
 
     return LocalRun(
         history=tuple(record for _, record in sorted(tasks.closed.items())),

@@ -21,6 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_agent.worker import hosting
@@ -193,8 +194,8 @@ class WorkerCore:
             if self._worked.setdefault(compute.task, number) != number:
                 self._advanced = self._urgent = True
         row = self._rows.get(compute.op)
-        self.figures.ran(compute, row, seconds)
-        self._hosted.on_ran(now, compute, outputs, {} if row is not None and row.tells in self.setup.withhold else numbers, seconds)
+        self.figures.ran(compute, row, seconds, numbers)
+        self._hosted.on_ran(now, compute, outputs, hosting.disclosed_numbers(numbers, row, self.setup), seconds)
 
     def on_failed(self, now: float, compute: Compute, why: str) -> None:
         """The op raised an error. why: its text, for a person."""
@@ -392,6 +393,7 @@ class WorkerCore:
             blocks=backend.blocks if backend else (),
             weights=backend.weights if backend else "",
             layout=backend.layout if backend else "",
+            frozen=prepared.frozen if prepared else UNSET,
             advanced=self._advanced or (host is not None and host.offering.settled),
             challenge=self._warrant.challenge,
         )

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection
 from functools import lru_cache, partial
 from typing import Any
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
 from fog_agent.worker.effects import Note
@@ -19,7 +19,7 @@ from fog_common.runtime.collecting import MESSAGES, OwnTerms
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.gate import RowGate
 from fog_common.runtime.host import Host
-from fog_common.runtime.machine import OpNumbers, Peer
+from fog_common.runtime.machine import Numbers, OpNumbers, Peer
 from fog_common.runtime.refs import BlobTable, Codec, Disk, Refs
 from fog_common.runtime.saves import Codebook, Program, Record, unknown_version
 from fog_common.runtime.shelf import Shelf
@@ -36,6 +36,8 @@ from fog_learning.job.groups import GROUP
 from fog_learning.job.sections import JobFile
 from fog_learning.methods import method_of, own_terms, resolve_method
 from fog_learning.methods.base import Role
+from fog_learning.ops.row import Op
+from fog_learning.training.counts import COUNT, is_class_count
 
 
 class Prepared(Struct, frozen=True):
@@ -48,6 +50,11 @@ class Prepared(Struct, frozen=True):
     shelf: Shelf
     speed: dict[str, float] = {}
     """The node's measured speed, as gauges (fog_common.telemetry.speed)."""
+
+    @property
+    def frozen(self) -> str | UnsetType:
+        """See WorkerState.frozen."""
+        return getattr(self.backend, "frozen", UNSET)
 
 
 @lru_cache(maxsize=16)
@@ -200,6 +207,17 @@ def disclosed(examples: ExampleSet | None, setup: WorkerSetup, desired: DesiredJ
     counts = {slot: each.counts[slot] for each in sets for slot in told if slot in each.counts}
     first, *others = (replace(each, counts={}, rows={slot: each.rows[slot] for slot in own if slot in each.rows}) for each in sets)
     return replace(first, counts=counts, others=tuple(others))
+
+
+def disclosed_numbers(numbers: Numbers, row: Op | None, setup: WorkerSetup) -> Numbers:
+    """The numbers of an op, without those that the node's policy withholds."""
+    if row is None or row.tells is None:
+        return numbers
+    if row.tells in setup.withhold:
+        return {}
+    if row.tells == "rating" and "class_counts" in setup.withhold:
+        return {name: value for name, value in numbers.items() if not is_class_count(name.removeprefix(COUNT))}
+    return numbers
 
 
 def numbers_of(host: Host, compute: Compute) -> dict[str, Any]:

@@ -135,7 +135,7 @@ class Outbound:
         hosted, finish, name = self._hosted, task.result, task.peer.task
         if finish is not None and (finish.why or task.saved <= hosted.root_saved):
             task.result, task.given = None, finish
-            blobs = {key: hosted.refs.blob(name, ref) for key, ref in finish.refs.items()}
+            blobs = {key: hosted.refs.whole(name, ref) for key, ref in finish.refs.items()}
             own = {} if task.collector is None or finish.why else task.collector.models
             models = dict.fromkeys(model for model in own.values() if isinstance(model, Blob) and model not in blobs.values())
             result = Result(hosted.job, name, finish.numbers, blobs, task.closed.whole(), finish.why, own or UNSET)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 from blake3 import blake3
+from msgspec import UnsetType
 
 from fog_common.errors import OpError
 from fog_common.runtime.machine import Blob, Handle, Ref
@@ -19,6 +20,20 @@ class Codec(Protocol):
     def encode(self, value: Any) -> bytes | bytearray: ...
 
     def decode(self, content: bytes | bytearray | memoryview) -> Any: ...
+
+
+@runtime_checkable
+class Completing(Protocol):
+    """A codec whose weights may lack a frozen base that all nodes have."""
+
+    @property
+    def frozen(self) -> str | UnsetType:
+        """Digest of the base; UNSET without one."""
+        ...
+
+    def complete(self, content: bytes | bytearray | memoryview) -> bytearray | None:
+        """Join encoded weights with the base. Returns the whole model, encoded; None if they lack nothing."""
+        ...
 
 
 class Disk(Protocol):
@@ -156,6 +171,17 @@ class Refs:
         self.blobs.put(digest, content)
         self._encoded[key] = blob
         self._spent_bytes += blob.size  # it usually replaces an older one
+        return blob
+
+    def whole(self, task: str, ref: Ref) -> Blob:
+        """As `blob`, for a model of the job's result: with the frozen base, if the weights lack it."""
+        blob = self.blob(task, ref)
+        if not isinstance(self._codec, Completing) or not self._codec.frozen:
+            return blob
+        if (given := self.blobs.get(blob.digest)) is None or (content := self._codec.complete(given)) is None:
+            return blob
+        blob = Blob(str(blake3(content).hexdigest()), len(content))
+        self.blobs.put(blob.digest, content)
         return blob
 
     def _lasting(self, once: Blob) -> Blob:

@@ -42,3 +42,5 @@ class BlockReport(Struct, frozen=True):
     parameters: Whole
     flops: Whole
     """Of a forward pass."""
+    frozen: Whole | UnsetType = UNSET
+    """Values that need not travel."""

@@ -10,7 +10,7 @@ import re
 from typing import Annotated, Any, Final
 
 import msgspec
-from msgspec import Meta, Struct, field
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.errors import TooLarge, WireError
 from fog_common.facts import NodeFacts
@@ -189,6 +189,8 @@ class WorkerState(Struct, frozen=True):
     """Files of the job that the node lacks; set by the agent."""
     challenge: Word = ""
     """Random; the worker of a sealed job takes its first key only from a grant that repeats it, and so is not older than the worker."""
+    frozen: Word | UnsetType = UNSET
+    """Digest of the frozen base that the worker can leave out of the job's weights; see Inputs.frozen."""
 
 
 class Heartbeat(Struct, frozen=True, tag="Heartbeat"):

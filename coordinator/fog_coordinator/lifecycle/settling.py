@@ -10,6 +10,7 @@ from fog_common.wire.types import FEW
 from fog_coordinator.lifecycle import admission
 from fog_coordinator.lifecycle.alike import agree, lost_columns, note_scales
 from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.lifecycle.frozen import agree_on_base
 from fog_coordinator.lifecycle.pausing import go_on
 from fog_coordinator.lifecycle.preflight import deserted, missing, preflight
 from fog_coordinator.lifecycle.replan import replan
@@ -20,6 +21,7 @@ from fog_coordinator.serving.life import admit_services, begin_service
 from fog_coordinator.state.book import Entry
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.troubles import cut
+from fog_learning.methods import plan_of
 
 
 class Settling:
@@ -94,6 +96,8 @@ class Settling:
             job.state, job.since, job.started_at, job.why = RUNNING, now, now, ""
             job.ends = {}
             agree(job, self._docket.registry)
+            if (text := agree_on_base(job, docket.registry)) and not entry.method.shared(plan_of(entry.file)[1]):
+                docket.log(now, job, text)  # with `method.layers` the base decides nothing about what travels
             for text in lost_columns(job, self._docket.registry):
                 docket.log(now, job, text)
             nodes = len(job.participants())

@@ -114,7 +114,7 @@ def init(
     except ImportError as error:
         raise ConfigError(f"making the first weights needs torch here: {error}") from None
     backend = TorchBackend(job, {}, 1, allow_models=allow_model or (), device="cpu")
-    content = whole_file(backend.first_arrays(), backend.untrained)
+    content = whole_file(backend.first_arrays(), backend.untrained, backend.models.frozen_names())
     try:
         with to.expanduser().open("xb") as new:
             new.write(content)

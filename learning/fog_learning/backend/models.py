@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from fog_common.errors import OpError
+from fog_common.wire.inputs import Inputs
 from fog_learning.backend.dense import DenseNetwork
 from fog_learning.backend.device import Device
+from fog_learning.backend.frozen import NO_BASE, FrozenBase, frozen_base, may_have_base
 from fog_learning.backend.outline import model_spec
 from fog_learning.backend.stored import fitted, load_weights
 from fog_learning.data.streams import stream
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 from fog_learning.models.build import build
+from fog_learning.models.frozen import frozen_names, same_bits, trained_names
 from fog_learning.models.layers import Shape
 from fog_learning.models.sources import branch, seen_shape
 from fog_learning.ops.values import Weights, as_arrays, as_weights
@@ -54,6 +58,10 @@ class Models:
         self._tensors: dict[nn.Module, ModuleTensors] = {}
         self._first: Weights | None = None
         self._untrained: frozenset[str] = frozenset()
+        self._in_file: frozenset[str] = frozenset()
+        self._has_frozen = False
+        self.omitted: frozenset[str] = frozenset()
+        """Names of the frozen tensors that this job's weights lack."""
         self.digest = ""
         """Of the file that `model.weights` names; '' before the first weights are asked for, and without that key."""
 
@@ -94,10 +102,12 @@ class Models:
         if self._first is None:
             module = self.built()
             state = module.state_dict()
-            self._untrained = frozenset(state) - {key for key, each in module.named_parameters(remove_duplicate=False) if each.requires_grad}
+            self._untrained = frozenset(state) - trained_names(module)
+            self._has_frozen = not all(each.requires_grad for each in module.parameters())
             if name := self._job.model.get("weights"):
                 stored = load_weights(name, self._files, self._env)
                 self._first, self.digest = as_weights(fitted(name, stored, as_arrays(state), self.spec.name, self._untrained)), stored.digest
+                self._in_file = frozenset(stored.arrays)
             else:
                 self._first = Weights({name: tensor.detach() for name, tensor in state.items()}, frozen=True)
         return self._first
@@ -113,6 +123,27 @@ class Models:
         if self.spec.factory:
             self.first_weights()
         return self._untrained
+
+    def frozen_names(self) -> frozenset[str]:
+        """Find the tensors that training never changes; a module without frozen parameters has none."""
+        first = self.first_weights()
+        return frozen_names(self.built(), self.spec.input_shape, first) if self._has_frozen else frozenset()
+
+    @cached_property
+    def base(self) -> FrozenBase:
+        """The frozen tensors that this job can leave out. Those that the seed does not determine are not among them: a restart would lose them."""
+        if not may_have_base(self._job):
+            return NO_BASE
+        first = self.first_weights()
+        if not self._has_frozen:
+            return NO_BASE
+        module = self.built()
+        repeatable = self._in_file | {name for name, tensor in module.state_dict().items() if same_bits(tensor, first[name])}
+        return frozen_base(self._job, as_arrays(first), repeatable & frozen_names(module, self.spec.input_shape, first))
+
+    def use(self, inputs: Inputs) -> None:
+        """Leave the frozen base out of all weights from now on, if the job's inputs name it."""
+        self.omitted = self.base.omitted(inputs) if inputs.frozen else frozenset()
 
     def tensors(self, module: nn.Module) -> ModuleTensors:
         """Those of the zoo's modules are looked up once; a user's own module may replace its tensors at any time."""
@@ -145,10 +176,17 @@ class Models:
                 tensor.copy_(chosen[name] if name in chosen else self.first_weights()[name])
 
     def weights_of(self, module: nn.Module) -> Weights:
-        """A copy of a module's tensors, in CPU memory, row by row whatever the module's memory format is: ops that add weights up need that."""
-        return Weights(
-            {name: tensor.to("cpu", copy=True, memory_format=torch.contiguous_format) for name, tensor in self.tensors(module).state.items()}
-        )
+        """A copy of a module's tensors, in CPU memory, row by row whatever the module's memory format is: ops that add weights up need that.
+
+        The `omitted` ones are left out. OpError if one of them has changed, since that change would be lost.
+        """
+        weights = Weights()
+        for name, tensor in self.tensors(module).state.items():
+            if name not in self.omitted:
+                weights[name] = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)
+            elif not same_bits(tensor.cpu(), self.first_weights()[name]):
+                raise OpError(f"training changed {name}, which the preflight took for frozen; submit the job with `send_frozen: true` under `model`")
+        return weights
 
     def seed_draws(self, *name: int | str) -> None:
         """Random numbers of a user's module (dropout) become a function of (seed, name) from here on, so that a computation repeated

@@ -8,13 +8,16 @@ from functools import cached_property
 from typing import Any
 
 import numpy as np
+from msgspec import UnsetType
 
 from fog_common.errors import ConfigError, FogError, OpError
 from fog_common.telemetry.speed import Speed
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import ExampleSet, Inputs
+from fog_common.wire.tensors import Buffer
 from fog_learning.backend.arrays import run_plain
 from fog_learning.backend.base import Backend, OpResult, open_backend
+from fog_learning.backend.frozen import NO_BASE, frozen_base, may_have_base, without
 from fog_learning.backend.outline import SAY_SHAPE, job_dataset, method_problems, model_spec, shared_layout
 from fog_learning.backend.stored import StoredWeights, fitted, load_weights
 from fog_learning.data import NoData, load_dataset
@@ -48,6 +51,7 @@ class PlainBackend:
         self._engines: dict[Engine, tuple[Backend, object]] = {}
         """Each with the assignment that it knows. Only the thread of the ops changes them."""
         self.weights = self.layout = ""
+        self._base = NO_BASE
 
     @property
     def knows_model(self) -> bool:
@@ -84,6 +88,15 @@ class PlainBackend:
     def decode(self, content: Any) -> Arrays:
         return Arrays.decode(content)
 
+    # -- Completing ------------------------------------------------------------------------
+
+    @property
+    def frozen(self) -> str | UnsetType:
+        return self._base.digest
+
+    def complete(self, content: Buffer) -> bytearray | None:
+        return self._base.complete(content)
+
     # -- ArrayBackend ----------------------------------------------------------------------
 
     @property
@@ -95,7 +108,10 @@ class PlainBackend:
         return self._spec.classes
 
     def first_arrays(self) -> Arrays:
-        """Made anew each time, since a job asks once."""
+        return without(self._first(), self._base.omitted(self._assigned[2]))
+
+    def _first(self) -> Arrays:
+        """Of the whole model. Made anew each time, since a job asks once."""
         stored = self._stored
         drawn = stored.arrays if stored is not None and is_own(self.job.model) else first_weights(self._spec, seed=self.job.seed)
         state = Arrays.packed({name: (self.dtype_of(name), array.shape) for name, array in drawn.items()})
@@ -134,9 +150,11 @@ class PlainBackend:
         if not self.knows_model:
             return [f"model {self._name} cannot be built here without torch; install it, or name a file of `fogctl models init` in model.weights"]
         self.weights = "" if self._stored is None else self._stored.digest
+        if self._stored is not None and self._stored.frozen and may_have_base(self.job):
+            self._base = frozen_base(self.job, self._first(), self._stored.frozen & self.untrained & self._stored.arrays.keys())
         if not any(role.light for role in self._method.roles):  # the node only hands Saves over
             return []
-        shapes = self._spec.parameter_shapes() if self._stored is None else {name: array.shape for name, array in self.first_arrays().items()}
+        shapes = self._spec.parameter_shapes() if self._stored is None else {name: array.shape for name, array in self._first().items()}
         if self._method.segments is not None or any(op.result for op in self._method.ops):  # the workers with torch know cuts and results
             return []
         self.layout = shared_layout(self.job, {name: (TYPE_NAMES[self.dtype_of(name)], shape) for name, shape in shapes.items()})

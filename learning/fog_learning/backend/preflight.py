@@ -18,6 +18,7 @@ from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import MOST_COUNTED, ExampleSet
 from fog_common.wire.tensors import layout
 from fog_learning.backend.device import Device
+from fog_learning.backend.frozen import NO_BASE, FrozenBase
 from fog_learning.backend.outline import SAY_SHAPE, method_problems, shared_layout
 from fog_learning.backend.rows import FileRows
 from fog_learning.backend.tensors import TensorBackend
@@ -51,6 +52,7 @@ class Findings:
     """Digest of names, types and shapes of the tensors that the job's result has."""
     blocks: tuple[BlockReport, ...] = ()
     """Of a user's own module, if no task here owns data (one node needs to look)."""
+    base: FrozenBase = NO_BASE
 
 
 def inspect(backend: TensorBackend, device: Device, slots: Iterable[int], evaluates: bool | None, others: Sequence[TensorBackend] = ()) -> Findings:
@@ -64,7 +66,7 @@ def inspect(backend: TensorBackend, device: Device, slots: Iterable[int], evalua
         lambda: _device(device),
         lambda: [lack] if (lack := shape_unsaid(backend.job)) else [],
         lambda: _model(backend, found, alone=not slots, idle=not (slots or _rates(backend, slots, evaluates))),
-        lambda: _weights(backend),
+        lambda: _weights(backend, found),
         lambda: _data(backend, found, slots, evaluates) if method_of(backend.job).reads_data else [],
         lambda: _step(backend, slots),
         lambda: [problem for other in others for problem in _model(other, Findings(), alone=False, idle=False) or _step(other, slots)],
@@ -146,9 +148,12 @@ def _method(backend: TensorBackend, tensors: list[str]) -> list[str]:
 # -- weights and data --------------------------------------------------------------------------
 
 
-def _weights(backend: TensorBackend) -> list[str]:
+def _weights(backend: TensorBackend, found: Findings) -> list[str]:
     if backend.job.model.get("weights"):
         backend.models.first_weights()
+    found.base = backend.models.base
+    if found.base.omittable:  # so the model is not cut, and reported as one block
+        found.blocks = tuple(replace(block, frozen=found.base.values) for block in found.blocks)
     return []
 
 

@@ -10,16 +10,19 @@ from typing import Any
 
 import numpy as np
 import torch
+from msgspec import UnsetType
 from msgspec.structs import replace
 
 from fog_common.errors import OpError
 from fog_common.telemetry.speed import Speed
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import ExampleSet, Inputs
+from fog_common.wire.tensors import Buffer
 from fog_learning.backend.arrays import run_plain
 from fog_learning.backend.base import OpResult
 from fog_learning.backend.batches import Batches
 from fog_learning.backend.device import Device
+from fog_learning.backend.frozen import without
 from fog_learning.backend.models import Models
 from fog_learning.backend.outline import ReadDataset, job_dataset
 from fog_learning.backend.preflight import Findings, inspect
@@ -116,6 +119,7 @@ class TorchBackend:
         """Rows of slots that left are dropped."""
         if inputs is not None:
             self.rows.use(inputs)
+            self.models.use(inputs)
         if roster_size != self.roster_size:
             self.batches.forget()
         self.slots, self.roster_size = dict(slots), roster_size
@@ -144,6 +148,15 @@ class TorchBackend:
     def decode(self, content: bytes | bytearray | memoryview) -> Weights:
         return decode(content)
 
+    # -- Completing ------------------------------------------------------------------------
+
+    @property
+    def frozen(self) -> str | UnsetType:
+        return self._found.base.digest
+
+    def complete(self, content: Buffer) -> bytearray | None:
+        return self._found.base.complete(content)
+
     # -- ArrayBackend ----------------------------------------------------------------------
 
     @property
@@ -155,7 +168,7 @@ class TorchBackend:
         return self.models.spec.classes
 
     def first_arrays(self) -> Arrays:
-        return as_arrays(self.models.first_weights())
+        return without(as_arrays(self.models.first_weights()), self.models.omitted)
 
     def dtype_of(self, name: str) -> np.dtype[Any]:
         own = self.models.first_weights() if self.models.spec.factory else Weights()

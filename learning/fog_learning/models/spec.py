@@ -31,6 +31,8 @@ class BlockFacts(Struct, frozen=True):
     """FLOPs of the forward pass of one example (rule: fog_learning.models.layers). A training step costs about three times as much."""
     activation_bytes: int
     """Bytes of the output for one example, which cross the wire if the model is cut behind this block."""
+    frozen: int = 0
+    """Values of a user's own module that do not travel."""
 
 
 class SideHead(Struct, frozen=True):
@@ -110,6 +112,11 @@ class ModelSpec(Struct, frozen=True):
     @property
     def parameters(self) -> int:
         return sum(facts.parameters for facts in self.facts()) + sum(head.spec.parameters for head in self.exits)
+
+    @property
+    def exchanged(self) -> int:
+        """Values of the whole model that travel: its parameters without a frozen base."""
+        return max(0, self.parameters - sum(facts.frozen for facts in self.told))
 
     @property
     def flops(self) -> int:

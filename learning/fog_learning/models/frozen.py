@@ -1,0 +1,55 @@
+"""Which tensors of a user's module training never changes. Imports torch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+
+import torch
+from torch import Tensor, nn
+
+from fog_learning.models.imported import trial_examples
+from fog_learning.models.layers import Shape
+
+
+def frozen_names(module: nn.Module, input_shape: Shape, first: Mapping[str, Tensor]) -> frozenset[str]:
+    """Find the frozen parameters and buffers that forward passes in training mode leave unchanged.
+
+    If one buffer of a layer changes, as BatchNorm's counter does, none of that layer's buffers counts as frozen.
+
+    Args:
+        module: A module on the CPU, whose weights are overwritten.
+        input_shape: Shape of one example.
+        first: The module's first weights.
+
+    Returns:
+        Keys of the module's `state_dict`; a tied tensor is there under each of its names.
+    """
+    trained = trained_names(module)
+    with torch.no_grad():
+        for name, tensor in module.state_dict().items():
+            tensor.copy_(first[name])
+        for parameter in module.parameters():
+            if parameter.requires_grad:
+                parameter.add_(0.5)  # reveals tensors that follow the trained ones, such as a moving average
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        examples = trial_examples(module, input_shape, 2)
+        for batch in (torch.zeros_like(examples), examples):
+            with suppress(Exception):  # the module may refuse made-up values; the preflight tries it on real rows
+                module.train()(batch)
+    state, buffers = module.state_dict(), {name for name, _ in module.named_buffers(remove_duplicate=False)}
+    changed = {name for name in first if name not in state or not same_bits(state[name], first[name])}
+    layers = {name.rpartition(".")[0] for name in changed & buffers}
+    statistics = {name for name in buffers if name.rpartition(".")[0] in layers}
+    return frozenset(first.keys() - trained - trained_names(module) - changed - statistics)
+
+
+def trained_names(module: nn.Module) -> set[str]:
+    """Return all names of the parameters that get gradients."""
+    return {name for name, parameter in module.named_parameters(remove_duplicate=False) if parameter.requires_grad}
+
+
+def same_bits(one: Tensor, other: Tensor) -> bool:
+    """Compare two tensors on the CPU; unlike `torch.equal`, take NaN for equal to itself."""
+    return torch.equal(one, other) or (one.shape == other.shape and one.numpy().tobytes() == other.numpy().tobytes())

@@ -1,0 +1,80 @@
+"""Modules for the digits with a frozen base under a small head."""
+
+from __future__ import annotations
+
+import random
+
+import torch
+from torch import Tensor, nn
+
+WIDTH = 128
+
+
+class Head(nn.Module):
+    """Has only the tensors that `Tuned` trains."""
+
+    def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
+        super().__init__()
+        self.head = nn.Linear(WIDTH, classes)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.head(x.flatten(1).repeat(1, 2))
+
+
+class Tuned(Head):
+    """Its base has tied weights, and constant buffers of which one is not finite."""
+
+    def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
+        super().__init__(input_shape, classes)
+        self.base = nn.Sequential(nn.Linear(64, WIDTH), nn.ReLU(), nn.Linear(WIDTH, WIDTH), nn.ReLU(), nn.Linear(WIDTH, WIDTH))
+        self.base[4].weight = self.base[2].weight
+        self.base.requires_grad_(False)
+        self.register_buffer("shift", torch.randn(64) / 1000)
+        self.register_buffer("mask", torch.tensor([float("-inf"), 1e-12]))
+
+    def features(self, x: Tensor) -> Tensor:
+        return self.base(x.flatten(1) + self.shift)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.head(self.features(x))
+
+
+class Normed(Tuned):
+    """A frozen BatchNorm, whose running statistics change unless it stays in evaluation mode."""
+
+    def __init__(self, input_shape: tuple[int, ...], classes: int, stays: bool = False) -> None:
+        super().__init__(input_shape, classes)
+        self.norm, self.stays = nn.BatchNorm1d(WIDTH).requires_grad_(False), stays
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.head(self.norm.train(self.training and not self.stays)(self.features(x)))
+
+
+class Following(Tuned):
+    """`average` gets no gradients, and follows the head."""
+
+    def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
+        super().__init__(input_shape, classes)
+        self.average = nn.Parameter(self.head.bias.detach().clone(), requires_grad=False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        if self.training:
+            self.average.data.lerp_(self.head.bias.data, 0.01)
+        return super().forward(x)
+
+
+class Unseeded(Tuned):
+    """`noise` is another one each time."""
+
+    def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
+        super().__init__(input_shape, classes)
+        self.noise = nn.Parameter(torch.tensor([random.SystemRandom().random() for _ in range(3)]), requires_grad=False)
+
+
+class Sly(Tuned):
+    """Changes a buffer only on batches that are larger than the preflight's."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        if self.training and len(x) > 2:
+            self.shift += 0.001
+        return super().forward(x)
