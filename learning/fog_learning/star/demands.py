@@ -36,7 +36,7 @@ def demands(
     steps, batch, parameters = expected_steps(job, plan.local_steps, slots), job.train.batch_size, spec.parameters
     shared = shared_values(spec, plan.layers)
     weights, slots = float(shared * value_bytes(job)), max(1, slots - job.held_out)
-    own = (UNDONE + 1) * (1.0 if keeps else 1.0 - shared / parameters if parameters else 0.0)
+    own = (UNDONE + 1) * (1.0 if keeps else 1.0 - shared / parameters if plan.layers and parameters else 0.0)
     """Models that a trainer holds of its own state."""
     blocks = (len(spec.facts()) + len(spec.exits)) * _block_overhead(job, spec) + 1  # drawing a batch counts as a block
     inner = passes * steps * blocks / STANDARD_BLOCKS

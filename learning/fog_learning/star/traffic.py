@@ -20,7 +20,7 @@ from fog_learning.star.settings import StarSettings
 def shared_values(spec: ModelSpec, layers: Sequence[str]) -> int:
     """Parameters of the blocks that travel."""
     if not layers:
-        return spec.parameters
+        return spec.exchanged
     blocks = {block.name: block.parameters for block in spec.facts() if block.parameters}
     return sum(blocks.get(name, 0) for name in shared_blocks(layers, blocks))
 
@@ -45,5 +45,5 @@ def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[Round
     if coded := [(record.updates, sizes) for record in records if (sizes := link_bytes(job, spec, record.updates, plan.layers))]:
         formula = sum(updates * up + (updates if job.participation else 1) * down for updates, (up, down) in coded)
     if job.evaluation.by == "data_node":
-        formula += size * spec.parameters * sum(record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records)
+        formula += size * spec.exchanged * sum(record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records)
     return Count(steps * len(records), formula, float(size * sum(paper(spec, record.updates) for record in records)))
