@@ -53,6 +53,17 @@ def test_bad_code_ends_its_own_job_and_no_other(fleet, how, since, words):
     assert fleet.worker_log("agent-1", bad).count("spam" * 20) <= 10 * MOST_LINES
 
 
+@pytest.mark.parametrize(
+    ("how", "words"),
+    [("differs", "share different arrays: agent-1 has 42 values"), ("rebases", "the frozen base is not the same on all nodes: agent-1 has")],
+)
+def test_nodes_whose_learners_differ_do_not_begin(fleet, how, words):
+    fleet, client = fleet
+    spec = installed(faulty_spec(how, name=how), "agent-1") | {"nodes": {"count": 2}}
+    status = fleet.until(client, client.request("job.submit", spec=spec)["job"], lambda status: status["state"] == "failed", "failed")
+    assert words in status["line"]
+
+
 def test_a_server_needs_no_code_and_a_learner_ends_with_its_worker(fleet):
     fleet, client = fleet
     spec = installed(learner_spec(name="long", train={"rounds": 100_000}), "agent-2") | {"placement": {"names": [CLOUD_NODE]}}

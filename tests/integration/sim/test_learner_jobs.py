@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import importlib.util
+import re
 
 import numpy as np
 import pytest
 
 import foglearn
-from fog_learning.job.reading import job_from
+from fog_learning.job.reading import job_from, load_job
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.local import run_local
 from fog_sim.world import Simulation
 from support.learner_jobs import PROJECT, faulty_spec, learner_spec, line_of
+from support.paths import ROOT
 
 MAE = {"metrics": {"mae": "min"}}
 TOP = {"up": {"topk": 0.5}, "down": {"quantize": 8}}
@@ -60,6 +62,13 @@ def test_a_learner_learns(keys):
     status, _ = simulated(learner_spec(learner=MAE, train={"rounds": 12}, **keys))
     assert status["state"] == "finished", status["line"]
     assert status["history"][-1]["mae"] < 0.3  # the first weights have about 3
+
+
+def test_the_example_of_the_manual_runs(tmp_path):
+    blocks = re.findall(r"```\w+\n# (\S+)\n(.*?)```", (ROOT / "docs" / "learners.md").read_text(encoding="utf-8"), re.DOTALL)
+    for name, text in blocks:
+        (tmp_path / name).write_text(text)
+    np.testing.assert_allclose(run_local(load_job(tmp_path / "job.yaml")).weights["w"], [1, 2, 3, 4], atol=1e-3)
 
 
 def test_the_preflight_gives_placement_the_time_and_memory():
