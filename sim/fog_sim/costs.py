@@ -116,6 +116,7 @@ def learner_backend(
 
     folder = job.learner.project if job.learner is not UNSET else ""
     project = Path(folder) if folder and isinstance(folder, str) else None
+    slots = slots or {f"slot-{slot}": slot for slot in range(roster_size)}
     backend = LearnerBackend(job, slots, roster_size, weights=weights, allow_models=allow_models, project=project)
     if backend.preflight() or backend.examples is None:
         return backend, nominal_costs(job, 0)

@@ -60,7 +60,7 @@ class LearnerCosts(Struct, frozen=True):
     round_s: Amount
     """Estimated from a trial."""
     memory_bytes: Whole
-    """Peak of the Learner's process."""
+    """Peak of the Learner's process, and the copies of its state that the worker holds."""
 
 
 class ExampleSet(Struct, frozen=True):

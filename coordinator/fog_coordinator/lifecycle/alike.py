@@ -15,6 +15,7 @@ from fog_common.wire.findings import ClassSet
 from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_common.wire.messages import WorkerState
 from fog_common.wire.types import FEW
+from fog_coordinator.lifecycle.frozen import other_base
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.troubles import listed
@@ -98,7 +99,7 @@ def misfit(job: Job, worker: WorkerState) -> str:
     if job.weights and worker.weights != job.weights:
         name = (job.spec.get("model") or {}).get("weights", "")
         return f"its file of model.weights {name} is {worker.weights or 'none'}, the job began with {job.weights}; copy it from another node and restart its agent"
-    return ""
+    return other_base(job, worker)
 
 
 def _misfit_learner(job: Job, worker: WorkerState) -> str:

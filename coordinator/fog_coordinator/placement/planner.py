@@ -152,7 +152,14 @@ def model_of(file: JobFile, told: Told = ()) -> ModelSpec:
     size = 8 if file.train.dtype == "float64" else 4
     facts = tuple(
         BlockFacts(
-            each.name, each.input_shape, each.output_shape, each.parameters, each.parameters * size, each.flops, prod(each.output_shape) * size
+            each.name,
+            each.input_shape,
+            each.output_shape,
+            each.parameters,
+            each.parameters * size,
+            each.flops,
+            prod(each.output_shape) * size,
+            each.frozen or 0,
         )
         for each in told
     )

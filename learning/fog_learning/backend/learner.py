@@ -29,6 +29,8 @@ from fog_learning.training.process import LearnerProcess
 
 TRIAL_S: Final = 10.0
 """The preflight interrupts a training or an evaluation that takes longer."""
+STATE_COPIES: Final = 5
+"""Of `round.state` that a worker may hold, so that rounds can be repeated."""
 ELSEWHERE: Final = "this node only evaluates; to leave that to nodes with data, say evaluation.where: federated, or evaluation.by: data_node"
 
 
@@ -229,11 +231,12 @@ class LearnerBackend:
     # -- preflight -------------------------------------------------------------------------
 
     def _inspect(self) -> None:
-        slots = sorted(set(self._slots.values()))
+        slots, state_bytes = sorted(set(self._slots.values())), 0
         for slot in slots:
             self._describe(slot)
         if slots and self._trial:
-            self.seconds["train"] = self._train(self.first_arrays(), Arrays(), slots[0], 1, TRIAL_S)[0]["seconds"]
+            answer, outputs = self._train(self.first_arrays(), Arrays(), slots[0], 1, TRIAL_S)
+            self.seconds["train"], state_bytes = answer["seconds"], outputs.get("own", Arrays()).size_bytes
             if self.job.evaluation.where == "federated":
                 self._try_evaluation("evaluate_local", slots[0], central=False)
             self._call("forget", slot=slots[0])
@@ -241,7 +244,7 @@ class LearnerBackend:
         if self._evaluates:
             self._inspect_central(alone=not slots)
         if self._process is not None:
-            costs = LearnerCosts(self.seconds.get("train", 0.0), self._process.peak_bytes)
+            costs = LearnerCosts(self.seconds.get("train", 0.0), self._process.peak_bytes + STATE_COPIES * state_bytes)
             self.examples = ExampleSet((), rows=dict(self._rows), shared=self.shared, costs=costs)
 
     def _inspect_central(self, alone: bool) -> None:

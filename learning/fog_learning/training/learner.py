@@ -71,7 +71,7 @@ class Round:
     """One call of `Learner.train`."""
 
     number: int = 1
-    """From 1. With asynchronous rounds it counts this node's own trainings, and may exceed `total`."""
+    """From 1. With asynchronous rounds, and in a tree with `period`, it counts this node's own trainings, and may exceed `total`."""
     total: int = 1
     """The job's `train.rounds`."""
     config: Mapping[str, Any] = field(default_factory=dict)
