@@ -156,7 +156,7 @@ def run_simulation(
     with contextlib.ExitStack() as opened:
 
         def backend(*arguments: Any, **options: Any) -> tuple[Backend, costs.Costs]:
-            made = costs.torch_backend(*arguments, allow_models=setting.allow_models, **options)
+            made = costs.torch_backend(*arguments, **options | {"allow_models": setting.allow_models})
             opened.callback(getattr(made[0], "close", lambda: None))  # a Learner's process must not wait for the garbage collector
             return made
 

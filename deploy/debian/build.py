@@ -149,7 +149,7 @@ class Builder:
         entry = f"foglearn ({VERSION}) stable; urgency=medium\n\n  * See CHANGELOG.md of the source.\n\n -- {MAINTAINER}  {date}\n"
         (folder / "changelog.gz").write_bytes(gzip.compress(entry.encode(), mtime=0))
         if "fogctl" in PACKAGES[name].programs:
-            shutil.copytree(ROOT / "examples", tree / "usr/share/foglearn/examples")
+            shutil.copytree(ROOT / "examples", tree / "usr/share/foglearn/examples", ignore=shutil.ignore_patterns("__pycache__", ".*"))
 
     def _templates(self, name: str, tree: Path) -> None:
         major, minor = self._options.python.split(".")

@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import psutil
 import pytest
 
@@ -63,7 +64,10 @@ def test_the_whole_manual_runs_and_leaves_no_process(capsys: pytest.CaptureFixtu
     before = psutil.Process().children()
     names = run_blocks(MANUAL)
     assert names["history"]["round"].tolist() == [1, 2, 3, 4, 5]
-    assert names["prediction"].output.argmax(1).tolist() == names["model"](names["images"][:5].reshape(5, 1, 8, 8)).argmax(1).tolist()
+    torch = pytest.importorskip("torch")
+    here = names["model"](torch.tensor(names["images"][:5], dtype=torch.float32).reshape(5, 1, 8, 8))
+    assert names["prediction"].output == pytest.approx(here.detach().numpy(), abs=1e-4)
+    assert names["own"].status().state == "finished" and all(isinstance(each, np.ndarray) for each in names["arrays"].values())
     assert "digits-onnx:1\nchanges: train.lr: expected" in capsys.readouterr().out
     assert psutil.Process().children() == before
 
