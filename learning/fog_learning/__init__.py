@@ -44,7 +44,7 @@ def load(
         model: The job file's `model` section, or keys to add to it, such as `input_shape`.
         project: For the result of a Learner: the folder with its code, which then runs in this process.
         datasets: The places that the Learner's `context.data(NAME)` gives here, by name. Others are looked up in $FOGLEARN_DATA.
-        weights: The same for `context.weights(NAME)`.
+        weights: The same for `context.weights(NAME)`, and for the `model.weights` of a result that lacks its frozen base.
 
     Returns:
         A torch module in evaluation mode that takes rows as they are stored. The result of a Learner gives a dict of numpy arrays, which
@@ -67,7 +67,7 @@ def load(
         return load_learner(Path(path), card, allow_models, project, datasets or {}, weights or {})
     from fog_learning.models import loaded
 
-    opened = loaded.load(path, node, allow_models, supplied)
+    opened = loaded.load(path, node, allow_models, supplied, {name: str(file) for name, file in (weights or {}).items()})
     for text in assumptions(opened.card):
         warnings.warn(text, stacklevel=2)
     return opened

@@ -33,7 +33,7 @@ from fog_learning.training.process import LearnerProcess
 class ExportBackend:
     """paths, allow_models: the agent's `datasets:` and `allow_models:`. ConfigError for a job that no coordinator has completed.
 
-    weights, project: for the version's Learner: pretrained weights by name, and the folder with its code, which this node trusts.
+    weights: files of pretrained weights by name. project: the folder with the code of the version's Learner, which this node trusts.
     """
 
     classes: ClassSet | None = None
@@ -58,7 +58,7 @@ class ExportBackend:
         self.card, self.source, self.precision, self.plan = wanted.card, wanted.source, wanted.precision, plan
         self.job = replace(job, loss="mse" if self.card.loss == "mse" else "cross_entropy")
         self.allow_models, self._paths = allow_models, paths or {}
-        self._weight_files, self._project = weights or {}, project
+        self.weight_files, self._project = weights or {}, project
 
     @cached_property
     def dataset(self) -> Dataset:
@@ -79,7 +79,7 @@ class ExportBackend:
         """Prepare the process of the version's Learner, which starts with its first call. Raises Refused if its code may not run here."""
         section = card_learner(self.card)
         assert section is not None
-        places: dict[str, Any] = {"project": self._project, "paths": self._paths, "weights": self._weight_files}
+        places: dict[str, Any] = {"project": self._project, "paths": self._paths, "weights": self.weight_files}
         return LearnerProcess(section, allow_models=self.allow_models, seed=self.card.seed or 0, threads=self.job.resources.threads, **places)
 
     def preflight(self) -> list[str]:

@@ -5,7 +5,7 @@ The module is exported once, with the inputs of its blocks as further outputs; t
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from itertools import pairwise
 from typing import Any
 
@@ -15,13 +15,14 @@ from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from fog_common.errors import ConfigError
+from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.tensors import Buffer
 from fog_learning.export.graph import INPUT, OPSET, GraphWriter, anonymous, rows_info
 from fog_learning.export.result import SUBJECT
 from fog_learning.export.tracing import exported
 from fog_learning.export.trial import TOLERANCE, TRIAL_ROWS, TrialSession, largest_difference
 from fog_learning.models import imported
-from fog_learning.models.loaded import built_module
+from fog_learning.models.loaded import built_module, with_base
 from fog_learning.models.spec import ModelSpec
 from fog_learning.ops.values import decode
 
@@ -47,12 +48,16 @@ class _Tapped(nn.Module):  # type: ignore[misc]
                 hook.remove()
 
 
-def write_module(allow_models: Collection[str], writer: GraphWriter, value: str, spec: ModelSpec, content: Buffer) -> tuple[str, int]:
-    """A ModuleWriter, after the node's allow-list. Its borders are candidates: `blocks.exactly_cut` tries them.
+def write_module(
+    card: ModelCard, allow_models: Collection[str], files: Mapping[str, str], writer: GraphWriter, value: str, spec: ModelSpec, content: Buffer
+) -> tuple[str, int]:
+    """A ModuleWriter, after the result's card and the node's `allow_models:` and `weights:`.
+
+    Its borders are candidates: `blocks.exactly_cut` tries them.
 
     Refused: the module may not run here. ConfigError: it cannot be built or exported, or its export gives other outputs.
     """
-    weights = decode(bytearray(content))
+    weights = with_base(SUBJECT, card, spec, decode(bytearray(content)), allow_models, files)
     module = built_module(SUBJECT, spec, weights, torch.float32, allow_models)
     module.load_state_dict(weights)
     try:

@@ -78,7 +78,7 @@ def _float32(backend: ExportBackend, source: bytes) -> BlockModel:
         return result_model(source, backend.card)
     from fog_learning.export.module import write_module
 
-    return result_model(source, backend.card, partial(write_module, backend.allow_models))
+    return result_model(source, backend.card, partial(write_module, backend.card, backend.allow_models, backend.weight_files))
 
 
 def _exit_table(backend: ExportBackend, files: ExportFiles, node: str) -> ExitTable | None:

@@ -24,7 +24,7 @@ from fog_common.wire.own_models import overlaid
 from fog_learning.data.scaling import AS_STORED
 from fog_learning.job.sections import JobFile
 from fog_learning.job.views import View
-from fog_learning.methods import method_of
+from fog_learning.methods import method_of, plan_of
 from fog_learning.models import resolve_model, version1
 from fog_learning.models.layers import Shape
 from fog_learning.models.sources import JointSpec, branch, check_ours
@@ -57,6 +57,7 @@ def job_card(name: str, job: JobFile, outputs: int | None, inputs: Inputs | None
     measured = job.data.scale in ("shared", "per_node")
     if inputs is None and outputs is not None and measured and "registry" not in job.model and not (job.regression or job.data.views):
         return version1.job_card(name, job.model, outputs, Version1Data(job.data.name, job.data.local, classes))
+    method, plan = plan_of(job)
     return ModelCard(
         job=name,
         model=job.model,
@@ -65,6 +66,7 @@ def job_card(name: str, job: JobFile, outputs: int | None, inputs: Inputs | None
         scale=job.data.scale if isinstance(job.data.scale, str) else "given",
         label=job.data.label,
         loss=job.loss,
+        seed=job.seed if inputs is not None and inputs.frozen and method.shared(plan) else msgspec.UNSET,
     )
 
 

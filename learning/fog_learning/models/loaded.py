@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
 import torch
+from msgspec import UNSET
 from torch import Tensor, nn
 
 from fog_common.errors import ConfigError, Refused, WireError
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.inputs import Inputs
 from fog_common.wire.modules import ShippedModule
+from fog_learning.backend.frozen import FrozenBase
+from fog_learning.backend.stored import fitted, load_weights, places
+from fog_learning.job.weights import local_name
 from fog_learning.models import is_allowed, resolve_model
 from fog_learning.models.build import build
 from fog_learning.models.card import (
     ON_NODES,
+    OWN_HINT,
     check_shapes,
     check_whole,
     class_names,
@@ -25,12 +31,13 @@ from fog_learning.models.card import (
     result_metadata,
     source_inputs,
 )
+from fog_learning.models.frozen import frozen_names, trained_names
 from fog_learning.models.joint import network
 from fog_learning.models.layers import Shape
 from fog_learning.models.result_file import Supplied, check_replaceable, file_card
 from fog_learning.models.shipped import admit_module, is_admitted
 from fog_learning.models.spec import ModelSpec
-from fog_learning.ops.values import Weights, as_arrays, decode
+from fog_learning.ops.values import Weights, as_arrays, as_weights, decode
 
 
 class Scaling(nn.Module):
@@ -122,13 +129,15 @@ class LoadedModel(nn.Module):
         Path(path).write_bytes(as_arrays(self.model.state_dict()).encode(result_metadata(self.card)))
 
 
-def load(path: str | Path, node: str = "", allow_models: Collection[str] = (), supplied: Supplied = Supplied()) -> LoadedModel:
+def load(
+    path: str | Path, node: str = "", allow_models: Collection[str] = (), supplied: Supplied = Supplied(), files: Mapping[str, str] | None = None
+) -> LoadedModel:
     """The model of JOB.safetensors. node: whose own model it is (JOB.nodes/NODE.safetensors), if the job's nodes have such; otherwise whose scale
     it has, if each node had its own (data.scale: per_node); '': of several sources each has that of its node.
 
     allow_models: "pkg.mod" or "pkg.mod:Factory" that the file may name as its model, or "FILE.py" with the source of its shipped module,
         which stays allowed in this process. Such code runs here with arguments out of the file.
-    supplied: what a result of format version 1 lacks.
+    supplied: what a result of format version 1 lacks. files: as of `with_base`.
     ConfigError: no such file, not a result, a node without a scale, a module of the user's own that cannot be imported here.
     Refused: a module that is not allowed.
     """
@@ -150,13 +159,14 @@ def load(path: str | Path, node: str = "", allow_models: Collection[str] = (), s
         weights = decode(content)
     except WireError as error:
         raise ConfigError(f"{path} is not the result of a job: {error}") from None
-    dtype = next((tensor.dtype for tensor in weights.values() if tensor.is_floating_point()), torch.float32)
+    dtype = _dtype(weights)
     sources = source_inputs(path, card, inputs, node)
     if sources:
         module = network(joint_spec(path, card, sources, weights), dtype)
     else:
         spec = resolve_model(card.model, inputs.shape, card.outputs)
         check_whole(path, card, spec, weights)
+        weights = with_base(path, card, spec, weights, allow_models, files or {})
         module, inputs = built_module(path, spec, weights, dtype, allow_models), node_inputs(path, card, inputs, node)
     module.load_state_dict(weights)
     return LoadedModel(module, card, inputs, sources, dtype).eval()
@@ -171,8 +181,64 @@ def _own(file: Path, node: str) -> Path:
     return file
 
 
+def _dtype(weights: Weights) -> torch.dtype:
+    return next((tensor.dtype for tensor in weights.values() if tensor.is_floating_point()), torch.float32)
+
+
+def with_base(path: str, card: ModelCard, spec: ModelSpec, weights: Weights, allow_models: Collection[str], files: Mapping[str, str]) -> Weights:
+    """Complete the shared blocks of a job with `method.layers`, if all that they lack is the module's frozen base.
+
+    Args:
+        path: Names the result in errors.
+        card: Its card.
+        spec: Its model.
+        weights: Its tensors.
+        allow_models: As of `load`.
+        files: Files of weights by name, among which `model.weights` is looked up before $FOGLEARN_DATA.
+
+    Returns:
+        The whole weights; the given ones if they lack nothing, or something that each node trained for itself.
+
+    Raises:
+        ConfigError: The module cannot be built, the file of `model.weights` is missing, or the base is another than in the job.
+        Refused: The module is not allowed.
+    """
+    if not (spec.factory and card.inputs is not None and card.inputs.frozen and card.seed is not UNSET):
+        return weights
+    module = _built(path, spec, _dtype(weights), allow_models, card.seed)
+    first = Weights({name: tensor.clone() for name, tensor in module.state_dict().items()})
+    lacking = first.keys() - weights.keys()
+    if not lacking or lacking & trained_names(module):
+        return weights
+    if name := card.model.get("weights"):
+        if not any(place.is_file() for place in places(name, files, os.environ)):
+            raise ConfigError(
+                f"{path} lacks its frozen base, which is in model.weights {name}; put that file at $FOGLEARN_DATA/{local_name(name)}.safetensors, "
+                f"or name it: in Python weights={{{local_name(name)!r}: PATH}}, on a node under `weights:` in the agent's configuration"
+            )
+        first = as_weights(fitted(name, load_weights(name, files, os.environ), as_arrays(first), spec.name, first.keys() - trained_names(module)))
+    frozen = frozen_names(module, spec.input_shape, first)
+    if not lacking <= frozen:  # running statistics
+        return weights
+    if (digest := FrozenBase(as_arrays(first), frozen).digest) != card.inputs.frozen:
+        raise ConfigError(
+            f"{path} was trained on the frozen base {card.inputs.frozen}, but model {spec.name} has {digest} here; "
+            f"use the job's module, model.weights and version of torch, or {OWN_HINT}"
+        )
+    return Weights({name: first[name] for name in lacking} | weights)
+
+
 def built_module(path: str, spec: ModelSpec, weights: Weights, dtype: torch.dtype, allow_models: Collection[str]) -> nn.Module:
     """A module into which the weights of a result fit. Arguments and errors as of `load`."""
+    if not spec.factory:  # before memory is taken for it
+        check_shapes(path, spec, spec.parameter_shapes(), weights)
+    module = _built(path, spec, dtype, allow_models)
+    if spec.factory:
+        check_shapes(path, spec, {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}, weights)
+    return module
+
+
+def _built(path: str, spec: ModelSpec, dtype: torch.dtype, allow_models: Collection[str], seed: int = 0) -> nn.Module:
     if isinstance(spec.shipped, ShippedModule):
         _consent(path, spec.shipped, allow_models)
     elif spec.factory and not is_allowed(spec.factory, allow_models):
@@ -181,16 +247,11 @@ def built_module(path: str, spec: ModelSpec, weights: Weights, dtype: torch.dtyp
             f"{path} has a model of somebody's own, {spec.factory}, and opening it runs that code here; if you trust both, allow it: "
             f"--allow-model {name}, in Python allow_models=[{name!r}]"
         )
-    if not spec.factory:  # before memory is taken for it
-        check_shapes(path, spec, spec.parameter_shapes(), weights)
     try:
-        module = build(spec, dtype=dtype)
+        return build(spec, seed=seed, dtype=dtype)
     except ConfigError as error:
         hint = "; put the folder of that module on PYTHONPATH" if spec.factory and not spec.shipped else ""
         raise ConfigError(f"{path}: {error}{hint}") from None
-    if spec.factory:
-        check_shapes(path, spec, {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}, weights)
-    return module
 
 
 def _consent(path: str, module: ShippedModule, allow_models: Collection[str]) -> None:

@@ -359,7 +359,7 @@ class ModelCard(Struct, frozen=True, kw_only=True):
     base_digest: str | UnsetType = UNSET
     """With `learner`: its digest of the frozen weights, which the result lacks; '': it gave none."""
     seed: Whole | UnsetType = UNSET
-    """With `learner`: the job's seed, with which the Learner is built again."""
+    """With `learner`, or with `method.layers` and a frozen base (`inputs.frozen`): the job's seed, with which the base is built again."""
 
 
 class JobResult(Struct, frozen=True, kw_only=True):
