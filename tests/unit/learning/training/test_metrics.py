@@ -1,0 +1,103 @@
+"""What a Learner may return as metrics."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+
+import numpy as np
+import pytest
+import torch
+
+from fog_common.wire.api.jobs import RoundShown
+from fog_common.wire.types import FEW
+from fog_learning.training.counts import MATRIX_CLASSES, MOST_CLASSES, MOST_PER_CALL, RESERVED
+from fog_learning.training.metrics import Count, as_numbers, class_counts
+from fogctl.show.history import COSTS, REMARKS
+
+
+@pytest.mark.parametrize("kind", [list, np.array, torch.tensor, lambda values: np.array(values, "f4"), lambda values: np.reshape(values, (2, 2))])
+def test_class_counts_takes_lists_arrays_and_tensors(kind):
+    assert class_counts(kind([0, 2, 2, 2]), kind([0, 0, 2, 2])) == {"confusion/0/0": 1, "confusion/2/0": 1, "confusion/2/2": 2}
+
+
+def test_class_counts_takes_booleans_small_integers_and_nothing():
+    assert class_counts([True, False], torch.tensor([True, True])) == {"confusion/0/1": 1, "confusion/1/1": 1}
+    assert class_counts(np.array([29], "u1"), np.array([29], "u1")) == {"confusion/29/29": 1}
+    assert class_counts([], []) == {}
+
+
+@pytest.mark.parametrize(
+    ("labels", "predictions", "text"),
+    [
+        ([0, 1], [[0.2, 0.8], [0.6, 0.4]], "scores.argmax(1)"),
+        ([0, 1], [0], "shape (2,), predictions (1,)"),
+        ([0, 1], [0.2, 0.8], "predictions hold 0.2; pass classes"),
+        ([0, 1], [0, np.nan], "predictions hold nan"),
+        (["cat"], ["cat"], "labels hold 'cat'; number the classes"),
+        ([-100], [0], "labels hold -100"),
+        ([0], [300], "the limit is 300 classes"),
+        ([[0, 1], [2]], [0, 1, 2], "concatenate the batches"),
+        (None, None, "labels hold 'None'"),
+    ],
+)
+def test_class_counts_names_what_is_no_class(labels, predictions, text):
+    with pytest.raises(ValueError, match=re.escape(text)):
+        class_counts(labels, predictions)
+
+
+@pytest.mark.parametrize("classes", [MATRIX_CLASSES, MATRIX_CLASSES + 1, MOST_CLASSES])
+def test_the_largest_evaluation_fits_into_a_message(classes):
+    labels, predictions = np.divmod(np.arange(classes**2), classes)
+    numbers = as_numbers({**class_counts(labels, predictions), **{f"m{k}": 0.5 for k in range(MOST_PER_CALL)}}, training=False)
+    assert len(numbers) < FEW and ("count/confusion/0/0" in numbers) == (classes == MATRIX_CLASSES)
+
+
+def test_counts_of_batches_add_up_although_their_forms_differ():
+    total: Counter[str] = Counter()
+    for labels, predictions in (([0, 1], [0, 0]), ([40, 0], [40, 0])):
+        total.update({**class_counts(labels, predictions), "seen": Count(2)})
+    whole = {**class_counts([0, 1, 40, 0], [0, 0, 40, 0]), "seen": Count(4)}
+    assert as_numbers(total, training=False) == as_numbers(whole, training=False)
+
+
+def test_metrics_are_named_for_the_protocols():
+    values = {"loss": torch.tensor(0.5, requires_grad=True), "acc": np.float32(0.25), "train_lr": np.array(2), "ok": True}
+    assert as_numbers(values, training=True) == {"loss": 0.5, "train_acc": 0.25, "train_lr": 2.0, "train_ok": 1.0}
+    assert as_numbers({"loss": 1, "tp": 1 + Count(torch.tensor(2))}, training=False) == {"loss": 1.0, "count/tp": 3.0}
+
+
+@pytest.mark.parametrize(
+    ("metrics", "training", "text"),
+    [
+        (0.5, False, "a float as metrics"),
+        ({"f1": float("nan")}, False, "nan as the metric 'f1'"),
+        ({"loss": torch.tensor(float("inf"))}, True, "as the metric 'loss'"),
+        ({"f1": "0.5"}, False, "'0.5' as the metric 'f1'"),
+        ({"f1": np.array("0.5")}, False, "as the metric 'f1'"),
+        ({"f1": None}, False, "None as the metric"),
+        ({"f1": 1j}, False, "1j as the metric"),
+        ({"f1": [0.5]}, False, "[0.5] as the metric"),
+        ({"f1": np.ones(1)}, False, "an array of shape (1,)"),
+        ({"f1": 1e31}, False, "up to 1e+30"),
+        ({"f1": 10**5000}, False, "beyond 1e+30"),
+        ({3: 0.5}, False, "a metric named 3"),
+        ({"val/acc": 0.5}, True, "a metric named 'val/acc'"),
+        ({"examples": 5}, False, "means something else"),
+        ({"train_acc": 5}, False, "means something else"),
+        ({"acc": 1, "train_acc": 1}, True, "both be shown as 'train_acc'"),
+        ({"tp": Count(1)}, True, "only evaluate can return counts"),
+        ({"loss": Count(1)}, False, "return the mean"),
+        (class_counts([0], [0]), True, "only evaluate"),
+        ({"confusion/0/0": 0.5}, False, "no labels and predictions give"),
+        ({f"m{k}": 0.5 for k in range(65)}, False, "more than 64 metrics"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_what_is_no_metric_is_refused(metrics, training, text):
+    with pytest.raises(ValueError, match=re.escape(text)):
+        as_numbers(metrics, training)
+
+
+def test_no_metric_can_hide_behind_a_column_of_the_history():
+    assert {*RoundShown.__struct_fields__, *COSTS, *REMARKS} <= RESERVED
