@@ -26,7 +26,7 @@ def _sampled(job: JobFile, size: int) -> JobFile:
 
 def _exchange(job: JobFile, spec: ModelSpec, size: int, slots: int) -> tuple[float, float]:
     """Bytes (up, down) of one update. With compression a trainer gets the changes of all rounds since its last turn, or the model if that is less."""
-    whole = float(spec.parameters * value_bytes(job))
+    whole = float(spec.exchanged * value_bytes(job))
     coded = link_bytes(job, spec, size)
     return (whole, whole) if coded is None else (coded[0], min(whole, slots / size * coded[1]))
 
@@ -55,5 +55,5 @@ def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[Round
     updates, running = sum(record.updates for record in records), int.from_bytes(records[-1].unchosen).bit_count()
     size = max(1, records[-1].updates)
     up, down = _exchange(job, spec, size, size + running)
-    ratings = count.formula - 2 * updates * spec.parameters * value_bytes(job)
+    ratings = count.formula - 2 * updates * spec.exchanged * value_bytes(job)
     return replace(count, formula=ratings + updates * up + (updates + running) * down)

@@ -52,7 +52,8 @@ class LearnerState(Struct):
     def trained(self, outputs: Mapping[str, Ref]) -> None:
         """Take the outputs of the op."""
         assert self.running is not None
-        self.running, self.result = None, (self.running, outputs.get("own"))
+        self.result = (self.running, outputs.get("own"))
+        self.running = None
 
     def drop(self) -> None:
         """Forget a training whose update will not leave."""
