@@ -123,6 +123,7 @@ def _blocks(tensor: Array) -> list[Array]:
 def mean(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """weights: Σ n·w / Σ n in the dtype of the model; blocks that the sum lacks come from `base`, if given. bytes: their size.
 
+    off_grid: do not round the mean to the grid, so that the mean of a single update is that update.
     OpError if there is no update or the mean of a trained tensor is not finite.
     """
     total = inputs.get("sum")
@@ -132,19 +133,20 @@ def mean(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Argu
     parts = {name: tensor for name, tensor in (inputs.get("base") or {}).items() if name not in total} | total
     weights = Arrays.packed({name: (backend.dtype_of(name), tensor.shape) for name, tensor in parts.items() if name != COUNT})
     for name, result in weights.items():
-        if not _divide(parts[name], n if name in total else 1.0, result) and name not in backend.untrained:
+        if not _divide(parts[name], n if name in total else 1.0, result, not numbers.get("off_grid")) and name not in backend.untrained:
             raise OpError(f"the mean of {name} is not finite: an update holds NaN, infinity or values beyond 1e28")
     return {"weights": weights}, {"n": n, "bytes": float(weights.size_bytes)}
 
 
-def _divide(total: Array, by: float, result: Array) -> bool:
-    """result = total / by, rounded to its dtype and, as float32, to the grid. Returns whether all of it is finite."""
+def _divide(total: Array, by: float, result: Array, grid: bool) -> bool:
+    """result = total / by, rounded to its dtype and, as float32 with `grid`, to the grid. Returns whether all of it is finite."""
     dtype, finite = result.dtype, True
     for sums, part in zip(_blocks(total), _blocks(result), strict=True):
-        if dtype == np.float32 and is_finite(_to_grid(np.divide(sums, by / GRID, out=part))):
+        if grid and dtype == np.float32 and is_finite(_to_grid(np.divide(sums, by / GRID, out=part))):
             continue
         part[:] = narrowed(sums / by, dtype)
-        on_grid(Arrays({"part": part}))
+        if grid:
+            on_grid(Arrays({"part": part}))
         finite = finite and is_finite(part)
     return finite
 
