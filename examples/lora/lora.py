@@ -68,8 +68,8 @@ def learner(context, base, weights=None, data=None, classes=2, rank=8, targets=(
     adapters = LoraConfig(task_type="SEQ_CLS", r=rank, lora_alpha=2 * rank, target_modules=list(targets))
     model = get_peft_model(pretrained, adapters).to(context.device)
 
-    def encode(texts):
-        tokens = tokenizer(list(texts), padding=True, truncation=True, max_length=128, return_tensors="pt")
+    def encode(texts, padding="longest"):
+        tokens = tokenizer(list(texts), padding=padding, truncation=True, max_length=128, return_tensors="pt")
         return {name: tokens[name].to(context.device) for name in ("input_ids", "attention_mask")}
 
     def collate(rows):
@@ -88,5 +88,6 @@ def learner(context, base, weights=None, data=None, classes=2, rank=8, targets=(
         train=train,
         evaluate=evaluate,
         optimizer=torch.optim.AdamW([parameter for parameter in model.parameters() if parameter.requires_grad], lr),
-        example_input=encode(["An example.", "Another, longer example."]),
+        example_input=encode(["An example.", "Another, longer example."], padding="max_length"),  # an export takes only this length
+        classes=classes,
     )

@@ -41,7 +41,7 @@ def load(folder, part):
 def network():
     layers = []
     for inputs, outputs in ((3, 16), (16, 32), (32, 64)):
-        layers += [nn.Conv2d(inputs, outputs, 3, stride=2, padding=1), nn.BatchNorm2d(outputs), nn.ReLU()]
+        layers += [nn.Conv2d(inputs, outputs, 3, stride=2, padding=1, bias=False), nn.BatchNorm2d(outputs), nn.ReLU()]
     return nn.Sequential(*layers, nn.Flatten(), nn.Dropout(0.2), nn.Linear(64 * (SIZE // 8) ** 2, len(CLASSES)))
 
 
@@ -77,5 +77,5 @@ def learner(context, data=None, epochs=10):
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3, weight_decay=0.05)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, epochs)
     loop = dict(train=train, evaluate=evaluate, optimizer=optimizer, scheduler=scheduler, keep_state=True)
-    example = torch.zeros(2, 3, SIZE, SIZE)
-    return foglearn.TorchLearner(context, model, loader("train"), loader("test"), example_input=example, **loop)
+    export = dict(example_input=torch.zeros(2, 3, SIZE, SIZE), classes=CLASSES)
+    return foglearn.TorchLearner(context, model, loader("train"), loader("test"), **loop, **export)

@@ -57,13 +57,14 @@ def evaluate(model, loader):
 
 
 def learner(context, features, label, classes, data=None, hidden=32, lr=0.01):
+    classes = [str(name) for name in classes]
+
     @cache
     def rows():
-        columns = features, label, [str(name) for name in classes]
         if not data:
-            return read_rows(Path(__file__).with_name("sample.csv"), *columns)[context.slot :: context.slots]
+            return read_rows(Path(__file__).with_name("sample.csv"), features, label, classes)[context.slot :: context.slots]
         place = context.data(data)
-        return [row for file in (sorted(place.glob("*.csv")) if place.is_dir() else [place]) for row in read_rows(file, *columns)]
+        return [row for file in (sorted(place.glob("*.csv")) if place.is_dir() else [place]) for row in read_rows(file, features, label, classes)]
 
     def train_loader():
         kept = [row for index, row in enumerate(rows()) if index % 5]
@@ -78,4 +79,5 @@ def learner(context, features, label, classes, data=None, hidden=32, lr=0.01):
     scale = nn.BatchNorm1d(len(features), affine=False, momentum=None)
     model = nn.Sequential(scale, nn.Linear(len(features), hidden), nn.ReLU(), nn.Linear(hidden, len(classes))).to(context.device)
     loop = dict(train=train, evaluate=evaluate, optimizer=torch.optim.AdamW(model.parameters(), lr))
-    return foglearn.TorchLearner(context, model, train_loader, test_loader, example_input=torch.zeros(2, len(features)), **loop)
+    export = dict(example_input=torch.zeros(2, len(features)), classes=classes, features=features)
+    return foglearn.TorchLearner(context, model, train_loader, test_loader, **loop, **export)

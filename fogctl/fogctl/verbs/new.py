@@ -65,7 +65,8 @@ def new(
         f"try it on this machine:  fogctl sim {job}",
         f"run it on your fleet:    fogctl submit {job}",
         "  (nodes run only code whose key they trust: see `fogctl model key --help`)",
-        f"then make it yours: the code is in {names[0]}, and `data` in job.yaml replaces the sample data",
+        f"then make it yours: the code is in {names[0]},",
+        "and `data` in job.yaml replaces the sample data",
     ]
     session.out.result({"folder": str(folder), "template": template.value, "files": list(files)}, lines, wrap=False)
 

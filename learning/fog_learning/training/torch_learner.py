@@ -6,7 +6,7 @@ import copy
 import hashlib
 import json
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import cached_property
 from itertools import islice
@@ -43,7 +43,9 @@ class TorchLearner(Learner):
         keep_state: Carry the state of optimiser, scheduler and extras from round to round, in the node's checkpoint. Otherwise each round
             begins with the state that they have now.
         statistics: Names or shell patterns of the buffers to share. None: the running statistics of normalisation layers.
-        example_input: A batch of inputs for export. None: the inputs of a loader's first batch.
+        example_input: A batch of inputs for export. None: the inputs of the first training batch.
+        classes: For export: the names of the classes that the module scores, or their number.
+        features: For export: the names of the columns of its input.
 
     Raises:
         ValueError: The module has nothing to train, or a pattern of `statistics` matches no buffer.
@@ -64,12 +66,17 @@ class TorchLearner(Learner):
         keep_state: bool = False,
         statistics: Collection[str] | None = None,
         example_input: Any = None,
+        classes: Sequence[str] | int | None = None,
+        features: Sequence[str] | None = None,
     ) -> None:
         super().__init__(context)
         self.model, self.optimizer, self.scheduler = model, optimizer, scheduler
         self._train_loader, self._test_loader = train_loader, test_loader
         self._train, self._evaluate = train, evaluate
         self._keep_state, self._example_input = keep_state, example_input
+        for name, value in (("classes", classes), ("features", features)):
+            if value is not None:  # a subclass may have its own
+                setattr(self, name, value)
         # named_parameters and named_buffers give a tied tensor once, under its first name
         self._trainable = tuple(name for name, parameter in model.named_parameters() if parameter.requires_grad)
         if not self._trainable:
