@@ -1,6 +1,6 @@
 """All figures, side by side in one run: a table here, bench/results/latest.json for machines.
 
-python -m bench [--rounds N] [--only rounds|sealing|fleet|workers|averaging|codecs|split|simulation|observability|movement|serving|cut|marl]
+python -m bench [--rounds N] [--only rounds|sealing|fleet|workers|averaging|codecs|split|simulation|observability|movement|serving|cut|marl|learner]
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from bench import compressing, observability, sealing, sim_scale, teams, workers
+from bench import compressing, learner, observability, sealing, sim_scale, teams, workers
 from bench.movement import scale
 from bench.serving import bars
 from fog_common.errors import FogError
@@ -45,6 +45,7 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
     **scale.BARS,
     **bars.BARS,
     **teams.BARS,
+    **learner.BARS,
 }
 
 
@@ -67,9 +68,10 @@ def main() -> int:
             "serving",
             "cut",
             "marl",
+            "learner",
         ),
         default=None,
-        help="a part: round time, the same with TLS and sealing, bytes and memory, workers, the op, the codecs, split training, the simulator, what it costs to be seen, planning of data movement, serving, serving with a cut, a team in one process",
+        help="a part: round time, the same with TLS and sealing, bytes and memory, workers, the op, the codecs, split training, the simulator, what it costs to be seen, planning of data movement, serving, serving with a cut, a team in one process, a Learner beside its plain script",
     )
     options = parser.parse_args()
     results: dict[str, Any] = {}
@@ -111,6 +113,8 @@ def main() -> int:
         results |= cut.measure()
     if options.only in (None, "marl"):
         results |= teams.measure()
+    if options.only in (None, "learner"):
+        results |= learner.measure()
     about = {
         "machine": platform.machine(),
         "cores": os.cpu_count(),
