@@ -1,0 +1,60 @@
+"""The template `lora` with the real DistilBERT. These tests download it, so only `make test-models` runs them."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from huggingface_hub import hf_hub_download
+from transformers import AutoConfig, AutoTokenizer
+
+import foglearn
+from support.example_projects import SLOW_S, fogctl, operated_fleet, sets
+
+BASE = "distilbert/distilbert-base-uncased"
+SHORT = sets("train.rounds=2", "stragglers.deadline_s=600")
+TRAINED = 6 * 2 * (2 * 8 * 768) + (768 + 1) * 768 + (768 + 1) * 2
+"""Numbers in the adapters of two matrices in each of six layers, and in the two layers of the head."""
+
+
+def check(weights: str, metrics: dict[str, Any]) -> None:
+    assert sum(array.size for array in foglearn.load(weights).values()) == TRAINED and metrics["accuracy"] > 0.9
+
+
+@pytest.fixture
+def project(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Path:
+    fogctl(capsys, "new", tmp_path / "reviews", "--template", "lora")
+    return tmp_path / "reviews"
+
+
+def test_the_simulated_result_classifies_new_sentences(project: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    data = fogctl(capsys, "sim", project / "job.yaml", "--nodes", 2, "--out", tmp_path, *SHORT)
+    check(data["result"]["weights"], data)
+    model = foglearn.load(data["result"]["weights"], project=project)
+    tokens = AutoTokenizer.from_pretrained(BASE)(
+        ["The lens is terrible.", "I must say that the lens is wonderful."], padding=True, return_tensors="pt"
+    )
+    with torch.no_grad():
+        assert model(input_ids=tokens["input_ids"], attention_mask=tokens["attention_mask"]).logits.argmax(1).tolist() == [0, 1]
+
+
+def test_a_base_from_the_registry_gives_nodes_without_internet_the_same_weights(
+    project: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+):
+    file = hf_hub_download(BASE, "model.safetensors")
+    with operated_fleet(tmp_path / "online") as (fleet, client):
+        online = fleet.finished(client, fogctl(capsys, "submit", project / "job.yaml", *SHORT)["job"], SLOW_S)
+        check(fogctl(capsys, "job", "result", "reviews", "--out", tmp_path)["weights"], online["metrics"])
+
+    for kind in (AutoConfig, AutoTokenizer):
+        kind.from_pretrained(BASE).save_pretrained(project / "base")
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    monkeypatch.setenv("HF_HUB_CACHE", os.fspath(tmp_path / "empty"))
+    with operated_fleet(tmp_path / "offline") as (fleet, client):
+        fogctl(capsys, "model", "push", file, "--name", "distilbert")
+        changes = sets("learner.weights=distilbert:1", "learner.arguments.weights=distilbert", "learner.arguments.base=base")
+        offline = fleet.finished(client, fogctl(capsys, "submit", project / "job.yaml", *SHORT, *changes)["job"], SLOW_S)
+    assert offline["digest"] == online["digest"]

@@ -1,0 +1,44 @@
+"""Running the example projects with the commands that a user types."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+
+from e2e.conftest import Fleet
+from foglearn.client import Client
+from foglearn.fleet.broker import find_mosquitto
+from support.broker import needs
+from support.cli import data_of, run
+from support.paths import ROOT
+
+EXAMPLES: Final = ROOT / "examples"
+SLOW_S: Final = 300.0
+"""Patience with nodes that import torch on a busy machine."""
+
+
+def fogctl(capsys: pytest.CaptureFixture[str], *words: object) -> dict[str, Any]:
+    """The data of a command that succeeds."""
+    code, out, err = run(capsys, *map(str, words), "--json")
+    assert code == 0, out + err
+    return data_of(out)
+
+
+def sets(*changes: str) -> list[str]:
+    return [word for change in changes for word in ("--set", change)]
+
+
+@contextlib.contextmanager
+def operated_fleet(folder: Path, **agent_options: Any) -> Iterator[tuple[Fleet, Client]]:
+    """Two agents and the cloud's, each of which starts its own workers. fogctl talks to them, and signs with the key that they trust."""
+    needs("mosquitto", find_mosquitto())
+    options = {"spawner": "", **agent_options}
+    with Fleet(folder, 2, broker="mosquitto", agent_options=options) as fleet, fleet.client(60.0) as client, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("FOGLEARN_BROKER", f"127.0.0.1:{fleet.broker_config.port}")
+        patch.setenv("FOGLEARN_SIGNING_KEY", str(fleet.signing_key))
+        fleet.wait_for_nodes(client, 3, SLOW_S)
+        yield fleet, client
