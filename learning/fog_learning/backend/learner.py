@@ -99,6 +99,8 @@ class LearnerBackend:
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
         row = self._method.op(op)
+        if op == "mean" and not self._rounds_to_grid:
+            numbers = {**numbers, "off_grid": 1.0}
         if "first" in inputs:
             given = copy(self)
             given._first = self._received(inputs["first"])
@@ -114,7 +116,7 @@ class LearnerBackend:
             raise OpError(f"a Learner cannot run the op {op}")
         answer, outputs = self._train(inputs["weights"], inputs.get("own") or Arrays(), slot, int(numbers["round"]))
         scaled = {"norm": self._scale(outputs["weights"], inputs["weights"], float(numbers["gain"]))} if "gain" in numbers else {}
-        if self._roster_size > 1:  # the grid makes sums independent of their order; a single node computes what a plain script does
+        if self._rounds_to_grid:
             on_grid(outputs["weights"])
         return outputs, {**answer["numbers"], "examples": float(answer.get("examples") or self.count_rows(slot)), **scaled}
 
@@ -156,6 +158,11 @@ class LearnerBackend:
         if self._shared is None:
             raise OpError("no node has told yet which arrays the job's Learner shares")
         return self._shared
+
+    @property
+    def _rounds_to_grid(self) -> bool:
+        """The grid makes sums independent of their order. A single node does without it, and so computes what a plain script does."""
+        return self._roster_size > 1
 
     # -- the Learner -----------------------------------------------------------------------
 
@@ -206,7 +213,8 @@ class LearnerBackend:
         except OpError as error:
             hint = "the training has diverged" if "NaN" in str(error) else "keep the names, shapes and dtypes of initial_weights"
             raise OpError(f"train returned weights in which {error}; {hint}") from None
-        return answer, {"weights": Arrays(groups["weights"]), **({"own": Arrays(groups["state"])} if groups["state"] else {})}
+        outputs = {"weights": Arrays(groups["weights"])}
+        return answer, outputs | ({"own": Arrays(groups["state"])} if groups["state"] else {})
 
     def _evaluate(self, weights: Arrays, slot: int = 0, central: bool = False, trial_s: float = 0.0, state: Arrays | None = None) -> dict[str, Any]:
         groups = {"weights": self._ordered(weights), "state": state or {}}

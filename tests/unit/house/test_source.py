@@ -140,6 +140,7 @@ ALLOWED = {
     "fogctl/fogctl/verbs/paper.py": {"time.strftime", "time.gmtime"},  # the date on a report
     "fogctl/fogctl/show/output.py": {"time.strftime", "time.localtime"},  # formats a time of the coordinator
     "fogctl/fogctl/loggers/base.py": {"datetime"},  # the same, in the name of a run
+    "learning/fog_learning/training/flower.py": {"time.time"},  # Flower stamps a message, and the reply to it, in one process
     "sim/fog_sim/runs/store.py": {"time.time"},  # the age of files that were left behind
     "common/fog_common/bus/tls.py": {"time.time", "time.strftime"},  # whether the clock is set; the date in an error
     "common/fog_common/identity/authority.py": {"datetime"},  # the dates in certificates, which are given
