@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import signal
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
 
 from e2e.conftest import Fleet
 from fog_common.files.store import stored_file
@@ -44,3 +46,20 @@ def test_only_signed_code_runs_and_each_node_fetches_a_base_once(tmp_path: Path)
         assert [fleet.finished(client, submit(each))["metrics"]["error"] for each in (based, signed, based)] == [2.0, 1.0, 2.0]
     for digest in (stored_file(base).digest, signed["learner"]["shipped"]["file"]["digest"]):
         assert [fleet.log(node).count(f"file fetched digest={digest[:12]}") for node in ("agent-1", "cloud-1")] == [1, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "drained"])
+def test_a_server_that_evaluates_gets_the_project_on_the_node_to_which_it_moves_in_a_sealed_fleet(tmp_path: Path, end: signal.Signals):
+    def server(status: dict[str, Any]) -> str:
+        return next(str(task["node"]) for task in status["tasks"] if task["task"] == "server")
+
+    spec = read_spec(write_project(tmp_path / "project"), sets=["evaluation.where=central", "train.rounds=100000"])
+    with Fleet(tmp_path / "fleet", 1, sealed=True) as fleet, fleet.client(60.0) as client:
+        fleet.start_agent("cloud-2", tier="cloud", site="cloud")
+        fleet.wait_for_nodes(client, 3, 300.0)
+        job = client.ask(SubmitJob(ship(client, spec))).job
+        fleet.kill(first := server(fleet.in_round(client, job, 3)), end, 60.0)
+        moved = fleet.until(client, job, lambda status: server(status) != first, "move")
+        status = fleet.in_round(client, job, moved["round"] + 3)
+        assert server(status).startswith("cloud") and "error" in status["metrics"]

@@ -63,12 +63,12 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
     if method_of(job).gives_exports:
         return open_backend("exports", job, *slots, **options | _learner_options(setup, job, desired))
     if job.learner is not UNSET and setup.backend == "torch":
-        roles = roles_on(desired, setup.node)
+        roles, options["on_unfit"] = roles_on(desired, setup.node), _end
         if not roles.isdisjoint(method_of(job).learner_roles(job)):
             options |= _learner_options(setup, job, desired)
         elif job.learner.shipped is not None or job.learner.weight_files:
-            options["allow_models"] = ()  # a task that comes later ends this worker, and the next one has the files
-        return open_backend("learner", job, *slots, roles=roles, trial=desired.inputs is None, on_unfit=_end, **options)
+            options |= {"allow_models": (), "on_unfit": lambda why: _end("it needs the Learner's files, with which the next worker starts")}
+        return open_backend("learner", job, *slots, roles=roles, trial=desired.inputs is None, **options)
     if desired.light and setup.backend == "torch" and find_spec("numpy") is not None:
         from fog_learning.backend.plain import PlainBackend
 

@@ -5,22 +5,25 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from msgspec import UNSET
+
 from fog_common.errors import ConfigError
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.projects import LearnerFiles, job_learner_files, learner_files
+from fog_common.wire.serving import StoredFile
 from fog_coordinator.files.holdings import Holdings
 from fog_coordinator.models.registry import ModelRegistry
 from fog_coordinator.state.book import Book
 from fog_learning.job.weights import pinned_base
 
 
-def check_learner_files(spec: Mapping[str, Any], files: Holdings) -> None:
-    """Raise ConfigError unless the project and the weights of a new job's Learner are here."""
+def check_files(spec: Mapping[str, Any], files: Holdings) -> None:
+    """Raise ConfigError unless the project and the base weights of a new job are here."""
     learner = job_learner_files(spec)
     if learner.shipped is not None and not files.has(learner.shipped.file):
         raise ConfigError(f"learner: the coordinator does not have project {learner.shipped.title}; submit a job file from the project's folder")
-    if lost := next((name for name, file in learner.weight_files.items() if not files.has(file)), ""):
-        raise ConfigError(f"learner.weights: the coordinator does not have the file of {lost}; push it again")
+    if lost := next((name for name, file in job_bases(spec).items() if not files.has(file)), ""):
+        raise ConfigError(f"weights: the coordinator does not have the file of {lost}; push it again")
 
 
 def project_digests(book: Book, models: ModelRegistry) -> Iterator[str]:
@@ -29,14 +32,16 @@ def project_digests(book: Book, models: ModelRegistry) -> Iterator[str]:
     return (learner.shipped.file.digest for learner in learners if learner.shipped is not None)
 
 
-def job_bases(spec: Mapping[str, Any]) -> list[str]:
-    """List `NAME:N` of the base weights that a submitted job reads."""
-    return [*pinned_base(spec.get("model", {})), *job_learner_files(spec).weight_files]
+def job_bases(spec: Mapping[str, Any]) -> dict[str, StoredFile]:
+    """Return the base weights that a submitted job reads, by `NAME:N`."""
+    return pinned_base(spec.get("model", {})) | job_learner_files(spec).weight_files
 
 
 def result_bases(version: ModelVersion) -> list[str]:
-    """List `NAME:N` of the base weights that the result of a Learner needs. Other results hold their whole model."""
-    return [name for name in _of_result(version).weight_files if name != version.ref]
+    """List `NAME:N` of the base weights that a result needs, because it holds only what was trained."""
+    card = version.card
+    partial = [str(card.model.get("weights"))] if card is not None and card.seed is not UNSET and "weights_file" in card.model else []
+    return [name for name in (*partial, *_of_result(version).weight_files) if name != version.ref]
 
 
 def _of_result(version: ModelVersion) -> LearnerFiles:

@@ -14,7 +14,7 @@ from fog_common.wire.api.verbs import (
 )
 from fog_coordinator.core import Core
 from fog_coordinator.lifecycle.pinning import pin, unpinned
-from fog_coordinator.models.projects import check_learner_files
+from fog_coordinator.models.projects import check_files
 from fog_coordinator.placement import planner
 from fog_coordinator.reading import status
 from fog_coordinator.reading.models import check_owner
@@ -42,7 +42,7 @@ def submit(core: Core, now: float, user: str, id: str, question: SubmitJob) -> S
                 raise ConfigError(f"token: it was used for another job ({job.id}); choose a new one")
             return Submitted(job=job.id, state=status.shown_state(core, job), repeated=True)
     file, files = pin(file, method, core.models)
-    check_learner_files(job_spec(file), core.files)
+    check_files(job_spec(file), core.files)
     if method.serves:
         check_service(file, core.book, core.models, core.registry)
     live = next((job for job in core.book.jobs if job.name == file.name and job.state not in ENDED), None)

@@ -20,7 +20,12 @@ def local_name(reference: str) -> str:
 
 
 def pinned_base(model: Mapping[str, Any]) -> dict[str, StoredFile]:
-    """Return `NAME:N` -> file for a submitted `model` section whose weights are in the registry, else {}. Raises ConfigError if it is malformed."""
+    """Return `NAME:N` -> file for a submitted `model` section whose weights are in the registry, else {}. Raises ConfigError if it is malformed.
+
+    The export of a result needs that result's base only if the result lacks it, which its card tells by having a seed.
+    """
+    if "seed" in (card := model.get("card") or {}):
+        model = card["model"]
     try:
         return {str(model.get("weights")): msgspec.convert(model["weights_file"], StoredFile)} if "weights_file" in model else {}
     except msgspec.ValidationError:

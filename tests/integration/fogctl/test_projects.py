@@ -6,6 +6,7 @@ import shlex
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy as np
 import pytest
 
@@ -89,6 +90,15 @@ def test_a_project_and_its_base_stay_while_a_job_or_a_result_needs_them(terminal
     assert not is_kept()
     with pytest.raises(ConfigError, match="does not have project train:Line"):
         terminal.client.ask(SubmitJob(with_local_weights(spec)))
+
+
+def test_only_a_result_that_lacks_its_base_keeps_it_and_takes_it_to_its_export(terminal: Terminal):
+    core, model = core_of(terminal), {"name": "mlp", "weights": "base:1", "weights_file": msgspec.to_builtins(stored_file(BASE))}
+    for name, card in (("whole", ModelCard(job="j", model=model)), ("head", ModelCard(job="j", model=model, seed=0))):
+        core.models.add(ModelVersion(name=name, source=stored_file(b"trained"), card=card))
+        _, files = pin(*core.check({"name": "j", "method": {"name": "export"}, "model": {"registry": name}, "nodes": {"count": 1}}), core.models)
+        assert (stored_file(BASE) in files) == (name == "head")
+    assert "is read by head:1;" in said(terminal, "model rm base:1", 4)
 
 
 def test_wrong_commands_say_what_is_wrong(terminal: Terminal):
