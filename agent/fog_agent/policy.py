@@ -85,8 +85,9 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             modules, learner = pinned_modules(desired.spec), job_learner_files(desired.spec)
         except ConfigError as error:
             return str(error)
-        if learner.shipped is not None and learner.needed_by(roles_on(desired, node)):
-            return self.modules.project_refusal(learner.shipped, verify=False)
+        project = learner.shipped if learner.needed_by(roles_on(desired, node)) else None
+        if project is not None and (why := self.modules.project_refusal(project, verify=False)):
+            return why
         needed = (modules[group] for group in groups_on(desired.placement.tasks, node) if group in modules)
         return next((why for module in needed if (why := self.modules.refusal(module, verify=False))), "")
 

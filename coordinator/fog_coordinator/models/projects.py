@@ -9,7 +9,7 @@ from msgspec import UNSET
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.projects import LearnerFiles, job_learner_files, learner_files
+from fog_common.wire.projects import LearnerFiles, job_learner_files
 from fog_common.wire.serving import StoredFile
 from fog_coordinator.files.holdings import Holdings
 from fog_coordinator.models.registry import ModelRegistry
@@ -28,13 +28,16 @@ def check_files(spec: Mapping[str, Any], files: Holdings) -> None:
 
 def project_digests(book: Book, models: ModelRegistry) -> Iterator[str]:
     """List the archives that stay: those of results, and of jobs until they are removed, so that a second try uploads nothing."""
-    learners = (*(job_learner_files(job.spec) for job in book.jobs), *map(_of_result, models))
+    learners = (*(_of_job(job.spec) for job in book.jobs), *map(_of_result, models))
     return (learner.shipped.file.digest for learner in learners if learner.shipped is not None)
 
 
 def job_bases(spec: Mapping[str, Any]) -> dict[str, StoredFile]:
     """Return the base weights that a submitted job reads, by `NAME:N`."""
-    return pinned_base(spec.get("model", {})) | job_learner_files(spec).weight_files
+    try:
+        return pinned_base(spec.get("model", {})) | job_learner_files(spec).weight_files
+    except ConfigError:
+        return {}
 
 
 def result_bases(version: ModelVersion) -> list[str]:
@@ -45,7 +48,11 @@ def result_bases(version: ModelVersion) -> list[str]:
 
 
 def _of_result(version: ModelVersion) -> LearnerFiles:
+    return _of_job({"learner": version.card and version.card.learner})
+
+
+def _of_job(spec: Mapping[str, Any]) -> LearnerFiles:
     try:
-        return learner_files((version.card and version.card.learner) or {})
-    except ConfigError:  # the card of a pushed file may hold anything
+        return job_learner_files(spec)
+    except ConfigError:  # the card of a pushed file, or a job that a node has brought back, may hold anything
         return LearnerFiles()
