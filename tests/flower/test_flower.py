@@ -66,6 +66,9 @@ def test_a_client_without_a_server_app_is_told_how_to_name_its_first_weights(tmp
     keys = {"client": "blobs_app.client_app:app", "project": tmp_path, "config": {"lr": 0.1}}
     (problem,) = LearnerBackend(legacy_job(**keys), {"trainer-0": 0}, 1, project=tmp_path).preflight()
     assert "initial:" in problem
+    job = legacy_job(**keys, arguments={"initial": "os:getcwd"})
+    (problem,) = LearnerBackend(job, {"trainer-0": 0}, 1, project=tmp_path).preflight()
+    assert "a module in the project folder" in problem
     job = legacy_job(**keys, arguments={"initial": "blobs_app.task:first_weights"})
     (problem,) = LearnerBackend(job, {"trainer-0": 0}, 1, project=tmp_path).preflight()
     assert "KeyError: 'local-steps' (client_app.py:" in problem

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import tomllib
 from collections.abc import Mapping
 from importlib import import_module
@@ -15,6 +16,7 @@ from flwr.app import Context, RecordDict
 from flwr.common import parameters_to_ndarrays
 from flwr.serverapp.strategy import Strategy
 
+from fog_common.errors import ConfigError
 from fog_learning.training.learner import Arrays
 
 
@@ -36,7 +38,7 @@ class FlowerProject:
         self._configs: dict[str, Any] = {}
         """`train` and `evaluate` -> a config, or a function of the round that gives one."""
         if initial:
-            self.initial = named_arrays(_imported(initial)())
+            self.initial = named_arrays(_imported(_in_project(initial, folder))())
         elif server := app.get("components", {}).get("serverapp"):
             self._ask(_imported(server))
 
@@ -86,6 +88,15 @@ def named_arrays(model: Any) -> Arrays:
     pairs = model.items() if isinstance(model, Mapping) else enumerate(model)
     tensors = {str(name): each.detach().cpu() if hasattr(each, "detach") else each for name, each in pairs}
     return {name: np.array(each.numpy() if hasattr(each, "numpy") else each) for name, each in tensors.items()}
+
+
+def _in_project(reference: str, folder: str) -> str:
+    """A job's arguments are not signed, so they may name only code of the project."""
+    module = reference.partition(":")[0]
+    path = Path(folder, *module.split("."))
+    if not re.fullmatch(r"\w+(\.\w+)*:\w+", reference) or not folder or not (path.with_suffix(".py").is_file() or (path / "__init__.py").is_file()):
+        raise ConfigError(f'learner.arguments.initial: expected "module:function" with a module in the project folder, got {reference[:80]!r}')
+    return reference
 
 
 def _imported(reference: str) -> Any:
