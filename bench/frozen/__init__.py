@@ -1,0 +1,1 @@
+"""What a frozen base adds to the bytes of a job."""
