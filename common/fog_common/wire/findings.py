@@ -43,4 +43,4 @@ class BlockReport(Struct, frozen=True):
     flops: Whole
     """Of a forward pass."""
     frozen: Whole | UnsetType = UNSET
-    """Values that need not travel."""
+    """Those of the parameters that need not travel."""

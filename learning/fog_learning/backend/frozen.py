@@ -37,11 +37,6 @@ class FrozenBase:
         self.digest: str | UnsetType = hashed.hexdigest(8) if self.names else UNSET
         """UNSET if nothing is frozen."""
 
-    @property
-    def values(self) -> int:
-        """Number of values that the job can leave out."""
-        return sum(self._first[name].size for name in self.omittable)
-
     def omitted(self, inputs: Inputs | None) -> frozenset[str]:
         """Return the names that a job with these inputs leaves out of its weights."""
         return self.omittable if inputs is not None and inputs.frozen == self.digest else frozenset()

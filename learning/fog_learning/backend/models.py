@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cached_property
 from typing import NamedTuple
 
@@ -59,7 +59,8 @@ class Models:
         self._first: Weights | None = None
         self._untrained: frozenset[str] = frozenset()
         self._in_file: frozenset[str] = frozenset()
-        self._has_frozen = False
+        self._frozen_sizes: dict[str, int] = {}
+        """Values of each frozen parameter; a tied one is there once."""
         self.omitted: frozenset[str] = frozenset()
         """Names of the frozen tensors that this job's weights lack."""
         self.digest = ""
@@ -103,7 +104,7 @@ class Models:
             module = self.built()
             state = module.state_dict()
             self._untrained = frozenset(state) - trained_names(module)
-            self._has_frozen = not all(each.requires_grad for each in module.parameters())
+            self._frozen_sizes = {name: each.numel() for name, each in module.named_parameters() if not each.requires_grad}
             if name := self._job.model.get("weights"):
                 stored = load_weights(name, self._files, self._env)
                 self._first, self.digest = as_weights(fitted(name, stored, as_arrays(state), self.spec.name, self._untrained)), stored.digest
@@ -127,7 +128,7 @@ class Models:
     def frozen_names(self) -> frozenset[str]:
         """Find the tensors that training never changes; a module without frozen parameters has none."""
         first = self.first_weights()
-        return frozen_names(self.built(), self.spec.input_shape, first) if self._has_frozen else frozenset()
+        return frozen_names(self.built(), self.spec.input_shape, first) if self._frozen_sizes else frozenset()
 
     @cached_property
     def base(self) -> FrozenBase:
@@ -135,11 +136,15 @@ class Models:
         if not may_have_base(self._job):
             return NO_BASE
         first = self.first_weights()
-        if not self._has_frozen:
+        if not self._frozen_sizes:
             return NO_BASE
         module = self.built()
         repeatable = self._in_file | {name for name, tensor in module.state_dict().items() if same_bits(tensor, first[name])}
         return frozen_base(self._job, as_arrays(first), repeatable & frozen_names(module, self.spec.input_shape, first))
+
+    def count_parameters(self, frozen: Collection[str]) -> int:
+        """Count the values of the parameters among these tensors of the base."""
+        return sum(size for name, size in self._frozen_sizes.items() if name in frozen)
 
     def use(self, inputs: Inputs) -> None:
         """Leave the frozen base out of all weights from now on, if the job's inputs name it."""

@@ -153,7 +153,7 @@ def _weights(backend: TensorBackend, found: Findings) -> list[str]:
         backend.models.first_weights()
     found.base = backend.models.base
     if found.base.omittable:  # so the model is not cut, and reported as one block
-        found.blocks = tuple(replace(block, frozen=found.base.values) for block in found.blocks)
+        found.blocks = tuple(replace(block, frozen=backend.models.count_parameters(found.base.omittable)) for block in found.blocks)
     return []
 
 

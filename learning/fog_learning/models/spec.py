@@ -32,7 +32,7 @@ class BlockFacts(Struct, frozen=True):
     activation_bytes: int
     """Bytes of the output for one example, which cross the wire if the model is cut behind this block."""
     frozen: int = 0
-    """Values of a user's own module that do not travel."""
+    """Those of the parameters of a user's own module that do not travel."""
 
 
 class SideHead(Struct, frozen=True):

@@ -12,6 +12,8 @@ from msgspec.structs import replace
 
 from fog_agent.worker import core
 from fog_common.wire.api.verbs import ReadJob
+from fog_coordinator.placement import planner
+from fog_learning.backend.torch import TorchBackend
 from fog_learning.job.reading import job_from
 from fog_learning.ops.arrays import Arrays
 from fog_learning.ops.values import as_arrays
@@ -112,6 +114,16 @@ def test_kept_rounds_a_local_run_and_a_killed_server_give_whole_models(last: int
     assert (as_arrays(local.weights).encode(), as_arrays(local.kept[2]).encode()) == (calm.result.encode(), kept.encode())
 
 
+def test_placement_counts_the_bytes_without_the_base():
+    def planned(module: str, **model: Any) -> list[float]:
+        job = job_from(spec_of(module, model, evaluation={"where": "none"}))
+        server = TorchBackend(job, {}, 3, allow_models=[MODULES])
+        assert server.preflight() == []
+        return [phase.bytes for phase in planner.ways(job, 3, server.blocks)[0].cycle]
+
+    assert planned("Tuned") == planned("Head") != planned("Tuned", send_frozen=True)
+
+
 def test_a_budget_ends_the_job_with_a_whole_model():
     run = Run(spec_of(train={"rounds": 10_000}, evaluation={"where": "none"}, budgets={"bytes": 100_000}))
     assert run.status["round"] < 10_000 and run.changed(run.result) == TRAINED
@@ -140,14 +152,12 @@ def test_whole_models_travel_with_an_older_agent_or_another_base(monkeypatch: py
 def test_a_worker_that_comes_back_with_another_base_takes_no_part(monkeypatch: pytest.MonkeyPatch):
     reporting(monkeypatch, "node-1", "0123", since=3)
     world = Simulation(3, PRESETS["lan"], BACKEND)
-    job = world.submit(spec_of(train={"rounds": 10_000}, evaluation={"where": "none"}))
+    job = world.submit(spec_of())
     entry = world.coordinator.core.book[job]
     world.kernel.run(60.0, lambda: entry.job.state == "running")
     world.nodes["node-1"].kill_worker()
-    (seat,) = entry.job.seating.on("node-1")
-    world.kernel.run(120.0, lambda: not seat.incarnation)
-    assert not seat.incarnation
-    assert any(f"its frozen base is 0123, the job began with {entry.job.inputs.frozen}" in line.text for line in entry.log.lines)
+    status = world.run(job, 5.0)
+    assert status["round"] == 1 and f"its frozen base is 0123, the job began with {entry.job.inputs.frozen}" in status["line"]
 
 
 def test_a_change_that_the_preflight_missed_ends_the_job_with_a_way_on():
