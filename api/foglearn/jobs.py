@@ -71,9 +71,7 @@ class Job:
             round: "best" or the number of an earlier round, if the job kept its model; by default the last one.
 
         Raises:
-            Refused: The job has not ended.
-            JobFailed: It ended without a model.
-            ConfigError: It has not kept that round.
+            Refused: The job has not ended, has no model, or has not kept that round.
         """
         return download_result(self._client, self.name, "" if round is None else str(round), self._project)
 

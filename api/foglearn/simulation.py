@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TextIO
 
@@ -152,6 +153,7 @@ def run_simulation(
     check_fleet(job, {place.name: (place.tier, place.site) for place in places})
     schedule, models = load_schedule(Path(setting.faults)) if setting.faults else None, fleet(setting.links)
     _check_code(job, setting.allow_models)
+    _check_packages(job)
     on_start()
     with contextlib.ExitStack() as opened:
 
@@ -174,6 +176,13 @@ def run_simulation(
     if status.state not in ENDED:
         raise TimedOut(f"{name} is {status.state} after {setting.limit_s:g} simulated seconds: {status.line}")
     return world, checked_end(status), time.perf_counter() - began
+
+
+def _check_packages(job: JobFile) -> None:
+    """ConfigError if the simulated nodes could not train here. What a Learner imports is checked by its preflight."""
+    package, install = ("torch", "'foglearn[torch]'") if job.learner is UNSET else ("numpy", "numpy")
+    if find_spec(package) is None:
+        raise ConfigError(f"simulating this job needs {package}, which is not installed: pip install {install}")
 
 
 def _check_code(job: JobFile, allowed: Sequence[str]) -> None:

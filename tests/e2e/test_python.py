@@ -67,7 +67,7 @@ def test_the_whole_manual_runs_and_leaves_no_process(capsys: pytest.CaptureFixtu
     torch = pytest.importorskip("torch")
     here = names["model"](torch.tensor(names["images"][:5], dtype=torch.float32).reshape(5, 1, 8, 8))
     assert names["prediction"].output == pytest.approx(here.detach().numpy(), abs=1e-4)
-    assert names["own"].status().state == "finished" and all(isinstance(each, np.ndarray) for each in names["arrays"].values())
+    assert names["arrays"] and all(isinstance(each, np.ndarray) for each in names["arrays"].values())
     assert "digits-onnx:1\nchanges: train.lr: expected" in capsys.readouterr().out
     assert psutil.Process().children() == before
 

@@ -46,9 +46,11 @@ def _lines(text: str) -> Iterator[str]:
         yield name
         if inspect.isfunction(found):
             yield from call(name, found)
-        elif inspect.isclass(found) and (name in imported or f"{found.__name__}(" in text):
-            yield from call(name, found)
-            for member in set(re.findall(r"\.([a-z]\w*)\(", text)):
+        elif inspect.isclass(found):
+            made = name in imported or f"{found.__name__}(" in text
+            yield from call(name, found) if made else ()
+            receiver = "" if made else rf"\b{found.__name__}"  # a class that users only get is public by the methods that its reference names
+            for member in set(re.findall(rf"{receiver}\.([a-z]\w*)\(", text)):
                 if inspect.isfunction(method := getattr(found, member, None)):
                     yield from call(f"{name}.{member}", method)
     yield from (line for module in _RUN.findall(text) if not broken(line := f"python -m {module}"))

@@ -93,6 +93,10 @@ def test_a_job_outlasts_a_wait_and_is_paused_resumed_and_cancelled() -> None:
     assert job.cancel().state == "cancelled" and job.result().digest
     with pytest.raises(foglearn.JobFailed, match="cancelled"):
         job.wait()
+    unborn = fleet.submit(spec("c", nodes={"count": 9}))
+    assert unborn.cancel(discard=True).state == "cancelled"
+    with pytest.raises(foglearn.Refused, match="no result"):
+        unborn.result()
     with pytest.raises(foglearn.ConfigError, match="nobody"):
         fleet.job("nobody")
 
@@ -168,6 +172,12 @@ def test_a_learner_in_the_working_folder_is_simulated_as_by_fogctl(capsys: pytes
 def test_a_wrong_simulation_is_refused(options: dict[str, Any], error: type[Exception], message: str) -> None:
     with pytest.raises(error, match=message):
         foglearn.simulate(LEARNER_JOB, **options)
+
+
+def test_a_simulation_without_torch_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "torch", None)
+    with pytest.raises(foglearn.ConfigError, match=r"pip install 'foglearn\[torch\]'"):
+        foglearn.simulate({"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}})
 
 
 def test_the_client_needs_neither_numpy_nor_the_command_line() -> None:
