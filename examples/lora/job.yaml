@@ -4,8 +4,9 @@ method: {name: fedavg}
 learner:
   import: "lora:learner"
   arguments:
-    base: distilbert/distilbert-base-uncased   # a model of huggingface.co, which each node downloads once (268 MB), or a folder in this project
-    weights: null   # or the name of weights on the node, to use in place of those of `base`: a model's folder or a safetensors file
+    base: distilbert/distilbert-base-uncased   # a model of huggingface.co, which each node downloads once (268 MB)
+    weights: null   # or the name of weights on the node, to use in place of those of `base`: a model's folder or a safetensors file.
+                    # With a file, `base` can be a folder in this project that holds config.json and the tokenizer
     data: null      # null: made-up reviews. Or the name of each node's folder with texts.csv, whose columns are text and label (from 0)
     classes: 2
     rank: 8

@@ -77,4 +77,4 @@ def test_the_table_template_trains_on_its_sample_and_is_served(live: Live, tmp_p
     fogctl(capsys, "model", "export", "pumps", "--precision", "float32")
     fogctl(capsys, "serve", "pumps", "--on", "node=agent-1")
     (tmp_path / "new.csv").write_text("rpm,temperature,vibration,pressure\n1450,60,2,4\n1380,72,2.6,5.4\n")
-    assert [answer["class"] for answer in fogctl(capsys, "infer", "pumps", tmp_path / "new.csv")["answers"]] == ["ok", "blocked"]
+    assert [answer["answer"] for answer in fogctl(capsys, "infer", "pumps", tmp_path / "new.csv")["answers"]] == ["ok", "blocked"]

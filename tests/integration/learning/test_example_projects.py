@@ -83,3 +83,36 @@ def test_the_table_names_the_place_of_a_bad_value_and_not_the_value(lines: str, 
     with pytest.raises(ValueError, match=problem) as error:
         factory(foglearn.Context(data_folder=str(tmp_path)), ["a", "b"], "kind", ["x", 1], data="mine.csv").num_examples()
     assert "secret" not in str(error.value)
+
+
+class Noise(torch.utils.data.Dataset):
+    def __len__(self) -> int:
+        return 4
+
+    def __getitem__(self, index: int) -> torch.Tensor:
+        return torch.rand(1)
+
+
+@pytest.mark.slow
+def test_persistent_workers_repeat_a_round():
+    def draws(number: int) -> float:
+        seed_all(number)
+        return learner.train(learner.initial_weights(), foglearn.Round(number))[1]["loss"]
+
+    loader = torch.utils.data.DataLoader(Noise(), num_workers=1, persistent_workers=True)
+    learner = foglearn.TorchLearner(foglearn.Context(), torch.nn.Linear(1, 1), loader, train=lambda model, loader: sum(loader))
+    assert draws(1) != draws(2) == draws(2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "changes",
+    [
+        ("method.name=fog", "evaluation={by: data_node}"),
+        ("method.name=gossip", "evaluation={by: data_node}"),
+        ("compression={up: {quantize: 8}}", "aggregation=median", "evaluation={where: central}"),
+    ],
+    ids=["fog", "gossip", "compressed"],
+)
+def test_running_statistics_pass_through_other_protocols(changes: tuple[str, ...], capsys: pytest.CaptureFixture[str]):
+    assert fogctl(capsys, "sim", EXAMPLES / "table" / "job.yaml", *sets(*changes))["macro_f1"] > 0.8
