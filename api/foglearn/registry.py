@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import tempfile
 import warnings
 from collections.abc import Callable
 from importlib.util import find_spec
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING
 from fog_common import config
 from fog_common.config import suggest
 from fog_common.errors import ConfigError, TooLarge, WireError
+from fog_common.files.project import unpack
 from fog_common.files.store import stored_file
 from fog_common.ids import checked_id, is_id
 from fog_common.signing import signed
@@ -21,6 +23,7 @@ from fog_common.wire.api.models import ModelRow, ModelTagged, ModelVersion, Push
 from fog_common.wire.api.verbs import ListModels, PushModel, PushModule, PushWeights, ReadModel, ReadPush, RemoveModel, TagModel
 from fog_common.wire.inputs import Scale
 from fog_common.wire.modules import ShippedModule
+from fog_common.wire.projects import pinned_project
 from fog_common.wire.serving import Export, Precision
 from foglearn.client import Client
 from foglearn.files import download, upload
@@ -121,6 +124,23 @@ class Registry:
         """
         check_folder(out := Path(folder).expanduser())
         return pull(self._client, model, out, onnx, precision, blocks, node)[1]
+
+    def pull_project(self, model: str, folder: str | os.PathLike[str] = ".") -> Path:
+        """Download the code with which a Learner's result was trained, for `foglearn.load(project=)`. None of it runs here.
+
+        Args:
+            model: The version.
+            folder: Gets the subfolder NAME.vN.project.
+
+        Returns:
+            That subfolder.
+
+        Raises:
+            ConfigError: There is no such version, it has no project, or the subfolder exists.
+            Refused: The project cannot be unpacked.
+        """
+        check_folder(out := Path(folder).expanduser())
+        return pull_project(self._client, model, out)
 
     def tag(self, model: str, tag: str, *, remove: bool = False) -> tuple[str, ...]:
         """Give a version a tag, or move the tag to it. A tagged version is never deleted.
@@ -254,6 +274,20 @@ def pull(client: Client, model: str, out: Path, onnx: bool, precision: str, bloc
         version = poll(client, ReadModel(version.ref, wanted), lambda details: wanted in details.version.exports).version
     stem = ".".join(filter(None, (stem, precision, node)))
     return version.ref, _pull_export(client, version.exports[wanted], out / stem, blocks, scale)
+
+
+def pull_project(client: Client, model: str, out: Path) -> Path:
+    """Download the project with which a Learner's result was trained, and return its new folder. None of it runs. Errors as of `Registry.pull_project`."""
+    version = client.ask(ReadModel(model)).version
+    section = version.card.learner if version.card is not None else None
+    if not section or (project := pinned_project(section)) is None:
+        raise ConfigError(f"{version.ref} has no project: it is not the result of a Learner whose folder was shipped")
+    if (folder := out / f"{version.name}.v{version.number}.project").exists():
+        raise ConfigError(f"{folder} exists already; remove it, or choose another folder")
+    with tempfile.TemporaryDirectory() as scratch:
+        download(client, project.file, archive := Path(scratch, "project.zip"))
+        unpack(project, archive, folder)
+    return folder
 
 
 def _scale(version: ModelVersion, node: str) -> Scale | None:

@@ -24,6 +24,7 @@ def pull(
     node: Annotated[
         str, typer.Option("--node", metavar="NODE", help="Whose scale goes into the file (data.scale: per_node).", autocompletion=node_names)
     ] = "",
+    project: Annotated[bool, typer.Option("--project", help="Also the project folder with which a Learner was trained.")] = False,
 ) -> None:
     """Fetch a version: the .safetensors that `fogctl predict` reads, ONNX, or a module's source."""
     from foglearn import registry
@@ -32,4 +33,6 @@ def pull(
     check_folder(out := out.expanduser())
     with session.client() as client:
         version, paths = registry.pull(client, model, out, onnx, precision, blocks, node)
+        if project:
+            paths.append(registry.pull_project(client, version, out))
     session.out.result({"model": version, "files": [*map(str, paths)]}, map(str, paths), wrap=False)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -31,7 +31,7 @@ def learner_files(backend: ExportBackend, source: bytes) -> ExportFiles:
         OpError: Its code fails, or torch cannot export the module.
     """
     proto, trials, facts = _traced(backend, source)
-    _compare(TrialSession(proto.SerializeToString()), trials)
+    _compare(TrialSession(proto.SerializeToString()), facts["trials"], trials)
     for key in ("classes", "features"):
         if facts[key]:
             proto.metadata_props.add(key=key, value=msgspec.json.encode(facts[key]).decode())
@@ -58,15 +58,15 @@ def _traced(backend: ExportBackend, source: bytes) -> tuple[ModelProto, Mapping[
         return anonymous(ModelProto.FromString(file.read_bytes())), trials, facts
 
 
-def _compare(session: TrialSession, trials: Mapping[str, Array]) -> None:
+def _compare(session: TrialSession, titles: Sequence[str], trials: Mapping[str, Array]) -> None:
     """The tolerance is relative for outputs above 1, since a Learner's outputs may be in any unit."""
-    for size in TRIAL_ROWS:
-        results = session.run({spec.name: trials[f"{size}/{spec.name}"] for spec in session.inputs})
+    for title in titles:
+        results = session.run({spec.name: trials[f"{title}/{spec.name}"] for spec in session.inputs})
         for spec, made in zip(session.outputs, results, strict=True):
-            expected = trials[f"{size}/{spec.name}"]
+            expected = trials[f"{title}/{spec.name}"]
             allowed = TOLERANCE * float(np.abs(expected[np.isfinite(expected)], dtype=np.float64).max(initial=1))
             if (difference := largest_difference(made, expected)) > allowed:
                 raise ConfigError(
-                    f"{spec.name!r} of the export differs from that of the Learner's module by {difference:.2g} in a batch of {size}; "
-                    f"allowed is {allowed:.2g}. Does forward draw random numbers, or depend on the size of the batch?"
+                    f"{spec.name!r} of the export differs from that of the Learner's module by {difference:.2g} in {title}; "
+                    f"allowed is {allowed:.2g}. Does forward draw random numbers, or depend on the sizes of its inputs?"
                 )

@@ -46,7 +46,7 @@ def trace(learner: Learner, weights: Arrays, *, file: str, opset: int, sizes: Se
         sizes: Numbers of rows of the batches with which the file will be compared.
 
     Returns:
-        Inputs and torch's outputs of each batch, as `SIZE/NAME`; and `flops` of one row with the Learner's `classes` and `features`.
+        Inputs and torch's outputs of each trial, as `TRIAL/NAME`; and the titles of the `trials`, `flops` of one row, `classes` and `features`.
 
     Raises:
         ConfigError: The Learner gives no module or no example, or torch cannot export them.
@@ -57,23 +57,21 @@ def trace(learner: Learner, weights: Arrays, *, file: str, opset: int, sizes: Se
     example = learner.example_input()
     inputs = _inputs(name, module, example)
     flat = _Flat(module.cpu(), tuple(inputs) if isinstance(example, Mapping) else ()).eval()
-    trials: Arrays = {}
-    with torch.no_grad():
-        for size in sizes:
-            batch = _batch(inputs, size)
-            given = {key: each.clone() for key, each in zip(inputs, batch, strict=True)}  # a module may change its input in place
-            outputs = flat.named(*batch)
-            trials |= {f"{size}/{key}": _array(key, each) for key, each in (given | outputs).items()}
-        if both := sorted(inputs.keys() & outputs.keys()):
-            raise ConfigError(f"the module of {name} has an input and an output named {both[0]!r}; rename one")
-        with FlopCounterMode(display=False) as counter:
-            flat(*_batch(inputs, TRACED_ROWS))
-    free = tuple({0: torch.export.Dim.DYNAMIC} for _ in inputs)
-    proto = exported(flat, _batch(inputs, TRACED_ROWS), (free,), f"the module of {name}", opset, list(inputs), list(outputs))
+    with torch.no_grad(), FlopCounterMode(display=False) as counter:
+        outputs = flat.named(*_batch(inputs, TRACED_ROWS))
+    if both := sorted(inputs.keys() & outputs.keys()):
+        raise ConfigError(f"the module of {name} has an input and an output named {both[0]!r}; rename one")
+    trials = {f"a batch of {size}": _trial(flat, inputs, size) for size in sizes}
+    dim, tokens = torch.export.Dim, _sequences(inputs)
+    axes = tuple({0: dim.DYNAMIC, **({1: dim.AUTO} if key in tokens else {})} for key in inputs)  # AUTO: free unless the module fixes it
+    proto = exported(flat, _batch(inputs, TRACED_ROWS), (axes,), f"the module of {name}", opset, list(inputs), list(outputs))
+    if free := [each.name for each in proto.graph.input if each.name in tokens and each.type.tensor_type.shape.dim[1].dim_param]:
+        trials["shorter sequences"] = _trial(flat, inputs | {key: inputs[key][:, :-1] for key in free}, TRACED_ROWS)
     Path(file).write_bytes(proto.SerializeToString())
     first_in, first_out = next(iter(inputs.values())), next(iter(outputs.values()))
     names = {key: _names(getattr(learner, key, None), tensor) for key, tensor in (("classes", first_out), ("features", first_in))}
-    return trials, {"flops": counter.get_total_flops() / TRACED_ROWS, **names}
+    arrays = {f"{title}/{key}": array for title, trial in trials.items() for key, array in trial.items()}
+    return arrays, {"trials": list(trials), "flops": counter.get_total_flops() / TRACED_ROWS, **names}
 
 
 def exported(
@@ -122,6 +120,19 @@ def _outputs(value: Any) -> dict[str, Tensor]:
     if not tensors:
         raise ConfigError(f"the module returns a {type(value).__name__} without a tensor; return a tensor, or a tuple or dict of tensors")
     return tensors
+
+
+def _sequences(inputs: Mapping[str, Tensor]) -> set[str]:
+    """Names of the inputs that may have any length: (rows, length) of whole numbers, such as token ids, and their masks."""
+    shapes = {each.shape for each in inputs.values() if each.ndim == 2 and each.shape[1] > 1 and each.dtype in (torch.int32, torch.int64)}
+    return {key for key, each in inputs.items() if each.shape in shapes}
+
+
+def _trial(flat: _Flat, inputs: Mapping[str, Tensor], size: int) -> Arrays:
+    """A batch of so many rows, and the module's outputs. The module gets a copy, which it may change in place."""
+    with torch.no_grad():
+        tensors = dict(zip(inputs, _batch(inputs, size), strict=True)) | flat.named(*_batch(inputs, size))
+    return {key: _array(key, each) for key, each in tensors.items()}
 
 
 def _batch(inputs: Mapping[str, Tensor], size: int) -> tuple[Tensor, ...]:
