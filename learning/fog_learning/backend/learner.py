@@ -217,7 +217,7 @@ class LearnerBackend:
         return answer, outputs | ({"own": Arrays(groups["state"])} if groups["state"] else {})
 
     def _evaluate(self, weights: Arrays, slot: int = 0, central: bool = False, trial_s: float = 0.0, state: Arrays | None = None) -> dict[str, Any]:
-        groups = {"weights": self._ordered(weights), "state": state or {}}
+        groups = {"weights": self._ordered(weights), "state": state or Arrays()}
         return self._call("evaluate", groups, slot=slot, central=central, trial_s=trial_s)[0]
 
     def _scale(self, weights: Arrays, start: Arrays, gain: float) -> float:

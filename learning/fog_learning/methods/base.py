@@ -262,8 +262,6 @@ class Method(Struct, frozen=True):
     """There is no common model: with `evaluation.where: central` each task with data rates its own on the test part, and the root needs no rows."""
     side_heads: bool = False
     """Its ops train the whole model on one node by `Loss.of_batch`, so that side heads (`model.exits`) learn with it."""
-    learners: bool = False
-    """It reaches model and rows only through the ops `init`, `train`, `evaluate` and `evaluate_local`, so a job may bring a `learner`."""
     summed: str = ""
     """The op whose output `weights`, made from its input `weights`, is an update of which only the root needs the weighted mean; '': there is none.
     A simulated cell can add such updates over the air."""
@@ -276,6 +274,8 @@ class Method(Struct, frozen=True):
     """Its jobs work on a model of the registry, whose file their nodes are given. A method that serves need not say so."""
     variant: Callable[[JobFile], Method | None] = no_variant
     """job -> the descriptor that holds in place of this one, with other roles, messages or ops, and the same name and plan; None: this one."""
+    learners: bool = False
+    """It reaches model and rows only through the ops `init`, `train`, `evaluate` and `evaluate_local`, so a job may bring a `learner`."""
 
     @property
     def reads_data(self) -> bool:
