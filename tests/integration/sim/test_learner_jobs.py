@@ -56,7 +56,7 @@ def test_fedavg_gives_the_weighted_mean_of_learners_that_keep_their_state():
         {"method": GOSSIP, "aggregation": {"rule": "clipped", "clip": 5}},
         {"method": GOSSIP, "compression": {"up": {"quantize": 8}}},
     ],
-    ids=lambda keys: "-".join(keys),
+    ids="-".join,
 )
 def test_a_learner_learns(keys):
     status, _ = simulated(learner_spec(learner=MAE, train={"rounds": 12}, **keys))
