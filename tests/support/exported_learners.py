@@ -1,4 +1,4 @@
-"""Learners whose results the tests load and export. `tokens` imports torch only when it is called."""
+"""Learners whose results the tests load and export. Those that need torch import it late."""
 
 from __future__ import annotations
 
@@ -32,6 +32,22 @@ class Offset(Mean):
 
     def module(self, weights):
         return [self.base, *np.concatenate(list(weights.values())).tolist()]
+
+
+class Noisy(Mean):
+    """Its module gives other outputs each time."""
+
+    def module(self, weights):
+        import torch
+
+        class Net(torch.nn.Module):
+            def forward(self, rows):
+                return rows + torch.rand_like(rows)
+
+        return Net()
+
+    def example_input(self):
+        return np.ones((2, 2), np.float32)
 
 
 def tokens(context):

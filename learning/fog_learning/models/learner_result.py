@@ -109,7 +109,7 @@ def _check_origin(top: str, project: Path) -> None:
         spec = importlib.util.find_spec(top)
     except ValueError:  # it is imported, and has no spec
         spec = None
-    places = [] if spec is None else list(spec.submodule_search_locations or [spec.origin if spec.has_location else ""])
+    places = [] if spec is None else list(spec.submodule_search_locations or [str(spec.origin) if spec.has_location else ""])
     if not places or not all(place and Path(place).parent.resolve() == project for place in places):
         raise ConfigError(
             f"project: this process has another module named {top} ({(places and places[0]) or 'built in'}) than the one in {project}; "

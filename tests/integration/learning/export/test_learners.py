@@ -208,3 +208,10 @@ def test_both_precisions_answer_as_the_module(fleet: Fleet):
     for precision, tolerance in (("float32", 1e-5), ("float16", 2e-2)):
         np.testing.assert_allclose(answer(fleet.files(precision), **inputs), expected, atol=tolerance)
     assert b"exported_learners" not in fleet.files("float32").whole
+
+
+@pytest.mark.slow
+def test_a_file_that_differs_from_the_module_does_not_count(fleet: Fleet):
+    fleet.train(**job(f"{MODULE}:Noisy"))
+    assert "'output' of the export differs from that of the Learner's module" in fleet.type("model export m", 1)
+    assert not fleet.version.exports
