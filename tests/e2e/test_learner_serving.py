@@ -9,6 +9,7 @@ from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
 import numpy as np
+import pytest
 import torch
 
 import foglearn
@@ -18,6 +19,8 @@ from fogctl.jobfile import read_spec
 from foglearn.projects import ship
 from support import exported_learners
 from support.commands import Commands
+
+pytestmark = pytest.mark.slow
 
 JOB = """\
 name: reviews

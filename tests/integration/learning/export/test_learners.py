@@ -198,14 +198,19 @@ def test_what_cannot_be_exported_is_named(module: Any, example: Any, text: str):
         trace(Given(module, example), ARRAYS, file="m.onnx", opset=18, sizes=(1,))
 
 
-@pytest.mark.slow
-def test_both_precisions_answer_as_the_module(fleet: Fleet):
+@pytest.mark.parametrize(
+    ("option", "tolerances"),
+    [("--precision float32", {"float32": 1e-5}), pytest.param("", {"float32": 1e-5, "float16": 2e-2}, marks=pytest.mark.slow)],
+    ids=["float32", "all"],
+)
+def test_the_export_answers_as_the_module(fleet: Fleet, option: str, tolerances: dict[str, float]):
     fleet.train(**job(f"{MODULE}:tokens"))
-    fleet.type("model export m"), fleet.type("job result m")
+    fleet.type(f"model export m {option}"), fleet.type("job result m")
+    assert fleet.version.exports.keys() == tolerances.keys()
     inputs = {"input_ids": np.arange(18).reshape(3, 6), "attention_mask": np.tri(3, 6, 2, dtype=np.int64)}
     module = foglearn.load("m.safetensors", allow_models=[MODULE])
     expected = module(**{name: torch.tensor(rows) for name, rows in inputs.items()})["logits"].detach().numpy()
-    for precision, tolerance in (("float32", 1e-5), ("float16", 2e-2)):
+    for precision, tolerance in tolerances.items():
         np.testing.assert_allclose(answer(fleet.files(precision), **inputs), expected, atol=tolerance)
     assert b"exported_learners" not in fleet.files("float32").whole
 
