@@ -26,23 +26,28 @@ def live(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Live]:
         yield running
 
 
-@pytest.mark.parametrize("reference", ["simulated", pytest.param("live", marks=pytest.mark.slow)])
-def test_killed_workers_change_no_bit_of_the_photo_classifier(live: Live, reference: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+@pytest.mark.parametrize(
+    ("reference", "nodes"), [("simulated", 1), *(pytest.param(kind, 2, marks=pytest.mark.slow) for kind in ("simulated", "live"))]
+)
+def test_killed_workers_change_no_bit_of_the_photo_classifier(
+    live: Live, reference: str, nodes: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     (fleet, client), file = live, tmp_path / "shapes" / "job.yaml"
     fogctl(capsys, "new", file.parent, "--template", "torch")
+    submit = ("submit", file, *PATIENT, *sets(f"nodes.select.names={fleet.agents[:nodes]}"))
     if reference == "live":
-        expected = fleet.finished(client, fogctl(capsys, "submit", file, *PATIENT)["job"], SLOW_S)["digest"]
+        expected = fleet.finished(client, fogctl(capsys, *submit)["job"], SLOW_S)["digest"]
     else:
-        expected = fogctl(capsys, "sim", file, "--nodes", 2, "--out", tmp_path, *PATIENT)["result"]["digest"]
+        expected = fogctl(capsys, "sim", file, "--nodes", nodes, "--out", tmp_path, *PATIENT)["result"]["digest"]
 
-    job = fogctl(capsys, "submit", file, *PATIENT)["job"]
+    job = fogctl(capsys, *submit)["job"]
     for node, number in (("agent-1", 2), (CLOUD_NODE, 4)):
         fleet.until(client, job, lambda status, number=number: status["round"] >= number, f"round {number}", SLOW_S)
         (worker,) = psutil.Process(fleet.processes[node].pid).children()
         os.kill(worker.pid, signal.SIGKILL)
         assert client.request("job.status", job=job)["round"] < 10, "the kill came too late to show anything"
     status = fleet.finished(client, job, SLOW_S)
-    assert [(record["round"], record["updates"]) for record in status["history"]] == [(number, 2) for number in range(1, 11)]
+    assert [(record["round"], record["updates"]) for record in status["history"]] == [(number, nodes) for number in range(1, 11)]
     assert status["digest"] == expected and status["metrics"]["macro_f1"] > 0.8
 
 

@@ -16,7 +16,7 @@ def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.parametrize("template", ["sklearn", "table", pytest.param("torch", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("template", ["sklearn", *(pytest.param(name, marks=pytest.mark.slow) for name in ("table", "torch"))])
 def test_the_command_that_it_suggests_runs_the_project(template: str, capsys: pytest.CaptureFixture[str]):
     code, out, _ = run(capsys, "new", "My Project", "--template", template)
     (suggested,) = [shlex.split(line.partition("fogctl ")[2]) for line in out.splitlines() if "fogctl sim" in line]

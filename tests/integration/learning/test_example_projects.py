@@ -37,7 +37,7 @@ def test_one_node_with_kept_state_equals_the_plain_script(photos: Any, tmp_path:
         return train(*arguments)
 
     folder, epochs, train = tmp_path / "mine" / "slot-0", itertools.count(1), photos.train
-    sys.modules["sample"].write_photos(folder, slot=5, train=200, test=32)
+    sys.modules["sample"].write_photos(folder, slot=5, train=100, test=32)
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
     changes = sets("learner.arguments.data=mine")
     data = fogctl(capsys, "sim", EXAMPLES / "photos" / "job.yaml", "--nodes", 1, "--out", tmp_path, *changes)
