@@ -30,8 +30,8 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
     "learner_cpu_ratio": ("at most", 1.1, "CPU of a round, worker and Learner's process / an epoch of the plain script"),
 }
 PROJECT: Final = Path(__file__).parents[1] / "examples" / "photos"
-TRAIN_ROWS: Final = 1200
-TEST_ROWS: Final = 300
+TRAIN_ROWS: Final = 1000
+TEST_ROWS: Final = 250
 WARM_UP: Final = 2
 ROUNDS: Final = 20
 """Rounds that are measured, after those of the warm-up."""
