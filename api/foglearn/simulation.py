@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TextIO
 from msgspec import UNSET, Meta, Struct
 
 from fog_common import config
-from fog_common.errors import ConfigError, Refused, TimedOut
+from fog_common.errors import ConfigError, FogError, Refused, TimedOut
 from fog_common.wire.api.jobs import JobResult, JobStatus
 from fog_common.wire.api.states import ENDED
 from fog_common.wire.api.verbs import FetchResult, ReadJob
@@ -71,11 +71,20 @@ class Run:
     status: JobStatus = field(repr=False)
     history: list[Record] = field(repr=False)
     metrics: dict[str, float]
-    _result: Result = field(repr=False)
+    _results: dict[str, Result] = field(repr=False)
 
-    def result(self) -> Result:
-        """Return the trained model with its metrics."""
-        return self._result
+    def result(self, round: int | Literal["best"] | None = None) -> Result:
+        """Return the trained model with its metrics.
+
+        Args:
+            round: "best" or the number of an earlier round, if the job kept its model; by default the last one.
+
+        Raises:
+            Refused: The job has not kept that round.
+        """
+        if (found := self._results.get("" if round is None else str(round))) is None:
+            raise Refused(f"{self.status.job} has not kept the model of round {round}; say evaluation.keep_best or evaluation.keep_every")
+        return found
 
 
 def simulate(
@@ -136,7 +145,8 @@ def simulate(
     world, status, _ = run_simulation(setting, on_progress)
     reporter.report(status, final=True)
     project = setting.spec.get("learner", {}).get("project", "")
-    return Run(status, records(status, costs=not local), status.metrics, Result(*simulated_result(world, status.job), project))
+    bodies, read = simulated_results(world, status.job)
+    return Run(status, records(status, costs=not local), status.metrics, {key: Result(body, read, project) for key, body in bodies.items()})
 
 
 def run_simulation(
@@ -204,7 +214,12 @@ def _check_code(job: JobFile, allowed: Sequence[str]) -> None:
             raise Refused(f"{key}: {factory} is code that would run here; if you trust it, allow it: --allow-model {factory.partition(':')[0]}")
 
 
-def simulated_result(world: Simulation, job: str) -> tuple[JobResult, Callable[[str], memoryview]]:
-    """The result of a finished job, and the function that reads its files by digest."""
-    files = world.coordinator.files.contents
-    return world.coordinator.ask(FetchResult(job)), lambda digest: memoryview(files[digest])
+def simulated_results(world: Simulation, job: str) -> tuple[dict[str, JobResult], Callable[[str], memoryview]]:
+    """The results of a finished job by round ('' for the last, a number, or 'best'), and the function that reads their files by digest."""
+    assert world.coordinator.core is not None
+    files, entry = world.coordinator.files.contents, world.coordinator.core.book[job]
+    bodies = {key: world.coordinator.ask(FetchResult(job, key)) for key in ("", *map(str, sorted(entry.job.kept)))}
+    if entry.file.evaluation.keep_best:
+        with contextlib.suppress(FogError):  # no round may have been evaluated
+            bodies["best"] = world.coordinator.ask(FetchResult(job, "best"))
+    return bodies, lambda digest: memoryview(files[digest])

@@ -1,6 +1,7 @@
 """Predict one column of a CSV file from its numeric columns, with a small neural network."""
 
 import csv
+import io
 import math
 from functools import cache
 from pathlib import Path
@@ -14,18 +15,27 @@ import foglearn
 
 def read_rows(file, features, label, classes):
     """Return (features, class) for each line of the file."""
-    with file.open(newline="", encoding="utf-8-sig") as lines:
-        reader = csv.DictReader(lines, restval="")
-        if missing := [name for name in (*features, label) if name not in (reader.fieldnames or ())]:
-            raise ValueError(f"{file} has no column {', '.join(missing)}; correct `features` and `label` in job.yaml")
-        rows = []
-        for row in reader:
-            # Errors reach whoever runs the job, so they name the place and leave out the value.
-            where = f"{file}, line {reader.line_num}"
-            if row[label] not in classes:
-                raise ValueError(f"{where}: {label} is none of {', '.join(classes)}; correct `classes` in job.yaml")
-            rows.append((torch.tensor([number(row[name], f"{where}: {name}") for name in features]), classes.index(row[label])))
-        return rows
+    try:
+        text = file.read_text("utf-8-sig")
+    except UnicodeDecodeError:  # as Excel saves it on Windows
+        text = file.read_text("cp1252", errors="replace")
+    delimiter = max(",;\t", key=text.partition("\n")[0].count)
+    reader = csv.DictReader(io.StringIO(text), delimiter=delimiter, restval="", skipinitialspace=True)
+    if missing := [name for name in (*features, label) if name not in (reader.fieldnames or ())]:
+        raise ValueError(f"{file} has no column {', '.join(missing)}; correct `features` and `label` in job.yaml")
+    rows = []
+    for row in reader:
+        if not any(row[name].strip() for name in reader.fieldnames):
+            continue
+        # Errors reach whoever runs the job, so they name the place and leave out the value.
+        where = f"{file}, line {reader.line_num}"
+        if any(row.get(None, ())):
+            raise ValueError(f"{where} has more fields than the header")
+        if (kind := row[label].strip()) not in classes:
+            raise ValueError(f"{where}: {label} is none of {', '.join(classes)}; correct `classes` in job.yaml")
+        cells = {name: row[name].replace(",", ".") if delimiter == ";" else row[name] for name in features}  # semicolons go with decimal commas
+        rows.append((torch.tensor([number(cells[name], f"{where}: {name}") for name in features]), classes.index(kind)))
+    return rows
 
 
 def number(text, where):

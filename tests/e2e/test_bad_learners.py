@@ -20,6 +20,13 @@ def installed(spec, node):
     return spec | {"nodes": {"select": {"names": [node]}}, "placement": {"names": [node]}, "evaluation": {"where": "federated"}}
 
 
+def ended(process):
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
@@ -55,7 +62,7 @@ def test_bad_code_ends_its_own_job_and_no_other(fleet, how, since, words):
 
 @pytest.mark.parametrize(
     ("how", "words"),
-    [("differs", "share different arrays: agent-1 has 42 values"), ("rebases", "the frozen base is not the same on all nodes: agent-1 has")],
+    [("differs", "share different arrays: 42 values"), ("rebases", "the frozen base is not the same on all nodes: ")],
 )
 def test_nodes_whose_learners_differ_do_not_begin(fleet, how, words):
     fleet, client = fleet
@@ -66,13 +73,14 @@ def test_nodes_whose_learners_differ_do_not_begin(fleet, how, words):
 
 def test_a_server_needs_no_code_and_a_learner_ends_with_its_worker(fleet):
     fleet, client = fleet
-    spec = installed(learner_spec(name="long", train={"rounds": 100_000}), "agent-2") | {"placement": {"names": [CLOUD_NODE]}}
+    spec = installed(faulty_spec("spawns", since=1, name="long", train={"rounds": 100_000}), "agent-2") | {"placement": {"names": [CLOUD_NODE]}}
     job = client.request("job.submit", spec=spec)["job"]
     fleet.until(client, job, lambda status: status["round"] >= 2, "second round")
     server, trainer = (psutil.Process(fleet.workers_of(node)[0]) for node in (CLOUD_NODE, "agent-2"))
-    (learner,) = trainer.children()
+    (learner,) = (child for child in trainer.children() if child.name() != "sh")
+    (helper,) = learner.children()
     assert server.children() == []
     assert not [each.path for process in (server, trainer, learner) for each in process.memory_maps() if "libtorch" in each.path]
     trainer.kill()
-    fleet.until(client, job, lambda status: not learner.is_running() or learner.status() == psutil.STATUS_ZOMBIE, "end of the Learner")
+    fleet.until(client, job, lambda status: ended(learner) and ended(helper), "end of the Learner")
     fleet.cancel(client, job)

@@ -54,6 +54,7 @@ def test_a_numpy_client_gets_its_config_and_state_and_is_weighed_by_each_rounds_
     run = run_local(legacy_job(client), 3)
     assert largest_difference(run.weights, by_flower(LEGACY, 4, tmp_path)) <= 1e-6
     assert (run.numbers["calls"], run.numbers["rated_loss"], run.numbers["train_error"]) == (4, 0.25, 0.5)
+    assert run.numbers["client_examples"] == 5
 
 
 def test_a_bare_class_runs_under_gossip_with_the_jobs_config():

@@ -29,11 +29,11 @@ class Tuned(Head):
         self.base = nn.Sequential(nn.Linear(64, WIDTH), nn.ReLU(), nn.Linear(WIDTH, WIDTH), nn.ReLU(), nn.Linear(WIDTH, WIDTH))
         self.base[4].weight = self.base[2].weight
         self.base.requires_grad_(False)
-        self.register_buffer("shift", torch.randn(64) / 1000)
-        self.register_buffer("mask", torch.tensor([float("-inf"), 1e-12]))
+        self.base.register_buffer("shift", torch.randn(64) / 1000)
+        self.base.register_buffer("mask", torch.tensor([float("-inf"), 1e-12]))
 
     def features(self, x: Tensor) -> Tensor:
-        return self.base(x.flatten(1) + self.shift)
+        return self.base(x.flatten(1) + self.base.shift)
 
     def forward(self, x: Tensor) -> Tensor:
         return self.head(self.features(x))
@@ -63,6 +63,18 @@ class Following(Tuned):
         return super().forward(x)
 
 
+class Counting(Tuned):
+    """`seen` is outside the frozen layers, and changes too late for a trial to notice."""
+
+    def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
+        super().__init__(input_shape, classes)
+        self.register_buffer("seen", torch.zeros(1))
+
+    def forward(self, x: Tensor) -> Tensor:
+        self.seen += len(x) > 2
+        return super().forward(x)
+
+
 class Unseeded(Tuned):
     """`noise` is another one each time."""
 
@@ -76,5 +88,5 @@ class Sly(Tuned):
 
     def forward(self, x: Tensor) -> Tensor:
         if self.training and len(x) > 2:
-            self.shift += 0.001
+            self.base.shift += 0.001
         return super().forward(x)

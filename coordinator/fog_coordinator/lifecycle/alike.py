@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
 
 import msgspec
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
@@ -16,31 +15,33 @@ from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_common.wire.messages import WorkerState
 from fog_common.wire.types import FEW
 from fog_coordinator.lifecycle.frozen import other_base
+from fog_coordinator.lifecycle.learners import agree_on_learner, misfit_learner, unequal_learners
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.troubles import listed
 from fog_learning.data.scaling import drowned, inputs_of
 from fog_learning.job.sections import Data
 
-SAME_ARRAYS: Final = "make initial_weights return the same names, shapes and dtypes on every node, whatever its data"
-SAME_BASE: Final = "give every node the same pretrained weights"
-
 
 def unequal(job: Job, registry: Registry) -> str:
     """Reason for which the job's ready workers cannot train together; '' if they can."""
-    checks = (_unequal_learners,) if "learner" in job.spec else (_unequal_examples, _unequal_classes, _unequal_public, _unequal_weights)
-    return next((why for check in checks if (why := check(job, registry))), "")
+    if "learner" in job.spec:
+        return unequal_learners(job, registry)
+    return _unequal_examples(job, registry) or _unequal_classes(job, registry) or _unequal_public(job, registry) or _unequal_weights(job, registry)
 
 
 def agree(job: Job, registry: Registry) -> None:
     """Fix the shared facts that are not fixed yet, for all workers and those that join late."""
-    for _, worker in _workers(job, registry):
-        job.classes, job.weights = job.classes or worker.classes, job.weights or worker.weights
     root = job.seat(job.root)
-    job.layout = job.layout or _layout({name: worker.layout for name, worker in _workers(job, registry)}, root.node if root is not None else "")
     if root is not None and (node := registry.get(root.node)) is not None:
         profile = node.profile
         job.versions = dict(list({"foglearn": profile.version, "python": profile.python, **profile.libraries}.items())[:FEW])
+    if "learner" in job.spec:
+        agree_on_learner(job, registry)
+        return
+    for _, worker in _workers(job, registry):
+        job.classes, job.weights = job.classes or worker.classes, job.weights or worker.weights
+    job.layout = job.layout or _layout({name: worker.layout for name, worker in _workers(job, registry)}, root.node if root is not None else "")
     if job.inputs is None and (sets := _sets(job, registry)):
         job.inputs = _inputs(job, sets)
 
@@ -84,7 +85,7 @@ def note_scales(job: Job, registry: Registry, nodes: Iterable[str]) -> None:
 def misfit(job: Job, worker: WorkerState) -> str:
     """Reason for which a worker that joined late cannot take part; '' if it can. It may return with other files."""
     if "learner" in job.spec:
-        return _misfit_learner(job, worker)
+        return misfit_learner(job, worker)
     mine, theirs = worker.classes, job.classes
     if mine is not None and theirs is not None and mine.digest != theirs.digest:
         return (
@@ -100,30 +101,6 @@ def misfit(job: Job, worker: WorkerState) -> str:
         name = (job.spec.get("model") or {}).get("weights", "")
         return f"its file of model.weights {name} is {worker.weights or 'none'}, the job began with {job.weights}; copy it from another node and restart its agent"
     return other_base(job, worker)
-
-
-def _misfit_learner(job: Job, worker: WorkerState) -> str:
-    """A worker that does not run the Learner has no layout."""
-    if not worker.layout or not job.layout:
-        return ""
-    if worker.layout != job.layout:
-        return f"its Learner shares other arrays than those with which the job began; {SAME_ARRAYS}, and restart its agent"
-    if worker.weights != job.weights:
-        return f"its frozen base is {worker.weights or 'none'}, the job began with {job.weights or 'none'}; {SAME_BASE}, and restart its agent"
-    return ""
-
-
-def _unequal_learners(job: Job, registry: Registry) -> str:
-    """'' if the Learners of all nodes that run one share arrays of one form, and have one frozen base."""
-    workers = {name: worker for name, worker in _workers(job, registry) if worker.layout}
-    shared = {name: each.examples.shared for name, each in workers.items() if each.examples is not None and each.examples.shared is not UNSET}
-    if len(forms := _alike(shared, key=lambda each: (each.layout, each.buffers, sorted(each.dtypes.items())))) > 1:
-        groups = "; ".join(f"{_have(nodes)} {shared[nodes[0]].values} values (layout {shared[nodes[0]].layout[:8]})" for nodes in forms)
-        return f"the nodes' Learners share different arrays: {groups}; {SAME_ARRAYS}"
-    if len(bases := _alike({name: worker.weights for name, worker in workers.items()})) > 1:
-        groups = "; ".join(f"{_have(nodes)} {workers[nodes[0]].weights or 'none'}" for nodes in bases)
-        return f"the frozen base is not the same on all nodes: {groups}; {SAME_BASE}"
-    return ""
 
 
 def _misfit_examples(examples: ExampleSet, inputs: Inputs) -> str:
@@ -200,11 +177,11 @@ def _unequal_weights(job: Job, registry: Registry) -> str:
     return f"model.weights {name} is not the same file on all nodes: {groups}; copy one of them to all"
 
 
-def _alike(of: Mapping[str, Any], key: Callable[[Any], object] | None = None) -> list[list[str]]:
+def _alike(of: Mapping[str, Any]) -> list[list[str]]:
     """Groups of nodes with the same value, the first node's group first."""
     groups: dict[Any, list[str]] = {}
     for name, value in of.items():
-        groups.setdefault(value if key is None else repr(key(value)), []).append(name)
+        groups.setdefault(value, []).append(name)
     return list(groups.values())
 
 

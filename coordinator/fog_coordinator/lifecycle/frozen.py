@@ -43,6 +43,8 @@ def other_base(job: Job, worker: WorkerState) -> str:
     """Return why a worker that joined late lacks the job's frozen base, or '' if it has it."""
     if job.inputs is None or job.inputs.frozen is UNSET or worker.frozen == job.inputs.frozen:
         return ""
+    if job.spec["method"].get("layers"):  # such a job leaves nothing out, and has the digest only for its result
+        return ""
     return (
         f"its frozen base is {worker.frozen or 'unknown'}, the job began with {job.inputs.frozen}; give it the same foglearn, module and files "
         f"and restart its agent. If it is another kind of processor, {SAME_BASE}, then submit again"

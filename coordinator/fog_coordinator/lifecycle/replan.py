@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_coordinator.lifecycle.measured import learner_blocks, note_memory
+from fog_coordinator.lifecycle.learners import learner_blocks, note_memory
 from fog_coordinator.placement import choice, planner
 from fog_coordinator.placement.eligible import eligible, task_of, worker_of
 from fog_coordinator.state.jobs import Job

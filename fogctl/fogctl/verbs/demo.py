@@ -95,7 +95,7 @@ def _stay(session: Session, fleet: LocalFleet, model: str, data: dict[str, Any],
 
     address = f"{fleet.broker_config.host}:{fleet.broker_config.port}"
     commands = [f"  export FOGLEARN_BROKER={address}", f"  fogctl {VERB} {model} --on tier=edge" if model else f"  fogctl job result {data['job']}"]
-    commands.insert(1, f"  export FOGLEARN_SIGNING_KEY={shlex.quote(str(fleet.signing_key))}")
+    commands += ["to submit your own training code there, also:", f"  export FOGLEARN_SIGNING_KEY={shlex.quote(str(fleet.signing_key))}"]
     with contextlib.suppress(KeyboardInterrupt):
         session.out.result({**data, "broker_address": address}, [*lines, "", "the fleet runs until Ctrl-C; in another terminal:", *commands])
         while True:

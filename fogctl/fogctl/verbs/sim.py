@@ -136,7 +136,7 @@ def _simulate(setting: SimSetting, show: Callable[..., None], trace: TextIO | No
     """Run the job, and write its result to `out`. show: gets the fraction done and texts about it. Errors as of `foglearn.simulate`."""
     from fogctl.show.written import written_lines
     from foglearn.result import write_result
-    from foglearn.simulation import run_simulation, simulated_result
+    from foglearn.simulation import run_simulation, simulated_results
 
     def progress(world: Simulation, closed: int, rounds: int, ended: bool = False) -> None:
         simulated = () if setting.local else (f"{duration(world.kernel.now)} simulated",)
@@ -146,8 +146,12 @@ def _simulate(setting: SimSetting, show: Callable[..., None], trace: TextIO | No
     progress(world, status.round, status.rounds, ended=True)
     result = (_local if setting.local else _result)(setting, world, status, real_s)
     if out is not None:
-        result.data["result"] = write_result(*simulated_result(world, status.job), out.expanduser())
+        bodies, read = simulated_results(world, status.job)
+        result.data["result"] = write_result(bodies[""], read, out.expanduser())
         result.lines.extend(written_lines(result.data["result"]))
+        for key in filter(str.isdecimal, bodies):
+            best = " (the best round)" if "best" in bodies and bodies["best"].round == int(key) else ""
+            result.lines.append(f"{write_result(bodies[key], read, out.expanduser())['weights']}{best}")
     return result
 
 

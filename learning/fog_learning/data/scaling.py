@@ -7,8 +7,6 @@ from functools import reduce
 from math import sqrt
 from typing import Final
 
-from msgspec import UNSET
-
 from fog_common.errors import ConfigError
 from fog_common.wire.inputs import ExampleSet, Inputs, Moments, Scale
 from fog_learning.job.sections import Data, GivenScale
@@ -21,8 +19,6 @@ FLOAT32_STEP: Final = 2.0**-23
 def inputs_of(data: Data, examples: Iterable[ExampleSet]) -> Inputs:
     """Inputs of a job whose nodes have these examples, at least one. ConfigError if none of them may tell its moments, and one must."""
     sets = list(examples)
-    if sets[0].shared is not UNSET:  # a Learner scales its own inputs
-        return Inputs((), shared=sets[0].shared)
     first, told = sets[0], [each.moments for each in sets if each.moments is not None]
     total = reduce(merged, told) if told else None
     match data.scale:

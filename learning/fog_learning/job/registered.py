@@ -42,11 +42,3 @@ def registered_model(job: JobFile) -> RegisteredModel | None:
 def card_learner(card: ModelCard | None) -> LearnerSection | None:
     """Read the `learner` section of a card; None if it has none. Raises ConfigError if it is malformed, since a card may come from anybody."""
     return None if card is None or card.learner is UNSET else config.convert(card.learner, LearnerSection, key="learner")
-
-
-def learner_of(job: JobFile) -> LearnerSection | None:
-    """Return the Learner that a job runs: its own, or that of the version which it exports. Raises ConfigError as `card_learner` does."""
-    if job.learner is not UNSET:
-        return job.learner
-    wanted = registered_model(job)
-    return None if wanted is None else card_learner(wanted.card)

@@ -15,6 +15,7 @@ from fog_learning.models.layers import Shape
 def frozen_names(module: nn.Module, input_shape: Shape, first: Mapping[str, Tensor]) -> frozenset[str]:
     """Find the frozen parameters and buffers that forward passes in training mode leave unchanged.
 
+    A buffer counts only inside a submodule whose parameters are all frozen: others may well change later, as a moving average does.
     If one buffer of a layer changes, as BatchNorm's counter does, none of that layer's buffers counts as frozen.
 
     Args:
@@ -41,8 +42,13 @@ def frozen_names(module: nn.Module, input_shape: Shape, first: Mapping[str, Tens
     state, buffers = module.state_dict(), {name for name, _ in module.named_buffers(remove_duplicate=False)}
     changed = {name for name in first if name not in state or not same_bits(state[name], first[name])}
     layers = {name.rpartition(".")[0] for name in changed & buffers}
-    statistics = {name for name in buffers if name.rpartition(".")[0] in layers}
+    bases = tuple(f"{name}." for name, part in module.named_modules(remove_duplicate=False) if _is_frozen(part))
+    statistics = {name for name in buffers if name.rpartition(".")[0] in layers or not name.startswith(bases)}
     return frozenset(first.keys() - trained - trained_names(module) - changed - statistics)
+
+
+def _is_frozen(part: nn.Module) -> bool:
+    return {parameter.requires_grad for parameter in part.parameters()} == {False}
 
 
 def trained_names(module: nn.Module) -> set[str]:

@@ -7,7 +7,7 @@ import importlib.util
 import random
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, chdir, contextmanager
 from importlib.machinery import PathFinder
 from os import environ
 from pathlib import Path
@@ -64,13 +64,17 @@ def load_learner(
         return arrays
     if project is None and not is_allowed(section.factory, allow_models):
         raise Refused(f"{path} is the result of the Learner {section.factory}, which allow_models does not name; add it, or pass project=FOLDER")
-    places = ({name: str(place) for name, place in each.items()} for each in (datasets, weights))
-    context = _LocalContext(0, 1, card.seed or 0, "cpu", False, next(places), next(places), environ.get("FOGLEARN_DATA", ""))
+    places = ({name: str(Path(place).expanduser().absolute()) for name, place in each.items()} for each in (datasets, weights))
+    data_folder = (named := environ.get("FOGLEARN_DATA", "")) and str(Path(named).expanduser().absolute())
+    context = _LocalContext(0, 1, card.seed or 0, "cpu", False, next(places), next(places), data_folder)
     folder = None if project is None else Path(project).expanduser().resolve()
     with ExitStack() as stack:
         stack.enter_context(_keeping_random_state())
         if folder is not None:
             stack.enter_context(_importable(folder, section.factory, allow_models))
+            stack.enter_context(chdir(folder))  # as in the Learner's own process
+        stack.callback(setattr, sys, "argv", sys.argv)
+        sys.argv = [section.factory]
         try:
             learner = build_learner(_factory(section.factory, folder), context, section.arguments)
         except Mistake as error:

@@ -18,11 +18,21 @@ from msgspec import UNSET, UnsetType
 from fog_common.runtime.machine import Numbers
 from fog_learning.rounds.metrics import JobMetrics, recorded_name
 from fog_learning.rounds.worth import MOST, without_parts
-from fog_learning.training.counts import COUNT, MOST_PER_CALL, NAME, RESERVED, TRAIN, as_counts, consistent, counts_of, in_one_form
+from fog_learning.training.counts import (
+    COUNT,
+    LARGEST,
+    MOST_PER_CALL,
+    NAME,
+    RESERVED,
+    TRAIN,
+    as_counts,
+    class_totals,
+    consistent,
+    counts_of,
+    in_one_form,
+)
 
 EXAMPLES: Final = "examples"
-LARGEST: Final = 1e30
-"""Of a loss that another node tells."""
 STEADY: Final = 1e-12
 """Deviation of a target, relative to its mean, below which it is rounding."""
 ERROR, TARGET, VARIANCE = "error/", "target/", "variance/"
@@ -72,7 +82,7 @@ def _checked(part: Numbers, metrics: JobMetrics) -> Numbers:
         sound = len(plain) <= MOST_PER_CALL and all(map(credible, plain.values()))
     else:  # a loss that is NaN is passed on, so that the user hears of it
         plain = {name: part[name] for name in ("accuracy", "loss") if name in part}
-        sound = _is_part(part)
+        sound = _is_part(part) and (not classes or math.fsum(each.labels for each in class_totals(classes).values()) == part[EXAMPLES])
     return {**plain, **as_counts(in_one_form(classes)), EXAMPLES: part[EXAMPLES]} if sound else {}
 
 

@@ -17,6 +17,7 @@ from flwr.compat.common import recorddict_compat as legacy
 from flwr.proto.recorddict_pb2 import RecordDict as StoredRecords
 
 from fog_common.errors import ConfigError, OpError
+from fog_learning.training.counts import RESERVED, TRAIN
 from fog_learning.training.flower_server import FlowerProject, named_arrays
 from fog_learning.training.learner import Arrays, Context, Learner, Round
 
@@ -137,5 +138,12 @@ def _metrics(reply: Any) -> tuple[int, dict[str, Any]]:
 
 
 def _renamed(metrics: Mapping[str, Any], prefix: str) -> dict[str, float]:
-    """The single numbers, with `_` for other signs in their names, and without the prefix: `train_loss` is `loss`."""
-    return {re.sub(r"\W", "_", name).removeprefix(prefix): value for name, value in metrics.items() if isinstance(value, int | float)}
+    """The single numbers, under names that a job's history takes, and without the prefix: `train_loss` is `loss`."""
+    renamed = {}
+    for given, value in metrics.items():
+        name = re.sub(r"\W", "_", given, flags=re.ASCII).removeprefix(prefix)
+        if name in RESERVED or name.startswith(TRAIN) or not name[:1].isalpha():
+            name = f"client_{name}"
+        if isinstance(value, int | float):
+            renamed[name[:40]] = value
+    return renamed

@@ -168,7 +168,14 @@ class _Child:
             theirs.close()
             os.close(prints)
             os.close(stack)
-        self.end = weakref.finalize(self, _end, self.process, self.socket, self._stack, self.output, os.getpid())
+        watchdog = subprocess.Popen(
+            ["/bin/sh", "-c", f"read line; kill -s KILL -- -{self.process.pid}"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+        )  # however this process ends, the pipe closes, and what the Learner has started is killed
+        self.end = weakref.finalize(self, _end, self.process, watchdog, self.socket, self._stack, self.output, os.getpid())
 
     def wait_for_answer(self, timeout_s: float) -> None:
         """TimeoutError; EOFError if the process has ended, even while one that it has forked holds the socket open."""
@@ -193,11 +200,13 @@ def _readable(fd: int, wait_s: float) -> bool:
     return bool(poll.poll(1000 * max(0.0, wait_s)))
 
 
-def _end(process: subprocess.Popen[bytes], sock: socket.socket, stack: int, output: Output, owner: int) -> None:
+def _end(process: subprocess.Popen[bytes], watchdog: subprocess.Popen[bytes], sock: socket.socket, stack: int, output: Output, owner: int) -> None:
     if os.getpid() != owner:  # a fork of the worker or the simulator
         return
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
+    with watchdog:
+        watchdog.kill()
     process.wait()
     sock.close()
     os.close(stack)

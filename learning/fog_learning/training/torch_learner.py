@@ -119,6 +119,10 @@ class TorchLearner(Learner):
         Raises:
             TypeError: Neither its sampler nor its data set has a length.
         """
+        if isinstance(batches := getattr(loader, "sampler", None), torch.utils.data.BatchSampler):  # its length counts batches
+            return len(batches.sampler)
+        if isinstance(loader, list | tuple):
+            return sum(len(_first_tensor(batch)) for batch in loader)
         for part in ("sampler", "dataset"):
             if (length := _length(getattr(loader, part, None))) is not None:
                 return length
@@ -285,6 +289,12 @@ def _select_statistics(model: torch.nn.Module, buffers: Collection[str], pattern
         if not any(fnmatchcase(name, pattern) for name in buffers):
             raise ValueError(f"statistics: {pattern!r} matches no buffer; the model has {', '.join(islice(buffers, 10)) or 'none'}")
     return tuple(name for name in buffers if any(fnmatchcase(name, pattern) for pattern in patterns))
+
+
+def _first_tensor(batch: Any) -> Any:
+    while isinstance(batch, Mapping | list | tuple):
+        batch = next(iter(batch.values() if isinstance(batch, Mapping) else batch))
+    return batch
 
 
 def _array(tensor: torch.Tensor) -> np.ndarray[Any, Any]:

@@ -22,7 +22,7 @@ class Client(NumPyClient):
         return moved, 10 * (self.slot + 1) + calls, {"note": "text stays out", "train-error": 0.5}
 
     def evaluate(self, parameters, config):
-        return 0.25, 5, {"calls": self.state["calls"]["n"] if "calls" in self.state else 0}
+        return 0.25, 5, {"examples": 5, "calls": self.state["calls"]["n"] if "calls" in self.state else 0}
 
 
 def client_fn(context):

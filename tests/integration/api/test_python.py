@@ -184,3 +184,27 @@ def test_the_client_needs_neither_numpy_nor_the_command_line() -> None:
     heavy = "assert not {'numpy', 'torch', 'typer', 'fogctl', 'fog_sim'} & set(sys.modules)"
     code = f"import sys, foglearn; assert 'msgspec' not in sys.modules; foglearn.connect, foglearn.Result, foglearn.Job; {heavy}"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+def test_a_simulation_gives_its_best_round(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    (tmp_path / "overshooting.py").write_text(LEARNER)
+    learner = {"import": "overshooting:Mean", "arguments": {"step": 4.0}, "metrics": {"error": "min"}, "project": str(tmp_path)}
+    job = {"name": "m", "method": {"name": "fedavg"}, "learner": learner, "train": {"rounds": 3}, "evaluation": {"keep_best": True}}
+    run = foglearn.simulate(job, 2, local=True)
+    assert [run.result(key).load(project=None)["w"][0] for key in ("best", 1, None)] == [2, 2, 14]
+    with pytest.raises(foglearn.Refused, match="has not kept the model of round 2"):
+        run.result(2)
+    (tmp_path / "job.yaml").write_text(json.dumps(job))
+    assert app.run(["sim", str(tmp_path / "job.yaml"), "--nodes", "2", "--out", str(tmp_path)]) == 0
+    assert "m.1.safetensors (the best round)" in capsys.readouterr().out
+    assert foglearn.load(tmp_path / "m.1.safetensors")["w"][0] == 2
+
+
+def test_a_result_loads_in_its_project_folder_and_without_the_callers_arguments(tmp_path: Path):
+    (tmp_path / "step.txt").write_text("0.5")
+    head = "import argparse\nargparse.ArgumentParser().parse_args()\nSTEP = float(open('step.txt').read())\n"
+    (tmp_path / "configured.py").write_text(head + LEARNER + "    def module(self, weights):\n        return STEP\n")
+    job = {"name": "m", "method": {"name": "fedavg"}, "learner": {"import": "configured:Mean", "project": str(tmp_path)}, "train": {"rounds": 1}}
+    before = (Path.cwd(), list(sys.argv))
+    assert foglearn.simulate(job, 1, local=True).result().load() == 0.5
+    assert (Path.cwd(), sys.argv) == before

@@ -75,6 +75,8 @@ def test_segmentation_reports_both_losses_and_the_iou_of_all_pixels(tmp_path: Pa
         ("a,b,kind\n1,2,secret\n", "line 2: kind is none of x, 1"),
         ("a,b,kind\n1,2\n", "line 2: kind is none of x, 1"),
         ("\ufeffa,b,kind\n1,2,x\n3,4,1\n", "has 2 rows, and needs at least 3"),
+        ("a;b;kind\r\n1,5;2;x\r\n;;\r\n3;4;1\r\n", "has 2 rows, and needs at least 3"),
+        ("a,b,kind\n1,5,2,x\n", "line 2 has more fields"),
     ],
 )
 def test_the_table_names_the_place_of_a_bad_value_and_not_the_value(lines: str, problem: str, tmp_path: Path):

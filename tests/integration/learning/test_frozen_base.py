@@ -163,6 +163,6 @@ def test_a_worker_that_comes_back_with_another_base_takes_no_part(monkeypatch: p
 def test_a_change_that_the_preflight_missed_ends_the_job_with_a_way_on():
     world = Simulation(2, PRESETS["lan"], BACKEND)
     status = world.run(world.submit(spec_of("Sly")), 300.0)
-    assert status["state"] == "failed" and "training changed shift" in status["why"] and "send_frozen: true" in status["why"]
+    assert status["state"] == "failed" and "training changed base.shift" in status["why"] and "send_frozen: true" in status["why"]
     run = Run(spec_of("Sly", {"send_frozen": True}))
-    assert np.allclose(run.result["shift"] - run.first["shift"], 0.006)
+    assert np.allclose(run.result["base.shift"] - run.first["base.shift"], 0.006)

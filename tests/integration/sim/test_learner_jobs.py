@@ -7,8 +7,12 @@ import re
 
 import numpy as np
 import pytest
+from msgspec import UNSET
+from msgspec.structs import replace
 
 import foglearn
+from fog_agent.worker import hosting
+from fog_common.wire.inputs import LearnerCosts
 from fog_learning.job.reading import job_from, load_job
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
@@ -82,3 +86,18 @@ def test_code_that_fails_later_ends_the_job_with_node_and_line(keys):
     status, _ = simulated(faulty_spec("raises", since=2, train={"rounds": 8}, **keys))
     assert status["state"] == "failed"
     assert "node-" in status["line"] and line_of("reshape(3)") in status["line"], status["line"]
+
+
+@pytest.mark.parametrize(
+    "lie",
+    [
+        lambda told: replace(told, shared=UNSET),
+        lambda told: replace(told, shared=replace(told.shared, layout="other", size_bytes=2**50)),
+        lambda told: replace(told, costs=LearnerCosts(1.0, 2**50)),
+    ],
+)
+def test_one_nodes_report_does_not_decide_for_the_job(monkeypatch, lie):
+    disclosed = hosting.disclosed
+    monkeypatch.setattr(hosting, "disclosed", lambda told, setup, job: disclosed(told and lie(told) if setup.node == "cloud-1" else told, setup, job))
+    status, job = simulated(learner_spec(), nodes=2)
+    assert status["state"] == "finished" and job.inputs.shared.values == 42 and max(job.needs.values()) < 2**30

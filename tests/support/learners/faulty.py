@@ -2,6 +2,7 @@
 
 import ctypes
 import os
+import subprocess
 import sys
 
 import numpy as np
@@ -51,6 +52,8 @@ class Faulty(Linear):
                 metrics["loss"] = "low"
             case "forgets":
                 return weights
+            case "spawns" if round.number == 1:
+                self.helper = subprocess.Popen(["sleep", "600"])
             case "pickles":
                 round.state["optimiser"] = object()
         return weights, metrics

@@ -78,7 +78,7 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     @property
     def is_base(self) -> bool:
         """Whether it is plain pretrained weights, which jobs name as `weights`."""
-        return self.format == "safetensors" and self.card is None and not self.job
+        return self.format == "safetensors" and self.card is None and not self.job and not self.exports
 
     @property
     def trained_module(self) -> ShippedModule | None:

@@ -66,13 +66,13 @@ def test_a_call_that_never_returns_is_ended_and_the_next_one_works(how, line, ca
     backend = opened(faulty_spec(how, since=2))
     before = set(psutil.Process().children())
     assert backend.preflight() == []
-    (process,) = set(psutil.Process().children()) - before
+    processes = set(psutil.Process().children()) - before
     first = trained(backend)[0]["weights"]
     backend._process._timeout_s, limit = 0.3, backend._process._timeout_s  # only now, since a busy machine may start slowly
     with pytest.raises(OpError, match=rf"train did not return within 0.3 s \({line}.*raise learner.timeout_s"):
         trained(backend, 2)
     backend._process._timeout_s = limit
-    assert not process.is_running()
+    assert processes and not any(process.is_running() for process in processes)
     assert len(capfd.readouterr().err.splitlines()) <= MOST_LINES + 1
     assert trained(backend)[0]["weights"].encode() == first.encode()
 

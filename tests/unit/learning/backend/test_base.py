@@ -8,8 +8,8 @@ from fog_learning.backend.base import BACKENDS, open_backend
 from fog_learning.job.sections import JobFile
 
 JOB = JobFile("j", {"name": "fedavg"}, {"name": "mlp"})
-TRAINING = [name for name in BACKENDS if name not in ("onnx", "standin_sessions", "exports")]
-"""The others take a model of the registry, and are tested with the methods that use them."""
+TRAINING = [name for name in BACKENDS if name not in ("onnx", "standin_sessions", "exports", "learner")]
+"""The others take a model of the registry or a Learner, and have tests of their own."""
 
 
 @pytest.mark.parametrize("name", TRAINING)

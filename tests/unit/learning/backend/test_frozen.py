@@ -36,6 +36,7 @@ def opened(job: JobFile, **options: Any) -> TorchBackend:
         ("Normed", {}, {"norm.running_mean", "norm.running_var", "norm.num_batches_tracked"}),
         ("Normed", {"stays": True}, set()),
         ("Following", {}, {"average"}),
+        ("Counting", {}, {"seen"}),
         ("Unseeded", {}, {"noise"}),
     ],
 )

@@ -197,3 +197,8 @@ def test_a_trial_names_the_metrics_that_evaluate_does_not_return():
     f1, macro_f1, _, iou = missing_metrics(job, part(2, F1=0.5, loss=1.0))
     assert f1 == "learner.metrics: the job names f1, but evaluate returns F1, loss; return it, or correct the name"
     assert "foglearn.class_counts" in macro_f1 and "the formula of iou reads fp, tp" in iou
+
+
+def test_the_built_in_loop_counts_each_example_once():
+    metrics, honest = ledger_of(built_in_job(["macro_f1"])).metrics, classified([0, 1], [0, 1])
+    assert believed(honest, metrics) and not believed(honest | {"count/confusion/0/0": 1e12}, metrics)

@@ -200,3 +200,15 @@ def test_mistakes_are_named() -> None:
     ):
         with pytest.raises((ValueError, TypeError, NotImplementedError), match=text):
             call()
+
+
+@pytest.mark.parametrize(
+    "loader",
+    [
+        DataLoader(ROWS, sampler=torch.utils.data.BatchSampler(range(40), 16, drop_last=False), batch_size=None),
+        [ROWS[:16], ROWS[16:]],
+        [{"x": ROWS[:][0]}],
+    ],
+)
+def test_rows_are_counted_and_not_batches(loader: Any):
+    assert TorchLearner(Context(), Net(), loader).num_examples() == 40
