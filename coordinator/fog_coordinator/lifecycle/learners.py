@@ -15,7 +15,6 @@ from fog_common.wire.findings import BlockReport
 from fog_common.wire.inputs import Inputs, LearnerCosts, SharedWeights
 from fog_common.wire.messages import WorkerState
 from fog_common.wire.types import LARGEST
-from fog_coordinator.placement.eligible import worker_of
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.troubles import listed
@@ -44,7 +43,7 @@ class Report(NamedTuple):
 
 
 def _workers(job: Job, registry: Registry) -> dict[str, WorkerState]:
-    workers = ((name, worker_of(job, registry.get(name))) for name in sorted(job.participants()))
+    workers = ((name, node.workers.get(job.id)) for name in sorted(job.participants()) if (node := registry.get(name)) is not None)
     return {name: worker for name, worker in workers if worker is not None and worker.layout}
 
 

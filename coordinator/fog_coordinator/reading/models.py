@@ -132,7 +132,7 @@ def push_weights(core: Core, now: float, user: str, question: PushWeights) -> Pu
     check_model_name(core.models, question.model)
     if same := next((version for version in core.models.versions(question.model) if version.source == question.file), None):
         return Pushed(model=same.ref, repeated=True)
-    return Pushed(model=core.registrar.add(now, ModelVersion(name=question.model, source=question.file, user=user)).ref)
+    return Pushed(model=core.registrar.add(now, ModelVersion(name=question.model, source=question.file, user=user, is_base=True)).ref)
 
 
 def _check_uploaded(core: Core, file: StoredFile) -> None:

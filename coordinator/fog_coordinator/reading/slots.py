@@ -18,7 +18,8 @@ from fog_coordinator.state.book import Entry
 from fog_coordinator.state.history import History, times_named
 from fog_coordinator.state.jobs import Job
 from fog_learning.rounds.adapting import adapted_name
-from fog_learning.rounds.rating import LARGEST, OWN, credible
+from fog_learning.rounds.rating import OWN, credible
+from fog_learning.training.counts import LARGEST
 
 
 def data_slots(entry: Entry) -> tuple[SlotShown, ...]:

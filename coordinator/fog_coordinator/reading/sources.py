@@ -10,8 +10,9 @@ from fog_common.runtime.slots import Slots
 from fog_common.wire.api.jobs import SourceShown
 from fog_coordinator.reading.headline import headline
 from fog_coordinator.state.book import Entry
-from fog_learning.rounds.rating import LARGEST, credible
+from fog_learning.rounds.rating import credible
 from fog_learning.rounds.worth import ADDS, SHARE
+from fog_learning.training.counts import LARGEST
 
 
 def sources(entry: Entry) -> tuple[SourceShown, ...]:

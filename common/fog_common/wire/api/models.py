@@ -70,15 +70,12 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     exports: dict[Precision, Export] = {}
     failed: dict[Precision, str] = {}
     """Why the last attempt at an export has failed."""
+    is_base: bool = False
+    """It is plain pretrained weights, which jobs name as `weights`."""
 
     @property
     def ref(self) -> str:
         return f"{self.name}:{self.number}"
-
-    @property
-    def is_base(self) -> bool:
-        """Whether it is plain pretrained weights, which jobs name as `weights`."""
-        return self.format == "safetensors" and self.card is None and not self.job and not self.exports
 
     @property
     def trained_module(self) -> ShippedModule | None:
