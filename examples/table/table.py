@@ -3,6 +3,7 @@
 import csv
 import io
 import math
+import re
 from functools import cache
 from pathlib import Path
 
@@ -21,8 +22,11 @@ def read_rows(file, features, label, classes):
         text = file.read_text("cp1252", errors="replace")
     delimiter = max(",;\t", key=text.partition("\n")[0].count)
     reader = csv.DictReader(io.StringIO(text), delimiter=delimiter, restval="", skipinitialspace=True)
-    if missing := [name for name in (*features, label) if name not in (reader.fieldnames or ())]:
-        raise ValueError(f"{file} has no column {', '.join(missing)}; correct `features` and `label` in job.yaml")
+    decimal_commas = delimiter != "," and re.search(r"\d,\d", text) is not None
+    wanted = {name.casefold(): name for name in (*features, label)}
+    reader.fieldnames = [wanted.get(name.strip().casefold(), name) for name in reader.fieldnames or ()]
+    if missing := [name for name in wanted.values() if reader.fieldnames.count(name) != 1]:
+        raise ValueError(f"{file} has no column {', '.join(missing)} in its first line, or has it twice; correct `features` and `label` in job.yaml")
     rows = []
     for row in reader:
         if not any(row[name].strip() for name in reader.fieldnames):
@@ -33,14 +37,15 @@ def read_rows(file, features, label, classes):
             raise ValueError(f"{where} has more fields than the header")
         if (kind := row[label].strip()) not in classes:
             raise ValueError(f"{where}: {label} is none of {', '.join(classes)}; correct `classes` in job.yaml")
-        cells = {name: row[name].replace(",", ".") if delimiter == ";" else row[name] for name in features}  # semicolons go with decimal commas
-        rows.append((torch.tensor([number(cells[name], f"{where}: {name}") for name in features]), classes.index(kind)))
+        rows.append((torch.tensor([number(row[name], f"{where}: {name}", decimal_commas) for name in features]), classes.index(kind)))
     return rows
 
 
-def number(text, where):
+def number(text, where, decimal_commas):
+    if decimal_commas and "." in text:
+        raise ValueError(f"{where} has a point, but the file has decimal commas; save it without thousands separators")
     try:
-        if math.isfinite(value := float(text)):
+        if math.isfinite(value := float(text.replace(",", ".") if decimal_commas else text)):
             return value
     except ValueError:
         pass

@@ -76,6 +76,7 @@ def test_segmentation_reports_both_losses_and_the_iou_of_all_pixels(tmp_path: Pa
         ("a,b,kind\n1,2\n", "line 2: kind is none of x, 1"),
         ("\ufeffa,b,kind\n1,2,x\n3,4,1\n", "has 2 rows, and needs at least 3"),
         ("a;b;kind\r\n1,5;2;x\r\n;;\r\n3;4;1\r\n", "has 2 rows, and needs at least 3"),
+        ("A ; B;kind\n1,5;1.457;x\n", "line 2: b has a point"),
         ("a,b,kind\n1,5,2,x\n", "line 2 has more fields"),
     ],
 )
