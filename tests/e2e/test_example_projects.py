@@ -60,8 +60,8 @@ def test_scikit_learn_trains_without_torch_in_any_process(live: Live, tmp_path: 
     status = fleet.cancel(client, job)
     assert {node: sorted("/sklearn/" in maps for maps in each) for node, each in libraries.items()} == {
         CLOUD_NODE: [False],
-        "agent-1": [False, True],  # the worker, and the Learner's process
-        "agent-2": [False, True],
+        "agent-1": [False, False, True],  # the worker, the watchdog, and the Learner's process
+        "agent-2": [False, False, True],
     }
     assert not any("libtorch" in maps for each in libraries.values() for maps in each)
     assert status["metrics"]["accuracy"] > 0.85

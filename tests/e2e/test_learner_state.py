@@ -36,7 +36,7 @@ def run(fleet: Fleet, client: Client, keys: dict[str, Any], killed: tuple[str, .
     status = fleet.in_round(client, name, 1)
     for node in killed:
         status = fleet.in_round(client, name, status["round"] + 10)
-        for worker in fleet.workers_of(node):
+        for worker in fleet.workers_of(node)[:1]:  # the others are its children
             os.kill(worker, signal.SIGKILL)
         status = fleet.until(client, name, lambda status: any(t["incarnation"] > 1 for t in status["tasks"] if t["node"] == node), "restart")  # noqa: B023
     status = fleet.finished(client, name)
