@@ -1,4 +1,4 @@
-# A CNN with side heads behind its two convolutions, at which easy pictures can end: docs/early-exit.md.
+# A CNN with side heads behind its two convolutions, at which easy pictures can end: docs/methods/early-exit.md.
 # MNIST must be on the nodes, as for mnist-cnn.yaml. Afterwards `fogctl model export early-exit` measures the thresholds.
 name: early-exit
 method: {name: fedavg, local_steps: 100}

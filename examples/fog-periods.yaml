@@ -1,7 +1,7 @@
 # Fog learning with periods: nodes that seldom speak to the cloud, and large blocks that seldom travel.
 # Each cluster runs two rounds of its own for each round above it. fc1, 4160 of the model's 4810 parameters, is averaged in every fourth
 # round (and the last); in between each node keeps its own. Rounds in between are rated with fc1 of the last such round.
-#   fogctl sim examples/fog-periods.yaml --topology fleet.yaml --links fog        (docs/fog.md)
+#   fogctl sim examples/fog-periods.yaml --topology fleet.yaml --links fog        (docs/methods/fog.md)
 name: fog-periods
 method:
   name: fog

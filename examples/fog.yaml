@@ -1,5 +1,5 @@
 # Fog learning: the nodes of a cluster average among themselves, from neighbour to neighbour; one vector per cluster goes up.
-# The tree follows from the sites and tiers that the nodes announced; `topology:` says it otherwise (docs/fog.md).
+# The tree follows from the sites and tiers that the nodes announced; `topology:` says it otherwise (docs/methods/fog.md).
 #   fogctl demo --job examples/fog.yaml --agents 6 --sites 2
 name: fog
 method:

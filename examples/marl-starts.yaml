@@ -1,5 +1,5 @@
 # Three UAVs go through 24 layouts of users, and each learns a start for further layouts (Reptile).
-# The result is the three starts (docs/meta-learned-starts.md).   fogctl sim examples/marl-starts.yaml --local --out .
+# The result is the three starts (docs/methods/multi-agent.md).   fogctl sim examples/marl-starts.yaml --local --out .
 name: marl-starts
 method:
   name: marl

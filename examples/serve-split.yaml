@@ -1,4 +1,4 @@
-# Split the model that digits.yaml has trained between each edge node and the nodes above it (docs/split-inference.md).
+# Split the model that digits.yaml has trained between each edge node and the nodes above it (docs/methods/split-inference.md).
 # The same as: fogctl serve digits --on tier=edge --cut auto --activations float16 --objective latency --name serve-split
 # A model as small as this one is fastest uncut, and `auto` finds that; `cut: fc1` forces a cut.
 name: serve-split

@@ -1,4 +1,4 @@
-# Let the nodes answer requests with the model that digits.yaml has trained (docs/serving.md).
+# Let the nodes answer requests with the model that digits.yaml has trained (docs/how-to/serve.md).
 # The same as: fogctl serve digits --on tier=edge --name serve
 name: serve
 method: {name: serve}

@@ -162,7 +162,7 @@ def _parser() -> argparse.ArgumentParser:
             command.add_argument("--keep-broker", action="store_true", help="ask, and stay, at the broker and as the user that the file names")
             command.add_argument("--install", action="store_true", help="then do what `fog-agent install` does")
         else:
-            command.add_argument("--config", required=True, type=Path, metavar="FILE", help="YAML file, see `docs/agent.md`")
+            command.add_argument("--config", required=True, type=Path, metavar="FILE", help="YAML file, see `docs/how-to/agent.md`")
         command.add_argument("--debug", action="store_true", help="show a traceback with an error")
         if name == "check":
             command.add_argument("--json", action="store_true", help="machine-readable answer on standard output")

@@ -109,7 +109,7 @@ def _workers(config: AgentConfig) -> str:
     if config.spawner and not _is_socket(config.spawner):
         raise ConfigError(f"spawner: no socket at {config.spawner}; start `python -m fog_agent.process.spawner --socket {config.spawner}` first")
     if not probes.can_train(config):
-        return "torch is not installed: this node cannot train or rate, with numpy it can average, with onnxruntime it serves; install the package foglearn-agent-torch, or torch from PyTorch's CPU index (docs/packages.md)"
+        return "torch is not installed: this node cannot train or rate, with numpy it can average, with onnxruntime it serves; install the package foglearn-agent-torch, or torch from PyTorch's CPU index (docs/how-to/install.md)"
     return f"{config.max_workers} at a time, backend {config.backend}" + (", forked from a warm spawner" if config.warm_spawner else "")
 
 

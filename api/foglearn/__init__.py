@@ -1,6 +1,6 @@
 """The public API of foglearn. A name's module is imported when the name is first used, so `import foglearn` loads neither torch nor numpy.
 
-Start with connection.py (a live fleet) and simulation.py; docs/python.md is the manual.
+Start with connection.py (a live fleet) and simulation.py; docs/how-to/python.md is the manual.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The single faults that are measured, as schedules. Names are those of the table in docs/reliability.md."""
+"""The single faults that are measured, as schedules. Names are those of the table in docs/design/recovery.md."""
 
 from __future__ import annotations
 

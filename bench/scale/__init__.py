@@ -1,1 +1,1 @@
-"""The coordinator with thousands of nodes: `python -m bench.scale`, explained in docs/scale.md."""
+"""The coordinator with thousands of nodes: `python -m bench.scale`, explained in docs/results/scale.md."""

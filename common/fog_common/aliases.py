@@ -1,6 +1,6 @@
 """The one table of names that an earlier release had: modules, names in modules, and keys of files. Rows are never removed.
 
-`fog_common.deprecation` and `fog_common.config` read it only when a name is not found. docs/compatibility.md says how to add a row.
+`fog_common.deprecation` and `fog_common.config` read it only when a name is not found. docs/reference/compatibility.md says how to add a row.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The format version of everything that foglearn stores. docs/upgrading.md lists the formats and where each is converted.
+"""The format version of everything that foglearn stores. docs/how-to/upgrade.md lists the formats and where each is converted.
 
 Versions 1 and 2 carry no mark, so a reader tells them apart by their fields. From version 3 on, every record names its version.
 """

@@ -1,4 +1,4 @@
-# Links, not a job: `fogctl sim examples/digits.yaml --nodes 8 --links examples/links/cell.yaml` (docs/wireless.md).
+# Links, not a job: `fogctl sim examples/digits.yaml --nodes 8 --links examples/links/cell.yaml` (docs/methods/wireless.md).
 cell:
   speed_m_s: 15          # the nodes drive around in a disc of 500 m
   scheduler:

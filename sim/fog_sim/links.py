@@ -45,7 +45,7 @@ Interference = Annotated[float, Meta(ge=0, le=1)]
 
 
 class SchedulerModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The eNB gives each round's updates a resource block each (docs/wireless.md)."""
+    """The eNB gives each round's updates a resource block each (docs/methods/wireless.md)."""
 
     by: BlockRule = "joint"
     blocks: Annotated[int, Meta(ge=1, le=1000)] = 6
@@ -68,14 +68,14 @@ class SchedulerModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class AirModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The nodes send their updates at once, as analog values that add up on the way (docs/over-the-air.md)."""
+    """The nodes send their updates at once, as analog values that add up on the way (docs/methods/wireless.md)."""
 
     cutoff: Annotated[float, Meta(ge=0, le=1e6)] = 0.1
     """A node is silent in a round in which its power gain is below this fraction of the mean gain at the cell's edge. 0: all send."""
 
 
 class CellModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An LTE cell: nodes in a disc around the eNB, where the broker is. Formula and sources: docs/simulation.md."""
+    """An LTE cell: nodes in a disc around the eNB, where the broker is. Formula and sources: docs/how-to/simulate.md."""
 
     radius_m: Annotated[float, Meta(gt=0, le=1e5)] = 500.0
     speed_m_s: Annotated[float, Meta(ge=0, le=1e3)] = 0.0
@@ -189,7 +189,7 @@ _WIFI = LinkModel(up_bytes_s=3e6, down_bytes_s=4e6, latency_s=0.004, radio="wifi
 _LTE = LinkModel(up_bytes_s=LTE.send_bytes_s, down_bytes_s=LTE.receive_bytes_s, latency_s=0.04, radio="lte")
 LAN = LinkModel(up_bytes_s=100e6, down_bytes_s=100e6, latency_s=0.0003)
 PRESETS: dict[str, Fleet] = {
-    # sources of the figures: docs/simulation.md
+    # sources of the figures: docs/how-to/simulate.md
     "lan": Fleet(link=LAN),
     "wifi": Fleet(link=_WIFI, spread=0.3),
     "lte": Fleet(link=_LTE, spread=0.4),

@@ -1,4 +1,4 @@
-"""A training job in one process, as fast as its ops compute: no hosts, frames, links or costs (docs/simulation.md).
+"""A training job in one process, as fast as its ops compute: no hosts, frames, links or costs (docs/how-to/simulate.md).
 
 A simulated fleet takes the job up to its beginning, so that placement, preflight and the inputs' scale are the simulator's. Then `DirectTasks` runs it.
 """

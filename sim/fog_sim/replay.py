@@ -1,4 +1,4 @@
-"""The model of an asynchronous job, made again in one process from the order that its history keeps (docs/async.md)."""
+"""The model of an asynchronous job, made again in one process from the order that its history keeps (docs/methods/async.md)."""
 
 from __future__ import annotations
 

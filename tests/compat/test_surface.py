@@ -1,4 +1,4 @@
-"""Nothing vanishes from the recorded public surface, and the record has all that is new (docs/compatibility.md)."""
+"""Nothing vanishes from the recorded public surface, and the record has all that is new (docs/reference/compatibility.md)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ def shown(lines: list[str]) -> str:
 def test_nothing_has_vanished_and_all_is_recorded(kind: str) -> None:
     recorded = surface.recorded(kind)
     if gone := surface.vanished(kind, today(kind)):
-        pytest.fail(f"gone from {kind}.txt: {shown(gone)}. Programs rely on this; keep it working, see docs/compatibility.md", pytrace=False)
+        pytest.fail(
+            f"gone from {kind}.txt: {shown(gone)}. Programs rely on this; keep it working, see docs/reference/compatibility.md", pytrace=False
+        )
     if new := sorted(today(kind) - set(recorded)):
         pytest.fail(f"not yet in {kind}.txt: {shown(new)}. If it is meant to stay for good, record it: {surface.COMMAND}", pytrace=False)
     assert recorded == sorted(set(recorded)), f"{kind}.txt is not sorted, or has a line twice; run {surface.COMMAND}"

@@ -21,7 +21,7 @@ def documented(page: str) -> list[str]:
 
 def test_the_documented_lines_lead_to_an_answer(tmp_path: Path):
     needs("curl", shutil.which("curl"))
-    assert documented("README.md") == documented("docs/serving.md")
+    assert documented("README.md") == documented("docs/how-to/serve.md")
     make, _activate, export, serve, curl = documented("README.md")
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     with Commands(tmp_path, {"no_proxy": "127.0.0.1"}) as commands:

@@ -1,4 +1,4 @@
-"""Nodes join a fleet with TLS by the commands that people type (docs/joining.md)."""
+"""Nodes join a fleet with TLS by the commands that people type (docs/how-to/enrol.md)."""
 
 from __future__ import annotations
 

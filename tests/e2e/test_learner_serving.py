@@ -1,4 +1,4 @@
-"""A Learner's project is trained, exported and served by the commands of docs/serving.md, and answers as its module does."""
+"""A Learner's project is trained, exported and served by the commands of docs/how-to/serve.md, and answers as its module does."""
 
 from __future__ import annotations
 

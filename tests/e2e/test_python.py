@@ -25,7 +25,7 @@ from support.paths import ROOT
 
 __all__ = ["closed_port", "nobody_at_home"]
 
-MANUAL = (ROOT / "docs/python.md").read_text(encoding="utf-8")
+MANUAL = (ROOT / "docs/how-to/python.md").read_text(encoding="utf-8")
 
 
 @pytest.fixture(autouse=True)

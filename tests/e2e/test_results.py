@@ -1,4 +1,4 @@
-"""The result of a job is a model that works: on the raw rows of every node, by the lines of docs/results.md."""
+"""The result of a job is a model that works: on the raw rows of every node, by the lines of docs/how-to/use-a-result.md."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ JOB: Final[dict[str, Any]] = {
     "data": {"name": "rooms", "local": True},
     "train": {"rounds": 12, "lr": 0.3, "momentum": 0.9},
 }
-SNIPPETS: Final = [block.split("```")[0] for block in (ROOT / "docs/results.md").read_text(encoding="utf-8").split("```python\n")[1:]]
+SNIPPETS: Final = [block.split("```")[0] for block in (ROOT / "docs/how-to/use-a-result.md").read_text(encoding="utf-8").split("```python\n")[1:]]
 
 
 def write(file: Path, rows: list[list[Any]], columns: tuple[str, ...]) -> None:

@@ -1,4 +1,4 @@
-"""A module that no node has installed is pushed, trained, exported and served, as docs/registry.md says."""
+"""A module that no node has installed is pushed, trained, exported and served, as docs/how-to/registry.md says."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A project folder and base weights reach nodes that have neither, as docs/registry.md says."""
+"""A project folder and base weights reach nodes that have neither, as docs/how-to/registry.md says."""
 
 from __future__ import annotations
 

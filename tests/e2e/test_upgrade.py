@@ -1,4 +1,4 @@
-"""A fleet of the last version in the changelog is upgraded piece by piece, while it trains and serves (docs/upgrading.md)."""
+"""A fleet of the last version in the changelog is upgraded piece by piece, while it trains and serves (docs/how-to/upgrade.md)."""
 
 from __future__ import annotations
 

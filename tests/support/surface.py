@@ -1,4 +1,4 @@
-"""The public surface of the programs as lines of text, and its record in tests/compat/surface (docs/compatibility.md).
+"""The public surface of the programs as lines of text, and its record in tests/compat/surface (docs/reference/compatibility.md).
 
 `PYTHONPATH=tests python -m support.surface` adds what is new to the record. It never removes a line.
 """

@@ -1,4 +1,4 @@
-"""The two forms of a device's request and of its reply: the JSON of the HTTP server, and a binary one (docs/mqtt-requests.md). Pure."""
+"""The two forms of a device's request and of its reply: the JSON of the HTTP server, and a binary one (docs/how-to/mqtt-requests.md). Pure."""
 
 from __future__ import annotations
 

@@ -142,7 +142,9 @@ def _listeners(earlier: Listeners, listen: str, plain: Plain, password_port: int
         listeners = Listeners(host, earlier.certificates, earlier.passwords, port or earlier.plain or mosquitto.PLAIN_PORT)
     else:
         if plain == "close" and not earlier.certificates and earlier.plain:
-            raise ConfigError("--close-plain: nobody has a certificate yet; run the command without it, and move all nodes first (docs/tls.md)")
+            raise ConfigError(
+                "--close-plain: nobody has a certificate yet; run the command without it, and move all nodes first (docs/how-to/tls.md)"
+            )
         port = (port if port != earlier.plain else 0) or earlier.certificates or mosquitto.TLS_PORT
         listeners = Listeners(host, port, password_port or earlier.passwords or port + 1, earlier.plain if plain == "keep" else 0)
     ports = [port for port in (listeners.certificates, listeners.passwords, listeners.plain) if port]

@@ -22,7 +22,7 @@ ITERATIONS: Final = 101
 """Number of iterations of mosquitto_passwd; 192 random bits need no more."""
 QUOTAS: Final = """\
 # What one subscriber that reads slowly, or is away, may keep here; senders keep less than this on their way to it.
-# Beyond 250 nodes, make it four for each node: the coordinator gets so many at once after a start (docs/scale.md).
+# Beyond 250 nodes, make it four for each node: the coordinator gets so many at once after a start (docs/results/scale.md).
 max_queued_messages 1000
 max_queued_bytes 268435456
 # foglearn leaves no sessions behind; those of others are removed.

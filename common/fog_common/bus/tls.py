@@ -34,7 +34,7 @@ def check_plain_text(config: BrokerConfig) -> None:
     if not (config.has_tls or config.insecure or is_loopback(config.host)):
         raise ConfigError(
             f"broker: {config.host}:{config.port} would be reached in plain text, which the network can read and change; "
-            "use TLS (docs/tls.md), or allow it with `insecure: true` under `broker:` in the configuration file"
+            "use TLS (docs/how-to/tls.md), or allow it with `insecure: true` under `broker:` in the configuration file"
         )
 
 

@@ -35,7 +35,7 @@ def _checked(key: str, path: str, user: str, names: list[str], expires_at: float
     if names != [user]:
         raise ConfigError(f"{key}: {path} is that of {', '.join(names) or 'nobody'}, not of {user}; each name needs a certificate of its own")
     if expires_at < time.time():
-        raise ConfigError(f"{key}: {path} expired on {_day(expires_at)}; set this machine's clock, or get a new one (docs/tls.md)")
+        raise ConfigError(f"{key}: {path} expired on {_day(expires_at)}; set this machine's clock, or get a new one (docs/how-to/tls.md)")
     return expires_at
 
 

@@ -92,7 +92,7 @@ class Unit:
         if hidden(program):
             raise ConfigError(
                 f"{program} is out of a service's sight (ProtectHome); install the Debian package, or make an environment in /opt/foglearn"
-                " (docs/packages.md)"
+                " (docs/how-to/install.md)"
             )
         return program
 

@@ -1,1 +1,1 @@
-"""Sealing: what only the members of a job can read or alter (docs/sealing.md)."""
+"""Sealing: what only the members of a job can read or alter (docs/how-to/tls.md)."""

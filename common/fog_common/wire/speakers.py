@@ -1,4 +1,4 @@
-"""Who may say what to whom, and what comes of it: one row for each message of the wire. The table in docs/security.md is made from it.
+"""Who may say what to whom, and what comes of it: one row for each message of the wire. The table in docs/design/security.md is made from it.
 
     python -m fog_common.wire.speakers
 

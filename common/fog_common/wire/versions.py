@@ -1,4 +1,4 @@
-"""Which versions of foglearn work together (docs/upgrading.md). Pure."""
+"""Which versions of foglearn work together (docs/how-to/upgrade.md). Pure."""
 
 from __future__ import annotations
 

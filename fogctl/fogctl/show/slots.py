@@ -21,7 +21,11 @@ def slot_lines(status: JobStatus) -> list[str]:
     cells = [_cells(status, slot) for slot in status.slots]
     columns = [name for name in cells[0] if any(row[name] is not None for row in cells)]
     rows = [["-" if row[name] is None else str(row[name]) for name in columns] for row in cells]
-    notes = [] if "of round" in columns or "slot" in columns else ["no node has rated the model by itself: see `evaluation.where` in docs/fogctl.md"]
+    notes = (
+        []
+        if "of round" in columns or "slot" in columns
+        else ["no node has rated the model by itself: see `evaluation.where` in docs/how-to/manage-jobs.md"]
+    )
     return [*listing(columns, rows, ("of round", "not chosen", "rows")), *notes, *_adapted_lines(status)]
 
 

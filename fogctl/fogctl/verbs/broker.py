@@ -219,7 +219,10 @@ def _instructions(written: dict[str, Any]) -> list[str]:
     coordinator, *others = written["members"]
     newcomers = [member for member in others if member["new"]]
     if written["unrecorded"]:
-        lines += ["", f"# {coordinator['file']} lacks these lines; add them, and restart the coordinator (docs/coordinator.md says what they change)"]
+        lines += [
+            "",
+            f"# {coordinator['file']} lacks these lines; add them, and restart the coordinator (docs/how-to/coordinator.md says what they change)",
+        ]
         for section, entries in written["unrecorded"].items():
             lines += [f"{section}:", *(f"  {line}" for line in roster.listed(entries))]
     elif newcomers and not coordinator["new"] and "installed" not in written:

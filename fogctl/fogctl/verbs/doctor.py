@@ -90,7 +90,7 @@ def machine() -> Iterator[Check]:
             "torch",
             "warning",
             "not installed: no training on this machine",
-            "only agents need it; install the package foglearn-agent-torch, or torch from PyTorch's CPU index (docs/packages.md)",
+            "only agents need it; install the package foglearn-agent-torch, or torch from PyTorch's CPU index (docs/how-to/install.md)",
         )
     else:
         yield Check("torch", "ok", version("torch"))
@@ -136,7 +136,7 @@ def _protection(settings: Settings) -> Iterator[Check]:
         yield Check("certificate", "failed", str(error), "", error.exit_code)
     if settings.broker.insecure:
         found = "unsealed files and answers are accepted" if settings.broker.has_tls else "the network can read passwords and messages"
-        yield Check("plain text", "warning", f"`insecure: true`: {found}", "docs/tls.md says how a fleet moves to TLS")
+        yield Check("plain text", "warning", f"`insecure: true`: {found}", "docs/how-to/tls.md says how a fleet moves to TLS")
 
 
 def _messages(client: Client, anonymous: bool) -> Iterator[Check]:
@@ -207,10 +207,12 @@ def _coordinator(client: Client) -> Iterator[Check]:
     )
     yield Check("coordinator", "ok" if online else "warning", text, "" if online else "start `fog-agent run --config FILE` on the machines")
     if body.unknown:
-        hint = "restore its state from a backup, or end these jobs: see docs/coordinator.md"
+        hint = "restore its state from a backup, or end these jobs: see docs/how-to/coordinator.md"
         yield Check("coordinator", "warning", "; ".join(body.unknown), hint)
     if body.open:
         lacks = {"nodes": "every node is what it says, and may run everything", "operators": "every operator may do all"}
         found = f"its configuration has no {' and no '.join(f'`{name}:`' for name in body.open)}: {'; '.join(lacks[name] for name in body.open)}"
-        yield Check("trust", "warning", found, "fine for a test on one machine; for a network see docs/coordinator.md, and `fogctl broker init`")
+        yield Check(
+            "trust", "warning", found, "fine for a test on one machine; for a network see docs/how-to/coordinator.md, and `fogctl broker init`"
+        )
     yield from (Check("node", "warning", trouble) for trouble in body.troubles)

@@ -185,7 +185,9 @@ def result(
     out: Annotated[
         Path, typer.Option(metavar="DIR", help="Folder for JOB.safetensors, JOB.json and the nodes' own models; made if it is missing.")
     ] = Path("."),
-    round_: Annotated[str, typer.Option("--round", metavar="best|N", help="The model of an earlier round, if the job kept it (docs/jobs.md).")] = "",
+    round_: Annotated[
+        str, typer.Option("--round", metavar="best|N", help="The model of an earlier round, if the job kept it (docs/how-to/train.md).")
+    ] = "",
 ) -> None:
     """Fetch the weights and figures of an ended job."""
     from fogctl.show.classes import class_lines

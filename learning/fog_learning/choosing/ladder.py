@@ -1,4 +1,4 @@
-"""The schemes among which `up: auto` chooses, and the cheapest choice for a round's links. Pure (docs/compression-auto.md).
+"""The schemes among which `up: auto` chooses, and the cheapest choice for a round's links. Pure (docs/how-to/compress.md).
 
 The cost of a choice is rounds x the price of a round. A round lasts as long as its slowest node, and the rounds are the geometric mean, by rows, of
 those of the nodes' schemes.

@@ -1,4 +1,4 @@
-"""Messages of a cluster whose links are compressed (docs/fog.md). An update is a Contribution with `stamps`."""
+"""Messages of a cluster whose links are compressed (docs/methods/fog.md). An update is a Contribution with `stamps`."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ from fog_learning.codecs.scheme import Scheme
 
 
 def usual_step(scheme: Scheme) -> float | None:
-    """A consensus step near the fastest one that was measured (docs/fog.md); None if that depends on the shapes of the model."""
+    """A consensus step near the fastest one that was measured (docs/methods/fog.md); None if that depends on the shapes of the model."""
     match scheme.codec:
         case "topk" | "ternary":
             return min(0.5, 2 * scheme.amount)

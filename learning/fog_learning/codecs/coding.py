@@ -1,4 +1,4 @@
-"""The trained tensors of a model, as one vector, to bytes and back. docs/codecs.md has the formats.
+"""The trained tensors of a model, as one vector, to bytes and back. docs/reference/codecs.md has the formats.
 
 The bytes begin with the codec's number and its parameter. Decoding gives the same bits on every machine; encoding need not.
 """

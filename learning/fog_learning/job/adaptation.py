@@ -1,4 +1,4 @@
-"""The job's section `adaptation`: after the last round each node adapts the model to its own rows, and rates it (docs/personal.md)."""
+"""The job's section `adaptation`: after the last round each node adapts the model to its own rows, and rates it (docs/methods/personalised.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The job's section `rounds`: rounds that wait for a number of updates, whichever nodes they come from (docs/async.md)."""
+"""The job's section `rounds`: rounds that wait for a number of updates, whichever nodes they come from (docs/methods/async.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The job's section `own_models`: what becomes of the nodes' own models at its end (docs/results.md)."""
+"""The job's section `own_models`: what becomes of the nodes' own models at its end (docs/how-to/use-a-result.md)."""
 
 from __future__ import annotations
 

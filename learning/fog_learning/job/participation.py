@@ -41,7 +41,7 @@ SAMPLING_RULES: Final[dict[str, SamplingRule]] = {
     "fast": SamplingRule(lambda standing, round_: standing.seconds if round_ % EXPLORE_EVERY else standing.called, listens=True),
     "fair": SamplingRule(lambda standing, round_: standing.called),
 }
-"""The values of `participation.by`; docs/participation.md says which are unbiased."""
+"""The values of `participation.by`; docs/how-to/stragglers.md says which are unbiased."""
 
 
 def lot(seed: int, round_: int, slot: int) -> float:

@@ -175,7 +175,7 @@ class Nodes(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Stragglers(Struct, frozen=True, forbid_unknown_fields=True):
-    """Conditions under which a round closes, and the treatment of later updates (docs/jobs.md)."""
+    """Conditions under which a round closes, and the treatment of later updates (docs/how-to/train.md)."""
 
     quorum: Fraction = 1.0
     """Fraction of the live data tasks (rounded down, at least one) that must have answered before the adaptive deadline counts:

@@ -1,4 +1,4 @@
-"""The keys of a `model:` section that add side heads to a model of the zoo (docs/early-exit.md). Torch-free."""
+"""The keys of a `model:` section that add side heads to a model of the zoo (docs/methods/early-exit.md). Torch-free."""
 
 from __future__ import annotations
 

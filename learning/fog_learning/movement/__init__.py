@@ -1,1 +1,1 @@
-"""Which node processes which datapoint: the optimiser of network-aware learning (Tu et al., INFOCOM 2020). Arrays in, arrays out: docs/movement.md."""
+"""Which node processes which datapoint: the optimiser of network-aware learning (Tu et al., INFOCOM 2020). Arrays in, arrays out: docs/methods/network-aware.md."""

@@ -42,7 +42,7 @@ class MetaLearning(Struct, frozen=True, forbid_unknown_fields=True):
 
 class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     environment: EnvironmentSettings
-    """`name: uav | blocks | gymnasium | pettingzoo | own`, and its keys (docs/environments.md)."""
+    """`name: uav | blocks | gymnasium | pettingzoo | own`, and its keys (docs/methods/environments.md)."""
     agents: Annotated[int, Meta(ge=1, le=MOST_AGENTS)]
     """Agents of the environment. Each has a node, but with `mix: single` one node acts for all."""
     mix: Literal["single", "independent", "team", "vdn", "qmix"] = "vdn"
@@ -69,7 +69,7 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     layouts: Annotated[int, Meta(ge=1, le=1_000_000)] = 1
     """uav: so many layouts from `environment.layout` on take turns, each for a round, or with `meta` for a trial."""
     meta: MetaLearning | None = None
-    """The job's result is a start from which other layouts are learned (docs/meta-learned-starts.md)."""
+    """The job's result is a start from which other layouts are learned (docs/methods/multi-agent.md)."""
     starts: Annotated[tuple[Id, ...], Meta(max_length=MOST_AGENTS)] = ()
     """For each agent the name of its first weights, in place of one `model.weights` for all."""
 

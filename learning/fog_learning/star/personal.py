@@ -1,4 +1,4 @@
-"""The descriptor that methods share whose star gives each node a model of its own (docs/personal.md)."""
+"""The descriptor that methods share whose star gives each node a model of its own (docs/methods/personalised.md)."""
 
 from __future__ import annotations
 

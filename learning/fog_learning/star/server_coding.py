@@ -1,4 +1,4 @@
-"""The part of a star's server that compresses: it codes the calls, decodes the updates and keeps the receipts (docs/compression.md)."""
+"""The part of a star's server that compresses: it codes the calls, decodes the updates and keeps the receipts (docs/how-to/compress.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The part of a star's trainer that compresses: it makes the model of a call, and codes the update (docs/compression.md)."""
+"""The part of a star's trainer that compresses: it makes the model of a call, and codes the update (docs/how-to/compress.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A Flower client as a Learner: this side plays Flower's FedAvg server to it (docs/flower.md). Runs in the Learner's process."""
+"""A Flower client as a Learner: this side plays Flower's FedAvg server to it (docs/how-to/flower.md). Runs in the Learner's process."""
 
 from __future__ import annotations
 

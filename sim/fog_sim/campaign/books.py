@@ -119,7 +119,7 @@ class TreeBook(SharesBackend):
     """The plain ops, with a check that the weights before each training are a mean with each slot once, at its own weight."""
 
     TOLERANCE = 1e-6
-    """Largest accepted error of a share; a consensus ends with an error (docs/fog.md)."""
+    """Largest accepted error of a share; a consensus ends with an error (docs/methods/fog.md)."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)

@@ -24,7 +24,7 @@ READINGS: Final[dict[str, Callable[[LearningCurve], float]]] = {
 """Accuracy of a method whose sources answer for themselves."""
 SEPARATE: Final = ("transfer images", *AVERAGED)
 NETWORK: Final = (
-    "Bytes, seconds and joules are those of epochs in the simulator: five sources in an LTE cell with a radius of 500 m (docs/simulation.md), the junction and all "
+    "Bytes, seconds and joules are those of epochs in the simulator: five sources in an LTE cell with a radius of 500 m (docs/how-to/simulate.md), the junction and all "
     "that follows it at the eNB; sources of 4 GFLOP/s, the eNB's server 50 GFLOP/s. Places differ by seed. Ops give their first results again there, because only "
     "sizes count; ratings are left out."
 )

@@ -64,7 +64,7 @@ def report(found: FiveSourceRuns) -> Outcome:
             "Transfer images: one model; a step takes a batch of each source. Both have one answer per source: their validation loss is the mean of the five.",
         ],
         simulated=[
-            "Training is real: the ops of the jobs, one after another in one process. Over nodes the same ops give the same model (docs/papers.md).",
+            "Training is real: the ops of the jobs, one after another in one process. Over nodes the same ops give the same model (docs/results/survey.md).",
         ],
     )
 

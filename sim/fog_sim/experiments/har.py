@@ -50,7 +50,7 @@ def har_file(env: Mapping[str, str]) -> str:
     """ConfigError if the data set's folder lacks the file."""
     files = [place / FILE for place in places("uci-har", {}, env) if (place / FILE).is_file()]
     if not files:
-        raise ConfigError(f"the folder uci-har in FOGLEARN_DATA has no {FILE}; docs/multi-task.md says what it holds")
+        raise ConfigError(f"the folder uci-har in FOGLEARN_DATA has no {FILE}; docs/methods/multi-task.md says what it holds")
     return str(files[0])
 
 

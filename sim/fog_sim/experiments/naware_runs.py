@@ -17,7 +17,7 @@ Plans = partial[tuple[MovementProblem, MovementPlan]]
 PARTS: Final = ("process", "transfer", "discard", "unit", "offloaded", "discarded")
 """Of PointCosts."""
 TRAINED: Final = "Training is real: the ops of `network_aware`, one after another in one process, with the rows and the whole numbers of the plan. No message is sent."
-SYNTHETIC: Final = "Costs are synthetic, as in the paper; plans are those of the product's optimiser (docs/movement.md)."
+SYNTHETIC: Final = "Costs are synthetic, as in the paper; plans are those of the product's optimiser (docs/methods/network-aware.md)."
 
 
 def cost_seeds(settings: ExperimentSettings) -> range:

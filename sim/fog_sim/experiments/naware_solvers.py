@@ -101,7 +101,7 @@ def interior(error: ErrorCost, nodes: str, intervals: str = str(INTERVALS)) -> d
 
 
 def _highs(problem: MovementProblem) -> float:
-    """The linear program as docs/movement.md states the problem. Variables: kept [T, n], moved [T, L], discarded [T, n]."""
+    """The linear program as docs/methods/network-aware.md states the problem. Variables: kept [T, n], moved [T, L], discarded [T, n]."""
     from scipy.optimize import linprog
     from scipy.sparse import block_array, csr_array, eye_array
 

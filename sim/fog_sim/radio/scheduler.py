@@ -1,4 +1,4 @@
-"""The link mode `cell.scheduler`: a resource block and a power for some nodes of each round (docs/wireless.md). Pure."""
+"""The link mode `cell.scheduler`: a resource block and a power for some nodes of each round (docs/methods/wireless.md). Pure."""
 
 from __future__ import annotations
 

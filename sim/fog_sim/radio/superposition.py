@@ -1,4 +1,4 @@
-"""The link mode `cell.air`: over-the-air computation with truncated channel inversion (docs/over-the-air.md). Pure.
+"""The link mode `cell.air`: over-the-air computation with truncated channel inversion (docs/methods/wireless.md). Pure.
 
 Source: Zhu, Wang and Huang 2020, "Broadband analog aggregation for low-latency federated edge learning".
 """

@@ -69,7 +69,7 @@ def test_a_learner_learns(keys):
 
 
 def test_the_example_of_the_manual_runs(tmp_path):
-    blocks = re.findall(r"```\w+\n# (\S+)\n(.*?)```", (ROOT / "docs" / "learners.md").read_text(encoding="utf-8"), re.DOTALL)
+    blocks = re.findall(r"```\w+\n# (\S+)\n(.*?)```", (ROOT / "docs/how-to/learners.md").read_text(encoding="utf-8"), re.DOTALL)
     for name, text in blocks:
         (tmp_path / name).write_text(text)
     np.testing.assert_allclose(run_local(load_job(tmp_path / "job.yaml")).weights["w"], [1, 2, 3, 4], atol=1e-3)

@@ -1,4 +1,4 @@
-"""A model that is split over simulated nodes, with real sessions: docs/split-inference.md."""
+"""A model that is split over simulated nodes, with real sessions: docs/methods/split-inference.md."""
 
 from __future__ import annotations
 

@@ -55,8 +55,8 @@ def test_every_message_has_one_row():
 
 
 def test_the_document_shows_the_table():
-    text = (Path(__file__).parents[3] / "docs/security.md").read_text()
-    assert "\n".join(speakers.lines()) in text, "put the output of `python -m fog_common.wire.speakers` into docs/security.md"
+    text = (Path(__file__).parents[3] / "docs/design/security.md").read_text()
+    assert "\n".join(speakers.lines()) in text, "put the output of `python -m fog_common.wire.speakers` into docs/design/security.md"
 
 
 @pytest.mark.parametrize("speaker", ["pi-1", "pi-2", "operator"])

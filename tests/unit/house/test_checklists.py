@@ -80,7 +80,7 @@ def test_a_sensor_is_a_file_and_a_row():
 
 
 def test_an_objective_is_a_row_that_the_documentation_names():
-    assert f"# {' | '.join(OBJECTIVES)}\n" in (ROOT / "docs/placement.md").read_text()
+    assert f"# {' | '.join(OBJECTIVES)}\n" in (ROOT / "docs/design/placement.md").read_text()
 
 
 def test_a_verb_is_a_question_with_a_row():

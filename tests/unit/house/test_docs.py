@@ -11,7 +11,7 @@ import pytest
 import foglearn
 from support.source import PACKAGES, ROOT, product
 
-DOCS: Final = ("docs/architecture.md", "docs/security.md", "CONTRIBUTING.md", "README.md")
+DOCS: Final = ("docs/design/architecture.md", "docs/design/security.md", "CONTRIBUTING.md", "README.md")
 FOLDERS: Final = ("agent", "api", "bench", "common", "coordinator", "deploy", "docs", "examples", "fogctl", "learning", "sim", "systemd", "tests")
 MADE: Final = ("bench/results/",)
 """Written by a run, not part of the repository."""
@@ -58,13 +58,13 @@ def test_the_page_on_security_names_every_attack() -> None:
     written = {
         name for file in (ROOT / "tests/e2e/attacks").glob("test_*.py") for name in re.findall(r"^def (test_\w+)", file.read_text(), re.MULTILINE)
     }
-    assert set(re.findall(r"`(test_\w+)`", (ROOT / "docs/security.md").read_text())) == written
+    assert set(re.findall(r"`(test_\w+)`", (ROOT / "docs/design/security.md").read_text())) == written
 
 
 @pytest.mark.parametrize(
     ("text", "wrong"),
     [
-        ("[a](docs/none.md) [b](docs/adr/#top) [c](#words)", ["docs/none.md"]),
+        ("[a](docs/none.md) [b](docs/design/adr/#top) [c](#words)", ["docs/none.md"]),
         ("`common/fog_common/none.py` `common/fog_common/ids.py`", ["common/fog_common/none.py"]),
         ("`worker/none.py` `worker/store.py` `methods/NAME/`", ["worker/none.py"]),
         ("`fog_common.none` `fog_common.ids` `fog_learning.methods.*`", ["fog_common.none"]),

@@ -12,7 +12,7 @@ MOST_LINES: Final = 15
 
 
 def test_the_diff_is_that_of_the_two_scripts_and_is_short() -> None:
-    page = (ROOT / "docs" / "own-code.md").read_text()
+    page = (ROOT / "docs/tutorials/own-code.md").read_text()
     plain, federated = ((PHOTOS / name).read_text().splitlines() for name in ("plain.py", "federated.py"))
     diff = list(difflib.unified_diff(plain, federated, "plain.py", "federated.py", n=1, lineterm=""))
     shown = page.partition("```diff\n")[2].partition("```")[0]

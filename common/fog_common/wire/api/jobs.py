@@ -69,7 +69,7 @@ class ByteParts(Struct, frozen=True, kw_only=True):
 
 
 class Energy(Struct, frozen=True, kw_only=True):
-    """Joules of the job's nodes by use (docs/energy.md). Numbers are null, and source '', while nothing is known."""
+    """Joules of the job's nodes by use (docs/reference/energy.md). Numbers are null, and source '', while nothing is known."""
 
     value: float | None = None
     """Training: computing, sending and receiving by the job's workers, beside the power at rest."""

@@ -168,7 +168,7 @@ def test_the_documented_lines_adapt_a_result_to_a_new_node(method: str, tmp_path
     shown = world.run(world.submit(job), 400.0)["slots"][0]["adapted"][1]["rating"]
     write_result(world.coordinator.ask(FetchResult("personal")), lambda digest: memoryview(world.coordinator.files.contents[digest]), tmp_path)
     monkeypatch.chdir(tmp_path)
-    lines = (ROOT / "docs/personal.md").read_text(encoding="utf-8").split("```python\n")[1].split("```")[0]
+    lines = (ROOT / "docs/methods/personalised.md").read_text(encoding="utf-8").split("```python\n")[1].split("```")[0]
     if method == "fedper":
         lines = lines.replace('"personal.safetensors"', '"personal.safetensors", node="node-2"').replace("model.par", "model.model.head.par")
     rows = TorchBackend(job_from(job), {}, 3).rows

@@ -337,7 +337,7 @@ def test_metrics_that_cannot_be_collected_are_an_answer_and_the_coordinator_goes
 
 
 def test_the_documented_configuration_is_whole_and_holds_the_defaults(tmp_path: Path):
-    text = (ROOT / "docs" / "coordinator.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/how-to/coordinator.md").read_text(encoding="utf-8")
     file = tmp_path / "coordinator.yaml"
     file.write_text(text.partition("```yaml\n")[2].partition("```")[0])
     assert load_config(file) == CoordinatorConfig()

@@ -1,4 +1,4 @@
-"""The examples of docs/data.md do what the page says."""
+"""The examples of docs/how-to/data.md do what the page says."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from fog_learning.job.sections import JobFile
 from fog_learning.job.views import Transform
 from support.paths import ROOT
 
-PAGE = (ROOT / "docs/data.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/how-to/data.md").read_text(encoding="utf-8")
 
 
 def block(kind: str, word: str) -> str:
@@ -41,7 +41,7 @@ def test_the_table_is_read_as_its_job_says(tmp_path: Path):
 
 def test_the_arrays_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
-    exec(compile(block("python", "savez"), "docs/data.md", "exec"), {})
+    exec(compile(block("python", "savez"), "docs/how-to/data.md", "exec"), {})
     text = contents("machines", str(tmp_path / "machines.npz")).text
     assert text == "machines: 32 rows to train and 8 to test, shape [9, 128], 2 classes (busy: 20, idle: 20)"
 

@@ -1,4 +1,4 @@
-"""docs/jobs.md names every key of the job file, with its default."""
+"""docs/how-to/train.md names every key of the job file, with its default."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fog_learning.job.reading import job_from
 from fog_learning.job.sections import NEWER_SECTIONS, job_spec
 from support.paths import ROOT
 
-PAGE = (ROOT / "docs/jobs.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/how-to/train.md").read_text(encoding="utf-8")
 BLOCKS = [block.split("```")[0] for block in PAGE.split("```yaml\n")[1:]]
 
 
