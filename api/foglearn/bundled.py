@@ -1,4 +1,4 @@
-"""The examples, dashboards and alert rules that come with the package."""
+"""The examples, dashboards, alert rules and docs that come with the package."""
 
 from __future__ import annotations
 
@@ -28,6 +28,11 @@ def _root() -> Path:
 def examples_folder() -> Path:
     """Return the folder of the examples, which is not to be written to."""
     return _root() / "examples"
+
+
+def docs_folder() -> Path:
+    """Return the folder of the manual's Markdown pages."""
+    return _root() / "docs"
 
 
 def bundled_files() -> dict[Path, Path]:

@@ -18,6 +18,7 @@ from fogctl.verbs import (
     audit,
     broker,
     devices,
+    docs,
     doctor,
     enroll,
     examples,
@@ -61,6 +62,7 @@ app.add_typer(models.app, name="models")
 enroll.register(app)
 new.register(app)
 examples.register(app)
+docs.register(app)
 validate.register(app)
 predict.register(app)
 replay.register(app)

@@ -248,7 +248,7 @@ def local(operator: Operator) -> None:
     patch.setattr("fogctl.verbs.doctor.fleet", lambda _: [])
     patch.setattr("fog_agent.check._broker", lambda _: "answers")
     operator.type("validate digits.yaml", "methods list", "methods show fedavg", "models list", "models show lenet5", "doctor")
-    operator.type("examples bundled", "new mine --template sklearn", "paper list", "paper run fcddt-table4")
+    operator.type("examples bundled", "docs", "docs tls", "new mine --template sklearn", "paper list", "paper run fcddt-table4")
     for name, run in {
         "fog-agent check": lambda: agent.main(["check", "--config", "agent.yaml", "--json"]),
         "fog-coordinator check": lambda: coordinator._run(["check", "--state-dir", "coordinator", "--json"]),

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
-from itertools import pairwise
 from typing import Annotated, Any
 
 import typer
@@ -76,8 +74,9 @@ def _keys(plan: Any) -> list[dict[str, str]]:
     import msgspec
 
     from fog_common.config import describe
+    from fog_common.field_docs import field_docs
 
-    about = {name: text for kind in reversed(plan.__mro__) for name, text in _docstrings(kind).items()}
+    about = field_docs(plan)
     return [
         {
             "key": field.name,
@@ -89,25 +88,3 @@ def _keys(plan: Any) -> list[dict[str, str]]:
         }
         for field in msgspec.structs.fields(plan)
     ]
-
-
-def _docstrings(plan: Any) -> dict[str, str]:
-    """Field -> the string literal below it in the source; {} without the source."""
-    import ast
-    import textwrap
-
-    try:
-        tree = ast.parse(textwrap.dedent(inspect.getsource(plan)))
-    except (OSError, TypeError, SyntaxError):
-        return {}
-    body = tree.body[0].body if isinstance(tree.body[0], ast.ClassDef) else []
-    texts: dict[str, str] = {}
-    for field, after in pairwise(body):
-        if (
-            isinstance(field, ast.AnnAssign)
-            and isinstance(field.target, ast.Name)
-            and isinstance(after, ast.Expr)
-            and isinstance(after.value, ast.Constant)
-        ):
-            texts[field.target.id] = " ".join(str(after.value.value).split())
-    return texts

@@ -1,0 +1,40 @@
+"""The pages of the manual that come with the package."""
+
+from __future__ import annotations
+
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+from fog_common.errors import ConfigError
+from foglearn.bundled import docs_folder
+
+SECTIONS: Final = (".", "tutorials", "how-to", "methods", "reference", "results", "design")
+
+
+def pages() -> dict[str, Path]:
+    """Return the file of each page by its name, such as `how-to/tls`, in the order of the sections."""
+    folder = docs_folder()
+    return {file.relative_to(folder).with_suffix("").as_posix(): file for section in SECTIONS for file in sorted((folder / section).glob("*.md"))}
+
+
+def title(file: Path) -> str:
+    return file.read_text(encoding="utf-8").partition("\n")[0].lstrip("# ").replace("`", "")
+
+
+def find(name: str) -> str:
+    """Return the full name of a page.
+
+    Args:
+        name: `tls`, `how-to/tls`, or a link to the page, such as `../how-to/tls.md#revoke`. If two sections have the name, the first one is meant.
+
+    Raises:
+        ConfigError: There is no such page.
+    """
+    parts = [part for part in PurePosixPath(name.lower().partition("#")[0].removesuffix(".md")).parts if part not in ("..", "docs")]
+    wanted, known = "/".join(parts), pages()
+    for ending in (wanted, f"{wanted}/index"):
+        if found := next((page for page in known if f"/{page}".endswith(f"/{ending}")), None):
+            return found
+    near = [page for page, file in known.items() if parts and parts[-1] in f"{page} {title(file).lower()}"]
+    hint = f"did you mean {' or '.join(near[:3])}? " if near else ""
+    raise ConfigError(f"the manual has no page {name!r}; {hint}`fogctl docs` lists all pages")

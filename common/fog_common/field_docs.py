@@ -1,0 +1,28 @@
+"""The descriptions of keys: the string below each field of a struct, read from its source."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import textwrap
+from functools import cache
+from itertools import pairwise
+
+
+def field_docs(struct: type) -> dict[str, str]:
+    """Return the description of each field as one line, inherited fields included. Fields without one, or without source, are left out."""
+    return {name: text for kind in reversed(struct.__mro__) for name, text in _own_docs(kind).items()}
+
+
+@cache
+def _own_docs(kind: type) -> dict[str, str]:
+    try:
+        (definition,) = ast.parse(textwrap.dedent(inspect.getsource(kind))).body
+    except (OSError, TypeError, SyntaxError, ValueError):
+        return {}
+    texts = {}
+    for field, after in pairwise(definition.body if isinstance(definition, ast.ClassDef) else []):
+        match field, after:
+            case ast.AnnAssign(target=ast.Name(name)), ast.Expr(ast.Constant(str(text))):
+                texts[name] = " ".join(text.split())
+    return texts

@@ -1,0 +1,36 @@
+"""`fogctl docs`: read the manual in a terminal."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from fogctl.session import Session, command
+
+
+def register(app: typer.Typer) -> None:
+    command(app, "docs", connects=False)(docs)
+
+
+def docs(
+    session: Session,
+    page: Annotated[str | None, typer.Argument(metavar="[PAGE]", help="A page such as tls or how-to/tls. Without it, all pages are listed.")] = None,
+) -> None:
+    """Read the manual, which comes with the package."""
+    from foglearn import manual
+
+    files = manual.pages()
+    if page is None:
+        rows = [(name, manual.title(file)) for name, file in files.items()]
+        session.out.table({"pages": [{"page": name, "title": title} for name, title in rows]}, ("page", "title"), rows, "no pages are installed")
+        return
+    name = manual.find(page)
+    text = files[name].read_text(encoding="utf-8")
+    if session.out.live:
+        from rich.console import Console
+        from rich.markdown import Markdown
+
+        Console().print(Markdown(text, hyperlinks=False))
+    else:
+        session.out.result({"page": name, "text": text}, text.splitlines(), wrap=False)

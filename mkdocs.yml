@@ -1,0 +1,133 @@
+site_name: foglearn
+site_description: Train and serve models on unequal, badly connected edge machines
+site_dir: build/site
+use_directory_urls: false  # so that the site opens from the disk
+exclude_docs: "*.yaml"
+not_in_nav: /design/adr/0*.md
+extra_css: [style.css]
+
+theme:
+  name: material
+  font: false
+  features: [content.code.copy, navigation.indexes, navigation.tabs, search.highlight]
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+markdown_extensions:
+  - toc: {permalink: true, toc_depth: 3}
+  - pymdownx.superfences:
+      custom_fences:
+        - {name: mermaid, class: mermaid, format: !!python/name:pymdownx.superfences.fence_code_format }
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [api, common, learning]
+          options:
+            preload_modules: [fog_common, fog_learning]
+            filters: ["!^_"]
+            heading_level: 3
+            members_order: source
+            merge_init_into_class: true
+            show_bases: false
+            show_root_heading: true
+            show_source: false
+
+nav:
+  - Home:
+      - index.md
+      - limitations.md
+  - Tutorials:
+      - tutorials/first-job.md
+      - tutorials/own-code.md
+      - tutorials/serve-a-model.md
+      - tutorials/real-machines.md
+  - How-to guides:
+      - Train:
+          - how-to/train.md
+          - how-to/data.md
+          - how-to/learners.md
+          - how-to/own-metrics.md
+          - how-to/flower.md
+          - how-to/compress.md
+          - how-to/stragglers.md
+          - how-to/manage-jobs.md
+          - how-to/python.md
+      - Serve:
+          - how-to/use-a-result.md
+          - how-to/registry.md
+          - how-to/serve.md
+          - how-to/roll-out.md
+          - how-to/mqtt-requests.md
+      - Operate:
+          - how-to/install.md
+          - how-to/boards.md
+          - how-to/enrol.md
+          - how-to/tls.md
+          - how-to/agent.md
+          - how-to/coordinator.md
+          - how-to/monitor.md
+          - how-to/upgrade.md
+      - Research:
+          - how-to/simulate.md
+          - how-to/write-a-method.md
+  - Methods:
+      - methods/index.md
+      - methods/fedavg.md
+      - methods/async.md
+      - methods/fog.md
+      - methods/personalised.md
+      - methods/multi-task.md
+      - methods/distillation.md
+      - methods/fcddt.md
+      - methods/fpl.md
+      - methods/network-aware.md
+      - methods/multi-agent.md
+      - methods/environments.md
+      - methods/wireless.md
+      - methods/split-inference.md
+      - methods/early-exit.md
+  - Reference:
+      - reference/job-file.md
+      - reference/configuration.md
+      - reference/cli.md
+      - reference/python.md
+      - reference/protocols.md
+      - reference/metrics.md
+      - reference/energy.md
+      - reference/codecs.md
+      - reference/compatibility.md
+      - reference/glossary.md
+  - Results:
+      - results/index.md
+      - The system:
+          - results/flower-and-flare.md
+          - results/performance.md
+          - results/overhead.md
+          - results/scale.md
+          - results/fault-tolerance.md
+          - results/serving.md
+          - results/split-inference-costs.md
+          - results/placement-accuracy.md
+      - The papers:
+          - results/fog-learning.md
+          - results/decomposed-training.md
+          - results/flexible-parallel-learning.md
+          - results/network-aware-learning.md
+          - results/survey.md
+          - results/compression.md
+          - results/federated-methods.md
+          - results/wireless-links.md
+          - results/multi-agent-learning.md
+  - Design:
+      - design/architecture.md
+      - design/recovery.md
+      - design/security.md
+      - design/placement.md
+      - Decisions: design/adr/index.md

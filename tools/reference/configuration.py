@@ -1,0 +1,36 @@
+"""reference/configuration.md: the files of the programs and of the simulator."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from fog_agent.config import AgentConfig
+from fog_coordinator.shell.config import CoordinatorConfig
+from fog_sim.faults import Schedule
+from fog_sim.links import Fleet
+from fog_sim.shape import Shape
+from foglearn.settings import Settings
+from tools.reference.keys import keys, table
+
+INTRODUCTION: Final = """# Configuration
+
+Every key of the programs' and the simulator's YAML files. They are as strict as [the job file](job-file.md), and the tables read the same way."""
+
+FILES: Final = {
+    "agent": (AgentConfig, "`/etc/foglearn/agent.yaml`, or the file of `fog-agent --config`. See [the guide](../how-to/agent.md)."),
+    "coordinator": (
+        CoordinatorConfig,
+        "`/etc/foglearn/coordinator.yaml`, or the file of `fog-coordinator --config`. See [the guide](../how-to/coordinator.md).",
+    ),
+    "fogctl": (Settings, "`~/.config/foglearn/fogctl.yaml`, or the file of `fogctl --config`. `foglearn.connect` reads it too."),
+    "links": (Fleet, "The file of `fogctl sim --links`: simulated links and computers. See [the guide](../how-to/simulate.md)."),
+    "topology": (Shape, "The file of `fogctl sim --topology`: simulated nodes with their tiers and sites."),
+    "faults": (Schedule, "The file of `fogctl sim --faults`: faults that the simulator injects."),
+}
+
+
+def page() -> Iterator[str]:
+    yield INTRODUCTION
+    for name, (struct, place) in FILES.items():
+        yield from (f"## {name}", place, table(keys(struct)))

@@ -1,0 +1,18 @@
+"""Pieces of Markdown that read the same in MkDocs, on a code host and in a terminal."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+
+
+def text(words: str) -> str:
+    """Return one line in which only code spans are markup."""
+    parts = re.split(r"(`[^`]*`)", " ".join(words.split()))
+    return "".join(part if part.startswith("`") else re.sub(r"([*\[\]])", r"\\\1", part).replace("<", "&lt;") for part in parts)
+
+
+def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Return a table, or '' without rows."""
+    lines = ["| " + " | ".join(cell.replace("|", "\\|") for cell in row) + " |" for row in rows]
+    return "\n".join([f"| {' | '.join(columns)} |", "|---" * len(columns) + "|", *lines]) if lines else ""
