@@ -6,6 +6,7 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct, field
 
+from fog_common.mismatch import problems
 from fog_common.wire.api import models
 from fog_common.wire.projects import ShippedProject
 from fog_common.wire.serving import StoredFile
@@ -37,7 +38,8 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
     """Longest time that one call of the Learner may take."""
     project: str = ""
     """Folder with the code, relative to the job file. '': the job file's folder if the module is there; else the module is installed."""
-    weights: models.Reference | Annotated[tuple[models.Reference, ...], Meta(max_length=MOST_WEIGHTS)] = ()
+    # `str` is checked below: msgspec 0.22 corrupts memory when it frees the union of a text with a pattern and a list.
+    weights: str | Annotated[tuple[models.Reference, ...], Meta(max_length=MOST_WEIGHTS)] = ()
     """Pretrained weights in the registry, as `NAME:N` or `NAME:TAG`; `context.weights(NAME)` gives the file on the node."""
     shipped: ShippedProject | None = None
     """Set at submit, in place of `project`: the folder's archive and its signature."""
@@ -46,6 +48,9 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
     """Set by the coordinator: the files of `weights`, and the roles whose nodes need them and the project."""
 
     def __post_init__(self) -> None:
+        if isinstance(self.weights, str):
+            for _, problem in problems(self.weights, models.Reference, ()):
+                raise ValueError(f"weights: {problem}")
         names = [reference.partition(":")[0] for reference in self.weight_references]
         if twice := next((name for name in names if names.count(name) > 1), ""):
             raise ValueError(f"weights names {twice} twice, but context.weights({twice!r}) gives one file; keep one")

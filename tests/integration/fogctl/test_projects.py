@@ -105,6 +105,7 @@ def test_wrong_commands_say_what_is_wrong(terminal: Terminal):
     Path("cut.safetensors").write_bytes(BASE[:-1])
     write_project(Path("hidden"), {".fogignore": "train.py"})
     for command, why in {
+        "submit line/job.yaml --set learner.weights=Base": "learner.weights: expected NAME, NAME:NUMBER or NAME:TAG",
         "submit line/job.yaml --set learner.weights=base:2": "learner.weights: model 'base' has no version 2",
         f"submit line/job.yaml --set {shlex.quote('learner.weights=[base:1, base]')}": "names base twice",
         "submit zoo.yaml --set model.weights=bass:1": "model.weights: model 'bass'",
