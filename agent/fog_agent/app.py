@@ -145,32 +145,46 @@ class _Parser(argparse.ArgumentParser):
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = _Parser(prog="fog-agent", description="The agent of a node: announces it, runs and watches its workers.")
-    parser.add_argument("--version", action="version", version=f"fog-agent {version()}")
+    parser = _Parser(
+        prog="fog-agent", description="The agent of a node. It announces the node to the coordinator, and runs and supervises a worker for each job."
+    )
+    parser.add_argument("--version", action="version", version=f"fog-agent {version()}", help="Show the version and exit.")
     commands: Any = parser.add_subparsers(dest="command", required=True, metavar="run | check | join | install")
     described = {
-        "run": "run the daemon in the foreground, until SIGTERM",
-        "check": "check the configuration, the folder, the data sets, and the broker",
-        "join": "make this node's key, have it signed with a line of `fogctl enroll`, and write the configuration",
-        "install": "write the systemd unit and the configuration to their places, enable and start it",
+        "run": "Run the agent in the foreground until SIGTERM.",
+        "check": "Check the configuration, the state folder, the data sets, torch, the energy reader and access to the broker.",
+        "join": "Join a fleet with a line from `fogctl enroll`: create this node's key, get its certificate, and write the configuration.",
+        "install": "Install the systemd unit, the configuration and its keys, then enable and start the service.",
     }
     for name, text in described.items():
         command = commands.add_parser(name, help=text, description=text)
         if name == "join":
-            command.add_argument("line", metavar="LINE", help="other users see it in the list of processes; `-` reads it from standard input")
-            command.add_argument("--config", type=Path, metavar="FILE", help="file to make or to complete (default /etc/foglearn/agent.yaml)")
-            command.add_argument("--keep-broker", action="store_true", help="ask, and stay, at the broker and as the user that the file names")
-            command.add_argument("--install", action="store_true", help="then do what `fog-agent install` does")
+            command.add_argument(
+                "line",
+                metavar="LINE",
+                help="A line printed by `fogctl enroll`. Other users can see arguments in the process list, so `-` reads it from standard input.",
+            )
+            command.add_argument(
+                "--config", type=Path, metavar="FILE", help="Configuration file to create or complete (default: /etc/foglearn/agent.yaml)."
+            )
+            command.add_argument(
+                "--keep-broker",
+                action="store_true",
+                help="Enrol at the broker and as the user that the configuration file already names, and keep these settings.",
+            )
+            command.add_argument("--install", action="store_true", help="Also install and start the service, as `fog-agent install` does.")
         else:
-            command.add_argument("--config", required=True, type=Path, metavar="FILE", help="YAML file, see `docs/how-to/agent.md`")
-        command.add_argument("--debug", action="store_true", help="show a traceback with an error")
+            command.add_argument(
+                "--config", required=True, type=Path, metavar="FILE", help="The agent's configuration file; see `fogctl docs agent`."
+            )
+        command.add_argument("--debug", action="store_true", help="Show a traceback for errors.")
         if name == "check":
-            command.add_argument("--json", action="store_true", help="machine-readable answer on standard output")
+            command.add_argument("--json", action="store_true", help="Print the result as JSON on standard output.")
         if name in ("join", "install"):
-            command.add_argument("--prefix", type=Path, default=Path("/"), help="root of the file system to write to (default /)")
-            command.add_argument("--no-start", action="store_true", help="write the files, do not enable or start the service")
+            command.add_argument("--prefix", type=Path, default=Path("/"), help="Write the files below this root directory (default: /).")
+            command.add_argument("--no-start", action="store_true", help="Write the files, but do not enable or start the service.")
         if name == "install":
-            command.add_argument("--print", action="store_true", help="print what would be written, change nothing")
+            command.add_argument("--print", action="store_true", help="Print what would be written, and change nothing.")
     return parser
 
 

@@ -34,7 +34,7 @@ Module = Annotated[
     str,
     Meta(
         pattern=r"^[A-Za-z_][\w.]*(:[A-Za-z_]\w*)?(@[0-9a-f]{64})?\Z",
-        description="package.module:Factory, with @ and the SHA-256 of its file if wanted",
+        description="package.module:Factory, optionally followed by @ and the SHA-256 of its file",
     ),
 ]
 Seconds = Annotated[float, Meta(gt=0, le=86_400)]
@@ -46,81 +46,111 @@ class DeclaredLink(Link, frozen=True, forbid_unknown_fields=True):
 
 class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     node: Id
-    """The node's name in the fleet, and its user at the broker."""
+    """The node's name in the fleet, which is also its user name at the broker. It cannot be `coordinator`."""
     tier: Literal["thing", "edge", "fog", "cloud"] = "edge"
+    """The node's tier, from the smallest machines (`thing`) up to `cloud`. If the coordinator has a record of the node, the tier in that record
+    applies."""
     site: Id = "home"
-    """Nodes of one site share a local network; `cloud` is the coordinator's."""
+    """The node's site. Nodes of one site share a local network, and `cloud` is the coordinator's site. It must match the site in the
+    coordinator's record of the node, or the node receives nothing from the coordinator."""
     fleet: Id = "main"
-    """Name of the fleet in all topics: several fleets may share a broker."""
+    """The name of the fleet. It is part of every MQTT topic, so several fleets can share a broker."""
     broker: BrokerConfig = BrokerConfig()
+    """How the agent and its workers connect to the MQTT broker."""
     identity: IdentityConfig | None = None
-    """The node's certificate and key, as `fog-agent join` writes them; without them the node gets no sealed job."""
+    """The node's certificate and key, as `fog-agent join` writes them. Without them the node cannot take part in sealed jobs. With them it takes
+    only sealed jobs, unless `broker.insecure` is set."""
     state_dir: str = ""
-    """Folder of blobs, Saves and locks. '' = $STATE_DIRECTORY of the unit, otherwise ~/.local/state/foglearn/NODE."""
+    """The folder for checkpoints, downloaded files, worker logs and locks. Each agent needs its own. If it is empty, the agent uses
+    `$STATE_DIRECTORY`, which systemd sets, or else `~/.local/state/foglearn/NODE`."""
     datasets: dict[str, str] = {}
-    """Name of a data set -> local path. Every folder in $FOGLEARN_DATA is a data set of its name, too."""
+    """The node's data sets, as a map from name to local path. Every folder in `$FOGLEARN_DATA` is also a data set, named after the folder."""
     weights: dict[Id, str] = {}
-    """Name of a job's first weights (`model.weights`) -> safetensors file. $FOGLEARN_DATA/NAME.safetensors serves, too."""
+    """Initial weights that a job may name in `model.weights`, as a map from name to safetensors file. Every `NAME.safetensors` in
+    `$FOGLEARN_DATA` is available too. All nodes of a job need the same file, because any of them may have to run the server."""
     allow_models: tuple[Module, ...] = ()
-    """Models of one's own that a job may import on this node (`model: {import: "pkg.mod:Factory"}`): `pkg.mod:Factory`, or `pkg.mod` for all that
-    are defined there; with `@` and the SHA-256 of the file only as long as the file stays the same."""
+    """The custom models and environments that a job may import on this node. `pkg.mod:Factory` allows one, and `pkg.mod` allows all that the
+    module itself defines. Append `@` and the SHA-256 of the file to end the permission when the file changes.
+
+    The module must be installed next to foglearn or be on the agent's `PYTHONPATH`. The agent's working directory is not searched.
+    """
     policy: Policy = Policy()
-    """Which jobs may run here, with whom the node's rows are shared, what a day may cost: `fog_agent.policy`."""
+    """Which jobs may run on this node, who may receive its samples, and how much it may use in a day. The agent enforces the policy whatever the
+    coordinator places here. A key that is left out allows everything, except `modules`.
+
+    The names of operators, nodes and sites come from the coordinator, so the policy protects against jobs but not against a dishonest
+    coordinator. Only `modules` protects against both.
+    """
     methods: tuple[str, ...] = ()
-    """Learning methods of installed packages that a job may name on this node (entry points of the group `foglearn.methods`); those of
-    this program are always allowed."""
+    """Learning methods from installed packages that a job may use on this node (entry points in the group `foglearn.methods`). The coordinator
+    and fogctl must allow them too. The built-in methods are always allowed."""
     labels: dict[Id, Annotated[str, Meta(max_length=64)]] = {}
-    """Free text for people and selectors; sent with the profile."""
+    """Free-form labels, such as `{room: "12"}`. A job can select nodes by them."""
 
     links: dict[Id, DeclaredLink] = {}
-    """Node -> the way from here to there, where the links of both to the broker do not describe it; placement counts with it."""
+    """Direct links to other nodes, by node name. Placement uses them instead of its estimate from the two nodes' links to the broker. Each entry
+    describes the direction from this node to the other."""
 
     heartbeat_s: Seconds = 5.0
-    """Seconds between heartbeats (±10 %, so that the nodes of a fleet do not send all at once)."""
+    """Seconds between heartbeats. The interval varies by ±10 %, so that the nodes do not all send at once. The coordinator's `heartbeat_s` must
+    be at least as long."""
     max_workers: Annotated[int, Meta(ge=1, le=256)] = 1
-    """Workers (one per job) at a time; further jobs wait in the order in which they came."""
+    """How many workers may run at a time. Each job needs one, and further jobs wait in the order of their arrival. Serving jobs do not count
+    here, only towards `memory_mb`."""
     memory_mb: Annotated[int, Meta(ge=0)] = 0
-    """Memory of all workers together, in MB: a job that needs more waits or is refused, a worker that takes more is stopped. 0 = no limit."""
+    """The memory limit of all workers together, in MB. A job that needs more waits or is refused, and a worker that uses more is stopped. `0`
+    means no limit."""
     duty: Annotated[float, Meta(gt=0, le=1)] = 1.0
-    """Fraction of the time in which a worker may compute: after each op it pauses, so that the machine stays free for its own work."""
+    """The fraction of the time in which a worker may compute. The worker pauses after each op, which leaves the machine free for other work."""
     shares_machine: bool = False
-    """Other agents run on this machine, as in `fogctl demo`: the time that an op waits for a processor is not counted as its own."""
+    """Set this if other agents run on the same machine, as in `fogctl demo`. Time spent waiting for a processor then does not make the node look
+    slow, and predictions divide the cores among the agents."""
     link_probe_kb: Annotated[int, Meta(ge=0, le=256)] = 64
-    """Size of the probes that measure the link's rate, sent over the broker to this node itself, at the start and then hourly while no job
-    runs. 0 = never."""
+    """The size in KiB of the probes that measure the link's bandwidth. The node sends them to itself through the broker, at start-up and then
+    hourly while no job runs. `0` turns off these probes and the check of the broker's message size limit, so set `broker.max_payload_bytes` if
+    the broker has one."""
     chunk_bytes: Annotated[int, Meta(ge=1024, le=262_144)] = 262_144
-    """Largest piece of a tensor in one MQTT message; the broker's own limit may be lower."""
+    """The largest piece of a tensor in one MQTT message. The agent checks whether the broker delivers messages of this size, and halves it as
+    needed, down to 4 KiB."""
     drain_s: Annotated[float, Meta(ge=0, le=86_400)] = 20.0
-    """On SIGTERM: seconds to wait until the coordinator has moved the tasks away. systemd's TimeoutStopSec must be longer."""
+    """How many seconds the agent waits after SIGTERM for the coordinator to move its tasks, and for tasks with data to finish their round.
+    systemd's `TimeoutStopSec` must be longer."""
     stop_s: Seconds = 10.0
-    """Seconds that a worker may take to end before it is killed."""
+    """How many seconds a worker may take to exit before it is killed."""
 
     backend: Literal["torch", "standin"] = "torch"
-    """standin does not learn, and serves tests without torch."""
+    """What the workers compute with. `standin` learns nothing, and exists for tests without torch."""
     warm_spawner: bool = False
-    """Keep a process that has imported torch, and fork from it the workers that need torch: they start sooner and share its memory, which stays
-    in use between jobs. Excludes `spawner` and `worker_command`."""
+    """Keep a process that has already imported torch, and fork the workers that need torch from it. They start sooner and share its memory, but
+    that memory stays in use between jobs. Restart the agent after upgrading torch or foglearn. This key cannot be combined with `spawner` or
+    `worker_command`."""
     spawner: str = ""
-    """Unix socket of such a process (`fog_agent.process.spawner`) that several agents of one machine share; '' = none."""
+    """The Unix socket of a warm spawner that several agents on one machine share. Start it with `python -m fog_agent.process.spawner --socket
+    PATH`. It exits when its standard input closes."""
     worker_command: tuple[str, ...] = ()
-    """Command instead of `python -m fog_agent.worker`, e.g. with nice; `--fd N` is appended. Excludes `spawner`."""
+    """The command that starts a worker instead of `python -m fog_agent.worker`, for example to run it under `nice`. The agent appends `--fd N`.
+    This key cannot be combined with `spawner`."""
     http: HttpConfig = HttpConfig()
-    """Where and for whom the models that this node serves answer over HTTP: `fog_agent.http.config`."""
+    """The HTTP server through which the models that this node serves answer requests."""
     energy: EnergyConfig = EnergyConfig()
+    """How the node measures or models its energy use."""
     metrics: bool = True
-    """Measure load, memory, energy and the work of workers, and report them in heartbeats. false: heartbeats carry only tasks, bytes by plane,
-    and the speed of the node and its link, for placement, budgets of time and bytes, and presence. Excludes `metrics_port`."""
+    """Whether to measure load, memory, energy and the work of the workers, and report them in heartbeats. With `false`, heartbeats carry only the
+    tasks, the byte counts and the speed of the node and its link, so placement and budgets of time and bytes still work. `metrics_port` and
+    `policy.day.joules` need `true`."""
     metrics_port: Annotated[int, Meta(ge=0, le=65_535)] = 0
-    """Port on 127.0.0.1 for this node's own metrics, beside those of the coordinator. 0 = none."""
+    """The port on 127.0.0.1 at which the agent serves this node's Prometheus metrics. The coordinator exports the same series, so do not add the
+    two together. `0` turns it off."""
     log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR"] = "INFO"
+    """The lowest level of the messages that the agent and its workers log."""
 
     def __post_init__(self) -> None:
         if self.node == "coordinator":
             raise ValueError("node: 'coordinator' is the coordinator's own name; choose another")
         if not self.metrics and self.metrics_port:
-            raise ValueError("metrics_port: there is nothing to serve with `metrics: off`; leave one of them out")
+            raise ValueError("metrics_port: there is nothing to serve with `metrics: false`; leave one of them out")
         if not self.metrics and self.policy.day.joules is not None:
-            raise ValueError("policy.day.joules: energy is not measured with `metrics: off`; leave one of them out")
+            raise ValueError("policy.day.joules: energy is not measured with `metrics: false`; leave one of them out")
         if self.spawner and self.worker_command:
             raise ValueError("worker_command: cannot be combined with `spawner`, which forks its own workers")
         if self.warm_spawner and (self.spawner or self.worker_command):

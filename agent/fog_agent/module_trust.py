@@ -19,9 +19,10 @@ class ModuleTrust(Struct, frozen=True, forbid_unknown_fields=True):
     """Nothing is trusted by default."""
 
     keys: tuple[KeyLine, ...] = ()
-    """Public keys, each with a comment if wanted: all modules and projects that one of them has signed may run."""
+    """Trusted public keys as `fogctl model key` prints them, each with an optional comment. Any project or module that one of them has signed may
+    run."""
     digests: tuple[FileDigest, ...] = ()
-    """Digests of modules and projects that may run, signed or not."""
+    """The digests of single projects and modules that may run, whether or not they are signed."""
 
     def refusal(self, module: ShippedModule, verify: bool = True) -> str:
         """Why a file with the module's digest may not run; '' if it may.

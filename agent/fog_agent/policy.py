@@ -35,37 +35,51 @@ from fog_common.wire.modules import pinned_modules
 from fog_common.wire.projects import job_learner_files
 from fog_common.wire.text import printable
 
-Pattern = Annotated[str, Meta(pattern=r"^[a-z0-9*-]{1,32}\Z", description="the name of a job, in which * stands for any letters")]
+Pattern = Annotated[str, Meta(pattern=r"^[a-z0-9*-]{1,32}\Z", description="a job name, in which * matches any characters")]
 Most = Annotated[float, Meta(gt=0, le=1e18)]
 HEADS: Final = "policy in its agent's configuration"
 
 
 class DayLimits(Struct, frozen=True, forbid_unknown_fields=True):
-    """What the workers of this node may use in 24 hours, which begin with the first worker. At a limit all of them stop and
-    the node refuses its jobs; on the next day they go on from their last Saves. None: no limit. A restart of the agent begins a new day."""
+    """Limits on what the workers of this node may use in 24 hours."""
 
     bytes: Most | None = None
-    """Payload that workers send and receive."""
+    """The payload in bytes that the workers may send and receive, including the files that are fetched for them. `null` means no limit."""
     joules: Most | None = None
-    """Energy of the node while a worker runs, as far as it is known."""
+    """The energy in joules that the node may use while a worker runs. It needs an energy sensor or model. `null` means no limit."""
     hours: Annotated[float, Meta(gt=0, le=24)] | None = None
-    """Time in which a worker runs."""
+    """The hours during which a worker may run. `null` means no limit."""
 
 
 class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True):
     operators: tuple[Id, ...] | None = None
-    """Users whose jobs may run here."""
+    """The users whose jobs may run here. `null` allows all."""
     jobs: tuple[Pattern, ...] | None = None
-    """Jobs that may run here."""
+    """The names of the jobs that may run here, in which `*` matches any characters. `null` allows all."""
     methods: tuple[str, ...] | None = None
-    """Learning methods that may run here."""
+    """The learning methods that may run here. `null` allows all."""
     withhold: tuple[Statistic, ...] = ()
-    """Figures about the node's rows that do not leave it."""
+    """What the node keeps to itself:
+
+    - `class_counts`: the number of samples in each class, and the confusion counts of a federated evaluation.
+    - `rating`: the model's metrics on the node's held-out data, with `evaluation.where: federated` under `fedavg` or `network_aware`. The job's
+      metrics then come from the other nodes.
+    - `own_model`: the node's personalised model, which is written to `models` in the state folder instead.
+
+    The number of samples, the class names, the training loss and the updates still leave the node, and an update can reveal which classes it was
+    trained on.
+    """
     day: DayLimits = DayLimits()
+    """Limits on what the workers may use in 24 hours. The day begins when the first worker starts, and restarting the agent begins a new one.
+
+    At a limit, all workers stop and the node refuses jobs. Tasks that can move do so, rounds continue without the others, and a job that has not
+    started fails. On the next day the workers resume from their last checkpoints.
+    """
     logs: bool = True
-    """Whether operators may read the logs of this node's workers over the bus."""
+    """Whether operators may read the logs of this node's workers with `fogctl job logs --node`. A log can contain values from the node's data."""
     modules: ModuleTrust = ModuleTrust()
-    """Shipped modules and projects that may run here."""
+    """The shipped code (projects and modules) that may run here. Nothing is trusted by default. Trusted code runs with all the rights of the
+    worker."""
 
     def refusal(self, node: str, desired: DesiredJob) -> str:
         """The first reason for which the job may not run on this node as it is placed now; '' if it may."""

@@ -21,15 +21,19 @@ class Settings(Struct, frozen=True, forbid_unknown_fields=True):
     """The file `fogctl.yaml`."""
 
     fleet: Id = "main"
+    """The name of the fleet. `--fleet` and `$FOGLEARN_FLEET` override it."""
     user: Id = "operator"
+    """Your name as an operator, which is also your user name at the broker. `--user` and `$FOGLEARN_USER` override it."""
     broker: BrokerConfig = BrokerConfig()
+    """How fogctl connects to the MQTT broker. `--broker` and `$FOGLEARN_BROKER` override the host and port."""
     methods: tuple[str, ...] = ()
-    """Learning methods of installed packages that a job file may name (entry points of the group `foglearn.methods`); those of this program
-    are always allowed."""
+    """Learning methods from installed packages that a job file may use (entry points in the group `foglearn.methods`). The built-in methods are
+    always allowed."""
     identity: IdentityConfig | None = None
-    """The operator's certificate and key; models and requests of a sealed fleet travel only with them."""
+    """Your certificate and key as an operator. In a sealed fleet you need them to transfer models and to send inference requests."""
     signing_key: str = ""
-    """File of the private key that signs projects and modules; '': signing.pem beside the default fogctl.yaml. $FOGLEARN_SIGNING_KEY wins."""
+    """A file with the private key that signs your projects and modules. If it is empty, fogctl uses `~/.config/foglearn/signing.pem`.
+    `$FOGLEARN_SIGNING_KEY` overrides it."""
 
 
 def settings(

@@ -36,11 +36,11 @@ class Link(Struct, frozen=True):
     """The way from one node to another."""
 
     latency_s: Amount
-    """One way."""
+    """The one-way latency in seconds."""
     bytes_per_s: Rate
-    """Of the slowest hop."""
+    """The bandwidth of the slowest hop, in bytes per second."""
     relay_bytes_per_s: Rate | None = None
-    """Of the faster hop, where a relay takes in a chunk before it passes the chunk on; None: no relay."""
+    """The bandwidth of the faster hop, if a relay receives each chunk in full before it forwards it. `null` means that there is no relay."""
 
 
 INSIDE: Final = Link(0.0, math.inf)

@@ -12,12 +12,13 @@ if TYPE_CHECKING:
     from fog_common.config import Document
     from fog_learning.job.sections import JobFile
 
-NameOption = Annotated[str | None, typer.Option("--name", metavar="NAME", help="Name of the job, in place of the file's.")]
+NameOption = Annotated[str | None, typer.Option("--name", metavar="NAME", help="Override the job's name.")]
 SetOption = Annotated[
-    list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Change a key of the job file, like train.lr=0.05; repeat it for more.")
+    list[str] | None,
+    typer.Option("--set", metavar="KEY=VALUE", help="Override a key of the job file, as in train.lr=0.05. The value is YAML. Repeatable."),
 ]
 AllowOption = Annotated[
-    list[str] | None, typer.Option(metavar="MODULE", help="Python module of your own that the job may run here, as its model or its environment.")
+    list[str] | None, typer.Option(metavar="MODULE", help="Allow the job to import this Python module here, as its model or environment.")
 ]
 
 

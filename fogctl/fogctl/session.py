@@ -22,18 +22,23 @@ if TYPE_CHECKING:
     from foglearn.settings import Settings
 
 _SHARED: dict[str, Any] = {
-    "broker": Annotated[str | None, typer.Option(envvar="FOGLEARN_BROKER", metavar="HOST[:PORT]", help="The broker (default: 127.0.0.1:1883).")],
-    "fleet": Annotated[str | None, typer.Option(envvar="FOGLEARN_FLEET", help="Name of the fleet on that broker.")],
-    "user": Annotated[str | None, typer.Option(envvar="FOGLEARN_USER", help="Your user at the broker (default: operator).")],
-    "password_file": Annotated[str | None, typer.Option(envvar="FOGLEARN_PASSWORD_FILE", metavar="FILE", help="File with its password.")],
-    "config": Annotated[
-        str | None, typer.Option(envvar="FOGLEARN_CONFIG", metavar="FILE", help="Settings of fogctl (default: ~/.config/foglearn/fogctl.yaml).")
+    "broker": Annotated[
+        str | None, typer.Option(envvar="FOGLEARN_BROKER", metavar="HOST[:PORT]", help="Address of the MQTT broker (default: 127.0.0.1:1883).")
     ],
-    "timeout": Annotated[float, typer.Option(min=0.1, metavar="SECONDS", help="Longest wait for an answer.")],
+    "fleet": Annotated[str | None, typer.Option(envvar="FOGLEARN_FLEET", help="Name of the fleet on that broker (default: main).")],
+    "user": Annotated[str | None, typer.Option(envvar="FOGLEARN_USER", help="Your user name at the broker (default: operator).")],
+    "password_file": Annotated[
+        str | None, typer.Option(envvar="FOGLEARN_PASSWORD_FILE", metavar="FILE", help="File that contains your password for the broker.")
+    ],
+    "config": Annotated[
+        str | None,
+        typer.Option(envvar="FOGLEARN_CONFIG", metavar="FILE", help="Configuration file of fogctl (default: ~/.config/foglearn/fogctl.yaml)."),
+    ],
+    "timeout": Annotated[float, typer.Option(min=0.1, metavar="SECONDS", help="How long to wait for an answer.")],
 }
 _OUTPUT: dict[str, Any] = {
-    "json_": Annotated[bool, typer.Option("--json", help="One JSON object on stdout, nothing else.")],
-    "debug": Annotated[bool, typer.Option("--debug", help="Tracebacks with errors.")],
+    "json_": Annotated[bool, typer.Option("--json", help="Print one JSON object on standard output, and nothing else.")],
+    "debug": Annotated[bool, typer.Option("--debug", help="Show a traceback for errors.")],
 }
 _DEFAULTS: dict[str, Any] = {"timeout": 10.0, "json_": False, "debug": False}
 

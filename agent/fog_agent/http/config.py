@@ -10,22 +10,23 @@ from msgspec import Meta, Struct
 
 class HttpConfig(Struct, frozen=True, forbid_unknown_fields=True):
     enabled: bool = True
-    """false: models answer over the broker only."""
+    """Whether to answer over HTTP. With `false`, models answer only through the broker."""
     host: str = "127.0.0.1"
-    """Address of this machine to listen on; 0.0.0.0 or "::" for all. Any but a loopback address needs `token_file`."""
+    """The IP address to listen on. Use `0.0.0.0` or `"::"` for all interfaces. Any address other than loopback requires `token_file`."""
     port: Annotated[int, Meta(ge=0, le=65_000)] = 8000
-    """Of the first job that serves here; further jobs get the next ones. 0 = any free port. A job keeps its port."""
+    """The port of the first serving job on this node. Further jobs get the following ports, and a job keeps its port. `0` picks any free port."""
     token_file: str = ""
-    """File with the token that clients send as `Authorization: Bearer TOKEN`. Relative paths are as for `broker.password_file`."""
+    """A file with the token that clients must send as `Authorization: Bearer TOKEN`. A relative path is resolved as for `broker.password_file`."""
     tls_cert: str = ""
+    """A PEM file with the server's certificate chain. With `tls_cert` and `tls_key`, the server accepts only HTTPS."""
     tls_key: str = ""
-    """PEM files of the certificate chain and of its key; with them the server speaks HTTPS only."""
+    """A PEM file with the private key for `tls_cert`. The key must not have a password."""
     max_body_mb: Annotated[float, Meta(ge=0.001, le=1000)] = 4.0
-    """Longest body of a request, before and after decompression. All bodies together may take four times as much."""
+    """The largest request body in MB, both before and after decompression. All open requests together may use four times as much."""
     max_connections: Annotated[int, Meta(ge=1, le=900)] = 128
-    """A further connection replaces the one that has been without a request for longest."""
+    """The largest number of open connections. Beyond it, a new connection replaces the one that has been idle for longest."""
     client_timeout_s: Annotated[float, Meta(gt=0, le=3600)] = 30.0
-    """Time that a client has for the head of its next request, for the body, and for reading the answer."""
+    """How many seconds a client has for each of these: sending the headers of its next request, sending the body, and reading the response."""
 
     def __post_init__(self) -> None:
         try:

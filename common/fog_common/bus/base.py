@@ -85,23 +85,33 @@ class BrokerConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """The `broker:` section of every configuration file."""
 
     host: str = "127.0.0.1"
+    """The broker's host name or address. Without TLS only `localhost`, 127.0.0.0/8 and `::1` are accepted, unless `insecure` is set."""
     port: Annotated[int, Meta(ge=1, le=65_535)] = 1883
+    """The broker's port. A broker from `fogctl broker init` listens on 8883 by default."""
     username: str = ""
+    """The user name at the broker. It is not needed if the broker takes the name from `tls_cert`."""
     password: str = ""
+    """The password for `username`. Prefer `password_file`, which keeps it out of this file."""
     password_file: str = ""
-    """Read at start. A relative path names a systemd credential in $CREDENTIALS_DIRECTORY, if that is set."""
+    """A file that contains the password. It is read at start-up. Under systemd, a relative path names a credential in `$CREDENTIALS_DIRECTORY`.
+    Otherwise the coordinator and fogctl look next to their configuration file, and the agent looks in its working directory."""
     tls_ca: str = ""
-    """CA file; a path switches TLS on."""
+    """A PEM file with the CA certificate by which the broker is verified. Setting it turns TLS on. Relative paths in `tls_ca`, `tls_cert` and
+    `tls_key` start at the folder of the configuration file."""
     tls_cert: str = ""
-    """Client certificate, for a broker that knows its users by it."""
+    """A PEM file with the client certificate, for a broker that identifies its users by certificate. It is read again for each connection."""
     tls_key: str = ""
+    """A PEM file with the private key for `tls_cert`."""
     insecure: bool = False
-    """Allow plain text: a connection without TLS beyond loopback, and jobs that are not sealed."""
+    """Allow plain text: connections without TLS to hosts other than loopback, and jobs that are not sealed. A coordinator with this setting does
+    not seal new jobs."""
     tls: bool = False
-    """Switch TLS on without `tls_ca`: the CAs of the system are trusted, as a hosted broker needs."""
+    """Turn TLS on without `tls_ca`, and trust the system's CAs. Use this for a hosted broker."""
     keepalive_s: int = 15
+    """The MQTT keep-alive interval in seconds."""
     max_payload_bytes: int = 0
-    """Cap for brokers that do not announce their limit (AWS IoT 128 KB, …); 0 = the broker's limit."""
+    """The largest message to send, for brokers that do not announce their limit, such as AWS IoT Core with 128 KB. `0` uses the limit that the
+    broker announces."""
 
     @property
     def has_tls(self) -> bool:

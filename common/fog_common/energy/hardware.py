@@ -26,17 +26,21 @@ class Radio(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Power of a network interface, beside that of its board. States: asleep (no power), connected while bytes move, then the tail."""
 
     send_j: Amount = 0.0
-    """Joules per byte sent, beside `connected_w`."""
+    """The joules per byte sent, in addition to `connected_w`."""
     receive_j: Amount = 0.0
+    """The joules per byte received, in addition to `connected_w`."""
     connected_w: Amount = 0.0
+    """The power in watts while the radio sends or receives."""
     tail_w: Amount = 0.0
+    """The power in watts while the radio stays awake after a transfer."""
     tail_s: Amount = 0.0
-    """Seconds for which the radio stays awake after its last byte."""
+    """How many seconds the radio stays awake after its last byte."""
     promotion_j: Amount = 0.0
-    """Joules of waking up."""
+    """The joules needed to wake the radio up."""
     send_bytes_s: Annotated[float, Meta(ge=1, le=1e15)] = 100e6
-    """Usual rate, which gives the time on air where that is not known."""
+    """The typical sending rate in bytes per second. It gives the time on air where that is not known."""
     receive_bytes_s: Annotated[float, Meta(ge=1, le=1e15)] = 100e6
+    """The typical receiving rate in bytes per second."""
 
     def sending(self, size_bytes: float, seconds: float | None = None) -> float:
         """Joules of sending, without the tail. seconds: on air; None: at the usual rate."""

@@ -25,26 +25,41 @@ class PmicFit(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     slope: Annotated[float, Meta(gt=0)] = 1.1451
+    """The factor by which the summed power of the PMIC's rails is multiplied."""
     offset_w: float = 0.5879
+    """The watts that are added afterwards."""
 
 
 class EnergyConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """The `energy:` section of an agent's configuration."""
 
     reader: str = "auto"
-    """auto: the first sensor that this machine has, else the model. model: the model only. none: nothing. Otherwise a sensor of `SENSORS`.
-    Several agents on one machine must say `model`, or each counts it whole."""
+    """Where the energy figures come from. Several agents on one machine must use `model`, or each of them counts the whole machine. Intervals
+    that a sensor misses are modelled.
+
+    - `auto`: the first sensor that the machine has, otherwise the model.
+    - `pmic`: the power management chip of a Raspberry Pi 5, read with `vcgencmd`. It needs access to `/dev/vcio`.
+    - `ina3221`: the total power rail of a Jetson board.
+    - `rapl`: the processor packages and DRAM of an x86 machine. Only root can read them, unless you name this reader before `fog-agent install`.
+    - `battery`: the energy drawn from the battery while it discharges.
+    - `nvml`: NVIDIA graphics cards.
+    - `model`: an estimate from `idle_w`, `core_w` and `link`.
+    - `none`: no energy figures.
+    """
     board: BoardName | None = None
-    """Model: a board of fog_common.energy.hardware; null: `server` for the tier cloud, else `pi5`."""
+    """The board that supplies the energy model's defaults for `idle_w` and `core_w`. `null` means `server` for the tier `cloud`, and `pi5`
+    otherwise."""
     idle_w: Positive | Literal["board"] | None = "board"
-    """Model: power of the node at rest. null: unknown, then nothing is modelled."""
+    """The node's idle power in watts, for the energy model. `board` takes the value from the key `board`. With `null` nothing is modelled."""
     core_w: Positive | Literal["board"] = "board"
-    """Model: further watts of one busy core."""
+    """The additional watts of one busy core, for the energy model. `board` takes the value from the key `board`."""
     link: RadioName | Radio = "lan"
-    """Model: the node's radio, by name or by its figures."""
+    """The node's network interface in the energy model, given by name or as a section with its own figures."""
     pmic: PmicFit = PmicFit()
+    """The correction for the reader `pmic`, which does not see what is connected to the 5 V supply. The defaults are the fit from
+    github.com/jfikar/RPi5-power."""
     gco2_per_kwh: Positive | None = None
-    """Carbon is derived from joules with this factor; null: no carbon is shown."""
+    """The carbon intensity of the node's electricity, in grams of CO₂ per kWh. With `null` no emissions are reported."""
 
     def model(self, tier: str) -> PowerModel:
         """The model of a node of this tier; an unknown `idle_w` is the board's here."""

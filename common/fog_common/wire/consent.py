@@ -25,7 +25,9 @@ class Circle(Struct, frozen=True, forbid_unknown_fields=True):
     """Nodes that share rows with this one; a node counts if one of the lists names it. Both empty: nobody."""
 
     sites: Ids = ()
+    """Allow all nodes at these sites."""
     nodes: Ids = ()
+    """Allow these nodes, in addition to those of `sites`."""
 
     def holds(self, node: str, site: str) -> bool:
         return node in self.nodes or site in self.sites
@@ -35,9 +37,12 @@ class RowPolicy(Struct, frozen=True, forbid_unknown_fields=True):
     """With whom a node shares the rows of a data set. None: with all that the others allow."""
 
     rows_to: Circle | None = None
-    """Nodes that may get rows of this one, from a job that shares samples."""
+    """The nodes that may receive this node's samples in a job that shares samples, and the inputs of its requests to a split model. `{}` allows
+    nobody, and `null` adds no restriction. A sample moves only if the job's `privacy.share_samples`, the receiver's `rows_from` and the
+    receiver's right `see_samples` allow it too."""
     rows_from: Circle | None = None
-    """Nodes whose rows may come to this one, from such a job."""
+    """The nodes whose samples, or whose inputs and activations of a split model, this node accepts. `{}` allows nobody, and `null` adds no
+    restriction."""
 
     def with_right(self, sees: bool) -> RowTerms:
         """sees: whether the operators' record lets the node see samples of others."""
@@ -48,9 +53,10 @@ class RowPolicies(RowPolicy, frozen=True, forbid_unknown_fields=True):
     """The same for all data sets of a node."""
 
     datasets: Annotated[dict[Id, RowPolicy], Meta(max_length=FEW)] = {}
-    """Name of a data set -> what holds for it in place of the two keys above, as far as it is said."""
+    """`rows_to` and `rows_from` for single data sets, by name. A key that is set here replaces the general one for that data set. These entries
+    do not apply to inference requests."""
     activations_to: Circle | None = None
-    """Nodes that may get the activations of this node's inference requests; None: those of `rows_to`, which holds for the inputs."""
+    """The nodes that may receive the activations of this node's requests to a split model. `{}` allows nobody. With `null`, `rows_to` applies."""
 
     def of(self, dataset: str) -> RowPolicy:
         own = self.datasets.get(dataset, RowPolicy())

@@ -45,14 +45,18 @@ GATHER_S: Final = 0.02
 """Heartbeats within this time are read together: waking up for one costs more than handling it."""
 
 app = typer.Typer(
-    cls=ProgramGroup, no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False, help="The coordinator of a foglearn fleet."
+    cls=ProgramGroup,
+    no_args_is_help=True,
+    add_completion=False,
+    pretty_exceptions_enable=False,
+    help="The coordinator of a foglearn fleet. It places the tasks of jobs on nodes, keeps results and models, and answers fogctl.",
 )
-File = Annotated[Path | None, typer.Option("--config", metavar="FILE", help="Configuration file; without it, all defaults.")]
-Broker = Annotated[str | None, typer.Option("--broker", metavar="HOST[:PORT]", help="In place of the file's.")]
-Fleet = Annotated[str | None, typer.Option("--fleet", help="In place of the file's.")]
-Folder = Annotated[Path | None, typer.Option("--state-dir", metavar="DIR", help="In place of the file's.")]
-Json = Annotated[bool, typer.Option("--json", help="Machine-readable answer on standard output.")]
-Debug = Annotated[bool, typer.Option("--debug", help="Show tracebacks with errors, and log more.")]
+File = Annotated[Path | None, typer.Option("--config", metavar="FILE", help="Configuration file. Without it, every key has its default.")]
+Broker = Annotated[str | None, typer.Option("--broker", metavar="HOST[:PORT]", help="Override the broker's address in the configuration.")]
+Fleet = Annotated[str | None, typer.Option("--fleet", help="Override `fleet` in the configuration.")]
+Folder = Annotated[Path | None, typer.Option("--state-dir", metavar="DIR", help="Override `state_dir` in the configuration.")]
+Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON on standard output.")]
+Debug = Annotated[bool, typer.Option("--debug", help="Show a traceback for errors, and log in more detail.")]
 
 
 def _print_version(wanted: bool) -> None:
@@ -70,13 +74,19 @@ def _options(
 
 @app.command()
 def run(config: File = None, broker: Broker = None, fleet: Fleet = None, state: Folder = None, json: Json = False, debug: Debug = False) -> None:
-    """Run until SIGTERM. Jobs go on while the coordinator is away; it takes them up again."""
+    """Run the coordinator in the foreground until SIGTERM.
+
+    Running jobs continue while the coordinator is down, and it takes them over again when it starts.
+    """
     _guarded(lambda: serve(_settings(config, broker, fleet, state, debug)))
 
 
 @app.command()
 def check(config: File = None, broker: Broker = None, fleet: Fleet = None, state: Folder = None, json: Json = False, debug: Debug = False) -> None:
-    """Is the configuration usable? Opens the journal, does not connect."""
+    """Check the configuration and open the journal, without connecting to the broker.
+
+    Exit codes: 0 ok, 2 bad configuration, 4 another coordinator uses the state folder.
+    """
 
     def action() -> int:
         settings = _settings(config, broker, fleet, state, debug)
@@ -100,13 +110,13 @@ def check(config: File = None, broker: Broker = None, fleet: Fleet = None, state
 
 @app.command()
 def install(
-    config: Annotated[Path, typer.Option(metavar="FILE", help="Configuration file; the files that it names lie beside it.")],
-    prefix: Annotated[Path, typer.Option(metavar="DIR", help="Root of the file system to write to.")] = Path("/"),
-    no_start: Annotated[bool, typer.Option("--no-start", help="Write the files, do not enable or start the service.")] = False,
-    show: Annotated[bool, typer.Option("--print", help="Print what would be written, change nothing.")] = False,
+    config: Annotated[Path, typer.Option(metavar="FILE", help="Configuration file. The files that it names must be in the same folder.")],
+    prefix: Annotated[Path, typer.Option(metavar="DIR", help="Write the files below this root directory.")] = Path("/"),
+    no_start: Annotated[bool, typer.Option("--no-start", help="Write the files, but do not enable or start the service.")] = False,
+    show: Annotated[bool, typer.Option("--print", help="Print what would be written, and change nothing.")] = False,
     debug: Debug = False,
 ) -> None:
-    """Write the systemd unit, the configuration and its keys to their places, enable and start the service."""
+    """Install the systemd unit, the configuration and its keys, then enable and start the service."""
     from fog_coordinator.shell.install import UNIT, planned
 
     files = planned(config, prefix)

@@ -33,57 +33,78 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True):
     """Pages for Prometheus: /metrics, /healthz, /readyz."""
 
     host: str = "127.0.0.1"
-    """Where they are served. There is no password on them: open this to other machines only behind something that has one."""
+    """The address to listen on. The pages have no password, so keep them on loopback or put a proxy with authentication in front of them."""
     port: Annotated[int, Meta(ge=0, le=65_535)] = 0
-    """0 = not served."""
+    """The port to listen on. `0` turns the pages off."""
 
 
 class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     broker: BrokerConfig = BrokerConfig()
+    """How the coordinator connects to the MQTT broker."""
     identity: IdentityConfig | None = None
-    """With it new jobs are sealed, unless `broker.insecure` is set."""
+    """The coordinator's certificate and key. With them new jobs are sealed, unless `broker.insecure` is set."""
     ca_key: str = ""
-    """Private key of `identity.ca`, with which the coordinator enrols nodes and renews their certificates."""
+    """A file with the private key of `identity.ca`. The coordinator needs it to enrol nodes, renew their certificates and sign the revocation
+    list."""
     dynamic_security: bool = False
-    """The broker is a mosquitto with the plugin of that name, in which the coordinator makes one-time users and bars revoked nodes."""
+    """Set this if the broker is mosquitto with its dynamic security plugin. The coordinator then creates one-time users for enrolment, and blocks
+    revoked nodes at the broker."""
     password_port: Annotated[int, Meta(ge=0, le=65_535)] = 0
-    """The broker's listener with TLS that asks for no certificate, at which nodes enrol; 0 = `broker.port`."""
+    """The port at which nodes enrol: a listener of the broker that uses TLS but asks for no client certificate. `0` means `broker.port`."""
     certificate_days: Annotated[float, Meta(gt=0, le=36_500)] = 365.0
-    """Lifetime of a node's certificate; it is renewed when half is over, so a node may be away for the other half."""
+    """The lifetime in days of the certificates of enrolled nodes. A certificate is renewed after half of its lifetime, so a node may be offline
+    for the other half."""
     fleet: Id = "main"
-    """First level of all topics: several fleets may share a broker."""
+    """The name of the fleet. It is part of every MQTT topic, so several fleets can share a broker."""
     state_dir: str = ""
-    """Journal, results and models. '' = $STATE_DIRECTORY of the unit, else ~/.local/state/foglearn/coordinator."""
+    """The folder for the journal, the results and the registry. If it is empty, the coordinator uses `$STATE_DIRECTORY`, which systemd sets, or
+    else `~/.local/state/foglearn/coordinator`."""
     journal: str = ""
-    """SQLAlchemy URL of the journal; '' = journal.sqlite in state_dir."""
+    """The SQLAlchemy URL of the journal's database. If it is empty, the journal is `journal.sqlite` in `state_dir`."""
 
     heartbeat_s: Seconds = 5.0
-    """heartbeat_s of the agents of this fleet (the longest, if they differ): a node is offline after three missing heartbeats and 5 s."""
+    """The `heartbeat_s` of the fleet's agents, or the longest if they differ. A node counts as offline after three missed heartbeats plus 5 s."""
     move_after_s: Seconds = 5.0
-    """A task that is not bound to data moves to a copy of its state when its node is gone for this long."""
+    """How many seconds after the loss of a node its tasks without data move to a node that holds a replica of their checkpoint."""
     orphan_after_s: Seconds = 60.0
-    """... and begins anew, if it never made a Save, when its node is gone for this long. A data slot is then free for another node."""
+    """How many seconds after the loss of a node its tasks that never wrote a checkpoint restart from scratch elsewhere. The node's data slot then
+    becomes free for another node."""
     return_s: Seconds = 10.0
-    """A round waits this long for a node with data that is gone, or whose worker ended: it may come back with its update. Where workers start
-    slowly it waits longer: twice the last start, two minutes at most."""
+    """How many seconds a round waits for a node with data that has gone offline or whose worker has ended, in case it returns with its update. If
+    workers start slowly, the round waits for twice the last start-up time, up to two minutes."""
     finish_s: Seconds = 15.0
-    """A node with data that drains may finish its round, if that takes no longer. Agents wait drain_s (20 s) after SIGTERM."""
+    """How many seconds a draining node with data may take to finish its round. Keep it below the agents' `drain_s`."""
     jobs_per_node: Annotated[int, Meta(ge=1, le=256)] = 1
-    """Jobs that share a node; further ones wait in the queue. Agents have a limit of their own (max_workers)."""
+    """How many jobs may share a node. Further jobs wait in the queue, and serving jobs do not count. Each agent also has its own limit,
+    `max_workers`."""
     keep_jobs: Annotated[int, Meta(ge=1, le=100_000)] = 200
-    """Ended jobs that are remembered; what is older is forgotten, its result too."""
+    """How many ended jobs are kept with their log, history and result. When a job is submitted, the oldest beyond this number are deleted. Their
+    versions in the registry stay."""
     keep: Annotated[int, Meta(ge=1, le=10_000)] = 5
-    """Newest versions of a model that stay, of each operator. An older one goes when a new one comes, unless it is tagged or a job needs it."""
+    """How many recent versions of each model are kept for each operator. An older version is deleted when a new one arrives, unless it is tagged
+    or a job needs it."""
     methods: tuple[str, ...] = ()
-    """Learning methods of installed packages that a job may name, beside those of this program (entry points of the group `foglearn.methods`)."""
+    """Learning methods from installed packages that a job may use (entry points in the group `foglearn.methods`). The built-in methods are always
+    allowed."""
     nodes: dict[Id, NodeRecord] | None = None
-    """Node -> {tier, site, rights}, as an operator knows it: what its agent announces of these does not count, and a node that is not named gets
-    nothing to run. `fogctl node set` adds nodes and changes them while the coordinator runs; what it said wins over the file. Without the
-    section the fleet is open: every node is what it says."""
+    """The nodes that belong to the fleet, by name. A record overrides what the node's agent announces, and a node without a record is shown but
+    gets no tasks. `fogctl node set` adds and changes records while the coordinator runs, and its changes override this file.
+
+    With `null` the fleet is open: every node is admitted with the tier and site that it announces.
+    """
     operators: dict[Id, OperatorRole] | None = None
-    """User at the broker -> read, submit or admin. Without the section every user with access to the operators' topic may do all."""
+    """The role of each operator, by user name at the broker:
+
+    - `read` may see everything, including results and models, except worker logs.
+    - `submit` may also submit jobs and push models, manage its own jobs and versions, and read the worker logs of its own jobs.
+    - `admin` may do everything.
+
+    With `null`, every user whom the broker lets send requests to the coordinator may do everything.
+    """
     metrics: Metrics = Metrics()
+    """The HTTP pages for Prometheus and health checks: `/metrics`, `/healthz` and `/readyz`."""
     log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR"] = "INFO"
+    """The lowest level of the messages that the coordinator logs."""
 
     @property
     def rules(self) -> Rules:

@@ -15,8 +15,8 @@ def register(app: typer.Typer) -> None:
     command(app, "audit")(audit)
 
 
-def audit(session: Session, lines: Annotated[int, typer.Option(min=1, max=5000, help="So many of the newest entries.")] = 100) -> None:
-    """Requests that changed something or were refused, the newest last."""
+def audit(session: Session, lines: Annotated[int, typer.Option(min=1, max=5000, help="Number of recent entries to show.")] = 100) -> None:
+    """Show the audit log of requests that changed something or were refused, oldest first."""
     with session.client() as client:
         body = client.ask(ReadAudit(lines))
     rows = [

@@ -15,7 +15,7 @@ from fogctl.verbs.devices import topic_lines
 if TYPE_CHECKING:
     from foglearn.fleet.broker_folder import Member
 
-app = typer.Typer(no_args_is_help=True, help="A broker for a local network.")
+app = typer.Typer(no_args_is_help=True, help="Set up an MQTT broker for a local network.")
 
 MAY: Final = {"read": "see everything", "submit": "submit jobs and end them", "admin": "do everything"}
 """Role of an operator -> what it is for."""
@@ -24,39 +24,64 @@ MAY: Final = {"read": "see everything", "submit": "submit jobs and end them", "a
 @command(app, "init", connects=False)
 def init(
     session: Session,
-    listen: Annotated[str, typer.Option(metavar="ADDRESS[:PORT]", help="This machine's address on the network, or 0.0.0.0 for all of them.")],
-    out: Annotated[Path | None, typer.Option(metavar="DIR", help="Folder for the files; made if it is missing.")] = None,
+    listen: Annotated[
+        str,
+        typer.Option(
+            metavar="ADDRESS[:PORT]",
+            help="Address on which the broker listens: this machine's address on the network, or 0.0.0.0 for all interfaces.",
+        ),
+    ],
+    out: Annotated[Path | None, typer.Option(metavar="DIR", help="Folder for the files. It is created if needed.")] = None,
     install: Annotated[
-        bool, typer.Option("--install", help="Write to /etc/foglearn, start broker, coordinator and cloud agent as services, set up your fogctl.")
+        bool,
+        typer.Option(
+            "--install", help="Write to /etc/foglearn, start the broker, the coordinator and the cloud agent as services, and configure your fogctl."
+        ),
     ] = False,
     node: Annotated[
-        list[str] | None, typer.Option(metavar="NAME[:TIER[:SITE]]", help="A node whose key is made here; repeat it. `fogctl enroll` needs none.")
+        list[str] | None,
+        typer.Option(metavar="NAME[:TIER[:SITE]]", help="Create a node's key here, for a machine that cannot use `fogctl enroll`. Repeatable."),
     ] = None,
     operator: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME[:ROLE]", help="A person: read, submit (and end own jobs) or admin, the default; repeat it (default: operator)."),
+        typer.Option(
+            metavar="NAME[:ROLE]",
+            help="Add an operator with the role read, submit or admin (the default). Repeatable. Without it, one admin called operator is added.",
+        ),
     ] = None,
-    device: Annotated[list[str] | None, typer.Option(metavar="NAME[:SITE]", help="A device that may ask served models; repeat it.")] = None,
+    device: Annotated[
+        list[str] | None, typer.Option(metavar="NAME[:SITE]", help="Add a device that may send requests to served models. Repeatable.")
+    ] = None,
     site: Annotated[
-        list[str] | None, typer.Option(metavar="NAME:ADDRESS", help="A site with a broker of its own, bridged to this one; repeat it.")
+        list[str] | None, typer.Option(metavar="NAME:ADDRESS", help="Add a site that has its own broker, bridged to this one. Repeatable.")
     ] = None,
     fleet: Annotated[str, typer.Option(help="Name of the fleet on this broker.")] = "main",
     address: Annotated[
-        list[str] | None, typer.Option(metavar="HOST", help="The name by which others reach this machine, if not --listen; repeat it.")
+        list[str] | None,
+        typer.Option(metavar="HOST", help="Host name or address by which others reach this machine, if it differs from --listen. Repeatable."),
     ] = None,
     password_port: Annotated[
         int,
         typer.Option(
-            min=0, max=65_535, metavar="PORT", show_default=False, help="For devices and for nodes that enrol (default: the port after --listen)."
+            min=0,
+            max=65_535,
+            metavar="PORT",
+            show_default=False,
+            help="Port on which devices and enrolling nodes log in with a password (default: the port after that of --listen).",
         ),
     ] = 0,
-    insecure: Annotated[bool, typer.Option("--insecure", help="--listen is a listener without TLS, and new users get passwords for it.")] = False,
-    close_plain: Annotated[bool, typer.Option("--close-plain", help="Remove the listener without TLS, once all nodes have certificates.")] = False,
+    insecure: Annotated[
+        bool, typer.Option("--insecure", help="Listen without TLS on --listen, and give new users passwords for that listener.")
+    ] = False,
+    close_plain: Annotated[
+        bool, typer.Option("--close-plain", help="Remove the listener without TLS. Use this once all nodes have certificates.")
+    ] = False,
 ) -> None:
-    """Write a CA, mosquitto's configuration with TLS, and the files of coordinator, operators and the cloud node.
+    """Create a CA, a mosquitto configuration with TLS, and the files for the coordinator, the operators and a cloud node.
 
-    Unless another cloud node is named, cloud-1 is added. Run the command again to add users; all keep their keys and passwords. In a folder
-    without TLS it adds TLS, and the old listener stays until --close-plain.
+    The cloud node is called cloud-1 unless --node names another. Run the command again to add users; existing users keep their keys and passwords.
+
+    In a folder that was set up without TLS, the command adds TLS. The old listener stays open until you pass --close-plain.
     """
     from fog_common.errors import ConfigError
     from fog_common.ids import checked_id
@@ -83,8 +108,10 @@ def init(
 
 
 @command(app, "crl")
-def crl(session: Session, out: Annotated[Path, typer.Argument(metavar="FILE", help="Such as revoked.crl beside mosquitto.conf.")]) -> None:
-    """Write the list of the certificates of revoked nodes, for brokers whose users the coordinator cannot change."""
+def crl(
+    session: Session, out: Annotated[Path, typer.Argument(metavar="FILE", help="File to write, such as revoked.crl next to mosquitto.conf.")]
+) -> None:
+    """Write the certificate revocation list, for brokers whose users the coordinator cannot manage."""
     from fog_common.errors import ConfigError
     from fog_common.program.credentials import write_whole
     from fog_common.wire.api.verbs import ReadRevoked

@@ -35,27 +35,29 @@ def register(app: typer.Typer) -> None:
     @command(app, "demo", connects=False)
     def demo(
         session: Session,
-        job: Annotated[Path | None, typer.Option("--job", metavar="FILE", help="Job file (default: the digits of examples/digits.yaml).")] = None,
+        job: Annotated[Path | None, typer.Option("--job", metavar="FILE", help="Job file (default: the job in examples/digits.yaml).")] = None,
         name: NameOption = None,
         sets: SetOption = None,
         agents: Annotated[
-            int | None, typer.Option("--agents", min=1, max=64, help="Nodes with data (default: as many as the job names, otherwise 4).")
+            int | None, typer.Option("--agents", min=1, max=64, help="Number of nodes with data (default: as many as the job names, otherwise 4).")
         ] = None,
-        seed: Annotated[int | None, typer.Option("--seed", help="Seed that replaces the job file's.")] = None,
-        sites: Annotated[int, typer.Option("--sites", min=0, max=16, help="Sites with a broker of their own, bridged to the cloud's.")] = 0,
-        unequal: Annotated[bool, typer.Option("--unequal", help="One agent computes slowly, and another has a bad link.")] = False,
-        broker: Annotated[str, typer.Option("--broker", help="auto, mosquitto or embedded.")] = "auto",
+        seed: Annotated[int | None, typer.Option("--seed", help="Override the job's seed.")] = None,
+        sites: Annotated[int, typer.Option("--sites", min=0, max=16, help="Number of sites. Each has its own broker, bridged to the cloud's.")] = 0,
+        unequal: Annotated[bool, typer.Option("--unequal", help="Slow down one agent, and give another a bad link.")] = False,
+        broker: Annotated[
+            str, typer.Option("--broker", help="Broker to start: mosquitto, embedded, or auto (mosquitto if it is installed).")
+        ] = "auto",
         details: Annotated[
-            bool, typer.Option("--details", help="Add predicted figures, bytes by formula and by the paper's count to the closing table.")
+            bool, typer.Option("--details", help="Add predicted costs, and bytes by formula and as the paper counts them, to the summary.")
         ] = False,
-        out: Annotated[Path | None, typer.Option("--out", metavar="DIR", help="Write the result there, as `fogctl job result` does.")] = None,
-        keep: Annotated[bool, typer.Option("--keep", help="Leave the folder with state, logs and result.")] = False,
-        stay: Annotated[
-            bool, typer.Option("--stay", help="Leave the fleet running until Ctrl-C, to try other commands on it and its model.")
-        ] = False,
+        out: Annotated[
+            Path | None, typer.Option("--out", metavar="DIR", help="Write the result to this folder, as `fogctl job result` does.")
+        ] = None,
+        keep: Annotated[bool, typer.Option("--keep", help="Keep the temporary folder with the state, the logs and the result.")] = False,
+        stay: Annotated[bool, typer.Option("--stay", help="Keep the fleet running until Ctrl-C, so that you can try other commands on it.")] = False,
         allow_model: AllowOption = None,
     ) -> None:
-        """Train on several agents on this machine, through a real MQTT broker."""
+        """Train with several agents on this machine, through a real MQTT broker."""
         from fog_agent.config import text_path
         from fog_learning.job.reading import job_from
         from fog_learning.methods import method_of

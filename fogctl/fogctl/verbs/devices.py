@@ -13,17 +13,20 @@ from fog_common.wire.api.devices import DeviceList
 from fog_common.wire.api.verbs import AddDevices, ListDevices, RevokeDevices
 from fogctl.session import Session, command
 
-app = typer.Typer(no_args_is_help=True, help="Devices that ask served models by plain MQTT messages.")
-DeviceNames = Annotated[list[str], typer.Argument(metavar="NAME...", help="Users at the broker.")]
+app = typer.Typer(no_args_is_help=True, help="Manage devices, which send requests to served models as plain MQTT messages.")
+DeviceNames = Annotated[list[str], typer.Argument(metavar="NAME...", help="User names of the devices at the broker.")]
 
 
 @command(app, "add")
 def add(
     session: Session,
     names: DeviceNames,
-    site: Annotated[str, typer.Option("--site", metavar="SITE", help="Replies go to the inbox at this site.")] = "home",
+    site: Annotated[str, typer.Option("--site", metavar="SITE", help="Site of the devices. Replies go to their inboxes at this site.")] = "home",
 ) -> None:
-    """Give devices the right infer. Each needs a user at the broker, too: `fogctl broker init --device NAME`."""
+    """Give devices the right `infer`.
+
+    Each device also needs a user at the broker, which `fogctl broker init --device NAME` creates.
+    """
     question = AddDevices(_checked(names), checked_id(site, "--site"))
     with session.client() as client:
         body, fleet = client.ask(question), client.settings.fleet
@@ -33,7 +36,10 @@ def add(
 
 @command(app, "revoke")
 def revoke(session: Session, names: DeviceNames) -> None:
-    """Take the right infer away. A broker of `fogctl broker init` also shuts the devices out, until `device add`."""
+    """Take the right `infer` away from devices.
+
+    A broker that was set up by `fogctl broker init` also blocks them until `fogctl device add` is run again.
+    """
     question = RevokeDevices(_checked(names))
     with session.client() as client:
         body = client.ask(question)
@@ -42,7 +48,7 @@ def revoke(session: Session, names: DeviceNames) -> None:
 
 @command(app, "list")
 def list_(session: Session) -> None:
-    """All devices, and the nodes with the right infer."""
+    """List all devices, and the nodes that have the right `infer`."""
     with session.client() as client:
         body = client.ask(ListDevices())
     rows = [(each.name, each.site, "node" if each.node else "device", "yes" if each.infer else "revoked") for each in body.devices]

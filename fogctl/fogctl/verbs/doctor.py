@@ -57,7 +57,7 @@ class Unwell(FogError):
 
 
 def doctor(session: Session) -> None:
-    """Check this machine, the broker, its access rules and the coordinator, and suggest repairs."""
+    """Check this machine, the broker, its access rules and the coordinator, and suggest fixes."""
     checks = [*machine(), *fleet(session)]
     lines = []
     for check in checks:

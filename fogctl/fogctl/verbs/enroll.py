@@ -32,13 +32,24 @@ def register(app: typer.Typer) -> None:
 def enroll(
     session: Session,
     nodes: Annotated[list[str], typer.Argument(metavar="NODE...", help="Names of the new nodes.")],
-    tier: Annotated[str, typer.Option(metavar="TIER", help="thing, edge, fog or cloud (default: what is known of the node, else edge).")] = "",
-    site: Annotated[str, typer.Option(metavar="SITE", help="Nodes of a site share a network (default: what is known, else home).")] = "",
-    expires: Annotated[str, typer.Option(metavar="TIME", help="How long the lines work: 10m, 1h, 7d.")] = "1h",
-    replace: Annotated[bool, typer.Option("--replace", help="The node has a key; that one stops counting once the line is used.")] = False,
-    address: Annotated[str, typer.Option(metavar="HOST", help="The broker as the nodes reach it (default: as fogctl does).")] = "",
+    tier: Annotated[
+        str, typer.Option(metavar="TIER", help="Tier of the nodes: thing, edge, fog or cloud (default: the node's known tier, otherwise edge).")
+    ] = "",
+    site: Annotated[
+        str, typer.Option(metavar="SITE", help="Site of the nodes, which share a local network (default: the node's known site, otherwise home).")
+    ] = "",
+    expires: Annotated[str, typer.Option(metavar="TIME", help="How long the lines stay valid, such as 10m, 1h or 7d.")] = "1h",
+    replace: Annotated[
+        bool, typer.Option("--replace", help="Enrol a node that already has a key. The old key becomes invalid once the line is used.")
+    ] = False,
+    address: Annotated[
+        str, typer.Option(metavar="HOST", help="Address at which the nodes reach the broker (default: the one that fogctl uses).")
+    ] = "",
 ) -> None:
-    """Print a line for each node, to run on that machine. A line works once, and is a secret until then."""
+    """Enrol new nodes: print a command to run on each machine.
+
+    Each line works once. Keep it secret until it has been used.
+    """
     from fog_common import config
     from fog_common.program.broker import misplaced
     from fog_common.wire.types import Tier

@@ -16,10 +16,14 @@ def register(app: typer.Typer) -> None:
 
 def examples(
     session: Session,
-    folder: Annotated[Path, typer.Argument(metavar="[FOLDER]", help="Gets examples/ and deploy/; made if it is missing.")] = Path("."),
-    force: Annotated[bool, typer.Option("--force", help="Also replace files that you have changed.")] = False,
+    folder: Annotated[Path, typer.Argument(metavar="[FOLDER]", help="Folder that receives examples/ and deploy/. It is created if needed.")] = Path(
+        "."
+    ),
+    force: Annotated[
+        bool, typer.Option("--force", help="Also replace files that differ from the bundled ones, including those that you changed.")
+    ] = False,
 ) -> None:
-    """Write out the example jobs, Grafana dashboards and Prometheus rules."""
+    """Write the bundled example jobs, Grafana dashboards and Prometheus rules to a folder."""
     from foglearn.bundled import write_examples
 
     outcomes = write_examples(folder, force=force)

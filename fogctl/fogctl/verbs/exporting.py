@@ -35,15 +35,22 @@ def export(
     session: Session,
     model: ModelArgument,
     precision: Annotated[
-        list[str] | None, typer.Option(metavar="|".join(PRECISIONS), help="Repeat it for several (default: all that the version lacks).")
+        list[str] | None,
+        typer.Option(metavar="|".join(PRECISIONS), help="Precision of the weights. Repeatable (default: all that have not been exported yet)."),
     ] = None,
     on: Annotated[
-        list[str] | None, typer.Option("--on", metavar="KEY=VALUE", help="tier=edge, site=hall-2 or node=pi-1 (default: a node that has trained it).")
+        list[str] | None,
+        typer.Option(
+            "--on", metavar="KEY=VALUE", help="Where to export: tier=edge, site=hall-2 or node=pi-1 (default: a node that trained the model)."
+        ),
     ] = None,
     sets: SetOption = None,
     at_most: AtMost = None,
 ) -> None:
-    """Write a version as ONNX on a node with its data, and measure the accuracy that smaller weights and early exits lose."""
+    """Export a version to ONNX, and measure what lower precision and early exits cost in accuracy.
+
+    The export runs on a node that has the model's data.
+    """
     from fog_common.config import suggest
     from fog_learning.export.limits import NO_INT8
     from fog_learning.models import is_own

@@ -28,13 +28,15 @@ def register(jobs: typer.Typer) -> None:
 def history(
     session: Session,
     job: Name,
-    csv: Annotated[bool, typer.Option("--csv", help="Print CSV, with all numbers and digits.")] = False,
-    order: Annotated[bool, typer.Option("--order", help="List the updates of asynchronous rounds as they arrived.")] = False,
-    tensorboard: Annotated[Path | None, typer.Option(metavar="DIR", help="Log to this folder (needs the extra `tensorboard`).")] = None,
-    mlflow: Annotated[str | None, typer.Option(metavar="URI", help="Log to this server, or sqlite:///FILE (needs the extra `mlflow`).")] = None,
-    follow: Annotated[bool, typer.Option("--follow", help="Go on logging until the job ends.")] = False,
+    csv: Annotated[bool, typer.Option("--csv", help="Print CSV with all metrics at full precision.")] = False,
+    order: Annotated[bool, typer.Option("--order", help="List the updates of asynchronous rounds in the order of their arrival.")] = False,
+    tensorboard: Annotated[Path | None, typer.Option(metavar="DIR", help="Log to this TensorBoard folder (needs the extra `tensorboard`).")] = None,
+    mlflow: Annotated[
+        str | None, typer.Option(metavar="URI", help="Log to this MLflow server, or to sqlite:///FILE (needs the extra `mlflow`).")
+    ] = None,
+    follow: Annotated[bool, typer.Option("--follow", help="Keep logging until the job ends.")] = False,
 ) -> None:
-    """The closed rounds of a job: as a table, as CSV, or logged to TensorBoard or MLflow."""
+    """Show the completed rounds of a job as a table or CSV, or log them to TensorBoard or MLflow."""
     from fogctl.show.history import csv_lines, history_lines, order_lines
     from foglearn.following import with_rounds
 
@@ -96,12 +98,13 @@ def _log(session: Session, job: str, logdir: Path | None, uri: str | None, follo
 
 def compare(
     session: Session,
-    jobs: Annotated[list[str], typer.Argument(metavar="JOB JOB...", help="Two or more jobs.")],
+    jobs: Annotated[list[str], typer.Argument(metavar="JOB JOB...", help="Names of two or more jobs.")],
     target: Annotated[
-        float | None, typer.Option(help="Compare the costs up to this value, e.g. an accuracy (default: the best that all reach).")
+        float | None,
+        typer.Option(help="Compare the costs of reaching this value, such as an accuracy (default: the best value that all jobs reach)."),
     ] = None,
 ) -> None:
-    """Jobs side by side: results, costs at equal quality, and the keys in which their files differ."""
+    """Compare jobs: their results, their costs at equal quality, and the keys in which their files differ."""
     from fogctl.show.comparison import compared, comparison_lines
     from foglearn.following import with_rounds
 
@@ -113,7 +116,7 @@ def compare(
 
 
 def nodes(session: Session, job: Name) -> None:
-    """The nodes with data: their share of the rounds, the model's accuracy on their rows, their classes."""
+    """Show a job's nodes with data: their share of the rounds, the accuracy on their data, and their classes."""
     from fogctl.show.servers import server_lines
     from fogctl.show.slots import slot_lines
     from foglearn.following import brief

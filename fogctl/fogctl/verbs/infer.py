@@ -19,22 +19,25 @@ def register(app: typer.Typer) -> None:
 
 def infer(
     session: Session,
-    model: Annotated[str, typer.Argument(metavar="NAME[:N]", help="A model that a job serves; without number or tag, the version that answers.")],
+    model: Annotated[
+        str, typer.Argument(metavar="NAME[:N]", help="A model that a job serves. Without a number or tag, the version that is being served.")
+    ],
     files: Annotated[
         list[str],
         typer.Argument(
             metavar="FILE",
-            help="Rows as they are stored: an image or a folder of images, npy, npz, CSV with or without a header, or JSON; - is standard input. "
-            "A model with several inputs takes NAME=FILE for each.",
+            help="Raw samples: an image, a folder of images, npy, npz, JSON, or CSV with or without a header. Use - for standard input. "
+            "For a model with several inputs, give NAME=FILE for each.",
         ),
     ],
-    node: Annotated[str, typer.Option("--node", metavar="NODE", help="Ask this node only (default: any, and the next if it fails).")] = "",
-    id: Annotated[str, typer.Option("--id", metavar="ID", help="Of the request; a node gives a repeated request its first answer.")] = "",
+    node: Annotated[str, typer.Option("--node", metavar="NODE", help="Use only this node (default: any node, and the next one if it fails).")] = "",
+    id: Annotated[str, typer.Option("--id", metavar="ID", help="Request id. A node answers a repeated id with its first answer.")] = "",
     deadline: Annotated[
-        float | None, typer.Option(min=0.001, max=86_400, metavar="SECONDS", help="For each request, with all its tries (default: --timeout).")
+        float | None,
+        typer.Option(min=0.001, max=86_400, metavar="SECONDS", help="Time limit for each request, including retries (default: --timeout)."),
     ] = None,
 ) -> None:
-    """Ask a model that nodes serve about the rows of a file."""
+    """Send the samples in a file to a served model, and print its predictions."""
     from fog_common.errors import ConfigError
 
     if len(id) > ID_LENGTH or not id.isprintable():

@@ -22,14 +22,16 @@ from fogctl.verbs.key import KeyOption
 if TYPE_CHECKING:
     from foglearn.client import Client
 
-app = typer.Typer(no_args_is_help=True, help="The jobs of the fleet.")
+app = typer.Typer(no_args_is_help=True, help="Watch and manage jobs, and fetch their results.")
 LINE: Final = 160
 """Longest sentence in the list, characters; `fogctl job status` has the whole."""
-Name = Annotated[str, typer.Argument(metavar="JOB", help="As `fogctl submit` printed it.", autocompletion=job_names)]
+Name = Annotated[str, typer.Argument(metavar="JOB", help="Name of the job, as `fogctl submit` printed it.", autocompletion=job_names)]
 WaitOption = Annotated[
-    bool, typer.Option("--wait", help="Watch the job until it ends (a serving job: until it answers); the exit code tells its end.")
+    bool, typer.Option("--wait", help="Wait until the job ends or, for a serving job, until it answers. The exit code reports the outcome.")
 ]
-AtMost = Annotated[float | None, typer.Option(min=0.0, metavar="SECONDS", help="Stop waiting after this long (exit 5); the job goes on.")]
+AtMost = Annotated[
+    float | None, typer.Option(min=0.0, metavar="SECONDS", help="Stop waiting after this long, with exit code 5. The job keeps running.")
+]
 
 
 def register(root: typer.Typer) -> None:
@@ -38,16 +40,23 @@ def register(root: typer.Typer) -> None:
 
 def submit(
     session: Session,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="A job file.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The job file.")],
     name: NameOption = None,
     sets: SetOption = None,
     wait: WaitOption = False,
-    token: Annotated[str | None, typer.Option(metavar="TEXT", help="Key that makes a repeated submit safe: one token submits one job.")] = None,
+    token: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TEXT", help="Idempotency token of up to 64 characters. Repeating the command with the same token submits no second job."
+        ),
+    ] = None,
     at_most: AtMost = None,
     key: KeyOption = None,
-    unsigned: Annotated[bool, typer.Option("--unsigned", help="Do not sign a Learner's project: it runs only where its digest is trusted.")] = False,
+    unsigned: Annotated[
+        bool, typer.Option("--unsigned", help="Do not sign the Learner's project. It then runs only on nodes that trust its digest.")
+    ] = False,
 ) -> None:
-    """Check a job file as `fogctl validate` does, then submit it to the coordinator."""
+    """Validate a job file and submit it to the coordinator."""
     from fog_common.errors import ConfigError
     from fog_learning.methods import METHODS
     from foglearn import submission
@@ -71,8 +80,8 @@ def submit(
 
 
 @command(app, "list")
-def list_(session: Session, active: Annotated[bool, typer.Option("--active", help="Only jobs that have not ended.")] = False) -> None:
-    """All jobs, newest first."""
+def list_(session: Session, active: Annotated[bool, typer.Option("--active", help="List only the jobs that have not ended.")] = False) -> None:
+    """List all jobs, newest first."""
     with session.client() as client:
         body = client.ask(ListJobs(active))
     rows = [(job.job, job.method, job.state, rounds_text(job), str(job.nodes), _age(job, body.now), _note(job)) for job in body.jobs]
@@ -81,7 +90,7 @@ def list_(session: Session, active: Annotated[bool, typer.Option("--active", hel
 
 @command(app, "status")
 def status(session: Session, job: Name) -> None:
-    """The state of a job and of its tasks, and the reasons for which it waits."""
+    """Show the state of a job and its tasks, and what it is waiting for."""
     from fogctl.show.watch import details
 
     with session.client() as client:
@@ -91,14 +100,14 @@ def status(session: Session, job: Name) -> None:
 
 @command(app, "watch")
 def watch(session: Session, job: Name, at_most: AtMost = None) -> None:
-    """Watch a job until it ends; the exit code tells its end."""
+    """Watch a job until it ends. The exit code reports the outcome."""
     with session.client(watching=True) as client:
         _follow(session, client, job, at_most)
 
 
 @command(app, "stop")
 def stop(session: Session, job: Name, at_most: AtMost = None) -> None:
-    """Finish a job now, with the model that it has; a serving job stops answering."""
+    """Finish a job now with its current model, or stop a serving job."""
     from foglearn.following import brief
 
     with session.client() as client:
@@ -111,10 +120,10 @@ def stop(session: Session, job: Name, at_most: AtMost = None) -> None:
 def cancel(
     session: Session,
     job: Name,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
-    discard: Annotated[bool, typer.Option("--discard", help="End it at once, without its model.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    discard: Annotated[bool, typer.Option("--discard", help="End the job at once, and discard its model.")] = False,
 ) -> None:
-    """End a job as cancelled. Its newest model is kept for `fogctl job result`."""
+    """Cancel a job. Its latest model is kept for `fogctl job result`."""
     from foglearn.following import brief, until_ended
 
     with session.client() as client:
@@ -141,7 +150,10 @@ def cancel(
 
 @command(app, "pause")
 def pause(session: Session, job: Name) -> None:
-    """Free a job's nodes for other jobs. Its progress is kept, and its budgets stand still."""
+    """Pause a job and free its nodes for other jobs.
+
+    Its checkpoints stay on the nodes, and the pause does not count against its budgets. Work since the last checkpoint is repeated later.
+    """
     with session.client() as client:
         body = client.ask(PauseJob(job))
     session.out.result(body, [f"{job}: paused; `fogctl job resume {job}` goes on"])
@@ -149,7 +161,7 @@ def pause(session: Session, job: Name) -> None:
 
 @command(app, "resume")
 def resume(session: Session, job: Name, wait: WaitOption = False, at_most: AtMost = None) -> None:
-    """Go on with a paused job, as soon as its nodes are free."""
+    """Resume a paused job as soon as its nodes are free."""
     from foglearn.following import brief
 
     with session.client() as client:
@@ -164,8 +176,17 @@ def resume(session: Session, job: Name, wait: WaitOption = False, at_most: AtMos
 
 
 @command(app, "rm")
-def remove(session: Session, job: Name, yes: Annotated[bool, typer.Option("--yes", help="Delete its result without asking.")] = False) -> None:
-    """Delete an ended job: its history, log and result, and its files on the nodes. Its version in the registry stays."""
+def remove(
+    session: Session,
+    job: Name,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Delete the result without asking. Without a terminal, a job that has a model needs this option.")
+    ] = False,
+) -> None:
+    """Delete an ended job with its history, log, result and files on the nodes.
+
+    Its version in the registry is kept.
+    """
     from foglearn.following import brief
 
     with session.client() as client:
@@ -183,13 +204,13 @@ def result(
     session: Session,
     job: Name,
     out: Annotated[
-        Path, typer.Option(metavar="DIR", help="Folder for JOB.safetensors, JOB.json and the nodes' own models; made if it is missing.")
+        Path, typer.Option(metavar="DIR", help="Folder for JOB.safetensors, JOB.json and any personalised models. It is created if needed.")
     ] = Path("."),
     round_: Annotated[
-        str, typer.Option("--round", metavar="best|N", help="The model of an earlier round, if the job kept it (docs/how-to/train.md).")
+        str, typer.Option("--round", metavar="best|N", help="Download the model of an earlier round, if the job kept it; see `fogctl docs train`.")
     ] = "",
 ) -> None:
-    """Fetch the weights and figures of an ended job."""
+    """Download the weights and metrics of an ended job."""
     from fogctl.show.classes import class_lines
     from fogctl.show.written import written_lines
     from foglearn.result import fetch
@@ -204,9 +225,9 @@ def result(
 def plot(
     session: Session,
     job: Name,
-    out: Annotated[Path, typer.Option(metavar="FILE", help="The picture: .png, .svg or .pdf.")],
+    out: Annotated[Path, typer.Option(metavar="FILE", help="Image file to write: .png, .svg or .pdf.")],
 ) -> None:
-    """Draw the headline numbers, bytes and energy of each round (needs the extra `plot`)."""
+    """Plot a job's main metrics, bytes and energy by round (needs the extra `plot`)."""
     from fogctl.show.plot import checked, draw
     from foglearn.following import with_rounds
 

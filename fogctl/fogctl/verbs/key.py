@@ -12,12 +12,15 @@ from fogctl.session import Session
 
 KeyOption = Annotated[
     Path | None,
-    typer.Option("--key", metavar="FILE", help="Private Ed25519 key of OpenSSL or OpenSSH (default: ~/.config/foglearn/signing.pem)."),
+    typer.Option("--key", metavar="FILE", help="Private Ed25519 signing key in OpenSSL or OpenSSH format (default: ~/.config/foglearn/signing.pem)."),
 ]
 
 
-def key_(session: Session, key: KeyOption = None, new: Annotated[bool, typer.Option("--new", help="Make the key first.")] = False) -> None:
-    """Print the public key of your signed modules and projects, for policy.modules.keys of the agents."""
+def key_(session: Session, key: KeyOption = None, new: Annotated[bool, typer.Option("--new", help="Create the signing key first.")] = False) -> None:
+    """Print the public key that belongs to your signing key.
+
+    A node runs your signed projects and modules once this key is listed under policy.modules.keys in its agent's configuration.
+    """
     from foglearn.keys import key_path, read_key, write_new_key
 
     path = key_path(key or session.settings().signing_key)

@@ -31,11 +31,14 @@ def register(jobs: typer.Typer) -> None:
 def logs(
     session: Session,
     job: Name,
-    node: Annotated[str | None, typer.Option("--node", metavar="NODE", help="The log of the job's worker on this node.")] = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Print new lines until the job has ended.")] = False,
-    lines: Annotated[int, typer.Option(min=1, max=MOST_LINES, help="Number of the newest lines.")] = 100,
+    node: Annotated[
+        str | None,
+        typer.Option("--node", metavar="NODE", help="Show the log of the job's worker on this node. Only the job's owner and admins may read it."),
+    ] = None,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines until the job ends.")] = False,
+    lines: Annotated[int, typer.Option(min=1, max=MOST_LINES, help="Number of recent lines to show.")] = 100,
 ) -> None:
-    """The events of a job, or the log of one of its workers, oldest first."""
+    """Show the events of a job, or the log of one of its workers, oldest first."""
     out = session.out
     if follow and out.json:
         raise ConfigError("--follow prints lines as they come, --json one object; leave one of them out")

@@ -9,12 +9,12 @@ import typer
 from fogctl.session import Session, command
 from fogctl.show.output import aligned, literal
 
-app = typer.Typer(no_args_is_help=False, invoke_without_command=True, help="The learning methods.")
+app = typer.Typer(no_args_is_help=False, invoke_without_command=True, help="List and describe the learning methods.")
 
 
 @command(app, "list", connects=False)
 def list_(session: Session) -> None:
-    """The methods that a job file can name."""
+    """List the methods that a job file can name."""
     from fog_learning.methods import METHODS
 
     session.allow_methods()
@@ -24,8 +24,8 @@ def list_(session: Session) -> None:
 
 
 @command(app, "show", connects=False)
-def show(session: Session, name: Annotated[str, typer.Argument(metavar="NAME", help="One of `fogctl methods`.")]) -> None:
-    """One method: its roles, and the keys of its section in the job file."""
+def show(session: Session, name: Annotated[str, typer.Argument(metavar="NAME", help="A method that `fogctl methods` lists.")]) -> None:
+    """Show a method's roles and the keys of its section in the job file."""
     import msgspec
 
     from fog_common.errors import ConfigError

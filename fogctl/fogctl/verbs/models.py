@@ -14,13 +14,15 @@ if TYPE_CHECKING:
     from fog_learning.models import BlockFacts, ModelSpec
 
 app = typer.Typer(
-    no_args_is_help=False, invoke_without_command=True, help="The zoo: architectures that a job can train. Trained ones: `fogctl model`."
+    no_args_is_help=False,
+    invoke_without_command=True,
+    help="List and describe the built-in model architectures. For trained models, see `fogctl model`.",
 )
 
 
 @command(app, "list", connects=False)
 def list_(session: Session) -> None:
-    """The models that a job file can name."""
+    """List the models that a job file can name."""
     from fog_learning.models import MODELS
 
     rows = [(name, entry.title, _parameters(entry.parameters)) for name, entry in sorted(MODELS.items())]
@@ -31,16 +33,21 @@ def list_(session: Session) -> None:
 @command(app, "show", connects=False)
 def show(
     session: Session,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="One of `fogctl models`, or package.module:Factory of your own (needs torch here).")],
+    name: Annotated[
+        str,
+        typer.Argument(
+            metavar="NAME", help="A model that `fogctl models` lists, or a custom one as package.module:Factory (needs torch on this machine)."
+        ),
+    ],
     input_: Annotated[
         str | None, typer.Option("--input", metavar="CxHxW", help="Shape of one example (default: the model's usual shape, or 1x28x28).")
     ] = None,
     classes: Annotated[int, typer.Option(min=2, help="Number of classes.")] = 10,
     set_: Annotated[
-        list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="A parameter of the model, as in the job file; repeat it.")
+        list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Set a parameter of the model, as in the job file. Repeatable.")
     ] = None,
 ) -> None:
-    """Each block's output, parameters, FLOPs of one forward pass and activation bytes, per example."""
+    """Show each block of a model with its output shape, parameters, forward FLOPs and activation bytes per example."""
     from fog_learning.models import MODELS, resolve_model
 
     own = ":" in name
@@ -91,10 +98,13 @@ def show(
 def init(
     session: Session,
     file: Annotated[Path, typer.Argument(metavar="JOB.yaml", help="The job file.")],
-    to: Annotated[Path, typer.Argument(metavar="FILE", help="A new file, NAME.safetensors.")],
-    allow_model: Annotated[list[str] | None, typer.Option(metavar="MODULE", help="Python module of your own that the job may run here.")] = None,
+    to: Annotated[Path, typer.Argument(metavar="FILE", help="File to create, NAME.safetensors.")],
+    allow_model: Annotated[list[str] | None, typer.Option(metavar="MODULE", help="Allow the job to import this Python module here.")] = None,
 ) -> None:
-    """Write the first weights of a job. Named in model.weights, they let a node without torch average a module of your own."""
+    """Write the initial weights of a job's model to a file.
+
+    If model.weights names this file, a node without torch can aggregate a custom model.
+    """
     import sys
 
     from fog_common.errors import ConfigError

@@ -45,10 +45,11 @@ def new(
     session: Session,
     folder: Annotated[Path, typer.Argument(metavar="NAME", help="A new or empty folder. The job is named after it.")],
     template: Annotated[
-        Template, typer.Option("--template", help="torch: images; lora: a language model; sklearn: without torch; table: a CSV file.")
+        Template,
+        typer.Option("--template", help="Starting point: torch (images), lora (a language model), sklearn (no torch) or table (a CSV file)."),
     ] = Template.TORCH,
 ) -> None:
-    """Write a project with its own training code, which runs as it is on sample data."""
+    """Create a project for your own training code. It runs unchanged on sample data."""
     import yaml
 
     from foglearn.bundled import examples_folder

@@ -21,13 +21,13 @@ from fogctl.show.output import duration, size, state_text
 BARRED_S: Final = 5.0
 """Longest wait for the broker's word on a revoked node."""
 
-app = typer.Typer(no_args_is_help=True, help="The machines of the fleet.")
-Name = Annotated[str, typer.Argument(metavar="NODE", help="Name of a node.", autocompletion=node_names)]
+app = typer.Typer(no_args_is_help=True, help="Inspect and manage the nodes of the fleet.")
+Name = Annotated[str, typer.Argument(metavar="NODE", help="Name of the node.", autocompletion=node_names)]
 
 
 @command(app, "list")
 def list_(session: Session) -> None:
-    """All nodes that the coordinator knows."""
+    """List all nodes that the coordinator knows."""
     with session.client() as client:
         body = client.ask(ListNodes())
     rows = [
@@ -52,15 +52,18 @@ def list_(session: Session) -> None:
 
 @command(app, "show")
 def show(session: Session, node: Name) -> None:
-    """One node: its profile, its workers, its measurements."""
+    """Show a node's profile, workers and measurements."""
     with session.client() as client:
         body = client.ask(ReadNode(node))
     session.out.result(body, list(node_lines(body)))
 
 
 @command(app, "drain")
-def drain(session: Session, node: Name, undo: Annotated[bool, typer.Option("--undo", help="Take tasks again.")] = False) -> None:
-    """Move a node's tasks away and give it no new ones; those with data finish their round, then wait for the node."""
+def drain(session: Session, node: Name, undo: Annotated[bool, typer.Option("--undo", help="Let the node take tasks again.")] = False) -> None:
+    """Move a node's tasks elsewhere, and give it no new ones.
+
+    Tasks that need the node's data finish their round and then wait for the node.
+    """
     with session.client() as client:
         body = client.ask(DrainNode(node, undo))
     moving = f", moving {', '.join(body.moving)}" if body.moving else ""
@@ -73,12 +76,15 @@ def drain(session: Session, node: Name, undo: Annotated[bool, typer.Option("--un
 def set_(
     session: Session,
     node: Name,
-    tier: Annotated[str, typer.Option(metavar="TIER", help="thing, edge, fog or cloud.")] = "",
-    site: Annotated[str, typer.Option(metavar="SITE", help="As `site:` in its agent.yaml.")] = "",
-    right: Annotated[list[str] | None, typer.Option("--right", metavar="RIGHT", help=f"Give it one of {', '.join(RIGHTS)}; repeat it.")] = None,
-    no_right: Annotated[list[str] | None, typer.Option("--no-right", metavar="RIGHT", help="Take a right away; repeat it.")] = None,
+    tier: Annotated[str, typer.Option(metavar="TIER", help="Tier of the node: thing, edge, fog or cloud.")] = "",
+    site: Annotated[str, typer.Option(metavar="SITE", help="Site of the node. It must match `site:` in the agent's configuration.")] = "",
+    right: Annotated[list[str] | None, typer.Option("--right", metavar="RIGHT", help=f"Grant a right: {', '.join(RIGHTS)}. Repeatable.")] = None,
+    no_right: Annotated[list[str] | None, typer.Option("--no-right", metavar="RIGHT", help="Take a right away. Repeatable.")] = None,
 ) -> None:
-    """Admit a node, or change what the fleet holds it for; what its agent says of its tier and site does not count any more."""
+    """Admit a node, or change its tier, site and rights.
+
+    These settings override the coordinator's configuration file and what the node's agent announces.
+    """
     with session.client() as client:
         body = client.ask(SetNode(node, tier, site, _rights("--right", right), _rights("--no-right", no_right)))
     seen = "" if body.seen else "; it has not announced itself yet"
@@ -87,7 +93,10 @@ def set_(
 
 @command(app, "revoke")
 def revoke(session: Session, node: Name) -> None:
-    """Shut a lost or stolen node out for good: its tasks move at once, and its name cannot be used again."""
+    """Block a lost or stolen node permanently.
+
+    Its tasks move at once, and its name cannot be used again. This needs the role admin and cannot be undone.
+    """
     with session.client() as client:
         body, until = client.ask(RevokeNode(checked_id(node, "node"))), time.monotonic() + BARRED_S
         while body.barred is False and time.monotonic() < until:
@@ -103,7 +112,10 @@ def revoke(session: Session, node: Name) -> None:
 
 @command(app, "rm")
 def remove(session: Session, node: Name) -> None:
-    """Forget a node that is offline for good, and what `node set` said of it. Its user at the broker stays."""
+    """Forget a node that is permanently offline, along with its settings from `fogctl node set`.
+
+    Its user at the broker is kept.
+    """
     with session.client() as client:
         body = client.ask(RemoveNode(node))
     later = "it joins again if its agent starts" if body.admitted else "it is not admitted any more"

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from fog_sim.experiments.split_setting import Testbed
     from fog_sim.runs.progress import RunsProgress
 
-app = typer.Typer(no_args_is_help=True, help="Experiments of the papers, our figures beside theirs.")
+app = typer.Typer(no_args_is_help=True, help="Reproduce the experiments of the papers, and compare the results with theirs.")
 
 
 def register(root: typer.Typer) -> None:
@@ -36,7 +36,7 @@ def register(root: typer.Typer) -> None:
 
 @command(app, "list", connects=False)
 def list_(session: Session) -> None:
-    """The experiments and the data sets that they need."""
+    """List the experiments and the data sets that they need."""
     from fog_sim.experiments import EXPERIMENTS
 
     every = list(EXPERIMENTS.values())
@@ -48,20 +48,33 @@ def list_(session: Session) -> None:
 @command(app, "run", connects=False)
 def run(
     session: Session,
-    names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Of `fogctl paper list`. Experiments about the same runs share them.")],
-    quick: Annotated[bool, typer.Option("--quick", help="Fewer steps, seeds and points: minutes on two cores.")] = False,
-    seeds: Annotated[int | None, typer.Option("--seeds", min=1, max=100, metavar="K", help="Repetitions (default: as the experiment says).")] = None,
-    live: Annotated[bool, typer.Option("--live", help="A small run on real processes and brokers of this machine, too.")] = False,
-    out: Annotated[Path | None, typer.Option("--out", metavar="DIR", help="Write Markdown, JSON and plots there.")] = None,
+    names: Annotated[
+        list[str], typer.Argument(metavar="NAME...", help="Experiments that `fogctl paper list` shows. Runs that several of them need are made once.")
+    ],
+    quick: Annotated[bool, typer.Option("--quick", help="Use fewer steps, seeds and points, so that a run takes minutes on two cores.")] = False,
+    seeds: Annotated[
+        int | None, typer.Option("--seeds", min=1, max=100, metavar="K", help="Number of repetitions (default: set by the experiment).")
+    ] = None,
+    live: Annotated[bool, typer.Option("--live", help="Also make a small run with real processes and brokers on this machine.")] = False,
+    out: Annotated[Path | None, typer.Option("--out", metavar="DIR", help="Write Markdown, JSON and plots to this folder.")] = None,
     parallel: Annotated[
-        int, typer.Option("--parallel", min=1, max=256, metavar="N", help="Run seeds and settings in N processes; the results are the same.")
+        int,
+        typer.Option(
+            "--parallel",
+            min=1,
+            max=256,
+            metavar="N",
+            help="Run seeds and settings in N processes, each of which loads torch and the data set. Only timings of this machine change.",
+        ),
     ] = 1,
-    fresh: Annotated[bool, typer.Option("--fresh", help="Do not resume from the runs of a command that was stopped.")] = False,
-    gif: Annotated[bool, typer.Option("--gif", help="Write animations as GIF too, beside the SVG; without --out to the folder NAME.")] = False,
+    fresh: Annotated[bool, typer.Option("--fresh", help="Start afresh, and ignore the runs of an interrupted command.")] = False,
+    gif: Annotated[bool, typer.Option("--gif", help="Write animations as GIF as well as SVG. Without --out, they go to the folder NAME.")] = False,
 ) -> None:
-    """Run experiments: the papers' figures, ours with their standard deviation, bytes measured and by formula, all assumptions.
+    """Run experiments, and report their results next to those of the papers.
 
-    A command that is stopped keeps its finished runs; the same command resumes from them.
+    A report includes standard deviations, bytes as measured and by formula, and all assumptions.
+
+    If the command is interrupted, it keeps its finished runs, and the same command resumes from them.
     """
     from fog_sim.experiments import ExperimentSettings, data_places, experiment
     from fog_sim.runs.pool import RunPool

@@ -20,16 +20,19 @@ FIGURES: Final = {"flops": "speed", "op_s": "speed", "rtt_s": "round trip", "byt
 
 def register(app: typer.Typer) -> None:
     rows = "; ".join(f"{row.name}: {row.help}" for row in OBJECTIVES.values())
-    command(app, "plan", epilog=f"What `placement.objective` of the job minimises: {rows}.")(plan)
+    command(app, "plan", epilog=f"What the job's `placement.objective` minimises: {rows}.")(plan)
 
 
 def plan(
     session: Session,
-    file: Annotated[Path, typer.Argument(metavar="JOB", help="A job file.")],
+    file: Annotated[Path, typer.Argument(metavar="JOB", help="The job file.")],
     name: NameOption = None,
     sets: SetOption = None,
 ) -> None:
-    """A dry run: the nodes on which the coordinator would place the job's tasks now, the cost of a training step, and the runner-up."""
+    """Show where the coordinator would place a job's tasks now, without submitting it.
+
+    The plan includes the predicted cost of a training step and the second-best placement.
+    """
     from foglearn import submission
 
     session.allow_methods()

@@ -24,22 +24,23 @@ def predict(
         list[str],
         typer.Argument(
             metavar="FILE",
-            help="Rows as they are stored: CSV, JSON, npy, npz, an image or a folder of images; labels are not needed. A model over several sources takes "
-            "a file that all of them see, or NAME=FILE for each source; features of a source without a file count as 0.",
+            help="Raw samples: CSV, JSON, npy, npz, an image or a folder of images. Labels are not needed. For a model with several "
+            "sources, give one file for all of them or NAME=FILE for each. The features of a source without a file are 0.",
         ),
     ],
-    node: Annotated[str, typer.Option(metavar="NODE", help="Whose own model answers, or whose scale (data.scale: per_node) the rows have.")] = "",
+    node: Annotated[str, typer.Option(metavar="NODE", help="Use this node's personalised model, or its input scaling (data.scale: per_node).")] = "",
     allow_model: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="MODULE", help="Python module of your own that the result may run here, if its model is one; of a shipped module its FILE.py."
+            metavar="MODULE",
+            help="Allow the result to import this Python module here, if its model is a custom one. For a shipped module, give its FILE.py.",
         ),
     ] = None,
     trained_on: TrainedOnOption = "",
     scale: ScaleOption = "",
     model: ModelOption = "",
 ) -> None:
-    """Ask the model of a finished job about the rows of a file."""
+    """Run the model of a finished job on the samples in a file, on this machine."""
     from fog_common.errors import ConfigError
     from fog_learning.models.result_file import learner_card
 

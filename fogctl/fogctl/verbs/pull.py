@@ -11,22 +11,27 @@ from fog_common.wire.serving import Precision
 from fogctl.completion import model_names, node_names
 from fogctl.session import Session
 
-ModelArgument = Annotated[str, typer.Argument(metavar="MODEL", help="NAME:N, NAME:TAG, or NAME for its newest version.", autocompletion=model_names)]
+ModelArgument = Annotated[str, typer.Argument(metavar="MODEL", help="NAME:N, NAME:TAG, or NAME for the latest version.", autocompletion=model_names)]
 
 
 def pull(
     session: Session,
     model: ModelArgument,
-    out: Annotated[Path, typer.Option(metavar="DIR", help="Folder for the files; made if it is missing.")] = Path("."),
-    onnx: Annotated[bool, typer.Option("--onnx", help="As ONNX, which takes raw rows. The next three options imply it.")] = False,
-    precision: Annotated[str, typer.Option(metavar="|".join(get_args(Precision)), help="Of the weights (default: float32).")] = "",
-    blocks: Annotated[bool, typer.Option("--blocks", help="One file for each block and side head.")] = False,
+    out: Annotated[Path, typer.Option(metavar="DIR", help="Folder for the files. It is created if needed.")] = Path("."),
+    onnx: Annotated[
+        bool, typer.Option("--onnx", help="Download the ONNX export, which takes raw samples. --precision, --blocks and --node imply this.")
+    ] = False,
+    precision: Annotated[str, typer.Option(metavar="|".join(get_args(Precision)), help="Precision of the weights (default: float32).")] = "",
+    blocks: Annotated[bool, typer.Option("--blocks", help="Write one file for each block and side head.")] = False,
     node: Annotated[
-        str, typer.Option("--node", metavar="NODE", help="Whose scale goes into the file (data.scale: per_node).", autocompletion=node_names)
+        str,
+        typer.Option(
+            "--node", metavar="NODE", help="Build this node's input scaling into the file (data.scale: per_node).", autocompletion=node_names
+        ),
     ] = "",
-    project: Annotated[bool, typer.Option("--project", help="Also the project folder with which a Learner was trained.")] = False,
+    project: Annotated[bool, typer.Option("--project", help="Also download the project folder with which a Learner was trained.")] = False,
 ) -> None:
-    """Fetch a version: the .safetensors that `fogctl predict` reads, ONNX, or a module's source."""
+    """Download a version: the .safetensors file for `fogctl predict`, its ONNX export, or a module's source."""
     from foglearn import registry
     from foglearn.result import check_folder
 

@@ -16,18 +16,25 @@ from fogctl.verbs.supplied import ModelOption, ScaleOption, TrainedOnOption, sup
 
 def push(
     session: Session,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="A .onnx file, or a .safetensors file: a result, or pretrained weights.")],
-    name: Annotated[str, typer.Option("--name", metavar="NAME", help="Of the model (default: that of the file).", autocompletion=model_names)] = "",
-    module: Annotated[bool, typer.Option("--module", help="FILE is Python code for jobs (model.module). It is signed, and not run here.")] = False,
-    factory: Annotated[str, typer.Option(metavar="NAME", help="The module's class or function that makes the model.")] = "",
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="A .onnx file, or a .safetensors file with a result or pretrained weights.")],
+    name: Annotated[
+        str, typer.Option("--name", metavar="NAME", help="Name of the model (default: the name of the file).", autocompletion=model_names)
+    ] = "",
+    module: Annotated[
+        bool, typer.Option("--module", help="Treat FILE as Python code for jobs (model.module). It is signed, but not run on this machine.")
+    ] = False,
+    factory: Annotated[str, typer.Option(metavar="NAME", help="Class or function in the module that builds the model.")] = "",
     key: KeyOption = None,
-    unsigned: Annotated[bool, typer.Option("--unsigned", help="Do not sign the module: it runs only where its digest is trusted.")] = False,
+    unsigned: Annotated[bool, typer.Option("--unsigned", help="Do not sign the module. It then runs only on nodes that trust its digest.")] = False,
     trained_on: TrainedOnOption = "",
     scale: ScaleOption = "",
     model: ModelOption = "",
-    weights: Annotated[bool, typer.Option("--weights", help="FILE is pretrained weights for jobs, even if it looks like a result.")] = False,
+    weights: Annotated[bool, typer.Option("--weights", help="Treat FILE as pretrained weights for jobs, even if it looks like a result.")] = False,
 ) -> None:
-    """Add a file as the next version of a model, if it passes the coordinator's check, or of a module."""
+    """Upload a file as the next version of a model or module.
+
+    The coordinator checks a model before it accepts it.
+    """
     from foglearn import registry
 
     file = file.expanduser()

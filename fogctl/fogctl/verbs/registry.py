@@ -16,12 +16,15 @@ from fogctl.verbs.key import key_
 from fogctl.verbs.pull import ModelArgument, pull
 from fogctl.verbs.push import push
 
-app = typer.Typer(no_args_is_help=True, help="The registry: versions of trained models. Architectures: `fogctl models`.")
+app = typer.Typer(no_args_is_help=True, help="Manage the versions of trained models in the registry. For architectures, see `fogctl models`.")
 
 
 @command(app, "list")
-def list_(session: Session, name: Annotated[str, typer.Argument(metavar="[NAME]", help="Only this model.", autocompletion=model_names)] = "") -> None:
-    """All versions, the newest of each model first."""
+def list_(
+    session: Session,
+    name: Annotated[str, typer.Argument(metavar="[NAME]", help="List only the versions of this model.", autocompletion=model_names)] = "",
+) -> None:
+    """List all versions, newest first for each model."""
     with session.client() as client:
         body = client.ask(ListModels(name))
     empty = "no versions: a finished job adds one, or `fogctl model push FILE`"
@@ -30,7 +33,7 @@ def list_(session: Session, name: Annotated[str, typer.Argument(metavar="[NAME]"
 
 @command(app, "show")
 def show(session: Session, model: ModelArgument) -> None:
-    """A version's origin, its exports, and where it is deployed."""
+    """Show a version's origin, its exports, and where it is deployed."""
     with session.client() as client:
         body = client.ask(ReadModel(model))
     session.out.result(body, version_lines(body))
@@ -46,10 +49,10 @@ command(app, VERB)(export)
 def tag_(
     session: Session,
     model: ModelArgument,
-    tag: Annotated[str, typer.Argument(metavar="TAG", help="Such as stable; NAME:TAG then means this version.")],
-    remove: Annotated[bool, typer.Option("--remove", help="Take the tag away.")] = False,
+    tag: Annotated[str, typer.Argument(metavar="TAG", help="A tag such as stable. NAME:TAG then refers to this version.")],
+    remove: Annotated[bool, typer.Option("--remove", help="Remove the tag.")] = False,
 ) -> None:
-    """Give a version a tag, or move the tag to it. A tagged version is never deleted."""
+    """Tag a version, or move an existing tag to it. A tagged version is never deleted."""
     from foglearn.registry import set_tag
 
     with session.client() as client:
@@ -61,10 +64,10 @@ def tag_(
 @command(app, "rm")
 def remove_(
     session: Session,
-    model: Annotated[str, typer.Argument(metavar="NAME:N", help="One version, by its number.", autocompletion=model_names)],
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    model: Annotated[str, typer.Argument(metavar="NAME:N", help="The version to delete, given by its number.", autocompletion=model_names)],
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
 ) -> None:
-    """Delete a version with its exports, unless it is tagged or still needed."""
+    """Delete a version and its exports, unless it is tagged or still in use."""
     if not yes and not session.out.json and sys.stdin.isatty():
         typer.confirm(f"Delete {model} from the registry?", abort=True, err=True)
     with session.client() as client:

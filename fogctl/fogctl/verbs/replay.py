@@ -19,13 +19,15 @@ def register(app: typer.Typer) -> None:
 
 def replay(
     session: Session,
-    result: Annotated[Path, typer.Argument(metavar="RESULT", help="JOB.json, as `fogctl job result` wrote it, with the models beside it.")],
-    out: Annotated[Path | None, typer.Option("--out", metavar="FILE", help="Draw the first episode of uav as FILE.svg or FILE.gif.")] = None,
-    episodes: Annotated[int, typer.Option("--episodes", min=1, max=1024, metavar="K", help="Episodes, each with the next seed.")] = 100,
+    result: Annotated[Path, typer.Argument(metavar="RESULT", help="JOB.json as `fogctl job result` wrote it, with the models in the same folder.")],
+    out: Annotated[
+        Path | None, typer.Option("--out", metavar="FILE", help="Draw the first episode of the uav environment to FILE.svg or FILE.gif.")
+    ] = None,
+    episodes: Annotated[int, typer.Option("--episodes", min=1, max=1024, metavar="K", help="Number of episodes. Each uses the next seed.")] = 100,
     seed: Annotated[int, typer.Option("--seed", min=0, max=2**31 - 1025, help="Seed of the first episode.")] = 0,
     allow_model: AllowOption = None,
 ) -> None:
-    """Let the trained agents of a finished job play new episodes here, and watch them fly."""
+    """Run new episodes on this machine with the policies that a multi-agent job has trained."""
     if find_spec("torch") is None:
         raise ConfigError("the agents need torch to act: pip install 'foglearn[torch]'")
     from fogctl.team import replayed

@@ -27,9 +27,9 @@ MOST_NODES: Final = 10
 
 
 def register(root: typer.Typer) -> None:
-    command(root, "rollout", epilog="Exit codes: 0 done, 1 rolled back unasked, or not on all nodes, 5 still under way, as with too few requests.")(
-        rollout
-    )
+    command(
+        root, "rollout", epilog="Exit codes: 0 done, 1 rolled back automatically or incomplete, 5 still in progress (for example, too few requests)."
+    )(rollout)
 
 
 def _gate(metavar: str, text: str, usual: float, **limits: Any) -> Any:
@@ -39,24 +39,32 @@ def _gate(metavar: str, text: str, usual: float, **limits: Any) -> Any:
 
 def rollout(
     session: Session,
-    model: Annotated[str, typer.Argument(metavar="NAME[:N|:TAG]", help="With a version: roll it out. Without: show the last rollout.")] = "",
-    job: Annotated[
-        str, typer.Option("--job", metavar="JOB", help="The job that serves, in place of the model's name.", autocompletion=job_names)
-    ] = "",
-    canary: Annotated[str | None, _gate("N%", "Nodes that try it first, at least one; 0%: none, and no gates", USUAL.canary)] = None,
-    min_requests: Annotated[int | None, _gate("N", "Shadowed requests before a decision", USUAL.min_requests, min=1)] = None,
-    min_agreement: Annotated[str | None, _gate("N%", "Answers that agree with the old version's", USUAL.min_agreement)] = None,
-    max_slowdown: Annotated[float | None, _gate("FACTOR", "Its p95 over the old version's", USUAL.max_slowdown, min=0.01)] = None,
-    max_more_errors: Annotated[str | None, _gate("N%", "Its error rate minus the old version's", USUAL.max_more_errors)] = None,
-    load_timeout: Annotated[float | None, _gate("SECONDS", "Time for a node to fetch and load it", USUAL.load_timeout_s, min=1)] = None,
-    breaking: Annotated[bool, typer.Option("--breaking", help="Allow other inputs, outputs or classes; no canary can compare those.")] = False,
-    promote: Annotated[bool, typer.Option("--promote", help="Go on from the canary without the gates.")] = False,
-    abort: Annotated[bool, typer.Option("--abort", help="Take back the rollout that is under way.")] = False,
-    rollback: Annotated[bool, typer.Option("--rollback", help="Take back the last rollout, even if it is done.")] = False,
-    wait: Annotated[bool | None, typer.Option("--wait/--no-wait", help="Follow it until it ends (default: after a change).")] = None,
-    at_most: Annotated[float | None, typer.Option(min=0.0, metavar="SECONDS", help="Follow for so long (default: while requests come).")] = None,
+    model: Annotated[str, typer.Argument(metavar="NAME[:N|:TAG]", help="With a version, roll it out. Without one, show the last rollout.")] = "",
+    job: Annotated[str, typer.Option("--job", metavar="JOB", help="Name the serving job instead of the model.", autocompletion=job_names)] = "",
+    canary: Annotated[
+        str | None, _gate("N%", "Share of the nodes that try it first, at least one; 0% skips canaries and gates", USUAL.canary)
+    ] = None,
+    min_requests: Annotated[int | None, _gate("N", "Shadowed requests needed before the gates decide", USUAL.min_requests, min=1)] = None,
+    min_agreement: Annotated[str | None, _gate("N%", "Share of the answers that must agree with the old version", USUAL.min_agreement)] = None,
+    max_slowdown: Annotated[
+        float | None, _gate("FACTOR", "Highest ratio of the new version's p95 latency to the old one's", USUAL.max_slowdown, min=0.01)
+    ] = None,
+    max_more_errors: Annotated[str | None, _gate("N%", "Largest increase of the error rate over the old version", USUAL.max_more_errors)] = None,
+    load_timeout: Annotated[
+        float | None, _gate("SECONDS", "Time allowed for a node to fetch and load the new version", USUAL.load_timeout_s, min=1)
+    ] = None,
+    breaking: Annotated[
+        bool, typer.Option("--breaking", help="Allow different inputs, outputs or classes. Canaries cannot compare such versions.")
+    ] = False,
+    promote: Annotated[bool, typer.Option("--promote", help="Continue from the canaries to all nodes without checking the gates.")] = False,
+    abort: Annotated[bool, typer.Option("--abort", help="Abort the rollout in progress, and return to the old version.")] = False,
+    rollback: Annotated[bool, typer.Option("--rollback", help="Roll back the last rollout, even if it has finished.")] = False,
+    wait: Annotated[bool | None, typer.Option("--wait/--no-wait", help="Wait until the rollout ends (default: wait after making a change).")] = None,
+    at_most: Annotated[
+        float | None, typer.Option(min=0.0, metavar="SECONDS", help="Stop waiting after this long (default: wait as long as requests arrive).")
+    ] = None,
 ) -> None:
-    """Replace the version that is served: on canaries first, then on all nodes, or back."""
+    """Replace a served version, first on canary nodes and then on all, or roll back."""
     from fog_common import config
 
     options = {

@@ -27,31 +27,48 @@ def register(app: typer.Typer) -> None:
 
 def serve(
     session: Session,
-    model: Annotated[str, typer.Argument(metavar="NAME[:N]", help="A version of `fogctl model list`; NAME alone is the newest.")],
+    model: Annotated[str, typer.Argument(metavar="NAME[:N]", help="A version that `fogctl model list` shows. NAME alone means the latest.")],
     on: Annotated[
         list[str] | None,
-        typer.Option("--on", metavar="KEY=VALUE", help="tier=edge, site=hall-2 or node=pi-1,pi-2; all must hold (default: tier=thing,edge)."),
+        typer.Option(
+            "--on",
+            metavar="KEY=VALUE",
+            help="Nodes that serve: tier=edge, site=hall-2 or node=pi-1,pi-2. If repeated, all conditions must hold (default: tier=thing,edge).",
+        ),
     ] = None,
-    precision: Annotated[str, typer.Option(help="float32, or float16 or int8 after `fogctl model export`.")] = "float32",
+    precision: Annotated[str, typer.Option(help="Precision of the weights: float32, or float16 or int8 after `fogctl model export`.")] = "float32",
     cut: Annotated[
         str | None,
         typer.Option(
             metavar="BLOCKS",
-            help="auto, none (default), or up to three blocks, as c1,f1, behind which another node goes on; `input`: before the first.",
+            help="Split the model across nodes: auto, none (default), or up to three blocks to cut after, such as c1,f1. `input` cuts "
+            "before the first block.",
         ),
     ] = None,
     via: Annotated[
-        list[str] | None, typer.Option("--via", metavar="KEY=VALUE", help="The nodes behind a cut, as for --on (default: those of higher tiers).")
+        list[str] | None,
+        typer.Option(
+            "--via", metavar="KEY=VALUE", help="Nodes that run the blocks after a cut, selected as with --on (default: nodes of higher tiers)."
+        ),
     ] = None,
-    objective: Annotated[str | None, typer.Option(help="What a cut is chosen for: latency (default), energy or bytes.")] = None,
-    activations: Annotated[str | None, typer.Option(help="How they travel: float32 (default), float16, int8, or a codec, as quantize=4.")] = None,
-    exits: Annotated[str | None, typer.Option(metavar="BLOCKS", help="all, none (default), or the blocks whose side heads may answer early.")] = None,
-    exit_loss: Annotated[float | None, typer.Option(metavar="POINTS", help="Accuracy that the exits may cost (default: 0.5).")] = None,
+    objective: Annotated[str | None, typer.Option(help="What the choice of cuts minimises: latency (default), energy or bytes.")] = None,
+    activations: Annotated[
+        str | None, typer.Option(help="Encoding of activations between nodes: float32 (default), float16, int8, or a codec such as quantize=4.")
+    ] = None,
+    exits: Annotated[
+        str | None, typer.Option(metavar="BLOCKS", help="Early exits: all, none (default), or the blocks whose side heads may answer.")
+    ] = None,
+    exit_loss: Annotated[
+        float | None, typer.Option(metavar="POINTS", help="Percentage points of accuracy that early exits may cost (default: 0.5).")
+    ] = None,
     name: Annotated[str | None, typer.Option("--name", metavar="NAME", help=f"Name of the job (default: {VERB}-NAME).")] = None,
     sets: SetOption = None,
     at_most: AtMost = None,
 ) -> None:
-    """Let nodes answer requests with a model, until `fogctl job stop`. Waits until they answer, and says how to ask."""
+    """Serve a model on nodes until `fogctl job stop` ends the job.
+
+    The command waits until the nodes are ready, and then prints how to send requests.
+    """
     from foglearn.submission import submit_now
 
     keys: dict[str, Any] = {"cut": cut, "activations": activations, "exits": exits, "exit_loss": exit_loss}

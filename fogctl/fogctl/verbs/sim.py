@@ -50,42 +50,67 @@ def register(app: typer.Typer) -> None:
     @command(app, "sim", connects=False)
     def sim(
         session: Session,
-        job: Annotated[Path, typer.Argument(metavar="JOB", help="Job file.")],
+        job: Annotated[Path, typer.Argument(metavar="JOB", help="The job file.")],
         name: NameOption = None,
         sets: SetOption = None,
         nodes: Annotated[
             int | None,
             typer.Option(
-                "--nodes", min=1, max=MAX_NODES, help="Nodes with data, beside one cloud node (default: as many as the job names, otherwise 4)."
+                "--nodes",
+                min=1,
+                max=MAX_NODES,
+                help="Number of nodes with data, in addition to one cloud node (default: as many as the job names, otherwise 4).",
             ),
         ] = None,
         topology: Annotated[
-            Path | None, typer.Option("--topology", metavar="FILE", help="All nodes, their tiers and sites; instead of --nodes.")
+            Path | None,
+            typer.Option("--topology", metavar="FILE", help="YAML file that lists all nodes by tier and site. Use it instead of --nodes."),
         ] = None,
         links: Annotated[
-            str, typer.Option("--links", metavar="NAME|FILE", help="lan, wifi, lte, lte-cell, fog, sites, or a YAML file of links and node models.")
+            str,
+            typer.Option(
+                "--links",
+                metavar="NAME|FILE",
+                help="Model of the links: lan, wifi, lte, lte-cell, fog, sites, or a YAML file that describes links and nodes.",
+            ),
         ] = LINKS,
         level: Annotated[
             Level,
-            typer.Option("--level", help="chunk: frames as live, 256 KiB each; message: a message is one frame, for large models on many nodes."),
+            typer.Option(
+                "--level",
+                help="With chunk, messages travel in frames of 256 KiB as in a real fleet. With message, each is one frame, which is faster "
+                "for large models on many nodes.",
+            ),
         ] = Level.CHUNK,
-        faults: Annotated[Path | None, typer.Option("--faults", metavar="FILE", help="Fault schedule (YAML).")] = None,
-        trace: Annotated[Path | None, typer.Option("--trace", metavar="FILE", help="Write the event log, one JSON object a line.")] = None,
-        out: Annotated[Path | None, typer.Option("--out", metavar="DIR", help="Write the result there, as `fogctl job result` does.")] = None,
+        faults: Annotated[Path | None, typer.Option("--faults", metavar="FILE", help="YAML file with a schedule of faults to inject.")] = None,
+        trace: Annotated[
+            Path | None, typer.Option("--trace", metavar="FILE", help="Write the event log to this file, one JSON object per line.")
+        ] = None,
+        out: Annotated[
+            Path | None, typer.Option("--out", metavar="DIR", help="Write the result to this folder, as `fogctl job result` does.")
+        ] = None,
         local: Annotated[
-            bool, typer.Option("--local", help="Only compute: the same learning in less time, without links, times, bytes and joules.")
+            bool, typer.Option("--local", help="Only train, without simulating links, times, bytes and energy. This is faster and learns the same.")
         ] = False,
-        seed: Annotated[int, typer.Option("--seed", help="Seed of the fleet's spread, jitter and losses (the job has its own).")] = 0,
+        seed: Annotated[
+            int, typer.Option("--seed", help="Seed for the differences between nodes, jitter and packet loss. The job has its own seed.")
+        ] = 0,
         seeds: Annotated[
-            int, typer.Option("--seeds", min=1, max=1000, metavar="K", help="Run K times, each with the next seed of the fleet and of the job.")
+            int,
+            typer.Option(
+                "--seeds", min=1, max=1000, metavar="K", help="Run K times, and increase the seeds of the fleet and the job by one each time."
+            ),
         ] = 1,
         parallel: Annotated[
-            int, typer.Option("--parallel", min=1, max=256, metavar="N", help="Run the seeds in N processes; the results are the same.")
+            int, typer.Option("--parallel", min=1, max=256, metavar="N", help="Run the seeds in N processes. The results are the same.")
         ] = 1,
-        limit: Annotated[float, typer.Option("--limit", min=1, metavar="SECONDS", help="Virtual seconds until the run is given up.")] = 86_400.0,
+        limit: Annotated[float, typer.Option("--limit", min=1, metavar="SECONDS", help="Give up after this many simulated seconds.")] = 86_400.0,
         allow_model: AllowOption = None,
     ) -> None:
-        """Run JOB in virtual time on modelled machines and links. All times, bytes and joules are simulated; accuracy is real."""
+        """Simulate a job on modelled machines and links.
+
+        Times, bytes and energy are simulated, but the training is real, and so is the accuracy.
+        """
         from foglearn.result import check_folder
         from foglearn.simulation import SimSetting
 

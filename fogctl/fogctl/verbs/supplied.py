@@ -14,14 +14,24 @@ if TYPE_CHECKING:
 TrainedOnOption = Annotated[
     str,
     typer.Option(
-        "--trained-on", metavar="NAME[=PATH]", help="For a result of format version 1: its data set, from which scale, columns and classes follow."
+        "--trained-on",
+        metavar="NAME[=PATH]",
+        help="For a result of format version 1: the data set it was trained on, which gives the input scaling, columns and classes.",
     ),
 ]
 ScaleOption = Annotated[
-    str, typer.Option("--scale", metavar="YAML", help="In place of --trained-on: none, or {shift: [4.88], divide: [6.02]} with your numbers.")
+    str,
+    typer.Option(
+        "--scale",
+        metavar="YAML",
+        help="The input scaling, instead of --trained-on: none, or your numbers in the form {shift: [4.88], divide: [6.02]}.",
+    ),
 ]
 ModelOption = Annotated[
-    str, typer.Option("--model", metavar="YAML", help="For a result of format version 1: its job's model section, or keys to add to it.")
+    str,
+    typer.Option(
+        "--model", metavar="YAML", help="For a result of format version 1: the model section of its job file, or keys to add to that section."
+    ),
 ]
 
 

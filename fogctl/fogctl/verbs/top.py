@@ -44,10 +44,10 @@ def register(app: typer.Typer) -> None:
 
 def top(
     session: Session,
-    once: Annotated[bool, typer.Option("--once", help="Print it once and end, as without a terminal.")] = False,
-    interval: Annotated[float, typer.Option(min=0.2, max=3600.0, metavar="SECONDS", help="Seconds between two refreshes.")] = 2.0,
+    once: Annotated[bool, typer.Option("--once", help="Print one snapshot and exit. This is the default without a terminal.")] = False,
+    interval: Annotated[float, typer.Option(min=0.2, max=3600.0, metavar="SECONDS", help="Seconds between refreshes.")] = 2.0,
 ) -> None:
-    """Nodes, jobs and traffic, live. Ctrl-C ends it."""
+    """Show nodes, jobs and traffic live, until Ctrl-C."""
     with session.client() as client:
         first = client.ask(ReadTop())
         if once or not session.out.live:

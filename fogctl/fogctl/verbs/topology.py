@@ -17,10 +17,10 @@ def register(app: typer.Typer) -> None:
     @command(app, "topology")
     def topology(
         session: Session,
-        job: Annotated[str | None, typer.Argument(metavar="JOB|FILE", help="A job, or a job file; without it the fleet.")] = None,
-        out: Annotated[Path | None, typer.Option("--out", metavar="FILE", help="Write a picture: .svg, or .dot for Graphviz.")] = None,
+        job: Annotated[str | None, typer.Argument(metavar="JOB|FILE", help="A job or a job file. Without it, the whole fleet is shown.")] = None,
+        out: Annotated[Path | None, typer.Option("--out", metavar="FILE", help="Write a diagram: .svg, or .dot for Graphviz.")] = None,
     ) -> None:
-        """The tree of a job, of a job file as it would be placed now, or of the whole fleet."""
+        """Show the tree of a job, of a job file as it would be placed now, or of the whole fleet."""
         from fog_common.errors import ConfigError
         from fogctl.show import draw
 

@@ -18,11 +18,11 @@ def register(app: typer.Typer) -> None:
 
 def validate(
     session: Session,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="A job file.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The job file.")],
     name: NameOption = None,
     sets: SetOption = None,
 ) -> None:
-    """Check a job file completely, as far as that is possible without the nodes."""
+    """Check a job file, as far as that is possible without the nodes."""
     from fog_learning.job.sections import job_spec
     from fog_learning.methods import method_of, rounds_of
     from fog_learning.models import model_name

@@ -34,11 +34,23 @@ class NodeRecord(Struct, frozen=True, forbid_unknown_fields=True):
     """A node as an operator admits it. What its agent announces of these things does not count."""
 
     tier: Tier
+    """The node's tier. It overrides the tier that the agent announces."""
     site: Id
+    """The node's site. The agent's `site` must be the same, or the node receives nothing from the coordinator."""
     rights: tuple[Right, ...] | None = None
-    """None: those of its tier; of a device, `infer`."""
+    """What the node may do, besides training on its own data:
+
+    - `aggregate`: run a job's server, and any other task without data.
+    - `head`: act as a cluster head.
+    - `hold_copies`: hold replicas of other tasks' checkpoints.
+    - `see_samples`: receive samples, activations or labels of other nodes, and hold replicas of tasks that do.
+    - `infer`: send requests to served models as plain MQTT messages.
+
+    With `null`, the tier decides: `thing` has `hold_copies`, `edge` also has `head`, and `fog` and `cloud` have every right except `infer`. A
+    device has only `infer`.
+    """
     device: bool = False
-    """The user runs no agent, and gets nothing to run whatever it announces."""
+    """Set this for a device: a user that runs no agent and only sends requests to served models. It is never given tasks."""
 
     @property
     def allowed(self) -> tuple[Right, ...]:
