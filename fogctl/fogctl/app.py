@@ -44,7 +44,7 @@ from fogctl.verbs import (
 app = typer.Typer(
     name="fogctl",
     cls=ProgramGroup,
-    help="Train one model on unequal machines over MQTT: submit jobs, watch them, look after the nodes.",
+    help="Train and serve models on edge machines over MQTT: submit jobs, watch them, and manage the nodes.",
     epilog="Exit codes: 0 ok, 1 failed, 2 bad input, 3 broker or coordinator not reachable, 4 refused, 5 timed out.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,

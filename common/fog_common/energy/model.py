@@ -42,7 +42,7 @@ class EnergyConfig(Struct, frozen=True, forbid_unknown_fields=True):
     - `ina3221`: the total power rail of a Jetson board.
     - `rapl`: the processor packages and DRAM of an x86 machine. Only root can read them, unless you name this reader before `fog-agent install`.
     - `battery`: the energy drawn from the battery while it discharges.
-    - `nvml`: NVIDIA graphics cards.
+    - `nvml`: NVIDIA graphics cards. With `auto` they are added to a sensor that does not cover the whole node.
     - `model`: an estimate from `idle_w`, `core_w` and `link`.
     - `none`: no energy figures.
     """

@@ -225,7 +225,7 @@ METRICS: Final = (
     Metric(
         "fog_job_refused_updates_total",
         "counter",
-        "Updates that were not aggregated. `reason` is `late`, `repeated`, `bad` or `troubled`.",
+        "Updates that were not aggregated. `reason` is `late`, `repeated`, `bad` (invalid) or `troubled` (the trainer reported a problem).",
         ("job", "reason"),
     ),
     Metric("fog_job_restored_tasks_total", "counter", "Tasks that resumed from a checkpoint.", ("job",)),
