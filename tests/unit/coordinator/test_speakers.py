@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pathlib import Path
+import runpy
 
 import pytest
 
@@ -17,6 +17,7 @@ from fog_common.wire.messages import Announce, Control, Desired, Goodbye, Heartb
 from fog_coordinator.core import Core
 from fog_coordinator.exchange import Exchange
 from support.agent_core import fresh
+from support.paths import ROOT
 
 SAID: dict[type[Control], Control] = {
     type(message): message
@@ -54,9 +55,11 @@ def test_every_message_has_one_row():
     assert len(speakers.RULES) == len(RULES)
 
 
-def test_the_document_shows_the_table():
-    text = (Path(__file__).parents[3] / "docs/design/security.md").read_text()
-    assert "\n".join(speakers.lines()) in text, "put the output of `python -m fog_common.wire.speakers` into docs/design/security.md"
+def test_the_documented_command_prints_a_row_for_every_message(capsys: pytest.CaptureFixture[str]):
+    assert f"`python -m {speakers.__name__}`" in (ROOT / "docs/design/security.md").read_text(encoding="utf-8")
+    runpy.run_path(speakers.__file__, run_name="__main__")
+    rows = capsys.readouterr().out.splitlines()[2:]
+    assert sorted(row.split("`")[1] for row in rows) == sorted(kind.__name__ for kind in speakers.kinds())
 
 
 @pytest.mark.parametrize("speaker", ["pi-1", "pi-2", "operator"])

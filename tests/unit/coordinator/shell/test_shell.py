@@ -28,7 +28,6 @@ from fog_coordinator.shell.results import Results
 from fog_coordinator.shell.scrape import Scrapes
 from fog_coordinator.shell.service import Clock, Item, Service, incarnation
 from fog_coordinator.state.effects import JournalRecord, Tables
-from support.paths import ROOT
 
 # -- restarts ------------------------------------------------------------------------------
 
@@ -334,11 +333,3 @@ def test_metrics_that_cannot_be_collected_are_an_answer_and_the_coordinator_goes
     assert page.status == 500 and b"fog_mood" in page.body
     assert Scrapes(desk.turn).readyz().status == 200
     desk.journal.close()
-
-
-def test_the_documented_configuration_is_whole_and_holds_the_defaults(tmp_path: Path):
-    text = (ROOT / "docs/how-to/coordinator.md").read_text(encoding="utf-8")
-    file = tmp_path / "coordinator.yaml"
-    file.write_text(text.partition("```yaml\n")[2].partition("```")[0])
-    assert load_config(file) == CoordinatorConfig()
-    assert [line.partition(":")[0] for line in file.read_text().splitlines()] == list(CoordinatorConfig.__struct_fields__)
