@@ -64,20 +64,28 @@ KEEPALIVE_S: Final = 22.0
 
 
 class Fault(Struct, frozen=True, forbid_unknown_fields=True):
-    """One fault. seconds: its length, see Kind."""
+    """One fault."""
 
     at: Annotated[float, Meta(ge=0)]
-    """Seconds after the job was submitted."""
+    """When the fault happens, in seconds after the job was submitted."""
     kind: Kind
+    """What happens. `kill_worker` and `kill_agent` kill those processes. `power_loss` ends all of a node's processes, and `lose_disk` also empties
+    its disk. `stop` shuts a node down cleanly, `leave` does so for good, `join` adds a node, `freeze` suspends one, and `drain` drains one. `cut`
+    takes a node's link down, `black_hole` does so without either end noticing, and `half_open` so that only the broker notices. `reset` resets the
+    node's connections, `slow` slows its link, and `cut_site` cuts a site off from the cloud. `disk_full` makes writes fail. `clock_ahead` and
+    `clock_behind` shift the wall clock, which has no effect in the simulator. `kill_coordinator`, `restart_broker` and `pause` affect the
+    coordinator, the broker and the job."""
     node: str = ""
-    """Name of the node, or of the site for cut_site."""
+    """The name of the affected node, or of the site for `cut_site`."""
     seconds: Annotated[float, Meta(ge=0)] = 0.0
+    """How many seconds the fault lasts."""
 
 
 class Schedule(Struct, frozen=True, forbid_unknown_fields=True):
     """The content of a fault file."""
 
     faults: list[Fault] = []
+    """The faults to inject."""
 
 
 def load_schedule(path: Path) -> Schedule:

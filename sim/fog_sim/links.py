@@ -20,13 +20,15 @@ class LinkModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Link between a node and its broker, full duplex."""
 
     up_bytes_s: Positive
+    """The rate towards the broker, in bytes per second. The link is full duplex."""
     down_bytes_s: Positive
+    """The rate from the broker, in bytes per second."""
     latency_s: NotNegative
-    """Latency of one way."""
+    """The one-way latency, in seconds."""
     loss: Annotated[float, Meta(ge=0, lt=1)] = 0.0
-    """Fraction of QoS 0 frames that are lost, e.g. by overload and reconnects (TCP hides single losses)."""
+    """The fraction of QoS 0 messages that are lost, for example through overload or reconnects. This is not packet loss, which TCP hides."""
     radio: RadioName | Radio = "lan"
-    """Power of the node's interface: a radio of fog_common.energy.hardware, or its figures."""
+    """The energy model of the node's network interface: `lan`, `wifi`, `old_wifi`, `lte`, or a section with your own figures."""
 
     def facts(self) -> NodeLink:
         """The link as an agent measures and configures it."""
@@ -48,16 +50,20 @@ class SchedulerModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """The eNB gives each round's updates a resource block each (docs/methods/wireless.md)."""
 
     by: BlockRule = "joint"
+    """How nodes and blocks are chosen. `joint` chooses both so that as few examples as possible are expected to miss the round. `random_blocks` takes
+    the nodes that `joint` would, on random blocks. `random` chooses both at random. `proportional_fair` maximises the sum of the nodes' rates, each
+    relative to its recent mean. `fastest` takes as many nodes as can send, such that the slowest finishes soonest."""
     blocks: Annotated[int, Meta(ge=1, le=1000)] = 6
-    """Of the cell's blocks, for updates: the most nodes of a round."""
+    """How many of the cell's resource blocks carry updates. This is the largest number of updates in a round."""
     interference_w: tuple[Interference, ...] = ()
-    """On each of them; (): evenly spaced between 0 and twice the cell's `up_interference_w`."""
+    """The interference on each of these blocks, in watts. If it is left out, the values are evenly spaced between 0 and twice the cell's
+    `up_interference_w`."""
     time_s: Positive | None = None
-    """Budget of a node in a round, to receive, train and send."""
+    """The seconds that a node may spend in a round on receiving, training and sending. If it is left out, there is no limit."""
     energy_j: Positive | None = None
-    """Budget of a node in a round, for its training and the energy that it radiates."""
+    """The joules that a node may spend in a round on training and transmit power. If it is left out, there is no limit."""
     waterfall_db: Annotated[float, Meta(ge=-100, le=100)] | None = 0.023
-    """SINR below which an update is lost. None: no update is lost."""
+    """The SINR, in dB, below which an update is lost. With `null`, no update is lost."""
 
     def __post_init__(self) -> None:
         if self.interference_w and len(self.interference_w) != self.blocks:
@@ -71,41 +77,49 @@ class AirModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The nodes send their updates at once, as analog values that add up on the way (docs/methods/wireless.md)."""
 
     cutoff: Annotated[float, Meta(ge=0, le=1e6)] = 0.1
-    """A node is silent in a round in which its power gain is below this fraction of the mean gain at the cell's edge. 0: all send."""
+    """A node stays silent in a round if its channel's power gain is below this fraction of the mean gain at the edge of the cell. With 0, all nodes
+    send."""
 
 
 class CellModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """An LTE cell: nodes in a disc around the eNB, where the broker is. Formula and sources: docs/how-to/simulate.md."""
 
     radius_m: Annotated[float, Meta(gt=0, le=1e5)] = 500.0
+    """The radius of the cell, in metres. The nodes start at uniformly random positions in it."""
     speed_m_s: Annotated[float, Meta(ge=0, le=1e3)] = 0.0
-    """Speed of the nodes, each on its way to one random point of the disc after another (random waypoint, without pauses). 0: they stay."""
+    """The speed of the nodes, in metres per second. Each moves straight to one random point after another, without pausing. With 0, they stand
+    still."""
     bandwidth_hz: Annotated[float, Meta(ge=1, le=1e12)] = 20e6
-    """Each way."""
+    """The bandwidth in each direction, in Hz."""
     blocks: Annotated[int, Meta(ge=1, le=10_000)] = 100
-    """Resource blocks, into which the bandwidth is divided."""
+    """The number of resource blocks into which the bandwidth is divided."""
     up_dbm: Dbm = 10.0
-    """Power of a node on each of its resource blocks."""
+    """A node's transmit power on each of its resource blocks, in dBm."""
     down_dbm: Dbm = 30.0
-    """Power of the eNB on each resource block."""
+    """The base station's transmit power on each resource block, in dBm."""
     noise_dbm_hz: Dbm = -174.0
+    """The power spectral density of the noise, in dBm per Hz."""
     path_loss: Annotated[float, Meta(ge=1, le=10)] = 2.0
-    """Exponent of the distance in metres."""
+    """The path-loss exponent, for distances in metres."""
     up_interference_w: Interference = 6e-8
-    """Power from other cells on a resource block, at the eNB."""
+    """The interference from other cells on one resource block at the base station, in watts."""
     down_interference_w: Interference = 1.8e-7
-    """The same at a node."""
+    """The interference from other cells on one resource block at a node, in watts."""
     expectation: Literal["inside", "outside"] = "inside"
-    """Place of the mean over fading: inside is log2 E(1 + SINR), outside E log2(1 + SINR), the ergodic rate, which is lower."""
+    """Where the mean over fading is taken in the formula for the rate. `inside` uses `log2 E(1 + SINR)`. `outside` uses `E log2(1 + SINR)`, the
+    ergodic rate, which is lower."""
     latency_s: NotNegative = 0.005
-    """Latency of one way."""
+    """The one-way latency, in seconds."""
     loss: Annotated[float, Meta(ge=0, lt=1)] = 0.0
-    """As of a link."""
+    """The fraction of QoS 0 messages that are lost."""
     radio: RadioName | Radio = "lte"
+    """The energy model of the nodes' network interfaces: `lan`, `wifi`, `old_wifi`, `lte`, or a section with your own figures."""
     scheduler: SchedulerModel | None = None
-    """None: all nodes that have data to send share all blocks."""
+    """Makes the base station choose in each round which nodes send an update, and give each of them one resource block. If it is left out, all nodes
+    that have data to send share all blocks."""
     air: AirModel | None = None
-    """None: updates are digital."""
+    """Turns on over-the-air aggregation: the nodes send their updates at the same time, as analogue signals that add up in the channel. It cannot be
+    combined with `scheduler`."""
 
     def __post_init__(self) -> None:
         if self.scheduler is not None and self.air is not None:
@@ -139,44 +153,56 @@ class NodeModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Speed and energy of a simulated node."""
 
     flops: Positive = 4e9
-    """Sustained FLOP/s of training."""
+    """The sustained speed of training, in FLOP/s."""
     disk_bytes_s: Positive = 20e6
+    """The speed of writing to the disk, in bytes per second."""
     save_s: NotNegative = 0.01
-    """Fixed cost of a durable Save."""
+    """The seconds that writing a checkpoint takes, in addition to the time for its bytes."""
     board: BoardName | None = None
-    """A board of fog_common.energy.hardware; None: by the tier, as for an agent. An op keeps one core busy."""
+    """The board whose power figures are used. If it is left out, the board depends on the tier, as it does for a real agent."""
     idle_w: NotNegative | None = None
-    """Watts at rest, and further watts of a busy core; None: the board's."""
+    """The power at rest, in watts. If it is left out, the board's figure is used."""
     core_w: NotNegative | None = None
+    """The additional power of one busy core, in watts. A computation keeps one core busy. If it is left out, the board's figure is used."""
     op_overhead_s: NotNegative = 1e-3
+    """The seconds that each op takes, in addition to the time for its FLOPs."""
 
 
 class Station(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Models of the nodes of one tier, which replace those of the fleet."""
 
     link: LinkModel | None = None
+    """Replaces the top-level `link` or `cell` for this tier."""
     d2d: LinkModel | None = None
+    """Replaces the top-level `d2d` for this tier."""
     node: NodeModel | None = None
+    """Replaces the top-level `node` for this tier."""
 
 
 class Fleet(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The content of a `--links` file."""
 
     link: LinkModel | None = None
-    """Link of a node to the broker; with `d2d` only for messages that leave its site."""
+    """Each node's link to the broker. With `d2d`, it carries only the messages that leave the node's site. Set either `link` or `cell`."""
     cell: CellModel | None = None
-    """Cell that the nodes share, instead of `link`. Tiers with a `link` of their own are not in it."""
+    """An LTE cell that the nodes share, instead of a `link` each. The broker is at the base station. Tiers that have their own `link` are not in the
+    cell."""
     d2d: LinkModel | None = None
-    """Link of a node to the broker of its site, for messages inside the site. None: one broker serves all sites."""
+    """Each node's link to a broker at its own site, which carries the messages within the site. If it is left out, one broker serves all sites."""
     bridge: LinkModel | None = None
-    """Link between a site's broker and the cloud's, shared by the whole site: messages that leave the site take `d2d`, then this link. None:
-    they take each node's own `link`. Needs `d2d`."""
+    """The link between a site's broker and the cloud's, which the whole site shares. It needs `d2d`. Messages that leave the site then travel over
+    `d2d` and this link instead of the node's own `link`."""
     tiers: dict[Literal["thing", "edge", "fog", "cloud"], Station] = {}
+    """Different links or hardware for the nodes of single tiers."""
     cloud_link: LinkModel | None = None
+    """The link from the cloud node and the coordinator to the broker. If it is left out, it carries 1 GB/s with a latency of 0.1 ms."""
     node: NodeModel = NodeModel()
+    """The speed and power of the nodes."""
     cloud: NodeModel = NodeModel(flops=50e9, disk_bytes_s=200e6)
+    """The speed and power of the cloud node."""
     spread: Annotated[float, Meta(ge=0, lt=1)] = 0.0
-    """Nodes' speed and rates are drawn from [1 - spread, 1 + spread] x the model, by the seed; in a cell the rates follow from the places."""
+    """Makes the nodes differ: their speeds and link rates are multiplied by random factors between 1 - `spread` and 1 + `spread`, drawn with the
+    seed. In a cell, the rates depend on the nodes' positions instead."""
 
     def __post_init__(self) -> None:
         if (self.link is None) == (self.cell is None):

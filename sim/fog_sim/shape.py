@@ -36,15 +36,18 @@ class Group(Struct, frozen=True, forbid_unknown_fields=True):
     """Nodes of one tier, with the same number at every site."""
 
     tier: Literal["thing", "edge", "fog", "cloud"]
+    """The tier of the group's nodes. They are named after it, as in `edge-1`."""
     sites: HowMany | list[Id] = 1
-    """Number of sites (site-1, site-2 …), or their names."""
+    """The names of the sites, or their number, in which case they are called `site-1`, `site-2` and so on."""
     per_site: HowMany = 1
+    """The number of the group's nodes at each site."""
 
 
 class Shape(Struct, frozen=True, forbid_unknown_fields=True):
     """The content of a `--topology` file."""
 
     groups: list[Group]
+    """The simulated nodes, in groups of one tier each. The node `cloud-1` always exists as well."""
 
 
 def load_shape(path: Path) -> list[NodePlace]:

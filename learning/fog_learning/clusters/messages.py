@@ -33,23 +33,29 @@ class Consensus(Struct, frozen=True, forbid_unknown_fields=True):
     """Rules by which the members of a cluster average among themselves."""
 
     graph: Kind = "full"
+    """Which members exchange values. `full` links every pair, and `ring` links each member to two neighbours. `geometric` places the members at
+    random in a unit square and links those within `radius`. `small_world` is a ring lattice with some links rewired at random. `measured` links all
+    members that can reach each other."""
     radius: Positive = 0.5
-    """geometric: links up to this distance in the unit square."""
+    """For `geometric`, the largest distance between linked members."""
     degree: Annotated[int, Meta(ge=2)] = 4
-    """small_world: neighbours of each member before rewiring."""
+    """For `small_world`, the number of neighbours of each member before rewiring."""
     rewire: Annotated[float, Meta(ge=0, le=1)] = 0.2
-    """small_world: probability that a link is moved."""
+    """For `small_world`, the probability that a link is rewired."""
     turns: Annotated[int, Meta(ge=0, le=100_000)] = 0
-    """Number of turns; 0 = as many as shrink the disagreement to `shrink`, by the second eigenvalue of the graph."""
+    """The number of turns, in each of which every member averages with its neighbours once. With 0, it is the number needed to reach `shrink`,
+    computed from the graph's second eigenvalue."""
     shrink: Annotated[float, Meta(gt=0, lt=1)] = 0.01
+    """With `turns: 0`, the fraction of the members' initial disagreement that may remain."""
     max_error: NotNegative = 0.0
-    """Double the turns until the measured error is at most this; 0 = never, the error is only measured and reported."""
+    """Doubles the number of turns until the measured consensus error is at most this. With 0, the error is only measured and reported."""
     max_turns: Count = 1000
+    """The largest number of turns in one consensus."""
     sketch: Annotated[int, Meta(ge=128, multiple_of=8)] = 128
-    """Numbers that each member sends to bound the error; with at least the size of the model the error is exact. With fewer than 128 the
-    bound would fail too often."""
+    """The number of values that each member sends so that an upper bound on the consensus error can be estimated. If this is at least the size of the
+    model, the error is exact."""
     stall_s: Positive = 30.0
-    """Seconds after which a silent neighbour is reported; the link is then left out, and the consensus begins again."""
+    """After this many seconds of silence from a neighbour, the link to it is reported and dropped, and the consensus restarts."""
 
 
 # -- messages ------------------------------------------------------------------------------

@@ -27,13 +27,17 @@ class LinkCosts(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     up_bytes_s: Positive = LTE.send_bytes_s
+    """The rate of a member's uplink, in bytes per second."""
     up_latency_s: NotNegative = 0.04
+    """The latency of a member's uplink, in seconds."""
     up_j_per_byte: NotNegative = LTE.pair_j / 2
-    """Energy of the device per byte over the uplink, the mean of sending and receiving."""
+    """The joules that a member uses for each byte on its uplink, as the mean of sending and receiving."""
     d2d_bytes_s: Positive = WIFI.send_bytes_s
+    """The rate of a link between neighbours, in bytes per second."""
     d2d_latency_s: NotNegative = 0.003
+    """The latency of a link between neighbours, in seconds."""
     d2d_j_per_byte: NotNegative = WIFI.pair_j
-    """Energy per byte between neighbours, both ends together."""
+    """The joules for each byte between neighbours, at both ends together."""
 
 
 def known_links(costs: LinkCosts, links: Sequence[NodeLink]) -> LinkCosts:

@@ -18,11 +18,11 @@ class Prices(Struct, frozen=True, forbid_unknown_fields=True):
     """The section `placement.weights`, for objectives that weigh: what a second, a joule and a megabyte of a training step cost."""
 
     latency: Price = 1.0
-    """Per second."""
+    """The price of one second."""
     energy: Price = 0.0
-    """Per joule of all nodes that take part."""
+    """The price of one joule, used by any of the nodes involved."""
     bytes: Price = 0.0
-    """Per megabyte on the network."""
+    """The price of one megabyte of network traffic."""
 
 
 class Cost(Struct, frozen=True):

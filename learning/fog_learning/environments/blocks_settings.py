@@ -11,17 +11,18 @@ from fog_learning.environments.spaces import Spaces
 
 
 class BlocksSettings(EnvironmentKind, tag="blocks", frozen=True, kw_only=True):
-    """Links that compete for resource blocks; each agent is one link."""
+    """Wireless links compete for resource blocks. Each agent controls one link."""
 
     steps: EpisodeSteps = 25
+    """The number of steps in an episode."""
     blocks: Annotated[int, Meta(ge=1, le=64)] = 3
-    """Resource blocks."""
+    """The number of resource blocks."""
     load: Annotated[float, Meta(gt=0, le=100)] = 2.0
-    """Mean number of requests that reach a link in a step."""
+    """The mean number of requests that arrive at a link in a step, following a Poisson distribution."""
     queue: Annotated[int, Meta(ge=1, le=1000)] = 8
-    """Requests that a link can hold; further ones are lost."""
+    """The number of requests that a link can queue. Further requests are lost."""
     snr_db: Annotated[float, Meta(ge=-20, le=60)] = 10.0
-    """Mean signal-to-noise ratio of a link in a block."""
+    """The mean signal-to-noise ratio of a link on a block, in dB."""
 
     def spaces(self, agents: int) -> Spaces:
         seen = self.blocks + 3

@@ -15,7 +15,7 @@ class EnvironmentKind(Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """The section `method.environment` of a job; its tag is the key `name`."""
 
     steps: EpisodeSteps
-    """Steps of the longest episode."""
+    """The largest number of steps in an episode."""
 
     @property
     def title(self) -> str:

@@ -20,12 +20,12 @@ _MODULE: Final = r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*"
 
 
 class GymnasiumSettings(EnvironmentKind, tag="gymnasium", frozen=True, kw_only=True):
-    """A Gymnasium environment with discrete actions, for one agent."""
+    """A Gymnasium environment with discrete actions, for one agent. It needs the extra `rl`."""
 
     id: Annotated[str, Meta(pattern=rf"^({_MODULE}:)?[\w./-]+\Z", max_length=256, description="an id like CartPole-v1 or pkg.mod:Name-v0")]
-    """As `gymnasium.make` takes it."""
+    """The environment's id, as you would pass it to `gymnasium.make`."""
     arguments: Builtins = field(default_factory=dict)
-    """Keywords for the environment."""
+    """Keyword arguments for the environment."""
 
     @property
     def title(self) -> str:
@@ -46,9 +46,10 @@ class ImportedSettings(EnvironmentKind, frozen=True, kw_only=True):
     factory: Annotated[str, Meta(pattern=rf"^{_MODULE}:[A-Za-z_]\w*\Z", max_length=256, description="a name like pkg.mod:Factory")] = field(
         name="import"
     )
-    """The class or function."""
+    """The class or function that creates the environment, as `"package.module:Factory"`. It must be installed on the nodes, and their agents must
+    allow it."""
     arguments: Builtins = field(default_factory=dict)
-    """Its keywords."""
+    """Keyword arguments for that class or function."""
 
     @property
     def title(self) -> str:
@@ -60,11 +61,11 @@ class ImportedSettings(EnvironmentKind, frozen=True, kw_only=True):
 
 
 class PettingZooSettings(ImportedSettings, tag="pettingzoo", frozen=True, kw_only=True):
-    """Factory(**arguments) gives one copy of a parallel environment of PettingZoo."""
+    """A PettingZoo parallel environment, which `Factory(**arguments)` returns. It needs the extra `rl`."""
 
 
 class OwnEnvironmentSettings(ImportedSettings, tag="own", frozen=True, kw_only=True):
-    """Factory(agents=…, steps=…, **arguments) gives an `Environment`."""
+    """A custom environment. `Factory(agents=N, steps=N, **arguments)` must return an `Environment`."""
 
 
 EnvironmentSettings = UavSettings | BlocksSettings | GymnasiumSettings | PettingZooSettings | OwnEnvironmentSettings

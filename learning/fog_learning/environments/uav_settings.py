@@ -17,34 +17,37 @@ _Cell = Annotated[int, Meta(ge=0, lt=1000)]
 
 
 class UavSettings(EnvironmentKind, tag="uav", frozen=True, kw_only=True):
-    """UAVs fly over clusters of users with random uplink requests (Hu et al. 2021, "Distributed multi-agent meta learning for trajectory design")."""
+    """UAVs fly over clusters of users and serve their random uplink requests (Hu et al. 2021). All lengths are in cells."""
 
     space: Literal["grid", "plane"] = "grid"
-    """grid: a UAV is in a cell and has 5 actions. plane: it is anywhere and has 9. A step flies the length of one cell."""
+    """With `grid`, a UAV is always in a cell and has 5 actions. With `plane`, it can be anywhere and has 9. In one step it flies the length of one
+    cell."""
     side: Annotated[int, Meta(ge=3, le=1000)] = 10
-    """Cells along each edge of the square."""
+    """The number of cells along each side of the square area."""
     steps: Annotated[int, Meta(ge=1, le=1000)] = 25
-    """Of an episode."""
+    """The number of steps in an episode."""
     clusters: Annotated[tuple[Annotated[int, Meta(ge=1, le=100)], ...], Meta(min_length=1, max_length=32)] = (14, 8, 7, 6, 5)
-    """Users of each cluster. The largest is always busy; each other one for half of the episode, and they begin in turn."""
+    """The number of users in each cluster. The largest cluster is always busy. Each of the others is busy for half of the episode, and they start one
+    after another."""
     layout: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
-    """Each number places clusters and users differently."""
+    """The number of the layout. Each number places the clusters and users differently."""
     spread: _Length = 1.0
-    """Users are within this distance of their cluster's centre."""
+    """The largest distance of a user from the centre of its cluster."""
     requests: Annotated[float, Meta(gt=0, le=1)] = 0.6
-    """Chance that a user of a busy cluster asks in a step. A request that is not served in its step is lost."""
+    """The probability that a user in a busy cluster makes a request in a step. A request that is not served in the same step is lost."""
     coverage: Literal["distance", "snr"] = "distance"
-    """distance: a UAV serves users within `radius`. snr: those whose SNR, with Rayleigh fading, reaches the mean SNR at `radius`."""
+    """Which users a UAV serves. With `distance`, it serves those within `radius`. With `snr`, it serves those whose SNR, with Rayleigh fading,
+    reaches the mean SNR at `radius`."""
     radius: _Length = 1.5
-    """On the ground."""
+    """The radius that a UAV covers on the ground."""
     height: _Length = 1.0
-    """snr: of the UAVs."""
+    """For `coverage: snr`, the height at which the UAVs fly."""
     path_loss: Annotated[float, Meta(ge=1, le=6)] = 3.0
-    """snr: the exponent of the distance."""
+    """For `coverage: snr`, the path-loss exponent."""
     base: tuple[_Cell, _Cell] | None = None
-    """The cell (x, y) in which all UAVs begin and recharge. None: each begins at a random place."""
+    """The cell `[x, y]` where all UAVs start and recharge. If it is left out, each starts at a random position."""
     battery: Annotated[int, Meta(ge=1, le=1000)] | None = None
-    """Steps that a charge lasts; then a UAV neither flies nor serves. None: no limit."""
+    """The number of steps that a charge lasts. After that, a UAV can neither fly nor serve. If it is left out, there is no limit."""
 
     def __post_init__(self) -> None:
         if self.base is not None and max(self.base) >= self.side:

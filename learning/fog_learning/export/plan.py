@@ -14,8 +14,8 @@ from fog_learning.job.views import Transform, View
 
 class ExportPlan(Struct, frozen=True, forbid_unknown_fields=True):
     calibration_rows: Annotated[int, Meta(ge=LEAST_CALIBRATION_ROWS, le=1 << 31)] = 512
-    """int8: training rows, drawn by the job's seed, from which the ranges of the activations are taken."""
+    """The number of training examples, drawn with the job's seed, that calibrate the ranges of the activations for `int8`."""
     exit_rows: Annotated[int, Meta(ge=LEAST_ROWS, le=1 << 31)] = 20_000
-    """A model with side heads: most held-out training rows on which their thresholds are measured."""
+    """For a model with side heads, the largest number of held-out training examples on which the exits' thresholds are measured."""
     views: dict[Id, Transform | View] = {}
-    """`data.views` of the job that has trained the model."""
+    """For a model with several sources, the `data.views` of the job that trained it."""

@@ -9,11 +9,12 @@ from msgspec import Meta, Struct
 
 class Adaptation(Struct, frozen=True, forbid_unknown_fields=True):
     steps: Annotated[tuple[Annotated[int, Meta(ge=0, le=10_000)], ...], Meta(min_length=1, max_length=8)] = (0, 1, 5, 20)
-    """Numbers of plain SGD steps after which the model is rated, in rising order."""
+    """The numbers of fine-tuning steps after which the model is evaluated, in ascending order. The steps are plain SGD, without a schedule or
+    clipping."""
     lr: Annotated[float, Meta(gt=0)] | None = None
-    """Size of these steps; None: the method's own, if it adapts, otherwise `train.lr`."""
+    """The learning rate of these steps. If it is left out, it is `method.adapt_lr` for `per_fedavg` and `train.lr` for other methods."""
     held_out: Annotated[int, Meta(ge=0, le=10_000)] = 0
-    """The first so many slots never train, and stand for nodes that come later."""
+    """The number of slots, counted from the first, that never train. They show how well the model adapts to nodes that join later."""
 
     def __post_init__(self) -> None:
         if list(self.steps) != sorted(set(self.steps)):

@@ -17,12 +17,20 @@ SHARE: Final = 0.2
 
 class Aggregation(Struct, frozen=True, forbid_unknown_fields=True):
     rule: Rule = "mean"
+    """`mean` averages the updates, weighted by their numbers of examples, so a single hostile update can move the model anywhere. `clipped` first
+    limits each update to the L2 norm `clip`. `median` takes the median of each value, and tolerates fewer than half of the updates being hostile.
+    `trimmed_mean` averages each value without its f largest and f smallest entries, where f is `byzantine`, and needs 2f + 1 updates. `krum` takes
+    the update that is closest to its neighbours, and `multi_krum` averages the n - f - 2 closest of n updates. Both need 2f + 3 updates. The last
+    four rules ignore the numbers of examples, and all rules except `mean` need `stragglers.late: drop`."""
     byzantine: Annotated[int, Meta(ge=1)] | None = None
-    """trimmed_mean, krum, multi_krum: hostile updates of a round that the rule withstands; None: a fifth of all, rounded up."""
+    """For `trimmed_mean`, `krum` and `multi_krum`, the number of hostile updates in a round that the rule tolerates. If it is left out, it is a fifth
+    of the round's updates, rounded up. If too few updates arrive for the rule, the round uses their median."""
     clip: Annotated[float, Meta(gt=0)] | None = None
-    """clipped: largest Euclidean distance that an update may have from the round's weights; None: the median of the round's distances."""
+    """For `clipped`, the largest L2 distance that an update may have from the round's starting weights. If it is left out, it is the median of the
+    round's distances. `gossip`, and `fog` with `mode: d2d` or `auto`, need a number here."""
     strikes: Annotated[int, Meta(ge=1)] = 3
-    """A node is out of the job after so many refused updates."""
+    """A node is excluded from the job after this many of its updates were rejected, for example because of wrong shapes or values that are not
+    finite."""
 
     @property
     def streams(self) -> bool:

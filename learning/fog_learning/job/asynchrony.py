@@ -11,9 +11,10 @@ from fog_common.wire.types import FEW
 
 class Asynchrony(Struct, frozen=True, forbid_unknown_fields=True):
     mode: Literal["async"]
+    """Set this to `async`, which is the only mode."""
     buffer: Annotated[int, Meta(ge=1, le=FEW)]
-    """Updates of a round, each of another node."""
+    """The number of updates, each from a different node, that closes a round. About a fifth of the nodes is a good start."""
     max_staleness: Annotated[int, Meta(ge=0)] | None = None
-    """An update is refused if more rounds than this have closed since the model from which it was made. None: no limit."""
+    """Rejects an update if more than this many rounds have closed since the model that it was trained from. If it is left out, there is no limit."""
     server_lr: Annotated[float, Meta(gt=0, le=100)] = 1.0
-    """Factor of the mean change that a round adds to the model."""
+    """The server's learning rate: each round adds the mean of its updates, multiplied by this, to the model."""

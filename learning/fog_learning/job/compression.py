@@ -16,17 +16,19 @@ class CodecChoice(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     """One codec with its parameter, e.g. {ternary: 0.01}."""
 
     quantize: Literal[8, 4, 2, 1] | None = None
-    """Bits of a value."""
+    """Quantises each value to this many bits."""
     topk: KeptFraction | None = None
-    """Fraction of the values that travel: the largest ones."""
+    """Sends only this fraction of the values, choosing those with the largest magnitude."""
     ternary: KeptFraction | None = None
-    """As topk, with one magnitude for all of them."""
+    """Like `topk`, but sends only the signs of the chosen values and one shared magnitude."""
     tcs: KeptFraction | None = None
-    """Time-correlated sparsification: fraction of the values that travel, most of them at positions that both ends know."""
+    """Sends this fraction of the values by time-correlated sparsification, in which both ends already know most of the positions. It cannot be used
+    for activations."""
     lowrank: Annotated[int, Meta(ge=1, le=256)] | None = None
-    """Rank of the two factors of each matrix."""
+    """Sends each matrix as two factors of this rank. It cannot be used for activations."""
     rounding: Literal["nearest", "stochastic"] = "nearest"
-    """Of quantize."""
+    """How `quantize` rounds. `nearest` takes the nearest level. `stochastic` rounds at random so that the result is unbiased (QSGD), and cannot be
+    used for activations."""
 
     def __post_init__(self) -> None:
         if sum(getattr(self, name) is not None for name in WITH_AMOUNT) != 1:
@@ -42,13 +44,16 @@ class CodecChoice(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
 
 class Compression(Struct, frozen=True, forbid_unknown_fields=True):
     up: Literal["none", "float16", "sign", "auto"] | CodecChoice = "none"
-    """Of updates. sign: the majority's sign moves each weight. auto: chosen for each node by its link."""
+    """The codec for updates. `none` sends them uncompressed, and `float16` in half precision. `sign` sends one bit for each value, and moves each
+    weight by majority vote (signSGD). `auto` chooses a codec for each node to suit its link. Codecs with a parameter are written as a mapping with
+    one codec, such as `{ternary: 0.01}`."""
     down: Literal["none", "float16", "sign", "union", "auto"] | CodecChoice | None = None
-    """Of models. union: exactly the values that the round's updates have changed. None: as `up`."""
+    """The codec for the models that are sent to the nodes. It has the same choices as `up`, and also `union`, which sends exactly the values that the
+    round's updates changed and needs `topk`, `ternary` or `tcs` for `up`. If it is left out, it is the same as `up`."""
     feedback: bool = True
-    """Error feedback: a sender adds to its next update what the codec has left out of this one."""
+    """Turns on error feedback: whatever the codec drops from one update, the sender adds to its next. With `false`, that part is lost."""
     step: Annotated[float, Meta(gt=0, le=1e6)] = 0.001
-    """up: sign: by so much each weight moves in a round."""
+    """With `up: sign`, how far each weight moves in a round."""
 
     @property
     def up_scheme(self) -> Scheme | None:

@@ -20,32 +20,39 @@ MOST_WEIGHTS: Final = 16
 
 class Metric(Struct, frozen=True, forbid_unknown_fields=True):
     goal: Goal
+    """`max` if higher values are better, or `min` if lower values are better."""
     formula: str = ""
-    """Arithmetic over the counts of all nodes, such as `tp / (tp + fp + fn)`; '': the Learner returns the metric itself."""
+    """Computes the metric from counts that are summed over all nodes, as in `tp / (tp + fp + fn)`. If it is left out, the Learner returns the metric
+    itself."""
 
 
 class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     factory: Reference = field(default="", name="import")
-    """A class or function that takes the context and `arguments`, and returns a Learner."""
+    """Your Learner, as `"module:Name"`. It is a subclass of `foglearn.Learner`, or a function that returns one, and is called with the context and
+    `arguments`."""
     flower: Reference = ""
-    """In place of `import`: a Flower ClientApp, NumPyClient or client_fn."""
+    """A Flower `ClientApp`, `NumPyClient` or `client_fn` to run instead of `import`, as `"module:name"`."""
     arguments: dict[str, Any] = {}
+    """Keyword arguments for the Learner."""
     config: dict[str, Any] = {}
-    """Becomes `round.config`."""
+    """Values that the Learner receives in every round as `round.config`."""
     metrics: Annotated[dict[MetricName, Goal | Metric], Meta(max_length=MOST_METRICS)] = {}
-    """The metrics that people follow, the most important first; `evaluation.keep_best` goes by the first."""
+    """The metrics to follow, with the most important first. Each name maps to `max` or `min`, as in `{f1: max}`, or to a section with `goal` and
+    `formula`. `evaluation.keep_best` uses the first."""
     timeout_s: Annotated[float, Meta(gt=0, le=7 * 86_400)] = 3600.0
-    """Longest time that one call of the Learner may take."""
+    """How many seconds one call of the Learner may take."""
     project: str = ""
-    """Folder with the code, relative to the job file. '': the job file's folder if the module is there; else the module is installed."""
-    # `str` is checked below: msgspec 0.22 corrupts memory when it frees the union of a text with a pattern and a list.
-    weights: str | Annotated[tuple[models.Reference, ...], Meta(max_length=MOST_WEIGHTS)] = ()
-    """Pretrained weights in the registry, as `NAME:N` or `NAME:TAG`; `context.weights(NAME)` gives the file on the node."""
+    """The folder with your code, relative to the job file. It is sent to the nodes. If it is left out, the job file's folder is used if the module is
+    there, and otherwise the module must be installed on the nodes."""
+    weights: models.Reference | Annotated[tuple[models.Reference, ...], Meta(max_length=MOST_WEIGHTS)] = ()
+    """Pretrained weights from the registry, as `NAME:N` or `NAME:TAG`, or a list of these. On a node, `context.weights(NAME)` returns the path of the
+    file."""
     shipped: ShippedProject | None = None
-    """Set at submit, in place of `project`: the folder's archive and its signature."""
+    """Do not set this yourself. When the job is submitted, it replaces `project` and describes the folder's archive and signature."""
     weight_files: dict[str, StoredFile] = {}
+    """Do not set this yourself. The coordinator records here the files that `weights` refers to."""
     roles: tuple[str, ...] = ()
-    """Set by the coordinator: the files of `weights`, and the roles whose nodes need them and the project."""
+    """Do not set this yourself. The coordinator records here the roles whose nodes need the project and the weights."""
 
     def __post_init__(self) -> None:
         if isinstance(self.weights, str):

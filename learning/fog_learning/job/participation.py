@@ -51,13 +51,16 @@ def lot(seed: int, round_: int, slot: int) -> float:
 
 class Participation(Struct, frozen=True, forbid_unknown_fields=True):
     fraction: Annotated[float, Meta(gt=0, le=1)] | None = None
-    """Of the live nodes with data, rounded up."""
+    """The fraction of the live nodes with data that train in a round, rounded up."""
     count: Annotated[int, Meta(ge=1)] | None = None
-    """Nodes of a round; all, if fewer are live."""
+    """The number of nodes that train in a round. If fewer are live, all of them train."""
     by: str = "random"
-    """A row of SAMPLING_RULES."""
+    """How the nodes are chosen. `random` gives each the same chance. `importance` prefers nodes with many examples and large updates, and rescales
+    their updates so that the mean stays unbiased, which needs `aggregation: mean`. `fast` takes the nodes that answered fastest, except that every
+    fifth round is `fair`. `fair` takes the nodes that have waited longest."""
     grants: bool | UnsetType = UNSET
-    """The root asks its link which of the chosen nodes may send. Only a simulated cell refuses any, and the simulator sets this key itself."""
+    """If `true`, the root asks its link which of the chosen nodes may send. Only a simulated cell with a scheduler ever refuses a node, and the
+    simulator sets this key itself."""
 
     def __post_init__(self) -> None:
         if (self.fraction is None) == (self.count is None):

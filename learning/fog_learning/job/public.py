@@ -13,6 +13,7 @@ class PublicData(Struct, frozen=True, forbid_unknown_fields=True):
     """The same rows on every node with data. No job sends them, and their labels are not used."""
 
     rows: Annotated[int, Meta(ge=1)]
-    """Number of rows, drawn by the job's seed."""
+    """The number of public examples. They are drawn with the job's seed."""
     name: Id | None = None
-    """A data set of its own; None: the rows are taken out of `data.name` before it is partitioned."""
+    """A separate data set that every node has, which is required with `data.local`. If it is left out, the examples are taken out of `data.name`
+    before that is partitioned."""

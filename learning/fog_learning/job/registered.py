@@ -15,13 +15,16 @@ from fog_learning.job.sections import JobFile
 
 class RegisteredModel(Struct, frozen=True, forbid_unknown_fields=True):
     registry: Reference
-    """NAME alone is its newest version. The coordinator fixes the number at submit."""
+    """A trained model in the registry, as `NAME:N`, `NAME:TAG`, or just `NAME` for the newest version. The version is fixed when the job is
+    submitted."""
     precision: Precision = "float32"
+    """With `registry`, which export of the version to use, by the type of its weights."""
     module: ShippedModule | None = None
-    """Set by the coordinator: the code of the version's model, if the job runs it."""
+    """Do not set this beside `registry`. The coordinator records here the code of the version's model, if the job runs it."""
     source: StoredFile | None = None
+    """Do not set this yourself. For a job that does not serve, the coordinator records here the version's file."""
     card: ModelCard | None = None
-    """Set by the coordinator for a job that does not serve: the version's file, and its description."""
+    """Do not set this yourself. For a job that does not serve, the coordinator records here the version's description."""
 
     @property
     def name(self) -> str:

@@ -14,14 +14,16 @@ class Schedule(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     """Lengths are in rounds, so that nodes with different numbers of steps follow the same curve."""
 
     kind: Kind = "constant"
+    """`constant` keeps the learning rate at `lr`. `cosine` lowers it from `lr` to `min_lr` over the whole job. `step` multiplies it by `factor` at
+    intervals of `every` rounds."""
     warmup_rounds: Annotated[float, Meta(ge=0, le=1e9)] = 0.0
-    """The rate rises linearly during so many rounds, or a part of one."""
+    """The number of rounds during which the learning rate first rises linearly. It may be a fraction."""
     min_lr: Annotated[float, Meta(ge=0)] = 0.0
-    """cosine: the rate at the end of the job."""
+    """For `cosine`, the learning rate at the end of the job."""
     every: Annotated[int, Meta(ge=1)] = 10
-    """step: rounds between two decays, counted from the start of the job."""
+    """For `step`, the number of rounds between decays, counted from the start of the job."""
     factor: Annotated[float, Meta(gt=0, lt=1)] = 0.1
-    """step: each decay multiplies the rate by this."""
+    """For `step`, the factor by which each decay multiplies the learning rate."""
 
     def lr_at(self, lr: float, step: int, round_steps: int, rounds: int) -> float:
         """Compute the learning rate of one step, as torch's LinearLR, CosineAnnealingLR and StepLR do.

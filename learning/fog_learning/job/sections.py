@@ -47,55 +47,71 @@ class Partition(Struct, frozen=True, forbid_unknown_fields=True):
     """Division of the training set over the roster's slots; deterministic under the job's seed."""
 
     kind: Literal["iid", "dirichlet", "shards", "labels"] = "iid"
+    """`iid` shuffles the examples and divides them evenly. `dirichlet` divides each class in proportions drawn from a Dirichlet distribution.
+    `shards` sorts the examples by label, cuts them into shards and deals these out at random. `labels` gives each slot a fixed number of labels. A
+    regression can use only `iid` and `shards`."""
     alpha: Positive = 0.5
-    """dirichlet: concentration; a smaller value makes the slots less alike."""
+    """For `dirichlet`, the concentration parameter. A smaller value makes the slots' data more different."""
     shards_per_node: Count = 2
-    """shards: number of shards of each slot, cut from the set sorted by label."""
+    """For `shards`, the number of shards that each slot gets."""
     labels_per_node: Count | UnsetType = UNSET
-    """labels: number of labels of each slot."""
+    """For `labels`, the number of different labels that each slot gets. That kind requires it."""
 
 
 class GivenScale(Struct, frozen=True, forbid_unknown_fields=True):
     """Scaling by given numbers: a model's input is (stored value - shift) / divide."""
 
     shift: list[float]
-    """Per channel or feature; one entry serves all."""
+    """The value that is subtracted from each input. Give one number for all inputs, or one for each channel or feature."""
     divide: list[Positive]
-    """As shift."""
+    """The value by which each input is divided after the shift. Give one number for all inputs, or one for each channel or feature."""
 
 
 class Data(Struct, frozen=True, forbid_unknown_fields=True):
     name: Id = "digits"
+    """The data set: a built-in one such as `digits`, or a name that the agents know from `datasets` in their configuration or from a folder in
+    `$FOGLEARN_DATA`."""
     label: str | None = None
-    """Column or array that is learned; None: a column `label`, `class`, `target` or `y`, if it is the only candidate."""
+    """The column or array that the model learns to predict. If it is left out, the column named `label`, `class`, `target` or `y` is used, provided
+    that there is only one of these."""
     features: list[str] = []
-    """Columns from which it is learned, in the model's order; []: all others, in the natural order of their names."""
+    """The columns that the model takes as input, in this order. An empty list means all other columns, sorted naturally by name."""
     ignore: list[str] = []
-    """Columns that are left out."""
+    """Columns to leave out of the features."""
     columns: Literal["as_written"] | UnsetType = UNSET
-    """as_written: every column of a CSV file but the label is a feature, in the file's order, which must be the same on all nodes."""
+    """With `as_written`, every column of a CSV file except the label is a feature, in the order of the file. That order must then be the same on all
+    nodes."""
     id: str | None = None
-    """Column or array with the ids of the rows, by which nodes know the same example; None: one called `id`. It is not a feature."""
+    """The column or array with the ids by which different nodes recognise the same example. If it is left out, the one named `id` is used. It is not
+    used as a feature unless `features` lists it."""
     scale: Literal["shared", "per_node", "none"] | GivenScale = "shared"
-    """Scaling of the model's inputs, which is a part of the model. shared: to mean 0 and deviation 1 by the rows of all nodes, fixed when the
-    job begins; per_node: by each node's own rows; none: values as they are (token ids); or given numbers."""
+    """How inputs are scaled. The scaling is stored with the model, so the result works on raw values. `shared` standardises with the mean and
+    standard deviation of all nodes' training data, fixed when the job starts. `per_node` uses each node's own mean and standard deviation, and needs
+    `local: true`. `none` leaves the values as they are, which suits token ids. You can also give the numbers as `{shift: [0], divide: [255]}`."""
     min_rows: Count = 20
-    """local: a node with fewer training rows tells nobody their mean and deviation, which would say much of single rows."""
+    """With `local: true`, a node that has fewer training examples than this does not share their mean, standard deviation or class counts, because
+    those would reveal too much about single examples."""
     partition: Partition = Partition()
+    """How the training set is divided between the slots. The same seed always gives the same partition. It cannot be combined with `local: true`."""
     local: bool = False
-    """Each node owns its data (the agent's `datasets:` maps the name to a path), and the set is not partitioned."""
+    """If `true`, each node trains on its own files, which its agent finds under `name`, and nothing is partitioned. If `false`, all nodes have the
+    same data set and each uses one part of it."""
     views: dict[Id, Transform | View] = {}
-    """name -> view of one slot, in the order of the slots: each has all examples, as its source sees them. {}: the set is partitioned."""
+    """For methods with several sources (`fpl` and `split`): instead of a part of the examples, each slot has its own view of all of them. This maps
+    each source's name to a transform or to a section that describes the view, in slot order."""
     arrive: Arrivals | None = None
-    """The rows arrive during the job; None: all are there from the beginning."""
+    """Makes the training examples arrive gradually while the job runs, as network-aware learning needs. If the section is left out, all examples are
+    there from the start."""
     shared: SharedData | None = None
-    """Rows of each node on which all others train, too; None: none."""
+    """Each node contributes a part of its examples for the other nodes to train on, which helps when their data differs (Zhao et al. 2018). It works
+    with `fedavg` and `fog`, and needs `privacy.share_samples`."""
     public: PublicData | UnsetType = UNSET
-    """Rows without labels that all nodes have."""
+    """Unlabelled examples that every node has, for the `fedmd` and `dsfl` variants of `distill`. The job never sends them, and ignores any labels
+    that they have."""
     train_limit: Count | None = None
-    """Largest number of training examples, taken after a seeded shuffle."""
+    """Uses at most this many training examples, chosen by a seeded shuffle."""
     test_limit: Count | None = None
-    """Largest number of test examples, taken after a seeded shuffle."""
+    """Uses at most this many test examples, chosen by a seeded shuffle."""
 
     @property
     def moves(self) -> bool:
@@ -124,23 +140,36 @@ class Data(Struct, frozen=True, forbid_unknown_fields=True):
 
 class Train(Struct, frozen=True, forbid_unknown_fields=True):
     rounds: Count = 30
+    """The number of rounds."""
     batch_size: Count = 32
+    """The batch size on each node."""
     optimizer: Literal["sgd", "adam", "adamw"] = "sgd"
+    """The optimiser: `sgd`, `adam`, or `adamw`, which is Adam with decoupled weight decay. In `fedavg`, a node starts each round with a fresh
+    optimiser state."""
     lr: Positive = 0.1
+    """The learning rate."""
     momentum: Annotated[float, Meta(ge=0, lt=1)] = 0.0
+    """The momentum of `sgd`."""
     weight_decay: NotNegative = 0.0
+    """The weight decay. Set it when you use `adamw`, because the default here is 0, unlike in torch."""
     dtype: Literal["float32", "float64"] = "float32"
+    """The floating-point type of the weights and of all computation."""
     schedule: Kind | Schedule | UnsetType = UNSET
-    """The learning rate over the whole job; a kind alone leaves the other keys at their defaults."""
+    """How the learning rate changes over the whole job. Give a kind, such as `cosine`, or a section with `kind` and its parameters. Lengths are in
+    rounds, so nodes that take different numbers of steps follow the same curve. If it is left out, the learning rate is constant."""
     local_epochs: Annotated[float, Meta(gt=0, le=10_000)] | UnsetType = UNSET
-    """Passes over a node's rows in each round, in place of `method.local_steps`."""
+    """The number of passes over a node's data in each round, which replaces `method.local_steps`. It may be a fraction. A node takes epochs *
+    examples / `batch_size` steps, rounded up. Every batch is full, so a batch may span two epochs."""
     clip_norm: Positive | UnsetType = UNSET
-    """The gradient of a step is scaled down to at most this L2 norm."""
+    """Clips the gradient of each step to this L2 norm. If it is left out, gradients are not clipped."""
     class_weights: Literal["balanced"] | Annotated[tuple[Positive, ...], Meta(min_length=2, max_length=100_000)] | UnsetType = UNSET
-    """Weight of each class in the training loss. balanced: inversely proportional to its frequency in the rows that the node trains on."""
+    """Weights the classes in the training loss. Give one weight for each class, in the order of the model's outputs, or `balanced`, which makes each
+    weight inversely proportional to the frequency of the class in the node's training data. Evaluation reports the unweighted loss."""
     label_smoothing: Annotated[float, Meta(ge=0, lt=1)] | UnsetType = UNSET
+    """The fraction of each target that is spread over all classes in the training loss. Evaluation reports the loss without smoothing."""
     precision: Literal["float32", "bfloat16"] | UnsetType = UNSET
-    """bfloat16: the forward pass of training runs under autocast. Weights, gradients and evaluation stay in float32."""
+    """With `bfloat16`, the forward pass of training runs under autocast, while weights, gradients and evaluation stay in float32. This saves time
+    only on hardware with bfloat16 instructions."""
 
     @property
     def lr_schedule(self) -> Schedule | None:
@@ -161,58 +190,73 @@ class Train(Struct, frozen=True, forbid_unknown_fields=True):
 
 class Select(Struct, frozen=True, forbid_unknown_fields=True):
     tier: list[Literal["thing", "edge", "fog", "cloud"]] = []
+    """Selects only nodes in these tiers. If you write `select` without `tier`, nodes of every tier match. It is ignored if `names` is set."""
     site: list[Id] = []
+    """Selects only nodes at these sites. An empty list allows every site."""
     names: list[Id] = []
-    """Exactly these nodes; the job waits for those that are offline."""
+    """Selects exactly these nodes, and assigns the slots in this order. The job waits for any that are offline."""
 
 
 class Nodes(Struct, frozen=True, forbid_unknown_fields=True):
     """Nodes that own data slots. The roster is fixed at submit: all matching nodes, or `count` of them (the job waits for that many)."""
 
     select: Select = Select(tier=["thing", "edge"])
+    """The conditions that a node must meet to get a slot."""
     count: Annotated[int, Meta(ge=1, le=MAX_NODES)] | None = None
+    """The number of nodes to use. The job waits until that many match. If it is left out, the job uses all nodes that match when it is submitted."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
+    """Where torch computes. `auto` uses a CUDA GPU if the node has one, and otherwise the CPU. `cpu` always uses the CPU, and `cuda` requires a
+    GPU."""
 
 
 class Stragglers(Struct, frozen=True, forbid_unknown_fields=True):
     """Conditions under which a round closes, and the treatment of later updates (docs/how-to/train.md)."""
 
     quorum: Fraction = 1.0
-    """Fraction of the live data tasks (rounded down, at least one) that must have answered before the adaptive deadline counts:
-    0.8 of 4 nodes are 3. 1.0: a round waits for all, or for deadline_s."""
+    """The fraction of the live nodes with data that must answer before a round can close at the adaptive deadline. It is rounded down, to at least
+    one node, so 0.8 of 4 nodes is 3. With 1.0, a round waits for every node or until `deadline_s`."""
     deadline_s: Positive | None = None
-    """Seconds after its opening at which a round closes with the updates that it has, at least one, at any quorum. None: no such limit."""
+    """Closes a round this many seconds after it opened, whatever the quorum, provided that at least one update has arrived. If it is left out, there
+    is no fixed deadline."""
     mad_factor: NotNegative = 4.0
-    """quorum < 1: the adaptive deadline is median + mad_factor x MAD of recent arrival times, but see grace_s."""
+    """With a quorum below 1, the adaptive deadline is the median of recent arrival times plus this many times their median absolute deviation."""
     grace_s: NotNegative = 1.0
-    """quorum < 1: the adaptive deadline is at least this many seconds after the median."""
+    """With a quorum below 1, the adaptive deadline is at least this many seconds after the median arrival time."""
     late: Literal["drop", "accept"] = "drop"
+    """What happens to an update that arrives after its round has closed. `drop` discards it. `accept` counts it in a later round with a lower weight,
+    and needs `aggregation: mean`."""
     staleness: NotNegative = 0.5
-    """late: accept: an update that is s rounds old counts with n x (1 + s) ** -staleness."""
+    """With `late: accept`, the weight of an update that is s rounds old is multiplied by `(1 + s) ** -staleness`."""
     late_rounds: Count = 3
-    """late: accept: an update that is older than this many rounds is dropped; a node's spool holds this many more updates."""
+    """With `late: accept`, updates that are more than this many rounds old are dropped. Each node keeps this many more updates on its disk."""
 
 
 class Evaluation(Struct, frozen=True, forbid_unknown_fields=True):
     """Evaluation of the model: by one task (central), by each node with data (federated), or none."""
 
     where: Literal["central", "federated", "none"] = "central"
+    """`central` evaluates the model on the test part of the data set, which the evaluating node must have. `federated` has each node evaluate it on a
+    held-out part of its own data. `none` turns evaluation off."""
     every: Count = 1
-    """Rounds between evaluations; the last round is always evaluated."""
+    """The number of rounds between evaluations. The last round is always evaluated."""
     keep_best: bool = False
-    """Keep the model of the best-rated round beside the last one."""
+    """Also keeps the model of the best evaluated round, judged by the job's first metric. Fetch it with `fogctl job result JOB --round best`."""
     keep_every: Count | None = None
-    """Keep the models of all rounds whose number is a multiple of this, at most MOST_KEPT of them; a multiple of `every`."""
+    """Also keeps the model of every round whose number is a multiple of this, which may be at most 10 models. It must be a multiple of `every`. Fetch
+    one with `fogctl job result JOB --round N`."""
     holdout: Annotated[float, Meta(gt=0, lt=1)] = 0.2
-    """federated: fraction of each node's data that is held out."""
+    """For `federated`, the fraction of each node's data that is held out for evaluation."""
     by: Literal["root", "data_node"] = "root"
-    """central: the job's root rates, or a task `rater` on one of the nodes with data, so that the root needs no torch."""
+    """For `central`, which task evaluates. `root` is the job's root. `data_node` is a task with the role `rater` on one of the nodes with data, so
+    that the root does not need torch. That sends one more model for each evaluation, and cannot be combined with `data.local`."""
     wait_s: Annotated[float, Meta(gt=0, le=86_400)] = 120.0
-    """by: data_node: seconds that the root waits for one rating; then the rounds that wait stay without theirs."""
+    """With `by: data_node`, how many seconds the root waits for one evaluation. After that, the rounds that are waiting stay unevaluated."""
     batch_size: Count | UnsetType = UNSET
-    """Rows in one forward pass. Without the key: at most 512, and fewer for a model that needs much memory."""
+    """The number of examples in one forward pass. If it is left out, it is the largest power of two up to 512 for which three copies of the model's
+    largest activation fit into 256 MiB, or into a quarter of `resources.memory_mb` if that is set."""
     metrics: Annotated[tuple[ClassMetric, ...], Meta(min_length=1, max_length=20)] | UnsetType = UNSET
-    """Of a classifier: the metrics that people follow, the most important first. With it the job also counts the confusion matrix."""
+    """For a classifier, the metrics to follow, with the most important first: any of `accuracy`, `macro_f1`, `loss`, and `recall_K` for class number
+    K. `keep_best` uses the first. With this key, the job also computes a confusion matrix."""
 
     @property
     def at_root(self) -> bool:
@@ -224,37 +268,42 @@ class Layer(Struct, frozen=True, forbid_unknown_fields=True):
     """One layer of inner nodes, each of which heads a cluster of the next lower layer; clusters hold nodes of one site if possible."""
 
     on: Literal["thing", "edge", "fog", "cloud", "member"] = "member"
-    """Tier of the heads, nodes of the cluster's own site first. member: the best connected member of the cluster itself."""
+    """The tier whose nodes head the clusters of this layer. Nodes at the cluster's own site are preferred. With `member`, the best connected member
+    heads its own cluster."""
     size: Annotated[int, Meta(ge=2, le=MAX_NODES)] | None = None
-    """Largest number of members in a cluster; None: a site has as many clusters as nodes of that tier."""
+    """The largest number of members in a cluster. If it is left out, a site has one cluster for each of its nodes in that tier."""
 
 
 class Topology(Struct, frozen=True, forbid_unknown_fields=True):
     """The tree of a method with inner nodes (fog). Without this section it follows from the tiers and sites of the nodes."""
 
     layers: list[Layer] | None = None
-    """Layers from the nodes with data up; the root is above the last. []: a star."""
+    """The layers of cluster heads, from the nodes with data upwards. The root is above the last layer, so an empty list gives a star."""
     parents: dict[Id, Id] = {}
-    """node -> the node that aggregates for it, to any depth. A node without a parent is under the root. Excludes `layers`."""
+    """Spells out the tree, to any depth, as a mapping from each node to the node that aggregates for it. A node without a parent is directly under
+    the root. It cannot be combined with `layers`."""
 
 
 class Resources(Struct, frozen=True, forbid_unknown_fields=True):
     """Resources of each worker of the job."""
 
     memory_mb: Count | None = None
-    """Memory of a worker, in MB; None: estimated from the model."""
+    """The memory of one worker, in MB. If it is left out, it is estimated from the model."""
     threads: Annotated[int, Meta(ge=1, le=1024)] = 1
+    """The number of threads with which a worker computes."""
 
 
 class Where(Struct, frozen=True, forbid_unknown_fields=True):
     """Nodes that may take a task: they fulfil all conditions, even in a recovery."""
 
     tier: list[Literal["thing", "edge", "fog", "cloud"]] = []
-    """Only nodes of these tiers; [] = any."""
+    """Allows only nodes in these tiers. An empty list allows every tier."""
     site: list[Id] = []
+    """Allows only nodes at these sites. An empty list allows every site."""
     names: list[Id] = []
+    """Allows only the nodes with these names. An empty list allows every node."""
     labels: dict[Id, str] = {}
-    """Only nodes whose agents have all these labels."""
+    """Allows only nodes whose agents have all of these labels, as in `{gpu: "yes"}`."""
 
     def admits(self, node: str, tier: str, site: str, labels: Mapping[str, str]) -> bool:
         wanted = ((self.names, node), (self.tier, tier), (self.site, site))
@@ -265,15 +314,16 @@ class GroupSelect(Where, frozen=True, forbid_unknown_fields=True):
     """Nodes with data that fulfil all conditions."""
 
     slots: list[Annotated[int, Meta(ge=0, lt=MAX_NODES)]] = []
-    """Only the nodes of these slots, the first being 0."""
+    """Allows only the nodes in these slots, counted from 0. This is useful with `fogctl sim` and `fogctl demo`."""
 
 
 class ModelGroup(Struct, frozen=True, forbid_unknown_fields=True):
     """Nodes with another model than the job's."""
 
     select: GroupSelect
+    """The nodes in this group. A node must meet all of the conditions."""
     model: dict[str, Any]
-    """As the job's `model`, whose `input_shape` and `classes` hold here too."""
+    """The group's model, written like the job's `model`. It takes `input_shape` and `classes` from the job's `model`."""
 
 
 class Placing(Where, frozen=True, forbid_unknown_fields=True):
@@ -284,14 +334,18 @@ class Placing(Where, frozen=True, forbid_unknown_fields=True):
     """
 
     roles: dict[Id, Where] = {}
-    """role -> conditions for its tasks, which replace the conditions for all."""
+    """Conditions for the tasks of single roles, as in `{aggregator: {tier: [edge]}}`. For such a role they replace the section's own `tier`, `site`,
+    `names` and `labels`."""
     objective: str = DEFAULT_OBJECTIVE
-    """A row of `OBJECTIVES` in `fog_learning.costs.objectives`."""
+    """What placement minimises for one training step or one served example. `latency` is the time, `energy` the joules of all nodes involved, and
+    `bytes` the network traffic. `weighted` is the sum of all three at the prices in `weights`."""
     weights: Prices = Prices()
+    """For `objective: weighted`, the prices of a second, a joule and a megabyte."""
     margin: Annotated[float, Meta(ge=0, le=10)] | None = None
-    """A running task moves only to a place that is better by this fraction of its present cost, for hold_s. None: 0.2; in serving 0.15."""
+    """A running task moves only if the new place is cheaper by this fraction of its current cost. If it is left out, it is 0.2 for training and 0.15
+    for serving."""
     hold_s: NotNegative | None = None
-    """Seconds for which a better place must stay better before a task moves there. None: 60; in serving 30."""
+    """How many seconds a better place must stay better before a task moves there. If it is left out, it is 60 for training and 30 for serving."""
 
     def __post_init__(self) -> None:
         if self.objective not in OBJECTIVES:
@@ -311,8 +365,9 @@ class Privacy(Struct, frozen=True, forbid_unknown_fields=True):
     """Consent of the job's owner."""
 
     share_samples: Sharing = False
-    """Nodes to which raw samples of others may go. fleet: all, which is kept as true; none: none, kept as false; site: those of the owner's site; or
-    the nodes that are named. A method that sends samples refuses a job without this."""
+    """The nodes to which raw samples may be sent. `true` or `fleet` allows all nodes, `false` or `none` allows none, `site` allows those at the same
+    site as the samples' owner, and a list allows the named nodes. Methods that send samples, such as `centralized`, need this consent. The policies
+    of both nodes must allow the transfer as well."""
 
     def __post_init__(self) -> None:
         if self.share_samples in ("fleet", "none"):
@@ -323,56 +378,85 @@ class Budgets(Struct, frozen=True, forbid_unknown_fields=True):
     """Limits of the job. At 80 % of a limit the job warns, at 100 % it ends with its present model. None: no limit."""
 
     time_s: Positive | None = None
-    """Seconds since training began."""
+    """The limit on the seconds since training began."""
     bytes: Count | None = None
-    """Payload bytes of all nodes on all planes."""
+    """The limit on the payload bytes that all nodes send together."""
     joules: Positive | None = None
-    """Joules of all nodes together, as far as nodes know their energy."""
+    """The limit on the joules that all nodes use together. Only nodes that measure or model their energy are counted."""
     node_cpu_s: Positive | None = None
-    """CPU seconds of the workers of any single node that measures them."""
+    """The limit on the CPU seconds of the job's workers on any one node."""
     node_bytes: Count | None = None
-    """Payload bytes that any single node sends on all planes."""
+    """The limit on the payload bytes that any one node sends."""
     node_joules: Positive | None = None
-    """Joules of any single node that knows its energy."""
+    """The limit on the joules that any one node uses, if it measures or models its energy."""
 
 
 class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     """One job file."""
 
     name: Id
+    """The job's name: up to 32 lower-case letters, digits and `-`. Two running jobs cannot have the same name. Once a job has ended you can use its
+    name again, and the new job gets a suffix, as in `digits-2`."""
     method: dict[str, Any]
+    """The method that the job runs. `name` chooses it, as in `{name: fedavg}`, and the other keys are those of that method. `fogctl methods` lists
+    the methods, and `fogctl methods show NAME` the keys of one."""
     model: dict[str, Any] = {}
-    """Empty in a job with `learner`."""
+    """The model. It is required unless the job has `learner`. `name` chooses a built-in model, whose parameters go beside it (`fogctl models` lists
+    them). For a custom torch module, set `import: "package.module:Factory"` if it is installed on the nodes, or `module: NAME:N` if it is in the
+    registry, and put its keyword arguments in `arguments`. `registry` names a trained model to serve or export. `input_shape` (one example, such as
+    `[1, 28, 28]`) and `classes` (the number of outputs) override what the data says, and are required with `data.local`. `weights` gives the initial
+    weights, either as a name that each agent maps to a file or as `NAME:N` in the registry. `send_frozen: true` also sends the frozen parameters of a
+    custom module, which are otherwise left out where the method allows it."""
     models: Annotated[dict[Id, ModelGroup], Meta(max_length=100)] | None = None
-    """Groups by name; a node belongs to the first that selects it. None: all nodes have `model`."""
+    """Gives groups of nodes a different model, as a mapping from a group's name to its `select` and `model`. A node belongs to the first group that
+    selects it, and all other nodes use `model`. The job waits while a group selects none of its nodes. Only methods that send no weights between
+    nodes, such as `distill`, accept this section, and it cannot be combined with `model.weights` or `model.exits`."""
     data: Data = Data()
+    """The data set, and how it is divided between the nodes and prepared for the model."""
     train: Train = Train()
+    """The length of the job and the settings of the training loop. A job with `learner` reads only `rounds`. If the method does not support a key,
+    `fogctl validate` rejects it and gives the reason."""
     loss: Literal["cross_entropy", "mse"] = "cross_entropy"
-    """Loss by which the model is trained and rated; a rating also holds its metrics. cross_entropy: classes (accuracy); mse: numbers, a regression
-    (rmse in the unit of the target, and r2)."""
+    """The loss for training and evaluation. `cross_entropy` is for classification, and the job reports accuracy. `mse` is for regression, and the job
+    reports `rmse`, in the unit of the target, and `r2`."""
     nodes: Nodes = Nodes()
+    """The nodes that hold the job's data, one for each slot. They are chosen when the job is submitted."""
     participation: Participation | None = None
-    """None: all nodes with data train in every round."""
+    """Client sampling: only some of the nodes train in each round. Set either `fraction` or `count`. The section works with `fedavg`, `fog`,
+    `distill`, `fmtl` and the personalised methods. If it is left out, every node with data trains in every round."""
     rounds: Asynchrony | None = None
-    """None: a round waits for the nodes that take part in it. The number of rounds is `train.rounds`."""
+    """Asynchronous rounds for `fedavg` (FedBuff): a round closes as soon as `buffer` updates have arrived, and slower nodes contribute to later
+    rounds. If the section is left out, each round waits for its nodes. The number of rounds is set by `train.rounds` in both cases."""
     stragglers: Stragglers = Stragglers()
+    """When a round closes without waiting for slow nodes, and what happens to their late updates."""
     aggregation: Rule | Aggregation = "mean"
-    """How a round's updates become one model; a rule alone leaves the other keys at their defaults."""
+    """How the updates of a round are combined into one model. Give a rule, such as `median`, or a section with `rule` and its parameters."""
     compression: Compression | None = None
-    """None: whole models travel as they are."""
+    """Compresses the updates and models that nodes exchange. If the section is left out, whole models are sent uncompressed."""
     evaluation: Evaluation = Evaluation()
+    """Where and how often the model is evaluated, and which rounds' models are kept."""
     adaptation: Adaptation | None = None
-    """None: all nodes with data train, and none adapts the result."""
+    """At the end of the job, each node fine-tunes the result on its own data and evaluates it. This needs `evaluation.where: federated`. If the
+    section is left out, there is no fine-tuning."""
     own_models: OwnModels | None = None
-    """Of a job whose nodes end with models of their own. None: the defaults."""
+    """What happens to the nodes' personalised models, in jobs that leave each node with its own model."""
     topology: Topology = Topology()
+    """The aggregation tree of the method `fog`. If the section is left out, the tree is derived from the tiers and sites of the nodes."""
     resources: Resources = Resources()
+    """The memory and threads of each of the job's workers."""
     privacy: Privacy = Privacy()
+    """What the job may do with the nodes' raw data."""
     placement: Placing | None = None
+    """Where tasks that hold no data run, such as the server and cluster heads, and how `method.cut: auto` chooses the cut. With this section, they go
+    where a training step costs least, judged by the measured speeds of nodes and links. Without it, they go to the best nodes in the cloud. `fogctl
+    plan` shows the choice."""
     budgets: Budgets = Budgets()
+    """Limits on what the job may use. The job warns at 80 % of a limit, and at 100 % it finishes with its current model. A limit that is left out
+    does not apply."""
     seed: Annotated[int, Meta(ge=0, lt=2**31)] = 0
+    """The seed for everything random in the job, including initial weights, batches, partitions and clusters."""
     learner: LearnerSection | UnsetType = UNSET
-    """The user's own training code, in place of `model`, `loss` and `data`."""
+    """Your own training code, which replaces `model`, `data`, `loss` and the built-in training loop."""
 
     @property
     def averaging(self) -> Aggregation:

@@ -20,15 +20,18 @@ class View(Struct, frozen=True, forbid_unknown_fields=True):
     """What one source sees of each example: first its channels are taken, then the transform is applied."""
 
     transform: Transform = "none"
-    """All but none need images; their parameters: fog_learning.data.views."""
+    """What the source sees of an image, after `channels` is applied. `none` leaves the example unchanged, and is the only choice for data other than
+    images. `gaussian_blur` blurs it with a standard deviation of 1 pixel. `random_erasure` sets a rectangle of 2 to 33 % of the area to 0.
+    `horizontal_flip` and `vertical_flip` mirror it. `random_crop` takes 80 % of its height and width and stretches that to the full size."""
     channels: list[Annotated[int, Meta(ge=0)]] = []
-    """Only these channels or columns of each example, in this order, the first being 0; [] = all."""
+    """The channels or columns that the source sees, in this order and counted from 0. An empty list means all of them."""
     node: Id | None = None
-    """The source's node, with `data.local`; None: any."""
+    """With `data.local`, the node that has this source. If it is left out, any node can take the view."""
     data: Id | None = None
-    """Data set that the source sees, with `data.local`; None: `data.name`."""
+    """With `data.local`, the data set that this source reads. If it is left out, the source reads `data.name`."""
     model: dict[str, Any] = {}
-    """Section `model` of the source's own blocks, which are all but the last; {}: the first blocks of the job's model."""
+    """A separate model for this source, written like the job's `model`. The source runs all of its blocks except the last. If it is left out, the
+    source runs the first blocks of the job's model."""
 
     @property
     def plain(self) -> bool:

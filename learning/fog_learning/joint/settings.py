@@ -29,28 +29,33 @@ class SourceRules(Struct, frozen=True, forbid_unknown_fields=True):
     """Sources that do not answer."""
 
     wait_s: Positive = 30.0
-    """Seconds for which a step waits for a source; then its features count as 0 until it is back."""
+    """How many seconds a step waits for a source. After that, the source's features count as 0 until it returns."""
     forget_after: Count | None = None
-    """Steps after which a source that is away loses its part of the junction layer; None: never."""
+    """Removes a source's part of the junction layer once the source has been absent for this many steps. If it is left out, the part is never
+    removed."""
     worth_every: Count = 10
-    """Rated rounds between two measurements of what each source is worth; the last round always has one."""
+    """The number of evaluated rounds between measurements of each source's contribution, for which the model is evaluated without each source in
+    turn. The last round is always measured."""
 
 
 class JointSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Keys of the `method` section."""
 
     stages: list[BlockName] = []
-    """First blocks of further segments behind the junction, each on a node of its own."""
+    """Splits the shared part of the model further. Each listed block starts a new segment, which runs on a separate node."""
     round_steps: Count = 20
-    """Steps in a round; at its end the model is evaluated."""
+    """The number of steps in a round. The model is evaluated at the end of a round."""
     save_every: Count | None = None
-    """Steps between two Saves, a multiple of round_steps; None: after each round. So many steps, at most twice, are repeated after a crash."""
+    """The number of steps between checkpoints, which must be a multiple of `round_steps`. After a crash, up to twice this many steps are repeated. If
+    it is left out, a checkpoint is written after every round."""
     sources: SourceRules = SourceRules()
+    """What happens when a source does not answer, and how often the sources' contributions are measured."""
     labels: str = ""
-    """Source whose labels count (a key of data.views, or source-SLOT); junction: those of the data set on the junction's node; '': those of all
-    sources, which must agree."""
+    """Where the labels come from. Give the name of a source (a key of `data.views`, or `source-SLOT`), or `junction` for the data set on the
+    junction's node. If it is left out, every source sends its labels, and they must agree."""
     wire: CutCodec = "float32"
-    """Codec of features and their gradients: float32 (the job's own dtype, exact), float16, int8, or e.g. {quantize: 4}, {topk: 0.1}."""
+    """The codec for features and their gradients. `float32` sends them exactly, in the job's `train.dtype`. `float16`, `int8` and codecs such as
+    `{quantize: 4}` or `{topk: 0.1}` send fewer bytes, but lose precision."""
 
     @property
     def start(self) -> int | str:

@@ -49,12 +49,12 @@ class ModelEntry(Struct, frozen=True):
 
 
 MODELS: dict[str, ModelEntry] = {
-    "mlp": ModelEntry("fully connected, any input", MlpParameters, mlp),
-    "cnn": ModelEntry("two convolutions, images from 4x4", CnnParameters, cnn),
-    "lenet5": ModelEntry("LeNet-5, images from 12x12", NoParameters, lenet5),
-    "leaf_cnn": ModelEntry("CNN of the LEAF benchmark (C1 C2 F1 F2)", LeafParameters, leaf_cnn),
-    "alexnet": ModelEntry("narrow AlexNet, images from 32x32", NoParameters, alexnet, (3, 96, 96)),
-    "vgg16": ModelEntry("VGG-16 with group normalisation, images from 32x32", VggParameters, vgg16, (3, 32, 32)),
+    "mlp": ModelEntry("multilayer perceptron, for any input", MlpParameters, mlp),
+    "cnn": ModelEntry("two convolutions, for images of 4x4 or more", CnnParameters, cnn),
+    "lenet5": ModelEntry("LeNet-5, for images of 12x12 or more", NoParameters, lenet5),
+    "leaf_cnn": ModelEntry("the CNN of the LEAF benchmark", LeafParameters, leaf_cnn),
+    "alexnet": ModelEntry("narrow AlexNet, for images of 32x32 or more", NoParameters, alexnet, (3, 96, 96)),
+    "vgg16": ModelEntry("VGG-16 with GroupNorm, for images of 32x32 or more", VggParameters, vgg16, (3, 32, 32)),
 }
 
 _FACTORY = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")

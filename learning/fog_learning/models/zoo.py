@@ -17,7 +17,7 @@ class NoParameters(Struct, frozen=True, forbid_unknown_fields=True):
 
 class MlpParameters(Struct, frozen=True, forbid_unknown_fields=True):
     hidden: tuple[int, ...] = (64,)
-    """Width of each hidden layer; empty: logistic regression."""
+    """The width of each hidden layer. An empty list gives a linear model, such as logistic regression."""
 
     def __post_init__(self) -> None:
         _positive("model.hidden", *self.hidden)
@@ -33,8 +33,11 @@ def mlp(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
 
 class CnnParameters(Struct, frozen=True, forbid_unknown_fields=True):
     channels: tuple[int, int] = (16, 32)
+    """The numbers of output channels of the two convolutions."""
     kernel: int = 3
+    """The kernel size of both convolutions. It must be odd."""
     hidden: int = 64
+    """The width of the fully connected hidden layer."""
 
     def __post_init__(self) -> None:
         _positive("model.channels", *self.channels)
@@ -75,7 +78,9 @@ def lenet5(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
 
 class LeafParameters(Struct, frozen=True, forbid_unknown_fields=True):
     hidden: int = 2048
+    """The width of the fully connected hidden layer."""
     channels: tuple[int, int] = (32, 64)
+    """The numbers of output channels of the two convolutions."""
 
     def __post_init__(self) -> None:
         _positive("model.channels", *self.channels)
@@ -125,8 +130,8 @@ def alexnet(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
 
 class VggParameters(Struct, frozen=True, forbid_unknown_fields=True):
     norm: Literal["group", "none"] = "group"
-    """GroupNorm with 32 groups behind each convolution, or none. BatchNorm is not offered: its statistics depend on the division of a
-    batch over nodes, so that neither averaging nor cutting would be exact."""
+    """`group` adds GroupNorm with 32 groups after each convolution, and `none` adds no normalisation. BatchNorm is not offered, because its
+    statistics depend on how a batch is divided between nodes, so neither averaging nor splitting would be exact."""
 
 
 def vgg16(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:

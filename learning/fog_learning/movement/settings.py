@@ -19,17 +19,20 @@ class Movement(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The key `method.movement`; a way alone leaves the others at their defaults."""
 
     way: RowPlan = "optimal"
-    """none: each node processes what arrives there; theorem3: each row goes where it is cheapest, whatever room there is; optimal: as far as there is room."""
+    """How the plan is made. With `none`, each node processes the examples that arrive there. `theorem3` gives each example its cheapest option,
+    ignoring the capacities of nodes and links. `optimal` finds the cheapest plan within those capacities."""
     error_cost: Literal["linear", "sqrt"] = "linear"
-    """linear: a discarded row costs `discard`; sqrt: a node that processes G rows in an interval costs discard / sqrt(G + 1)."""
+    """How lost accuracy is priced. With `linear`, each discarded example costs `discard`. With `sqrt`, a node that processes G examples in an
+    interval costs `discard / sqrt(G + 1)`."""
     discard: Positive = 2.0
-    """Cost of a discarded row, in multiples of the mean cost of processing one."""
+    """The cost of discarding an example, as a multiple of the mean cost of processing one."""
     load: Annotated[float, Meta(ge=1)] = 1.5
-    """Most rows that a node processes in an interval, in multiples of its part by speed."""
+    """The largest number of examples that a node processes in an interval, as a multiple of its share if all examples were divided in proportion to
+    speed."""
     prices: Prices = Prices()
-    """Price of a second, a joule and a megabyte."""
+    """The prices of a second, a joule and a megabyte. With the defaults, all costs are in seconds."""
     window: Count = 1
-    """Rounds from one plan to the next."""
+    """The number of rounds between one plan and the next."""
 
     @classmethod
     def of(cls, said: RowPlan | Movement) -> Movement:

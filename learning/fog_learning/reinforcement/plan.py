@@ -22,9 +22,11 @@ class Exploring(Struct, frozen=True, forbid_unknown_fields=True):
     """The chance of a random action (epsilon), which falls linearly."""
 
     first: Ratio = 1.0
+    """The probability of a random action at the start."""
     last: Ratio = 0.05
+    """The probability of a random action once it has stopped falling."""
     over: Annotated[float, Meta(gt=0, le=1)] = 0.5
-    """Share of the rounds after which the chance is `last`."""
+    """The fraction of the rounds after which the probability reaches `last`."""
 
     def chance(self, number: int, rounds: int) -> float:
         """In the round with this number, from 1."""
@@ -35,43 +37,51 @@ class MetaLearning(Struct, frozen=True, forbid_unknown_fields=True):
     """Reptile (Nichol et al. 2018). A trial learns one layout from the start weights, as a job of its own would; then the start moves."""
 
     rounds: Annotated[int, Meta(ge=2)]
-    """Of a trial. Its first one only plays."""
+    """The number of rounds in a trial, of which the first only collects experience. `train.rounds` must be a multiple of it."""
     step: Annotated[float, Meta(gt=0, le=1)] = 0.1
-    """Share of the way from the start to a trial's last weights that the start moves."""
+    """The fraction of the distance to a trial's final weights by which the initial weights move."""
 
 
 class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     environment: EnvironmentSettings
-    """`name: uav | blocks | gymnasium | pettingzoo | own`, and its keys (docs/methods/environments.md)."""
+    """The environment in which the agents act. Its `name` is `uav`, `blocks`, `gymnasium`, `pettingzoo` or `own`, and its other keys depend on that
+    name."""
     agents: Annotated[int, Meta(ge=1, le=MOST_AGENTS)]
-    """Agents of the environment. Each has a node, but with `mix: single` one node acts for all."""
+    """The number of agents in the environment. Each runs on its own node, except that with `mix: single` one node acts for all."""
     mix: Literal["single", "independent", "team", "vdn", "qmix"] = "vdn"
-    """single: one network chooses the joint action. independent: each agent learns from a reward of its own. team: each learns alone from the
-    team's reward. vdn: the team's value is the sum of the agents' values. qmix: a monotone function of them and of the global state."""
+    """How the agents learn. With `single`, one network chooses the joint action. With `independent`, each agent learns from its own reward, and with
+    `team` each learns separately from the team's reward. With `vdn`, the team's value is the sum of the agents' values. With `qmix`, it is a learned
+    monotonic function of their values that depends on the global state."""
     reward: Literal["own", "split"] = "own"
-    """independent: what an agent would earn alone, or its part of the team's reward."""
+    """For `mix: independent`, an agent's reward. `own` is what it would earn alone, and `split` is its share of the team's reward."""
     episodes: Annotated[int, Meta(ge=1, le=MOST_COPIES)] = 8
-    """Episodes of a round in which the agents explore; they are played side by side."""
+    """The number of episodes in each round in which the agents explore. They are played in parallel."""
     rated_episodes: Annotated[int, Meta(ge=1, le=MOST_COPIES)] = 16
-    """Further episodes of a round, without exploration and with the same seeds in each round. They give the return, and nobody learns from them."""
+    """The number of evaluation episodes in each round, which give the reported return. They have no exploration, use the same seeds in every round,
+    and are not used for learning."""
     updates: Annotated[int, Meta(ge=1, le=10_000)] = 50
-    """Optimiser steps of a round, before its episodes. A round has none while the replay is smaller than a batch, as the first one."""
+    """The number of optimiser steps in a round, taken before its episodes. There are none while the replay buffer holds less than a batch, as in the
+    first round."""
     discount: Ratio = 0.95
+    """The discount factor for future rewards."""
     target_every: Annotated[int, Meta(ge=1)] = 100
-    """Updates between two copies of a network to its target network."""
+    """The number of optimiser steps between refreshes of the target network."""
     replay: Annotated[int, Meta(ge=1, le=100_000_000)] = 20_000
-    """Batches are drawn from so many of the newest transitions."""
+    """The size of the replay buffer: batches are drawn from this many of the newest transitions."""
     explore: Exploring = Exploring()
+    """The probability of a random action (epsilon), which falls linearly from `first` to `last`."""
     share: bool = False
-    """The agents' networks are averaged after each round's updates, and the job's result is that one network."""
+    """If `true`, the agents' networks are averaged after each round's optimiser steps, and the job's result is that one network."""
     mixer_width: Annotated[int, Meta(ge=1, le=4096)] = 32
-    """qmix: hidden units of the mixing network."""
+    """For `qmix`, the number of hidden units in the mixing network."""
     layouts: Annotated[int, Meta(ge=1, le=1_000_000)] = 1
-    """uav: so many layouts from `environment.layout` on take turns, each for a round, or with `meta` for a trial."""
+    """For the `uav` environment, the number of layouts to cycle through, starting at `environment.layout`. Each is used for one round, or with `meta`
+    for one trial."""
     meta: MetaLearning | None = None
-    """The job's result is a start from which other layouts are learned (docs/methods/multi-agent.md)."""
+    """Turns on meta-learning with Reptile (Nichol et al. 2018), so that the job's result is a set of initial weights for learning other layouts. Each
+    trial learns one layout from the initial weights, which then move towards the trial's result."""
     starts: Annotated[tuple[Id, ...], Meta(max_length=MOST_AGENTS)] = ()
-    """For each agent the name of its first weights, in place of one `model.weights` for all."""
+    """The name of each agent's initial weights, in slot order, instead of one `model.weights` for all. Every node needs all of these files."""
 
     @property
     def joint(self) -> bool:

@@ -15,16 +15,21 @@ class StarSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
     """Keys of the `method` section."""
 
     local_steps: Count = 10
-    """Optimiser steps per round on each node; 1 = FedSGD."""
+    """The number of optimiser steps that each node takes in a round. With 1, federated averaging becomes FedSGD. When examples arrive during the job
+    (`data.arrive`), this is the number of intervals in a round."""
     prox_mu: NotNegative = 0.0
-    """FedProx: adds mu/2 |w - w_round|^2 to the local loss."""
+    """The weight of FedProx's proximal term, which adds `prox_mu / 2` times the squared distance from the round's starting weights to the local loss.
+    0 turns it off. `network_aware` does not accept this key."""
     server_optimizer: Literal["none", "momentum", "adam"] = "none"
+    """How the server applies the mean update (FedOpt). `none` takes the average as the new model. `momentum` (FedAvgM) and `adam` (FedAdam) treat the
+    mean update as a gradient. Try `momentum` if the nodes' data differs."""
     server_lr: Positive = 1.0
+    """The learning rate of `server_optimizer`."""
     beta1: Decay = 0.9
-    """momentum: the factor of the old gradient; adam: decay of the first moment."""
+    """The momentum for `server_optimizer: momentum`, or the decay of the first moment for `adam`."""
     beta2: Decay = 0.99
-    """adam: decay of the second moment."""
+    """For `server_optimizer: adam`, the decay of the second moment."""
     eps: Positive = 1e-3
-    """adam: added to the root of the second moment."""
+    """For `server_optimizer: adam`, the constant that is added to the square root of the second moment."""
     layers: list[BlockName] = []
-    """Blocks that are averaged; the others stay each trainer's own. Empty = all."""
+    """For `fedavg` only, the blocks that are averaged. Each node keeps its own version of the other blocks. An empty list means all blocks."""

@@ -11,7 +11,7 @@ from fog_learning.job.sections import Count
 
 class Plan(Struct, frozen=True, forbid_unknown_fields=True):
     round_steps: Count = 20
-    """Steps in a round, each on the union of the slots' batches."""
+    """The number of optimiser steps in a round. Each step uses one batch from every slot."""
 
 
 class AskSamples(Struct, frozen=True, tag="Ask"):

@@ -50,7 +50,7 @@ def check(job: JobFile, plan: Struct) -> None:
 
 METHOD = Method(
     name="centralized",
-    title="Centralized training on all samples (baseline)",
+    title="Centralised training on all nodes' samples, as a baseline",
     source="Qian and Barzegaran 2021 (the paper of decomposed training), section 5: CC",
     plan=Plan,
     roles=(

@@ -11,18 +11,18 @@ from fog_learning.job.sections import Count, JobFile, NotNegative, Positive
 
 class DistillPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     variant: Literal["fd", "fedmd", "dsfl"] = "fd"
-    """fd: nodes exchange their mean output for each label. fedmd: their outputs on rows of `data.public`, whose mean they learn. dsfl: the same,
-    with the entropy of the mean reduced."""
+    """With `fd`, the nodes exchange their mean output for each label. With `fedmd`, they exchange their outputs on examples from `data.public`, and
+    learn from the mean. `dsfl` is like `fedmd`, but sharpens the mean with `temperature`."""
     local_steps: Count = 10
-    """Optimiser steps per round on a node's own rows."""
+    """The number of optimiser steps that a node takes on its own data in each round."""
     gamma: NotNegative = 1.0
-    """fd: weight of the others' mean output in the loss; 0: each node trains alone."""
+    """For `fd`, the weight of the other nodes' mean output in the loss. With 0, each node trains alone."""
     public_per_round: Count = 500
-    """fedmd, dsfl: public rows on which the nodes tell their outputs in a round; at most `data.public.rows`."""
+    """For `fedmd` and `dsfl`, the number of public examples that are drawn for each round. It can be at most `data.public.rows`."""
     distill_steps: Count = 10
-    """fedmd, dsfl: optimiser steps per round on those rows."""
+    """For `fedmd` and `dsfl`, the number of optimiser steps on the public examples in each round."""
     temperature: Positive = 0.1
-    """dsfl: the nodes learn softmax(mean / temperature); a lower one is sharper."""
+    """For `dsfl`, the nodes learn from `softmax(mean / temperature)`. A lower value gives sharper targets."""
 
     @property
     def per_label(self) -> bool:

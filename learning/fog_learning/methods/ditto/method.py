@@ -27,9 +27,10 @@ from fog_learning.star.trainer_ops import TrainerOps
 
 class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     pull: NotNegative = 0.1
-    """The paper's lambda: a node's loss has pull/2 |own - shared|^2. 0: each node learns alone; large: all have the shared model."""
+    """How strongly a node's personalised model is pulled towards the shared one (lambda in the paper). Its loss includes `pull / 2` times their
+    squared distance. With 0, each node learns alone, and with a large value all nodes end up with the shared model."""
     own_steps: Count | None = None
-    """Optimiser steps of the node's own model per round; None: local_steps."""
+    """The number of optimiser steps on the personalised model in each round. If it is left out, it is `local_steps`."""
 
     @property
     def steps_of_own(self) -> int:
@@ -73,7 +74,7 @@ def own(plan: Struct) -> OwnKind:
 METHOD = replace(
     personal.PERSONAL,
     name="ditto",
-    title="Ditto: a model for each node, pulled to the shared one",
+    title="Ditto: personalised models, regularised towards a shared one",
     source="Li et al. 2021, Algorithm 1",
     plan=Plan,
     ops=(*personal.PERSONAL.ops, TRAIN, RATE),

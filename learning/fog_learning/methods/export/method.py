@@ -43,7 +43,7 @@ def check(job: JobFile, plan: Struct) -> None:
 
 METHOD = Method(
     name="export",
-    title="ONNX files of a trained model",
+    title="Export a trained model to ONNX",
     source="onnxruntime's static quantisation, torch's ONNX exporter",
     plan=ExportPlan,
     roles=(Role("converter", Converter, bound="slot", light=True),),

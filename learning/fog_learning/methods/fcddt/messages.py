@@ -21,19 +21,26 @@ MICRO_BATCHES: Final = 4
 
 class Plan(Struct, frozen=True, forbid_unknown_fields=True):
     cut: int | str = 1
-    """Number of blocks on the nodes, or the name of the last of them; auto: placement chooses by the speed of nodes and links."""
+    """Where the model is cut into the front, which runs on the nodes, and the trunk. Give the number of blocks in the front, or the name of its last
+    block. With `auto`, placement chooses the cut from the speeds of nodes and links."""
     backward: Literal["cut_gradient", "frozen_front"] = "cut_gradient"
+    """With `cut_gradient`, the trunk sends back the gradient at the cut, and the whole model is trained. With `frozen_front`, only the trunk is
+    trained, and no gradients are sent back."""
     round_steps: Count = 20
-    """Steps in a round; at its end the trunk saves and evaluates."""
+    """The number of steps in a round. After each round, the trunk writes a checkpoint and evaluates the model."""
     sync_every: Count = 1
-    """Steps between two means of the fronts; 1 = exact. Must divide round_steps."""
+    """The number of steps between averages of the nodes' fronts. It must divide `round_steps`. With 1, training is equivalent to training the uncut
+    model. Larger values send less, but let the fronts drift apart."""
     u_shaped: bool = False
-    """Labels and loss stay on the nodes, with the last `tail` blocks."""
+    """If `true`, the last `tail` blocks and the loss also run on the nodes, so that the labels never leave them."""
     tail: Count = 1
+    """With `u_shaped`, the number of blocks at the end of the model that run on the nodes."""
     straggler_rate: Annotated[float, Meta(ge=0, lt=1)] = 0.0
-    """Fraction of the live fronts without which a step may go on."""
+    """The fraction of the live nodes that a step need not wait for. If the nodes' data differs, a value above 0 biases the model towards the fast
+    nodes."""
     wire: CutCodec = "float32"
-    """Codec of activations and their gradients: float32 (the job's own dtype, exact), float16, int8, or e.g. {quantize: 4}, {topk: 0.1}."""
+    """The codec for activations and their gradients. `float32` sends them exactly, in the job's `train.dtype`. `float16`, `int8` and codecs such as
+    `{quantize: 4}` or `{topk: 0.1}` send fewer bytes, but lose precision."""
 
     @property
     def frozen(self) -> bool:

@@ -20,7 +20,7 @@ from fog_learning.star.settings import StarSettings
 
 class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     head: tuple[BlockName, ...] = ()
-    """Blocks that stay each node's own. Empty: the last block with weights."""
+    """The blocks that each node keeps for itself instead of averaging them. An empty list means the last block that has weights."""
 
     def __post_init__(self) -> None:
         layers = [BUT + name for name in self.head or ("",)]

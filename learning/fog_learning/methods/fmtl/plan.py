@@ -11,12 +11,14 @@ class MultiTaskPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     """Keys of the `method` section."""
 
     coupling: Positive = 0.1
-    """Weight of tr(W Ω Wᵀ) beside the sum of all rows' losses; a larger one makes the models smaller and more alike."""
+    """The weight of the term tr(W Ω Wᵀ), which couples the nodes' models, relative to the sum of the losses of all examples. A larger value makes the
+    models smaller and more alike. Tune it in factors of ten."""
     ridge: NotNegative = 0.0
-    """Weight of |W|², which shrinks each model by itself."""
+    """The weight of the L2 penalty, which shrinks each model independently."""
     local_steps: Count = 16
-    """Steps of dual ascent per round on each node, each on a batch of rows."""
+    """The number of dual ascent steps that each node takes in a round, each on `train.batch_size` examples."""
     work_s: Positive | None = None
-    """Seconds that a node computes in a round, by its pace in the one before: a slow node makes fewer steps, at least one. None: all make all."""
+    """How many seconds a node should compute in a round, judged by its speed in the previous round. A slow node then takes fewer steps, but at least
+    one. If it is left out, every node takes `local_steps` steps."""
     relate_every: Count = 10
-    """Rounds between two updates of Ω."""
+    """The number of rounds between updates of Ω, the matrix that describes how the nodes' tasks are related."""

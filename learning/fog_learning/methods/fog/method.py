@@ -203,7 +203,7 @@ def variant(job: JobFile) -> Method | None:
 
 METHOD = Method(
     name="fog",
-    title="Fog learning: a tree of clusters, averaging up or sideways",
+    title="Fog learning: hierarchical averaging, with consensus inside clusters",
     source="Hosseinalipour et al. 2020",
     plan=Plan,
     roles=(

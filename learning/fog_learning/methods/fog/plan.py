@@ -14,34 +14,44 @@ from fog_learning.movement.settings import Movement, RowPlan
 
 class Plan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     mode: Literal["vertical", "d2d", "auto"] = "auto"
+    """How a cluster averages. With `vertical`, every member sends its update to the cluster head. With `d2d`, the members average among themselves by
+    consensus, and the head fetches one result. `auto` chooses for each cluster and round, using `objective` and `costs`."""
     local_steps: Count = 10
-    """Optimiser steps per round on each node with data."""
+    """The number of optimiser steps that each node with data takes in a round. With `movement`, this is the number of intervals in a round."""
     prox_mu: NotNegative = 0.0
+    """The weight of FedProx's proximal term in the local loss. 0 turns it off."""
     consensus: Consensus = Consensus()
+    """How the members of a cluster average among themselves in `d2d` mode: the graph of their links, and the number of turns."""
     uplink: Literal["sample", "diversity"] = "sample"
-    """d2d, sample: one member, chosen at random under the seed, sends all; diversity: each member sends a disjoint slice."""
+    """How the result of a consensus reaches the head. With `sample`, one member, chosen at random, sends all of it. With `diversity`, each member
+    sends a different slice."""
     downlink: Literal["relay", "direct"] = "relay"
-    """relay: a task that joins during a round gets the weights from a neighbour of its site, with d2d all members but one do;
-    direct: the head sends them to each."""
+    """How new weights reach the members. With `direct`, the head sends them to each member. With `relay`, members get them from a neighbour where
+    possible: in `d2d` mode all members but one do, and in `vertical` mode those that join during a round."""
     clusters: Fraction = 1.0
-    """Fraction of the clusters under a node that take part in a round; trainers directly under the node always do."""
+    """The fraction of the clusters under each parent that take part in a round. Trainers directly under the parent always take part."""
     period: Count | list[Count] = 1
-    """In-block rounds of an inner node for each of its parent's rounds: one number for all, or a list by layer, the lowest first
-    (1 above the last)."""
+    """The number of rounds that a cluster head runs within its cluster for each round of its parent. Give one number for all layers, or a list that
+    starts with the lowest layer. Layers beyond the end of the list use 1."""
     deep: list[BlockName] = []
-    """Blocks that are averaged only every `deep_every` rounds of the root, and in the last; in between each trainer keeps its own."""
+    """Blocks that are averaged only every `deep_every` rounds of the root, and in the last round. In between, they stay on the trainers and are not
+    sent."""
     deep_every: Count = 1
+    """The number of the root's rounds between averages of the `deep` blocks."""
     movement: RowPlan | Movement | None = None
-    """With `data.arrive`: where rows are processed, inside the lowest clusters; `local_steps` is then the number of intervals in a round."""
+    """With `data.arrive`, moves examples within each of the lowest clusters to the nodes where processing them costs least. Give `none`, `theorem3`
+    or `optimal`, or a section with `way` and its parameters."""
     absent_s: NotNegative = 30.0
-    """Seconds that a round waits for a lost head to be placed again, before it closes without its cluster."""
+    """How many seconds a round waits for a lost cluster head to be replaced, before it closes without that cluster."""
     costs: LinkCosts = LinkCosts()
-    """auto: costs of the links."""
+    """For `mode: auto`, the rates, latencies and energy of the links. The defaults describe an LTE uplink and WiFi between neighbours. Where the
+    members' uplinks are measured or configured, those figures replace the `up_` keys. Links between neighbours are never measured, so set the `d2d_`
+    keys if yours are not WiFi."""
     objective: Objective = "energy"
-    """auto: the cost to minimise."""
+    """For `mode: auto`, the cost of a round to minimise: the members' `energy`, the `latency`, or the bytes on the `uplink`."""
     compressed: Literal["all", "upper", "root"] = "all"
-    """With `compression`: the clusters whose links are compressed, and which are vertical for that. upper: all but those of the lowest inner
-    nodes; root: only that of the root."""
+    """With `compression`, the clusters whose links are compressed: `all` of them, the `upper` ones above the lowest layer, or only the cluster of the
+    `root`. A compressed cluster always averages in `vertical` mode."""
 
     @property
     def plain_layers(self) -> int:

@@ -18,15 +18,18 @@ from fog_learning.methods.base import LOSS, RATING, Method, Segments
 
 class JunctionLayer(Struct, frozen=True, forbid_unknown_fields=True):
     before: int | str = -1
-    """Block that takes the output of the junction layer, by its name or number from 0; -1: the last one; auto: placement chooses."""
+    """The block that follows the junction layer, by name or by number from 0. `-1` is the last block. With `auto`, placement chooses the block from
+    the speeds of nodes and links."""
     init: Literal["average", "random", "first"] = "average"
-    """First weights. average: the mean of the features; first: those of the first source; random: as any fully connected layer."""
+    """The layer's initial weights. With `average`, it starts by averaging the sources' features, and with `first` by passing on those of the first
+    source. `random` initialises it like any fully connected layer."""
 
 
 class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     junction: JunctionLayer = JunctionLayer()
+    """The junction layer, which joins the sources' features: its position (`before`) and its initial weights (`init`)."""
     share_branches_every: Annotated[int, Meta(ge=0)] = 0
-    """Steps between two means of the branches' parameters; 0: each source keeps its own."""
+    """Averages the parameters of the sources' branches at intervals of this many steps. With 0, each source keeps its own."""
 
     @property
     def start(self) -> int | str:

@@ -19,18 +19,21 @@ SKETCHES: Final = 32
 
 class Plan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     local_steps: Count = 10
-    """Optimiser steps between two exchanges."""
+    """The number of optimiser steps between exchanges."""
     prox_mu: NotNegative = 0.0
+    """The weight of FedProx's proximal term in the local loss. 0 turns it off."""
     consensus: Consensus = Consensus(graph="ring", turns=1)
-    """graph (inside each site; neighbouring sites are linked by one pair of peers) and turns of an exchange (turns: 1 is decentralised SGD);
-    shrink, max_error and max_turns are refused."""
+    """The `graph` that links the peers within each site, and the number of `turns` in an exchange. One turn gives decentralised SGD. Neighbouring
+    sites are linked by one pair of peers. This method does not accept `shrink`, `max_error` or `max_turns`."""
     tracking: bool = False
-    """Gradient tracking with local steps (Liu et al. 2023, K-GT): each peer corrects its gradients by their difference from its neighbours', so
-    that unequal data leaves no bias. Exchanges carry twice the bytes."""
+    """Turns on gradient tracking (K-GT, Liu et al. 2023). Each peer corrects its gradients by how they differ from its neighbours', which removes the
+    bias from unequal data. It doubles the bytes of an exchange, and needs plain SGD."""
     sketch_every: Annotated[int, Meta(ge=1)] = 1
-    """Rounds between two measurements of the distance between the peers' models."""
+    """The number of rounds between measurements of the distance between the peers' models."""
     consensus_step: Fraction | None = None
-    """With compression: the part of the way to its neighbours' public copies that a peer goes in a turn. None: by the codec."""
+    """With `compression`, how far a peer moves in one turn towards the compressed copies of its neighbours' models. Too large a step diverges. If it
+    is left out, it is twice the fraction of `topk` or `ternary` but at most 0.5, 0.5 for `quantize` with 1 or 2 bits, and otherwise 1. With
+    `lowrank`, you must set it."""
 
 
 # -- messages ------------------------------------------------------------------------------

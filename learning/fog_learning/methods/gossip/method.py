@@ -93,7 +93,7 @@ def variant(job: JobFile) -> Method | None:
 
 METHOD = Method(
     name="gossip",
-    title="Decentralised SGD: neighbours average, there is no server",
+    title="Decentralised SGD: neighbours average their models, without a server",
     source="Lian et al. 2017, Algorithm 1; tracking: Liu et al. 2023, Algorithm 1",
     plan=Plan,
     roles=(

@@ -26,7 +26,8 @@ class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """`local_steps` is the number of intervals in a round."""
 
     movement: RowPlan | Movement = "optimal"
-    """Where rows are processed."""
+    """How the job decides whether an example is processed where it arrives, moved to another node, or discarded. Give `none`, `theorem3` or
+    `optimal`, or a section with `way` and its parameters."""
 
     @property
     def rows(self) -> Movement:
@@ -59,7 +60,7 @@ def check(job: JobFile, plan: Struct) -> None:
 
 METHOD = Method(
     name="network_aware",
-    title="Network-aware learning: rows are processed where it costs least",
+    title="Network-aware learning: examples move to where training costs least",
     source="Tu et al. 2020, Network-Aware Optimization of Distributed Learning for Fog Computing",
     plan=Plan,
     roles=(

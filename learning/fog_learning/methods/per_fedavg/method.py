@@ -32,11 +32,13 @@ class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """`train.lr` is the paper's beta."""
 
     adapt_lr: Positive = 0.05
-    """The paper's alpha: size of the step by which a node adapts the model."""
+    """The learning rate of the one step with which a node adapts the model (alpha in the paper). The paper's beta is `train.lr`."""
     form: Literal["first_order", "hessian_free"] = "first_order"
-    """first_order drops the Hessian; hessian_free takes a difference of two gradients for its product."""
+    """How the meta-gradient is approximated. `first_order` ignores the Hessian. `hessian_free` estimates the Hessian-vector product from the
+    difference of two gradients."""
     delta: Positive = 0.1
-    """hessian_free: these gradients are taken at w + delta g and w - delta g. With ReLUs a small one makes the difference jump."""
+    """For `hessian_free`, the two gradients are taken at the weights plus and minus `delta` times the gradient. With ReLUs, a small value makes their
+    difference erratic."""
 
 
 TRAIN: Final = replace(
@@ -74,7 +76,7 @@ def own(plan: Struct) -> OwnKind:
 METHOD = replace(
     personal.PERSONAL,
     name="per_fedavg",
-    title="Per-FedAvg: a model that one step adapts to a node",
+    title="Per-FedAvg: a shared model that each node adapts in one step",
     source="Fallah et al. 2020, Algorithm 1",
     plan=Plan,
     ops=(*personal.PERSONAL.ops, TRAIN, *rows("adapt")),

@@ -48,7 +48,7 @@ def check(job: JobFile, plan: Struct) -> None:
 
 METHOD = Method(
     name="serve",
-    title="Answers of a trained model on the nodes, whole or split",
+    title="Serve a trained model on the nodes, whole or split between them",
     source="Open Inference Protocol, version 2; Neurosurgeon (Kang et al. 2017); BranchyNet (Teerapittayanon et al. 2016)",
     plan=Plan,
     roles=(

@@ -13,31 +13,35 @@ from fog_learning.inference.ops import AgreeBy
 
 class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):
     max_batch: Annotated[int, Meta(ge=1, le=65_536)] = 32
-    """Most rows that are computed at once."""
+    """The largest number of examples that are computed in one batch. A larger request is split."""
     batch_wait_s: Annotated[float, Meta(ge=0, le=10)] = 0.0
-    """Longest wait for a fuller batch, of a request that came while the node was busy. An idle node never waits."""
+    """How many seconds a request that arrived while the node was busy may wait for a fuller batch. It never waits for more than half of its deadline,
+    and an idle node never waits."""
     deadline_s: Annotated[float, Meta(gt=0, le=3600)] = 10.0
-    """Seconds after which a request is refused (504); a request may name fewer."""
+    """A request that has no answer after this many seconds fails with status 504. A request can ask for a shorter deadline."""
     queue_requests: Annotated[int, Meta(ge=1, le=10_000)] = 256
-    """Most requests that wait; further ones are refused (503)."""
+    """The largest number of waiting requests. Further requests are rejected with status 503."""
     queue_mb: Annotated[int, Meta(ge=1, le=1024)] = 16
-    """Most MB of inputs that wait, and so also of one request."""
+    """The largest total size of the waiting inputs, in MB. Further requests are rejected with status 503, and a single request that is larger than
+    this with 413."""
     remember: Annotated[int, Meta(ge=0, le=100_000)] = 1024
-    """Answers to requests with an id that are kept for repeats."""
+    """How many answers to requests with an id are cached, so that a repeated request is not computed again."""
     remember_mb: Annotated[int, Meta(ge=1, le=1024)] = 2
-    """Most MB of them; they take about four times as much memory."""
+    """The largest total size of the cached answers, in MB. They take about four times as much memory."""
     remember_s: Annotated[float, Meta(gt=0, le=86_400)] = 300.0
-    """Seconds for which one of them counts."""
+    """How many seconds an answer stays cached."""
     run_mb: Annotated[int, Meta(ge=1, le=1 << 20)] = 256
-    """Most MB for the runs of a model whose inputs may be of any size; a request that needs more fails (500)."""
+    """The memory, in MB, for running a model whose inputs can have any size. A request that needs more fails with status 500. This memory is not
+    reserved, so include it in `resources.memory_mb`."""
     shadow_budget: Annotated[float, Meta(gt=0, le=1)] = 0.2
-    """Share of the time in which a canary may compute shadowed requests."""
+    """During a rollout, the fraction of its time that a canary may spend on shadowed requests."""
     agree_by: AgreeBy = "auto"
-    """When two versions agree on a row: by its class (argmax), or by value; auto: by class if the model names classes."""
+    """How a rollout decides whether two versions agree on the first output for an example. `class` compares the argmax, and `value` compares the
+    values within `rtol` and `atol`. `auto` uses `class` if the model has named classes, and otherwise `value`."""
     rtol: Annotated[float, Meta(ge=0, le=1e6)] = 0.05
-    """Values agree if |new - old| <= atol + rtol * |old|."""
+    """The relative tolerance. Two values agree if `abs(new - old) <= atol + rtol * abs(old)`."""
     atol: Annotated[float, Meta(ge=0, le=1e30)] = 1e-4
-    """See rtol; in the unit of the output."""
+    """The absolute tolerance, in the unit of the output."""
 
     @property
     def queue_bytes(self) -> int:

@@ -16,7 +16,8 @@ from fog_learning.methods.base import LOSS, RATING, Method, Segments
 
 class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     before: int | str = -1
-    """First shared block, by its name or number from 0; -1: the last one; auto: placement chooses."""
+    """The first block of the shared part, which receives the sources' concatenated features. Give its name or its number from 0. `-1` is the last
+    block. With `auto`, placement chooses the block from the speeds of nodes and links."""
 
     @property
     def start(self) -> int | str:
@@ -32,7 +33,7 @@ class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True)
 
 METHOD = Method(
     name="split",
-    title="Split learning: several sources, features side by side",
+    title="Split learning on the concatenated features of several sources",
     source="Vepakomma et al. 2018, Split Learning for Health, section 2, vertically partitioned data",
     plan=Plan,
     roles=roles(),
