@@ -44,7 +44,8 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
     project: str = ""
     """The folder with your code, relative to the job file. It is sent to the nodes. If it is left out, the job file's folder is used if the module is
     there, and otherwise the module must be installed on the nodes."""
-    weights: models.Reference | Annotated[tuple[models.Reference, ...], Meta(max_length=MOST_WEIGHTS)] = ()
+    # `str` is checked below: msgspec 0.22 corrupts memory when it frees the union of a text with a pattern and a list.
+    weights: str | Annotated[tuple[models.Reference, ...], Meta(max_length=MOST_WEIGHTS)] = ()
     """Pretrained weights from the registry, as `NAME:N` or `NAME:TAG`, or a list of these. On a node, `context.weights(NAME)` returns the path of the
     file."""
     shipped: ShippedProject | None = None
