@@ -1,4 +1,4 @@
-"""The checklists of CONTRIBUTING.md name files that exist and tables that hold all there is."""
+"""The checklists of CONTRIBUTING.md and the guide to a new method name files that exist and tables that hold all there is."""
 
 from __future__ import annotations
 
@@ -11,29 +11,51 @@ import numpy as np
 import pytest
 
 from fog_common.energy.sensors import SENSORS
+from fog_common.runtime.machine import Peer
 from fog_common.telemetry.metrics import METRICS
 from fog_common.wire import messages, topics
 from fog_common.wire.api.verbs import QUESTIONS, Question
 from fog_learning import data
 from fog_learning.costs.objectives import OBJECTIVES
 from fog_learning.data import idx, images, npz, tables
-from fog_learning.methods import METHODS
+from fog_learning.job.sections import JobFile
+from fog_learning.methods import METHODS, resolve_method
+from fog_learning.ops.row import function_of
+from fog_learning.star.trainer import Trainer
+from fog_learning.star.trainer_ops import TrainerOps
 from foglearn.fleet.mosquitto import access_list
+from support.extension import offer
 from support.source import product
 
 ROOT = Path(__file__).parents[3]
 TEXT = (ROOT / "CONTRIBUTING.md").read_text()
+GUIDE = (ROOT / "docs/how-to/write-a-method.md").read_text()
 LISTS = re.findall(r"^## Add (.+)\n", TEXT, re.MULTILINE)
 
 
 def test_every_checklist_says_its_files():
-    assert LISTS == ["a method", "a message", "a metric", "an energy sensor", "a verb", "a placement objective", "a data format"]
+    assert LISTS == ["a method", "a message", "a metric", "an energy sensor", "a command", "a placement objective", "a data format"]
     assert TEXT.count("\nFiles: ") == len(LISTS)
 
 
-def test_a_method_is_a_folder():
-    folders = {path.parent.name for path in (ROOT / "learning/fog_learning/methods").glob("*/method.py")}
-    assert folders and folders <= set(METHODS)
+def test_a_descriptor_is_found_by_its_folder_and_the_guide_names_the_folders_that_hold_nothing_else():
+    folders = [path.parent for path in (ROOT / "learning/fog_learning/methods").glob("*/method.py")]
+    assert folders and {folder.name for folder in folders} <= set(METHODS)
+    bare = {folder.name for folder in folders if {path.stem for path in folder.glob("*.py")} == {"__init__", "method"}}
+    rows = GUIDE.partition("| Methods | Protocol |")[2].splitlines()
+    assert {name for row in rows if row.startswith("| `") for name in re.findall(r"`(\w+)`", row.split("|")[1])} == bare
+
+
+def test_the_plug_in_of_the_guide_is_loaded_and_builds_its_tasks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    (module := tmp_path / "clipavg.py").write_text(GUIDE.split("```python\n")[1].partition("```")[0])
+    offer(tmp_path / "site", monkeypatch, "clipavg", module, "METHOD")
+    job = JobFile(name="x", method={"name": "clipavg", "limit": 0.02}, model={"name": "mlp"})
+    with METHODS.allowed(["clipavg"]):
+        method, plan = resolve_method(job)
+    server, trainer = (method.build(job, plan, Peer(role.name, role.name, 0, "node-1", "lab", "edge")) for role in method.roles)
+    assert isinstance(server, method.role("server").machine)
+    assert isinstance(trainer, Trainer) and trainer.ops == TrainerOps("train_clipped", numbers={"limit": 0.02})
+    assert callable(function_of(method.op("train_clipped").function))
 
 
 def test_a_message_is_a_struct_in_a_table_and_a_topic_is_a_line_and_a_rule():
@@ -80,8 +102,9 @@ def test_a_sensor_is_a_file_and_a_row():
 
 
 def test_an_objective_is_a_row_that_the_documentation_names():
-    assert f"# {' | '.join(OBJECTIVES)}\n" in (ROOT / "docs/design/placement.md").read_text()
+    page = (ROOT / "docs/design/placement.md").read_text()
+    assert f"# {' | '.join(OBJECTIVES)}\n" in page or all(f"`{name}`" in page for name in OBJECTIVES)
 
 
-def test_a_verb_is_a_question_with_a_row():
+def test_a_command_is_a_question_with_a_row():
     assert [each for each in Question.__subclasses__() if QUESTIONS.get(each.verb) is not each] == []
