@@ -1,6 +1,6 @@
 # Broker, coordinator, Prometheus and Grafana on one Linux machine: `docker compose -f deploy/compose.yaml up --build`.
 # All on the host's loopback, so that the files here are the same with and without containers: Grafana on http://127.0.0.1:3000 (admin / admin,
-# it asks for another password). For agents on other machines the broker needs TLS and an access list first: `fogctl broker init` (docs/how-to/tls.md).
+# it asks for another password). For agents on other machines the broker needs TLS and an access list first: `fogctl broker init` (`fogctl docs tls`).
 name: foglearn
 
 x-logging: &rotated

@@ -136,7 +136,7 @@ def _join(arguments: argparse.Namespace) -> int:
     try:
         return install.install(path, prefix=prefix, start=not arguments.no_start)
     except FogError as error:
-        raise type(error)(f"{error}; the node has joined, so go on with `fog-agent install --config {path}`") from None
+        raise type(error)(f"{error}; the node has joined, so continue with `fog-agent install --config {path}`") from None
 
 
 class _Parser(argparse.ArgumentParser):

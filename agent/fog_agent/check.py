@@ -80,7 +80,7 @@ def _datasets(config: AgentConfig, problems: list[FogError]) -> list[Contents]:
     """What the node's data sets hold. A configured one that cannot be read is a problem; $FOGLEARN_DATA may hold other folders, too."""
     missing = [f"{name} ({path})" for name, path in datasets(config).items() if not Path(path).exists()]
     if missing:
-        raise ConfigError(f"datasets: not there: {', '.join(missing)}; correct the paths")
+        raise ConfigError(f"datasets: not found: {', '.join(missing)}; correct the paths")
     found = opened(datasets(config))
     problems += [ConfigError(f"datasets: {each.text}") for each in found if each.problem and not each.open and each.name in config.datasets]
     return found
@@ -89,14 +89,14 @@ def _datasets(config: AgentConfig, problems: list[FogError]) -> list[Contents]:
 def _weights(config: AgentConfig) -> list[str]:
     missing = [f"{name} ({path})" for name, path in config.weights.items() if not Path(path).expanduser().is_file()]
     if missing:
-        raise ConfigError(f"weights: no file: {', '.join(missing)}; correct the paths")
+        raise ConfigError(f"weights: not found: {', '.join(missing)}; correct the paths")
     return sorted(config.weights)
 
 
 def _workers(config: AgentConfig) -> str:
     total, _ = probes.memory_bytes()
     if config.memory_mb * 1_000_000 > total > 0:
-        raise ConfigError(f"memory_mb: {config.memory_mb} MB are more than the {total // 1_000_000} MB of this machine")
+        raise ConfigError(f"memory_mb: {config.memory_mb} MB is more than the {total // 1000000} MB of this machine")
     for module in (entry.partition("@")[0].partition(":")[0] for entry in config.allow_models):
         if importlib.util.find_spec(module.partition(".")[0]) is None:
             raise ConfigError(
@@ -109,7 +109,10 @@ def _workers(config: AgentConfig) -> str:
     if config.spawner and not _is_socket(config.spawner):
         raise ConfigError(f"spawner: no socket at {config.spawner}; start `python -m fog_agent.process.spawner --socket {config.spawner}` first")
     if not probes.can_train(config):
-        return "torch is not installed: this node cannot train or rate, with numpy it can average, with onnxruntime it serves; install the package foglearn-agent-torch, or torch from PyTorch's CPU index (docs/how-to/install.md)"
+        return (
+            "torch is not installed, so this node cannot train or evaluate (it can aggregate with numpy, and serve with onnxruntime); install "
+            "the package foglearn-agent-torch, or torch from PyTorch's CPU index (see `fogctl docs install`)"
+        )
     return f"{config.max_workers} at a time, backend {config.backend}" + (", forked from a warm spawner" if config.warm_spawner else "")
 
 
@@ -119,10 +122,10 @@ def _policy(config: AgentConfig) -> str:
 
         known = sorted({*METHODS, *config.methods})
         if unknown := [name for name in config.policy.methods if name not in known]:
-            raise ConfigError(f"policy.methods: {unknown[0]!r} is no learning method of this node, which has {', '.join(known)}")
+            raise ConfigError(f"policy.methods: {unknown[0]!r} is not a learning method of this node, which has {', '.join(known)}")
     if config.policy.day.joules is not None and energy_source(config) == "unknown":
         raise ConfigError(
-            "policy.day.joules: the energy of this node is unknown, so the limit would never be reached; say energy.idle_w, or remove it"
+            "policy.day.joules: the energy of this node is unknown, so the limit would never be reached; set energy.idle_w, or remove the limit"
         )
     return config.policy.text
 
@@ -134,7 +137,7 @@ def _http(config: AgentConfig) -> str:
         return f"models answer over the broker only: {why}"
     token, tls = bearer_token(http), server_context(http)
     text = server_url(http, http.port) if http.port else f"a free port of {http.host}"
-    text += ", for this machine only" if not token else ", with a token" if tls else ", with a token that travels in the clear without tls_cert"
+    text += ", for this machine only" if not token else ", with a token" if tls else ", with a token that is sent unencrypted without tls_cert"
     try:
         listen(http).close()
     except PortInUse:
@@ -162,7 +165,7 @@ def _identity(config: AgentConfig) -> str:
 
     config = _current(config)
     line = checked_certificates(config.node, config.broker, config.identity)
-    return f"certificate {line}" if config.identity is not None else "none: this node takes no part in sealed jobs"
+    return f"certificate {line}" if config.identity is not None else "none: this node cannot take part in sealed jobs"
 
 
 def _broker(config: AgentConfig) -> str:

@@ -244,7 +244,7 @@ class AgentCore:
         if (most := self._probe.payload_bytes) != self.profile.payload_bytes:
             self.profile = replace(self.profile, payload_bytes=most)
             self._herald.announce_by(now + COALESCE_S)
-            self._effects.append(Say(dropping(most) if most else "the broker passes messages of any length on again", warning=bool(most)))
+            self._effects.append(Say(dropping(most) if most else "the broker no longer drops long messages", warning=bool(most)))
 
     def on_stop(self, now: float) -> None:
         """On SIGTERM send a Goodbye, let the coordinator move the tasks, then end. A second SIGTERM ends at once.
@@ -253,7 +253,7 @@ class AgentCore:
         """
         supervisor = self._supervisor
         if supervisor.draining:
-            supervisor.leave(now, "asked twice")
+            supervisor.leave(now, "a second stop signal arrived")
             return
         supervisor.draining = True
         if self.connected:
@@ -298,12 +298,12 @@ class AgentCore:
             try:
                 wanted[job.job] = expanded(job, known.get(job.job))
             except WireError as error:  # a Desired that is not confirmed comes again, with whole tables
-                self._effects.append(Say(f"a table is asked for again job={job.job} why={printable(str(error), 200)!r}", warning=True))
+                self._effects.append(Say(f"requesting the table again job={job.job} why={printable(str(error), 200)!r}", warning=True))
                 return
         try:
             self._devices = self._devices.updated(desired.devices)
         except WireError as error:
-            self._effects.append(Say(f"a table is asked for again why={str(error)!r}", warning=True))
+            self._effects.append(Say(f"requesting the table again why={str(error)!r}", warning=True))
             return
         wanted = {
             name: job if job.deployment is None or job.deployment.segment else replace(job, devices=self._devices) for name, job in wanted.items()

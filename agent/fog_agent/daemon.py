@@ -99,7 +99,7 @@ class Daemon:
             case Connected(_, refused):
                 log.info("connected broker=%s:%d", self._config.broker.host, self._config.broker.port)
                 if refused:
-                    log.error("this node hears nothing of the coordinator: the broker refuses %s; correct its access list", ", ".join(refused))
+                    log.error("this node receives nothing from the coordinator: the broker refuses %s; correct its access list", ", ".join(refused))
                 self._core.on_profile(self._profile())
                 self._exchange.on_bus(now, item)
             case Disconnected():

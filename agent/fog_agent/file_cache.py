@@ -67,11 +67,11 @@ class FileCache:
         if lacking := self.lacking(job.files):
             worst = max(lacking, key=lambda state: state.failures)
             return (
-                worst.text if worst.why else f"fetches file {worst.file.digest[:12]} of {worst.file.size_bytes / 1e6:.1f} MB",
+                worst.text if worst.why else f"fetching file {worst.file.digest[:12]} of {worst.file.size_bytes / 1000000.0:.1f} MB",
                 worst.failures >= PATIENCE,
             )
         doubted = any(wanted.present and wanted.fetch is not None for wanted in filter(None, map(self._wanted.get, job.all_files)))
-        return "checks its files" if doubted else "", False
+        return "checking its files" if doubted else "", False
 
     def marked(self, job: DesiredJob) -> DesiredJob:
         """The job with `Release.present` as it is here."""

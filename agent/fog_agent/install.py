@@ -28,7 +28,7 @@ def planned(config: AgentConfig, config_path: Path, prefix: Path = Path("/")) ->
     if config.state_dir:
         raise ConfigError(f"{config_path}: state_dir: leave it out for a service, systemd gives it /var/lib/foglearn-agent")
     if config.spawner:
-        raise ConfigError(f"{config_path}: spawner: a service starts its own workers; leave it out, or say `warm_spawner: true`")
+        raise ConfigError(f"{config_path}: spawner: a service starts its own workers; leave it out, or set `warm_spawner: true`")
     if config.http.enabled and 0 < config.http.port < 1024:
         raise ConfigError(f"{config_path}: http.port: the service may not open ports below 1024; choose a higher one")
     files = UNIT.planned(config_path, CREDENTIALS, prefix)

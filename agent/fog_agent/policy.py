@@ -59,12 +59,10 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     methods: tuple[str, ...] | None = None
     """The learning methods that may run here. `null` allows all."""
     withhold: tuple[Statistic, ...] = ()
-    """What the node keeps to itself:
-
-    - `class_counts`: the number of samples in each class, and the confusion counts of a federated evaluation.
-    - `rating`: the model's metrics on the node's held-out data, with `evaluation.where: federated` under `fedavg` or `network_aware`. The job's
-      metrics then come from the other nodes.
-    - `own_model`: the node's personalised model, which is written to `models` in the state folder instead.
+    """What the node keeps to itself. `class_counts` withholds the number of samples in each class, and the confusion counts of a federated
+    evaluation. `rating` withholds the model's metrics on the node's held-out data (with `evaluation.where: federated` under `fedavg` or
+    `network_aware`), so the job's metrics come from the other nodes. `own_model` withholds the node's personalised model, which is written to
+    `models` in the state folder instead.
 
     The number of samples, the class names, the training loss and the updates still leave the node, and an update can reveal which classes it was
     trained on.
@@ -85,11 +83,11 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         """The first reason for which the job may not run on this node as it is placed now; '' if it may."""
         user, method = desired.user or "unknown", _section(desired.spec, "method").get("name")
         if self.operators is not None and desired.user not in self.operators:
-            return f"this node takes no jobs of {printable(user, 64)} (operators: {_list(self.operators)}; {HEADS})"
+            return f"this node accepts no jobs from {printable(user, 64)} (operators: {_list(self.operators)}; {HEADS})"
         if self.jobs is not None and not any(fnmatchcase(desired.job, pattern) for pattern in self.jobs):
-            return f"this node takes only jobs named {_list(self.jobs)} ({HEADS})"
+            return f"this node accepts only jobs named {_list(self.jobs)} ({HEADS})"
         if self.methods is not None and method not in self.methods:
-            return f"this node takes only jobs of the methods {_list(self.methods)} ({HEADS})"
+            return f"this node accepts only jobs with the methods {_list(self.methods)} ({HEADS})"
         if why := self._module_refusal(node, desired) or self._chain_refusal(node, desired):
             return why
         return self._row_refusal(node, desired) if self.rows != RowPolicies() and _section(desired.spec, "privacy").get("share_samples") else ""
@@ -135,7 +133,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         owners = dict.fromkeys(peer.node for peer in desired.placement.tasks if peer.slot >= 0)
         for sender, receiver in ((sender, receiver) for receiver in _gather(desired) for sender in owners if node in (sender, receiver)):
             if why := row_refusal(True, sharer(sender), sharer(receiver)):
-                return f"rows of {sender} may not go to {receiver}: {why}"
+                return f"samples of {sender} may not go to {receiver}: {why}"
         return ""
 
     @property

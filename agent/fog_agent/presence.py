@@ -63,7 +63,7 @@ class Herald:
             trip, self._asked_at = now - self._asked_at, None
             return trip
         elif presence.nonce != self.nonce:
-            self._effects.append(Say(f"another agent calls itself {self.node}: give each node a name of its own", warning=True))
+            self._effects.append(Say(f"another agent uses the name {self.node}: give each node a name of its own", warning=True))
         return None
 
     def asked(self, now: float) -> None:

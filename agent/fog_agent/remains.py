@@ -55,7 +55,7 @@ class Remains:
             del self._unwanted[name]
             if name not in present:
                 del self.incarnations[name]
-                self._delete(name, f"not wanted here for {FORGET_S:.0f} s")
+                self._delete(name, f"not assigned to this node for {FORGET_S:.0f} s")
 
     def _delete(self, name: str, why: str) -> None:
         self._submitted.pop(name, None)

@@ -274,7 +274,7 @@ class Supervisor:
         for slot in self.slots.values():
             if slot.stop_by is not None and now >= slot.stop_by:
                 slot.stop_by = now + self.limits.stop_s
-                self._effects += [Say(f"worker does not end job={slot.job}; killing it", warning=True), KillWorker(slot.job)]
+                self._effects += [Say(f"worker does not exit job={slot.job}; killing it", warning=True), KillWorker(slot.job)]
             elif connected and slot.connecting_since is not None and now >= slot.connecting_since + CONNECT_S:
                 if now > slot.connecting_since + CONNECT_S + LATE_S:  # this daemon stood still: newer reports of the worker may wait
                     slot.connecting_since = now - CONNECT_S + LATE_S

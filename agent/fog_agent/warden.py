@@ -61,7 +61,7 @@ class Warden:
         for name, used in self._used.items():
             limit = getattr(self._policy.day, name)
             if limit is not None and used >= limit * (1 - 1e-9):
-                return f"this node has used its {limit:g} {name} of this day (policy.day in its agent's configuration)"
+                return f"this node has used its daily limit of {limit:g} {name} (policy.day in its agent's configuration)"
         return ""
 
     @property

@@ -111,7 +111,7 @@ class Client:
         try:
             return msgspec.convert(body, question.body)  # type: ignore[return-value]
         except msgspec.ValidationError as error:
-            raise WireError(f"the coordinator's answer to {question.verb} is of another version: {error}") from None
+            raise WireError(f"the coordinator's answer to {question.verb} comes from an incompatible version: {error}") from None
 
     def request(self, verb: str, **arguments: Any) -> dict[str, Any]:
         """As `ask`, by the names of the verb and its arguments; the JSON that `--json` prints. None: not given. ConfigError for an
@@ -144,8 +144,8 @@ class Client:
         if not self._connected or self._silent == "broker":
             raise self._unreachable()
         raise Unreachable(
-            f"the coordinator does not answer (fleet {self.settings.fleet!r}, broker {self.where}, {timeout_s:g} s); "
-            f"is `fog-coordinator run` up, and may user {self.user!r} ask it? `fogctl doctor` finds out"
+            f"the coordinator does not answer (fleet {self.settings.fleet!r}, broker {self.where}, {timeout_s:g} s); is `fog-coordinator run` "
+            f"up, and may user {self.user!r} send it requests? `fogctl doctor` checks both"
         )
 
     def _check(self) -> float:

@@ -59,7 +59,7 @@ class Fleet:
         self.close()
 
     def close(self) -> None:
-        """Close the connection. The jobs go on, unless this is a local fleet, which ends."""
+        """Close the connection. The jobs keep running, unless this is a local fleet, which ends."""
         self._opened.close()
 
     def submit(
@@ -75,10 +75,10 @@ class Fleet:
         """Check a job and submit it, with the project folder of its Learner. Does not wait for it.
 
         Args:
-            job: A job file, or the same keys as a dict. Relative paths in a dict count from the working folder.
-            name: The job's name, in place of its own.
+            job: A job file, or the same keys as a dict. Relative paths in a dict start at the working directory.
+            name: Overrides the job's name.
             changes: Values that replace the job's, by dotted key: `{"train.lr": 0.05, "model.hidden": [256]}`.
-            token: Makes a repeated call safe: one token submits one job. At most 64 characters.
+            token: An idempotency token of up to 64 characters. Repeating the call with the same token submits no second job.
             key: The private key that signs the project; by default that of the settings.
             unsigned: Do not sign the project. It then runs only on nodes that trust its digest.
 
@@ -140,7 +140,7 @@ class Fleet:
         changes: Mapping[str, Any] | None = None,
         timeout: float | None = None,
     ) -> Job:
-        """Let nodes answer requests with a model of the registry, and wait until they do. `Job.stop` ends that.
+        """Serve a model from the registry, and wait until the nodes answer. `Job.stop` ends the serving job.
 
         Args:
             model: NAME:N, NAME:TAG, or NAME for its newest version.
@@ -158,7 +158,7 @@ class Fleet:
         Raises:
             ConfigError: There is no such version, or an argument is wrong.
             Refused: No node can serve it.
-            TimedOut: No node answers yet. The job goes on.
+            TimedOut: No node answers yet. The job keeps running.
         """
         if tier and nodes:
             raise ConfigError("nodes= names the nodes, whatever their tier; leave tier= out")
@@ -169,21 +169,21 @@ class Fleet:
         return Job(self._client, submission.submit_now(self._client, self._spec(job, name, changes)).job, serves=True).wait(timeout=timeout)
 
     def infer(self, model: str, rows: Any, *, node: str = "", timeout: float = 10.0) -> Prediction:
-        """Ask a model that nodes serve. The requests go through the broker, so the nodes need not be reachable from here.
+        """Send samples to a served model. The requests go through the broker, so the nodes need not be reachable from here.
 
         Args:
             model: NAME for the version that is served, or NAME:N or NAME:TAG.
-            rows: Rows as they are stored, not scaled, along the first axis: an array, a tensor, a DataFrame or nested lists.
+            rows: Raw, unscaled samples along the first axis: an array, a tensor, a DataFrame or nested lists.
                 A model with several inputs takes a dict of them by name.
             node: Ask only this node; by default any, and the next if it fails.
-            timeout: Seconds for each request with all its tries. A request has at most 256 rows.
+            timeout: Seconds for each request including retries. A request has at most 256 samples.
 
         Returns:
-            The outputs for all rows.
+            The outputs for all samples.
 
         Raises:
-            ConfigError: No job serves the model, or the rows do not fit it.
-            JobFailed: The model failed on these rows.
+            ConfigError: No job serves the model, or the samples do not fit it.
+            JobFailed: The model failed on these samples.
             TimedOut: No node answered in time.
         """
         if find_spec("numpy") is None:
@@ -194,7 +194,9 @@ class Fleet:
         timeout = convert(timeout, _Seconds, key="timeout")
         served = InferenceClient(self._client, model, node=node)
         if served.signature.own_scale and not node:
-            raise ConfigError(f"{model} has a scale for each node (data.scale: per_node); say with node= whose rows these are")
+            raise ConfigError(
+                f"{model} scales its inputs differently on each node (data.scale: per_node); pass node= to name the node that these samples come from"
+            )
         return predict(served, input_arrays(rows, served.signature), "", timeout)
 
 
@@ -253,7 +255,7 @@ def local_fleet(
     """Start a fleet on this machine for trying things, and connect to it. Its processes end when it is closed, or with your program.
 
     Args:
-        nodes: Agents with data, 1 to 64, beside a broker, a coordinator and one cloud agent.
+        nodes: The number of agents with data, 1 to 64, in addition to a broker, a coordinator and one cloud agent.
         folder: Keeps state and logs there; by default they go into a temporary folder that is deleted at the end.
         datasets: The path of each data set that the agents have, by name.
         allow_models: Installed modules of your own that jobs may run. Projects that you submit through this fleet are trusted.

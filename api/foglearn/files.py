@@ -123,4 +123,6 @@ def _publish(client: Client, payloads: list[bytes]) -> None:
 
 
 def _stalled(file: StoredFile, have_bytes: int) -> TimedOut:
-    return TimedOut(f"the transfer stopped {STALL_S:g} s ago, at {have_bytes} of {file.size_bytes} B; try again, `fogctl doctor` checks the way")
+    return TimedOut(
+        f"the transfer stopped {STALL_S:g} s ago, at {have_bytes} of {file.size_bytes} B; try again, or check the connection with `fogctl doctor`"
+    )

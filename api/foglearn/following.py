@@ -51,7 +51,9 @@ def follow(
         if status.state in ENDED:
             return whole_status(client, job)  # late reports may have changed earlier rounds
         if clock() >= until:
-            raise TimedOut(f"{status.job} is still {status.state} after {at_most_s:g} s ({status.line}); it goes on, `fogctl job watch {status.job}`")
+            raise TimedOut(
+                f"{status.job} is still {status.state} after {at_most_s:g} s ({status.line}); it keeps running, see `fogctl job watch {status.job}`"
+            )
         pause(POLL_S)
 
 
@@ -81,8 +83,8 @@ def until_answering(
         elif "starting" not in states and states & {"refused", "failed"}:
             raise Refused(f"no node answers: {why}; the job waits for one that can, `fogctl job stop {job}` ends it")
         elif clock() >= until:
-            raise TimedOut(f"no node answers after {at_most_s:g} s ({why}); the job goes on, `fogctl job watch {job}` shows it")
-        elif (text := "the nodes fetch and load the model" if "starting" in states else why) != said:
+            raise TimedOut(f"no node answers after {at_most_s:g} s ({why}); the job keeps running, see `fogctl job watch {job}`")
+        elif (text := "the nodes are fetching and loading the model" if "starting" in states else why) != said:
             note(f"{job}: {(said := text)}")
         pause(POLL_S)
 

@@ -44,7 +44,7 @@ SHUN_S: Final = 10.0
 FINAL: Final[dict[str, type[FogError]]] = {"bad_input": ConfigError, "too_large": ConfigError, "failed": JobFailed}
 """Refusals that another try would meet, too."""
 LIMITS: Final = TransferLimits(peer_bytes=2 * MAX_TENSOR_BYTES, guest_bytes=0, stall_s=0.5, stall_max_s=2.0)
-OTHER_KEY: Final = InferRefusal("not_ready", "it has another key of the job than this fogctl was given")
+OTHER_KEY: Final = InferRefusal("not_ready", "its key for the job differs from the one that this fogctl was given")
 
 _REPLY: Final[msgspec.msgpack.Decoder[InferReply]] = msgspec.msgpack.Decoder(InferReply)
 _numbers = count(1)
@@ -91,7 +91,7 @@ class InferenceClient:
         version: 0 = as the client was opened. ConfigError for inputs that the model does not take, JobFailed if it fails on them, TimedOut after `deadline_s`.
         """
         if sum(len(tensor.data) for tensor in inputs) > MAX_TENSOR_BYTES:
-            raise ConfigError(f"a request may have {MAX_TENSOR_BYTES} bytes; send fewer rows at a time")
+            raise ConfigError(f"a request may have {MAX_TENSOR_BYTES} bytes; send fewer samples at a time")
         request, until = InferRequest(tuple(inputs), id or secrets.token_hex(12), version or self._version), self._clock() + deadline_s
         self._calls, self._client.on_bulk = {}, self._on_frame
         if self._failed_at and min(self._failed_at.values()) + SHUN_S <= self._clock():
@@ -127,7 +127,7 @@ class InferenceClient:
             self._refresh(until)
             if answered := self._wait(None, PAUSE_S, until):
                 return answered
-        raise TimedOut(f"no answer of {self._question.model} within {deadline_s:g} s ({why}); see `fogctl job status {self.route.jobs[0]}`")
+        raise TimedOut(f"no answer from {self._question.model} within {deadline_s:g} s ({why}); see `fogctl job status {self.route.jobs[0]}`")
 
     def _sealer(self, route: InferenceRoute, target: InferenceTarget, call: int) -> Sealer | None:
         """None for a job that is not sealed. Refused if this fogctl may not ask such a job."""
@@ -135,7 +135,9 @@ class InferenceClient:
         if signer is None or (not target.key and signer.insecure):
             return None
         if not target.key:
-            raise Refused(f"job {target.job} is not sealed; stop it and serve the model anew, or say `insecure: true` under `broker:` in fogctl.yaml")
+            raise Refused(
+                f"job {target.job} is not sealed; stop it and serve the model again, or set `insecure: true` under `broker:` in fogctl.yaml"
+            )
         key = route.keys[target.key]
         if target.key not in self._keys:
             self._keys = {target.key: FrameKey(bytes.fromhex(target.key), signer.keys.unwrap(key.wrapped, USER_WRAPPING))}

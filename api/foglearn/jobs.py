@@ -13,7 +13,7 @@ from foglearn.result import Result, download_result
 
 
 class Job:
-    """A job of a fleet, from `Fleet.submit`, `Fleet.serve` or `Fleet.job`. It lives on the coordinator, and goes on when your program ends.
+    """A job of a fleet, from `Fleet.submit`, `Fleet.serve` or `Fleet.job`. It lives on the coordinator, and keeps running when your program ends.
 
     Attributes:
         name: Its name on the fleet. If an ended job has the name that was asked for, this is NAME-2, NAME-3 and so on.
@@ -31,7 +31,7 @@ class Job:
         return brief(self._client, self.name)
 
     def history(self) -> list[Record]:
-        """Return one flat dict per closed round, ready for `pandas.DataFrame`.
+        """Return one flat dict per completed round, ready for `pandas.DataFrame`.
 
         Raises:
             Refused: This is a serving job.
@@ -39,7 +39,7 @@ class Job:
         return records(with_rounds(self._client, self.name))
 
     def wait(self, progress: Progress = False, timeout: float | None = None) -> Self:
-        """Wait until the job has finished, or until a serving job answers. Broker and coordinator may be away for a minute meanwhile.
+        """Wait until the job has finished, or until a serving job answers. Broker and coordinator may be unreachable for up to a minute.
 
         Args:
             progress: True prints a line per round on standard error. A function is called once with the record of each round.
@@ -52,7 +52,7 @@ class Job:
             JobFailed: The job failed or was cancelled.
             ConfigError: The nodes' preflight refused it.
             Refused: No node can serve the model of a serving job.
-            TimedOut: The time is over. The job goes on, as it does after Ctrl-C.
+            TimedOut: The time is over. The job keeps running, as it does after Ctrl-C.
             Unreachable: The coordinator has stayed silent.
         """
         reporter = Reporter(progress)
@@ -84,7 +84,7 @@ class Job:
         self._client.ask(PauseJob(self.name))
 
     def resume(self) -> None:
-        """Let a paused job go on as soon as its nodes are free.
+        """Resume a paused job as soon as its nodes are free.
 
         Raises:
             Refused: The job has ended.
@@ -92,7 +92,7 @@ class Job:
         self._client.ask(ResumeJob(self.name))
 
     def stop(self) -> JobStatus:
-        """Finish the job now with the model that it has, or end a serving job.
+        """Finish the job now with its current model, or end a serving job.
 
         Returns:
             Its status once it has ended. A paused job whose nodes are not free is returned as it waits for them.

@@ -16,7 +16,7 @@ from fog_common.wire.modules import FACTORY, MAX_MODULE_BYTES
 def read_source(path: Path, factory: str) -> bytes:
     """ConfigError unless the file is Python that defines `factory` and has no relative import."""
     if not re.fullmatch(FACTORY, factory):
-        raise ConfigError(f"--factory: say the name of the class or function in {path.name} that makes the model")
+        raise ConfigError(f"--factory: name the class or function in {path.name} that builds the model")
     try:
         with path.open("rb") as file:
             source = file.read(MAX_MODULE_BYTES + 1)
@@ -30,7 +30,7 @@ def read_source(path: Path, factory: str) -> bytes:
     except (SyntaxError, ValueError, RecursionError, MemoryError) as error:
         raise ConfigError(f"{path} is not Python: {error}") from None
     if line := next((node.lineno for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) and node.level), 0):
-        raise ConfigError(f"{path}:{line}: only this file travels, so it cannot import its neighbours; copy what it needs into it")
+        raise ConfigError(f"{path}:{line}: only this file is shipped, so it cannot import its neighbours; copy what it needs into it")
     defined = [symbol.get_name() for symbol in symbols if symbol.is_assigned()]
     if factory not in defined:
         raise ConfigError(f"--factory: {path.name} does not define {factory}" + (f": {suggest(factory, defined, 'name')}" if defined else ""))

@@ -27,10 +27,10 @@ class Prediction:
     """What a served model answered.
 
     Attributes:
-        outputs: Each output of the model by name, with the rows in the order in which they were given.
+        outputs: Each output of the model by name, with the samples in the order in which they were given.
         classes: The names of the first output's columns; empty unless the model is a classifier that knows them.
         model: The model's name.
-        version: The version that answered. It is the same for all rows, also during a rollout.
+        version: The version that answered. It is the same for all samples, also during a rollout.
         nodes: The nodes that answered.
         id: The id of the first request.
     """
@@ -49,7 +49,7 @@ class Prediction:
 
     @property
     def labels(self) -> list[str] | None:
-        """The name of the best class of each row; None without `classes`."""
+        """The name of the most likely class of each sample; None without `classes`."""
         scores = self.output.reshape(len(self.output), -1) if self.output.ndim else None
         if scores is None or not self.classes or scores.shape[1] != len(self.classes):
             return None
@@ -79,7 +79,9 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
         if x.ndim == 2 and min(spec.shape[1:], default=0) > 0 and x.shape[1] == np.prod(spec.shape[1:]):
             x = x.reshape(len(x), *spec.shape[1:])  # flat rows, as a table holds images
         if not fits(x.shape, spec.shape) or not x.size:
-            raise ConfigError(f"{where} has shape {x.shape}, the model takes {spec.shape}; -1 stands for any length but 0, such as the rows'")
+            raise ConfigError(
+                f"{where} has shape {x.shape}, the model takes {spec.shape}; -1 stands for any length above 0, such as the number of rows"
+            )
         arrays.append(cast(where, x, spec))
     if signature.batches and len({len(x) for x in arrays}) > 1:
         raise ConfigError(f"rows: the inputs have different numbers of rows: {', '.join(str(len(x)) for x in arrays)}")

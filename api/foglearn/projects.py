@@ -113,7 +113,9 @@ def _sizes(folder: Path, note: Note) -> dict[str, int]:
     sizes: dict[str, int] = {}
     for name, size in _walk(folder, folder, patterns, note):
         if not is_safe_name(name):
-            raise ConfigError(f"learner.project: the path {name!r} is longer than {MAX_NAME_BYTES} B or has odd characters; rename it, or {advice}")
+            raise ConfigError(
+                f"learner.project: the path {name!r} is longer than {MAX_NAME_BYTES} B or has unsupported characters; rename it, or {advice}"
+            )
         sizes[name] = size
         if len(sizes) > MAX_PROJECT_FILES:
             ((top, _),) = Counter("".join(each.partition("/")[:2]) if "/" in each else "./" for each in sizes).most_common(1)
@@ -138,7 +140,7 @@ def _walk(root: Path, folder: Path, patterns: list[str], note: Note) -> Iterator
             continue
         target = Path(os.path.realpath(path)) if entry.is_symlink() else path
         if entry.is_symlink() and not (target.is_relative_to(root) and os.path.isfile(target)):
-            note(f"{name} is not shipped: it is a link, and not to a file of the project")
+            note(f"{name} is not shipped: it is a link to something other than a file of the project")
         elif entry.is_dir():
             if not any(os.path.exists(path / sign) for sign in ("pyvenv.cfg", "conda-meta")):
                 yield from _walk(root, path, patterns, note)

@@ -111,10 +111,10 @@ class Registry:
         Args:
             model: The version.
             folder: Gets the files. It is made if it is missing.
-            onnx: As ONNX, which takes raw rows. The next three arguments imply it.
+            onnx: As ONNX, which takes raw samples. The next three arguments imply it.
             precision: float32 (the default), float16 or int8.
             blocks: One file for each block and side head.
-            node: The node whose scale goes into the file, for `data.scale: per_node`.
+            node: The node whose input scaling goes into the file, for `data.scale: per_node`.
 
         Returns:
             The files that were written.
@@ -175,7 +175,7 @@ def model_name(file: Path, given: str) -> str:
     """The given name, or that of the file. ConfigError if it cannot name a model."""
     stem = file.name.partition(".")[0].replace("_", "-")
     if not given and not is_id(stem):
-        raise ConfigError(f"{stem!r} cannot be the name of a model; say --name, with 1 to 32 of a-z, 0-9 and '-'")
+        raise ConfigError(f"{stem!r} cannot be the name of a model; pass --name with 1 to 32 of a-z, 0-9 and '-'")
     return checked_id(given or stem, "--name")
 
 
@@ -301,9 +301,9 @@ def _scale(version: ModelVersion, node: str) -> Scale | None:
     if not card.scales:
         return None  # the export fails, and says why
     if not node:
-        raise ConfigError(f"each node of {version.ref} has its own scale (data.scale: per_node); name one, as in --node {min(card.scales)}")
+        raise ConfigError(f"each node of {version.ref} has its own input scaling (data.scale: per_node); name one, as in --node {min(card.scales)}")
     if node not in card.scales:
-        raise ConfigError(f"--node: {version.ref} has no scale of {node!r}: {suggest(node, sorted(card.scales), 'node')}")
+        raise ConfigError(f"--node: {version.ref} has no input scaling for {node!r}: {suggest(node, sorted(card.scales), 'node')}")
     if find_spec("onnx") is None:
         raise ConfigError("--node needs the package onnx here: pip install 'foglearn[export]'")
     return card.scales[node]

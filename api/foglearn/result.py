@@ -64,12 +64,12 @@ class Result:
         """Open the model, as `foglearn.load` opens the saved file.
 
         Args:
-            node: The node whose personalised model or whose scale is wanted.
+            node: The node whose personalised model or whose input scaling is wanted.
             **options: Further arguments of `foglearn.load`, such as `allow_models`. If this program has submitted or simulated the job,
                 `project` is by default the folder of its Learner; `project=None` gives the arrays without running any code.
 
         Returns:
-            A torch module that takes rows as they are stored. For a Learner's job, what its `module` method returns, or else the arrays.
+            A torch module that takes raw samples. For a Learner's job, what its `module` method returns, or else the arrays.
 
         Raises:
             ConfigError: The result has no such model.

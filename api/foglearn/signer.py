@@ -31,8 +31,8 @@ class Signer:
             if reply.exit_code:
                 return replace(reply, error=f"{reply.error} (this answer is not signed)")
             raise Refused(
-                f"the answer is not signed: the coordinator has no `identity:`, is older than {SEALS_SINCE}, or another answers in its name; "
-                "until it has one, say `insecure: true` under `broker:` in fogctl.yaml"
+                f"the answer is not signed: the coordinator has no `identity:`, is older than {SEALS_SINCE}, or something else answers in its "
+                "name; until it has an identity, set `insecure: true` under `broker:` in fogctl.yaml"
             )
         try:
             content = opened_reply(self.keys, self._session, reply.id, reply.parcel)

@@ -64,7 +64,7 @@ class Run:
 
     Attributes:
         status: The job's last status. Its times, bytes and joules are simulated.
-        history: One record per round, as of `Job.history`. With `local=True` they have no times, bytes or joules.
+        history: One record per round, as in `Job.history`. With `local=True` they have no times, bytes or joules.
         metrics: The last value of each metric.
     """
 
@@ -83,7 +83,7 @@ class Run:
             Refused: The job has not kept that round.
         """
         if (found := self._results.get("" if round is None else str(round))) is None:
-            raise Refused(f"{self.status.job} has not kept the model of round {round}; say evaluation.keep_best or evaluation.keep_every")
+            raise Refused(f"{self.status.job} has not kept the model of round {round}; set evaluation.keep_best or evaluation.keep_every")
         return found
 
 
@@ -107,16 +107,16 @@ def simulate(
 
     Args:
         job: A job file, or the same keys as a dict. A Learner's project folder is run on this machine.
-        nodes: Nodes with data, beside one cloud node; by default as many as the job names, otherwise 4.
-        name: The job's name, in place of its own.
+        nodes: The number of nodes with data, in addition to one cloud node; by default as many as the job names, otherwise 4.
+        name: Overrides the job's name.
         changes: Values that replace the job's, by dotted key: `{"train.lr": 0.05}`.
         links: lan, wifi, lte, lte-cell, fog, sites, or a YAML file of links and node models.
         topology: A file of all nodes with their tiers and sites, in place of `nodes`.
         faults: A file with a fault schedule.
         level: "chunk" sends frames as a live fleet does; "message" is faster for large models on many nodes.
-        seed: The seed of the fleet's spread, jitter and losses. The job has its own.
-        local: Only compute: the same learning in less time, without links, times, bytes and joules.
-        limit_s: Virtual seconds after which the run is given up.
+        seed: The seed for the differences between nodes, jitter and packet loss. The job has its own seed.
+        local: Only train, without simulating links, times, bytes and energy. This is faster and learns the same.
+        limit_s: Give up after this many simulated seconds.
         allow_models: Installed modules of your own that the job may run.
         progress: As for `Job.wait`. With `local=True` the rounds are reported at the end.
 

@@ -1,6 +1,14 @@
-"""The format version of everything that foglearn stores. docs/how-to/upgrade.md lists the formats and where each is converted.
+"""The format version of everything that foglearn stores.
 
 Versions 1 and 2 carry no mark, so a reader tells them apart by their fields. From version 3 on, every record names its version.
+
+Where each format is marked and converted:
+
+- checkpoints (key `format`): fog_learning/migrations.py
+- the agent's state files (`format_version`): fog_agent/node/state_files.py
+- the journal (row `format` of the table `meta`): fog_coordinator/state/migrations.py
+- results (`foglearn_format`): fog_learning/models/result_file.py
+- records of the registry: fog_coordinator/models/records.py
 """
 
 from __future__ import annotations

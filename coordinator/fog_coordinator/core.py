@@ -192,7 +192,7 @@ class Core:
         why = why or unfit(now, entry, result.why, result.numbers, result.history, models)
         if why:
             root = entry.job.seat(result.task)
-            self._docket.end(now, entry.job, FAILED, f"{result.task} on {root.node if root else '?'} handed in a result that does not fit: {why}")
+            self._docket.end(now, entry.job, FAILED, f"{result.task} on {root.node if root else '?'} delivered an invalid result: {why}")
         return why
 
     def on_result(
@@ -334,7 +334,7 @@ class Core:
     def fail(self, now: float, name: str, why: str) -> None:
         """End a job whose handling meets a fault of the coordinator again and again."""
         if (entry := self.book.get(name)) is not None and entry.job.state not in ENDED:
-            self._docket.end(now, entry.job, FAILED, f"a fault of the coordinator: {why}")
+            self._docket.end(now, entry.job, FAILED, f"internal error in the coordinator: {why}")
 
     def drain(self, now: float, node: Node, undo: bool) -> None:
         self._story.add(now, "drain", node.node, text="undo" if undo else "")
@@ -390,4 +390,4 @@ class Core:
     def _stop(self, now: float, job: Job, why: str) -> None:
         self._docket.stop(now, job, why)
         if job.state == PAUSED:
-            self.resume(now, job, "resumed to hand in its model")
+            self.resume(now, job, "resumed to deliver its model")

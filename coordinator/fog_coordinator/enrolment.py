@@ -54,7 +54,9 @@ class Enrolments:
         if self._docket.credentials.issuer is None:
             raise Refused("the coordinator cannot sign certificates: its configuration lacks `ca_key:`; `fogctl broker init` makes a CA")
         if operator is None:
-            raise Refused("the lines are secrets, and travel only to a fogctl with `identity:` in its configuration; `fogctl broker init` writes one")
+            raise Refused(
+                "the lines are secret, and are sent only to a fogctl with `identity:` in its configuration; `fogctl broker init` writes one"
+            )
         names = tuple(dict.fromkeys(question.nodes))
         new = [name for name in names if name not in self._tickets or self._tickets[name].token != question.token]
         for ticket in [self._drafted(now, operator.name, name, question) for name in new]:
@@ -93,7 +95,7 @@ class Enrolments:
             raise Refused(why)
         node = registry.get(name)
         if not question.replace and (name in registry.keys or (node is not None and node.holder is not None)):
-            raise Refused(f"{name} has a key already; with --replace that key stops counting once the new line is used")
+            raise Refused(f"{name} has a key already; with --replace, that key becomes invalid once the new line is used")
         known = registry.records.get(name) or (node.profile if node is not None else NodeRecord("edge", "home"))
         salt = f"{name} {now!r} {question.token}"  # with the time, a token that is used again never brings back an old line
         return EnrolTicket(name, question.tier or known.tier, question.site or known.site, question.token, salt, now, now + question.expires_s)
@@ -162,19 +164,21 @@ class Enrolments:
     def troubles(self, now: float, node: Node) -> list[str]:
         """Faults of the node's certificate, and ways for the broker to bypass it, as sentences for a person."""
         is_open = node.profile.insecure and node.holder is not None and self._docket.credentials.seals
-        downgrade = "would take jobs that are not sealed; remove `insecure: true` from its agent.yaml once its older jobs have ended, and restart it"
+        downgrade = (
+            "would accept jobs that are not sealed; remove `insecure: true` from its agent.yaml once its older jobs have ended, and restart it"
+        )
         return [*self._certificate_troubles(now, node), *([downgrade] if is_open else [])]
 
     def _certificate_troubles(self, now: float, node: Node) -> list[str]:
         remedy = f"`fogctl enroll {node.node} --replace` makes a line for a new one"
         if node.holder is None:
             is_foreign = bool(node.profile.certificate) and self._docket.credentials.keys is not None
-            why = "its certificate is of another fleet, or not of the key that was enrolled last"
+            why = "its certificate belongs to another fleet, or not to the key that was enrolled last"
             return [f"{why}; restart its agent if it has just joined, otherwise {remedy}"] if is_foreign else []
         if (left_s := node.holder.expires_at - now) <= 0:
-            return [f"its certificate has ended, and is not renewed any more; {remedy}"]
+            return [f"its certificate has expired, and can no longer be renewed; {remedy}"]
         if left_s < self._docket.rules.certificate_s / 4:
-            return [f"its certificate ends in {left_s / 86_400:.1f} days; renewal needs the node online, and `ca_key:` at the coordinator"]
+            return [f"its certificate expires in {left_s / 86400:.1f} days; renewal needs the node online, and `ca_key:` at the coordinator"]
         return []
 
     def sweep(self, now: float) -> None:

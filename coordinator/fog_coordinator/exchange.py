@@ -255,7 +255,7 @@ class Exchange:
     def _receive(self, now: float, route: topics.Route, payload: bytes) -> None:
         core = self._core
         if core.senders.is_quarantined(now, route.sender):
-            raise WireError(f"{route.sender!r} is in quarantine: its messages hit faults", "quarantined")
+            raise WireError(f"{route.sender!r} is in quarantine: its messages caused internal errors", "quarantined")
         if route.kind.startswith(f"{topics.BULK}~"):
             for came in self._letters.on_frame(now, route, payload):
                 self.on_result(now, came)

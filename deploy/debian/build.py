@@ -111,7 +111,7 @@ class Builder:
         if not self._pip(site, "--no-deps", f"torch=={self._options.torch}"):
             raise SystemExit(
                 f"pip finds no torch {self._options.torch} for {self._options.arch}: name PyTorch's CPU index in PIP_ARGS, "
-                "or say TORCH=VERSION or TORCH=none (docs/how-to/install.md)"
+                "or set TORCH=VERSION or TORCH=none (docs/how-to/install.md)"
             )
         if not re.search(r"^cuda\b.*= None$", (site / "torch/version.py").read_text(encoding="utf-8"), re.MULTILINE):
             raise SystemExit(f"torch {self._options.torch} is a build for CUDA; the package takes one for the CPU (docs/how-to/install.md)")

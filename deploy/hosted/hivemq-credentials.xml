@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8" standalone="yes"?>
-<!-- UNTRIED. Rights of the fleet `main` at HiveMQ, as credentials.xml of its extension for file RBAC; see docs/how-to/tls.md. A device has the role `user` alone. -->
+<!-- UNTRIED. Rights of the fleet `main` at HiveMQ, as credentials.xml of its extension for file RBAC; see `fogctl docs tls`. A device has the role `user` alone. -->
 <file-rbac>
   <users>
     <user><name>coordinator</name><password>HASH</password><roles><id>user</id><id>coordinator</id></roles></user>

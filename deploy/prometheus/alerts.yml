@@ -8,7 +8,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The coordinator does not answer.
-          description: Running jobs go on, but nothing is placed again and nobody can ask. See `systemctl status fog-coordinator`.
+          description: Running jobs continue, but no task can move and fogctl gets no answers. See `systemctl status fog-coordinator`.
 
       - alert: FogBrokerUnreachable
         expr: fog_broker_up == 0
@@ -16,7 +16,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The coordinator is not connected to its broker.
-          description: Nodes cannot reach each other either, if it is their broker too. `fogctl doctor` looks for the cause.
+          description: If the nodes use the same broker, they may not reach each other either. `fogctl doctor` looks for the cause.
 
       - alert: FogNodeGone
         # not for nodes that were stopped in order, or have been away for more than a day: those were taken away
@@ -25,7 +25,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Node {{ $labels.node }} ({{ $labels.site }}) is gone.'
-          description: 'Nothing is heard of it. `fogctl node show {{ $labels.node }}` says since when and why.'
+          description: 'It sends no heartbeats. `fogctl node show {{ $labels.node }}` shows since when and why.'
 
       - alert: FogJobStalled
         # ten times the last round, and five minutes at least
@@ -36,7 +36,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Job {{ $labels.job }} makes no progress.'
-          description: '`fogctl job status {{ $labels.job }}` says what it waits for.'
+          description: '`fogctl job status {{ $labels.job }}` shows what it is waiting for.'
 
       - alert: FogStraggler
         # the root says whom it waits for: most of the time the same node, while others have answered
@@ -45,7 +45,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: 'Job {{ $labels.job }} waits for node {{ $labels.node }}.'
-          description: '{{ $value | humanizePercentage }} of the time, with answers of others in hand. A quorum (`stragglers:`) lets rounds close without it.'
+          description: '{{ $value | humanizePercentage }} of the time, the other nodes have already answered. A quorum (`stragglers:`) lets rounds complete without it.'
 
       - alert: FogUpdatesLate
         # a quorum closes the rounds, and in every fourth of them or more an update comes too late to count
@@ -55,8 +55,8 @@ groups:
         for: 5m
         labels: {severity: info}
         annotations:
-          summary: 'Updates for {{ $labels.job }} come late.'
-          description: '{{ $value | humanize }} in ten minutes came after their round had closed. `stragglers: {late: accept}` counts them with less weight.'
+          summary: 'Updates for {{ $labels.job }} arrive late.'
+          description: '{{ $value | humanize }} updates in ten minutes arrived after their round had ended. `stragglers: {late: accept}` counts them with less weight.'
 
       - alert: FogBatteryLow
         expr: fog_node_battery_ratio < 0.2
@@ -64,7 +64,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The battery of {{ $labels.node }} is at {{ $value | humanizePercentage }}.'
-          description: '`fogctl node drain {{ $labels.node }}` moves its tasks before it goes.'
+          description: '`fogctl node drain {{ $labels.node }}` moves its tasks before it shuts down.'
 
       - alert: FogSpoolGrowing
         # updates pile up: the root saves none of them
@@ -73,14 +73,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The spool of {{ $labels.node }} for {{ $labels.job }} grows.'
-          description: 'It holds {{ $value | humanize1024 }}B. The root is not reached, or saves nothing; the disk of the node fills.'
+          description: 'It holds {{ $value | humanize1024 }}B. The root is unreachable or writes no checkpoints, so the disk of the node is filling up.'
 
       - alert: FogBudgetNearlySpent
         expr: fog_job_budget_used_ratio >= 0.8 and on (job) fog_job_state{state="running"} == 1
         labels: {severity: warning}
         annotations:
           summary: 'Job {{ $labels.job }} has used {{ $value | humanizePercentage }} of its {{ $labels.budget }} budget.'
-          description: At 100 % it ends with the model that it has.
+          description: At 100 % the job ends with the model of its latest checkpoint.
 
       - alert: FogServingDown
         expr: fog_serving_answering_nodes == 0 and on (job) fog_job_state{state="running"} == 1
@@ -88,7 +88,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'No node is known to answer for {{ $labels.job }}.'
-          description: '`fogctl job status {{ $labels.job }}` says why. Nodes that are only cut off go on answering over HTTP.'
+          description: '`fogctl job status {{ $labels.job }}` shows why. Nodes that are only cut off still answer over HTTP.'
 
       - alert: FogServingErrors
         # not for the mistakes of clients
@@ -107,8 +107,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: 'Entries of {{ $labels.job }} compute the whole model, because their segments do not answer.'
-          description: 'The answers are right, but slower or dearer. `fogctl job status {{ $labels.job }}` names the nodes and the reason.'
+          summary: 'Entry nodes of {{ $labels.job }} compute the whole model, because their segments do not answer.'
+          description: 'The answers are correct, but take more time or energy. `fogctl job status {{ $labels.job }}` names the nodes and the reason.'
 
       - alert: FogRolloutWaiting
         expr: fog_rollout_state{state!~"done|rolled_back"} == 1 and on (job) fog_job_state{state="running"} == 1
@@ -116,20 +116,20 @@ groups:
         labels: {severity: info}
         annotations:
           summary: 'The rollout of {{ $labels.job }} has waited for an hour.'
-          description: '`fogctl rollout --job {{ $labels.job }}` says for what; `--promote` goes on without the gates, `--abort` goes back.'
+          description: '`fogctl rollout --job {{ $labels.job }}` shows what it is waiting for. `--promote` skips the gates, and `--abort` returns to the old version.'
 
       - alert: FogRolloutRolledBack
         # for half an hour
         expr: fog_rollout_state{state="rolled_back"} unless last_over_time(fog_rollout_state{state="rolled_back"}[1d] offset 30m)
         labels: {severity: info}
         annotations:
-          summary: 'The rollout of {{ $labels.job }} went back.'
-          description: '`fogctl rollout --job {{ $labels.job }}` shows what decided.'
+          summary: 'The rollout of {{ $labels.job }} was rolled back.'
+          description: '`fogctl rollout --job {{ $labels.job }}` shows the reason.'
 
       - alert: FogRolloutNodesStuck
         expr: fog_rollout_stuck_nodes > 0 and on (job) fog_job_state{state="running"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'Nodes of {{ $labels.job }} keep another version.'
-          description: '`fogctl rollout --job {{ $labels.job }}` says why, and how they try again.'
+          summary: 'Nodes of {{ $labels.job }} still serve another version.'
+          description: '`fogctl rollout --job {{ $labels.job }}` shows why, and how to retry.'

@@ -15,7 +15,7 @@ tests:
           - exp_labels: {severity: critical, job: foglearn, instance: a}
             exp_annotations:
               summary: The coordinator does not answer.
-              description: Running jobs go on, but nothing is placed again and nobody can ask. See `systemctl status fog-coordinator`.
+              description: Running jobs continue, but no task can move and fogctl gets no answers. See `systemctl status fog-coordinator`.
       - {eval_time: 1m, alertname: FogBrokerUnreachable, exp_alerts: []}
       - eval_time: 3m
         alertname: FogBrokerUnreachable
@@ -23,7 +23,7 @@ tests:
           - exp_labels: {severity: critical, fleet: main}
             exp_annotations:
               summary: The coordinator is not connected to its broker.
-              description: Nodes cannot reach each other either, if it is their broker too. `fogctl doctor` looks for the cause.
+              description: If the nodes use the same broker, they may not reach each other either. `fogctl doctor` looks for the cause.
 
   - name: a node goes; one that left for good or was stopped wakes nobody
     interval: 15s
@@ -43,7 +43,7 @@ tests:
           - exp_labels: {severity: warning, node: pi-1, site: home}
             exp_annotations:
               summary: Node pi-1 (home) is gone.
-              description: Nothing is heard of it. `fogctl node show pi-1` says since when and why.
+              description: It sends no heartbeats. `fogctl node show pi-1` shows since when and why.
 
   - name: a job stalls; one that waits in the queue does not
     interval: 1m
@@ -64,9 +64,9 @@ tests:
         alertname: FogJobStalled
         exp_alerts:
           - exp_labels: {severity: warning, job: digits}
-            exp_annotations: {summary: Job digits makes no progress., description: '`fogctl job status digits` says what it waits for.'}
+            exp_annotations: {summary: Job digits makes no progress., description: '`fogctl job status digits` shows what it is waiting for.'}
           - exp_labels: {severity: warning, job: begun}
-            exp_annotations: {summary: Job begun makes no progress., description: '`fogctl job status begun` says what it waits for.'}
+            exp_annotations: {summary: Job begun makes no progress., description: '`fogctl job status begun` shows what it is waiting for.'}
 
   - name: a job waits for one node; that somebody is the last of a round is no news
     interval: 15s
@@ -84,7 +84,7 @@ tests:
           - exp_labels: {severity: info, job: digits, node: pi-3}
             exp_annotations:
               summary: Job digits waits for node pi-3.
-              description: 76.19% of the time, with answers of others in hand. A quorum (`stragglers:`) lets rounds close without it.
+              description: 76.19% of the time, the other nodes have already answered. A quorum (`stragglers:`) lets rounds complete without it.
 
   - name: updates come late
     interval: 1m
@@ -102,8 +102,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: info, job: digits}
             exp_annotations:
-              summary: Updates for digits come late.
-              description: '10 in ten minutes came after their round had closed. `stragglers: {late: accept}` counts them with less weight.'
+              summary: Updates for digits arrive late.
+              description: '10 updates in ten minutes arrived after their round had ended. `stragglers: {late: accept}` counts them with less weight.'
 
   - name: a battery runs down
     interval: 1m
@@ -118,7 +118,7 @@ tests:
           - exp_labels: {severity: warning, node: pi-1, site: home}
             exp_annotations:
               summary: The battery of pi-1 is at 18%.
-              description: '`fogctl node drain pi-1` moves its tasks before it goes.'
+              description: '`fogctl node drain pi-1` moves its tasks before it shuts down.'
 
   - name: a spool grows; one that is emptied does not
     interval: 1m
@@ -133,7 +133,7 @@ tests:
           - exp_labels: {severity: warning, job: digits, node: pi-1}
             exp_annotations:
               summary: The spool of pi-1 for digits grows.
-              description: It holds 16MiB. The root is not reached, or saves nothing; the disk of the node fills.
+              description: It holds 16MiB. The root is unreachable or writes no checkpoints, so the disk of the node is filling up.
 
   - name: a budget is nearly spent
     interval: 1m
@@ -150,7 +150,7 @@ tests:
           - exp_labels: {severity: warning, job: digits, budget: bytes}
             exp_annotations:
               summary: Job digits has used 85% of its bytes budget.
-              description: At 100 % it ends with the model that it has.
+              description: At 100 % the job ends with the model of its latest checkpoint.
 
   - name: a job that serves has trouble; one whose clients err has none
     interval: 1m
@@ -183,7 +183,7 @@ tests:
           - exp_labels: {severity: critical, job: digits}
             exp_annotations:
               summary: No node is known to answer for digits.
-              description: '`fogctl job status digits` says why. Nodes that are only cut off go on answering over HTTP.'
+              description: '`fogctl job status digits` shows why. Nodes that are only cut off still answer over HTTP.'
       - {eval_time: 12m, alertname: FogServingErrors, exp_alerts: []}
       - eval_time: 25m
         alertname: FogServingErrors
@@ -198,8 +198,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: digits}
             exp_annotations:
-              summary: Entries of digits compute the whole model, because their segments do not answer.
-              description: The answers are right, but slower or dearer. `fogctl job status digits` names the nodes and the reason.
+              summary: Entry nodes of digits compute the whole model, because their segments do not answer.
+              description: The answers are correct, but take more time or energy. `fogctl job status digits` names the nodes and the reason.
       - {eval_time: 55m, alertname: FogRolloutWaiting, exp_alerts: []}
       - eval_time: 65m
         alertname: FogRolloutWaiting
@@ -207,23 +207,23 @@ tests:
           - exp_labels: {severity: info, job: digits, version: '4', state: canary}
             exp_annotations:
               summary: The rollout of digits has waited for an hour.
-              description: '`fogctl rollout --job digits` says for what; `--promote` goes on without the gates, `--abort` goes back.'
+              description: '`fogctl rollout --job digits` shows what it is waiting for. `--promote` skips the gates, and `--abort` returns to the old version.'
       - {eval_time: 110m, alertname: FogRolloutRolledBack, exp_alerts: []}
       - eval_time: 75m
         alertname: FogRolloutRolledBack
         exp_alerts:
           - exp_labels: {severity: info, job: digits, version: '4', state: rolled_back}
             exp_annotations:
-              summary: The rollout of digits went back.
-              description: '`fogctl rollout --job digits` shows what decided.'
+              summary: The rollout of digits was rolled back.
+              description: '`fogctl rollout --job digits` shows the reason.'
       - {eval_time: 12m, alertname: FogRolloutNodesStuck, exp_alerts: []}
       - eval_time: 20m
         alertname: FogRolloutNodesStuck
         exp_alerts:
           - exp_labels: {severity: warning, job: digits}
             exp_annotations:
-              summary: Nodes of digits keep another version.
-              description: '`fogctl rollout --job digits` says why, and how they try again.'
+              summary: Nodes of digits still serve another version.
+              description: '`fogctl rollout --job digits` shows why, and how to retry.'
 
   - name: recorded sums
     interval: 15s

@@ -45,9 +45,9 @@ def answers(
     for text in assumptions(model.card):
         note(text)
     if model.card.version1 and not model.features and any(each.suffix.lower() == ".csv" for each in places.values()):
-        note(f"{result} stores no names of columns, so they are taken in the order of the file, which must be that of the training data")
+        note(f"{result} stores no column names, so they are taken in the order of the file, which must be that of the training data")
     if model.card.version1 and not (model.card.inputs and model.card.inputs.classes) and not all(map(str.isdecimal, filter(None, asked.labels))):
-        note(f"{result} stores no names of classes, so the answers are their numbers, in alphabetical order; --trained-on gives the names")
+        note(f"{result} stores no class names, so the answers are their numbers, in alphabetical order; --trained-on gives the names")
         asked = replace(asked, labels=())
     outputs = _outputs(model, {name: each.x for name, each in every.items()}, dict(zip(every, rows, strict=True)))
     return {"result": str(result), "file": " ".join(files), **row_answers(asked, outputs.numpy(), model.classes)}

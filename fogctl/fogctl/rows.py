@@ -26,7 +26,7 @@ def source_files(words: Sequence[str], sources: Collection[str]) -> dict[str, Pa
     if len(words) == 1 and (Path(words[0]).expanduser().exists() or "=" not in words[0]):
         return {WHOLE: Path(words[0]).expanduser()}
     if not sources:
-        raise ConfigError("the model has no sources, each with a file of its own; give it one FILE")
+        raise ConfigError("the model does not take a separate file for each source; give it one FILE")
     places: dict[str, Path] = {}
     for word in words:
         name, _, file = word.partition("=")
@@ -40,7 +40,7 @@ def fitting_rows(place: Path, columns: Columns, shape: tuple[int, ...], source: 
     """As `load_asked`; ConfigError for rows of another shape."""
     asked = load_asked(place, columns, shape)
     if not fits(asked.x.shape[1:], shape):
-        raise ConfigError(f"{place} has rows of shape {asked.x.shape[1:]}, {source or 'the model'} takes {shape}")
+        raise ConfigError(f"{place} has samples of shape {asked.x.shape[1:]}, but {source or 'the model'} takes {shape}")
     return asked
 
 
@@ -69,5 +69,5 @@ def _values(asked: Asked, outputs: Array) -> dict[str, Any]:
     if asked.targets is None:
         return {"answers": found, "rmse": None}
     if asked.targets.size != values.size:
-        raise ConfigError(f"the file has {asked.targets[0].size} numbers to learn per row, the model gives {outputs.shape[1]}; leave them out")
+        raise ConfigError(f"the file has {asked.targets[0].size} target values per sample, but the model outputs {outputs.shape[1]}; leave them out")
     return {"answers": found, "rmse": float(np.sqrt(np.nanmean(np.square(values - asked.targets.reshape(values.shape)))))}

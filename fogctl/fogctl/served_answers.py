@@ -57,7 +57,7 @@ def served_answers(model: InferenceClient, words: Sequence[str], id: str, deadli
 def _piped(signature: Signature) -> tuple[Asked, list[Array]]:
     content = sys.stdin.buffer.read()
     if not content.strip():
-        raise ConfigError("standard input is empty; pipe rows into it, or name a FILE")
+        raise ConfigError("standard input is empty; pipe samples into it, or name a FILE")
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "stdin" + next(suffix for pattern, suffix in SUFFIXES.items() if re.match(pattern, content)))
         file.write_bytes(content)

@@ -45,7 +45,7 @@ def replayed(result: Path, seeds: Sequence[int], out: Path | None, allowed: Sequ
     status = _read(result)
     plan = plan_of(status.spec)[1]
     if not isinstance(plan, TeamPlan):
-        raise ConfigError(f"{result}: its job has no agents that act; `fogctl predict` asks its model")
+        raise ConfigError(f"{result}: its job has no agents that act; `fogctl predict` runs its model")
     settings = plan.environment
     if out is not None:
         check_format(out.suffix)
@@ -80,7 +80,9 @@ def _read(result: Path) -> _Status:
 def _policy(result: Path, status: _Status, plan: TeamPlan, spaces: Spaces, allowed: Sequence[str]) -> ActingPolicy:
     nodes = dict.fromkeys(range(plan.slots), "") if plan.share else {own.slot: own.node for own in status.own_models or () if own.digest}
     if lacking := [str(slot) for slot in range(plan.slots) if slot not in nodes]:
-        raise ConfigError(f"{result} lacks the network of agent {', '.join(lacking)}; `fogctl job result` tells why, and a team plays only whole")
+        raise ConfigError(
+            f"{result} lacks the network of agent {', '.join(lacking)}; `fogctl job result` shows why, and a team can only play with all its agents"
+        )
     networks = [fog_learning.load(result.with_suffix(".safetensors"), nodes[slot], allowed) for slot in range(plan.slots)]
     if any((network.shape, network.card.outputs) != (spaces.observation, spaces.actions) for network in networks):
         raise ConfigError(f"the models beside {result} do not fit {plan.environment.title} as it is here; fetch the result again")

@@ -37,7 +37,7 @@ def test_it_opens_its_data_sets_and_says_what_they_hold(tmp_path, address, coord
     (tmp_path / "pets.csv").write_text("a,b,label\n" + "1,2,cat\n2,3,dog\n" * 10)
     with Agent(tmp_path / "a", address, datasets={"pets": str(tmp_path / "pets.csv"), "lost": str(tmp_path / "none")}):
         lost, pets = coordinator.hear(Announce, lambda announce: announce.profile.contents).profile.contents
-    assert pets.text == "pets: 16 rows to train and 4 to test, shape [2], columns a, b, 2 classes (cat: 10, dog: 10)"
+    assert pets.text == "pets: 16 training and 4 test samples, shape [2], columns a, b, 2 classes (cat: 10, dog: 10)"
     assert "not found in" in lost.problem
 
 
@@ -93,14 +93,14 @@ def test_a_worker_that_cannot_be_told_its_job_is_a_reason_not_a_wait(tmp_path, a
     with Agent(tmp_path / "a", address, datasets={"machines": "/srv/\udcff"}):
         coordinator.hear(Announce)
         coordinator.want("pi-1", job("digits"))
-        assert "it cannot be told its job: " in coordinator.worker("digits", lambda state: state.phase == "exited").problems[0]
+        assert "its job could not be sent to it: " in coordinator.worker("digits", lambda state: state.phase == "exited").problems[0]
 
 
 def test_a_worker_that_speaks_nonsense_is_replaced(coordinator, agent):
     coordinator.hear(Announce)
     coordinator.want("pi-1", job("digits", do="nonsense"))
     problem = coordinator.worker("digits", lambda state: state.phase == "exited").problems[0]
-    assert "it sent nonsense: frame is 4294967295 B" in problem
+    assert "it sent an invalid message: frame is 4294967295 B" in problem
     coordinator.want("pi-1", job("digits"))
     assert coordinator.worker("digits", lambda state: state.phase == "ready").incarnation == 2
 

@@ -39,7 +39,7 @@ def test_check_says_what_is_right_and_what_is_not(tmp_path, address, broker):
     result = command("check", "--config", agent.config, "--json")
     answer = json.loads(result.stdout)
     assert result.returncode == 2 and answer["status"] == "error"
-    assert "machines" in answer["error"]["message"] and f"weights: no file: front ({front})" in answer["error"]["message"]
+    assert "machines" in answer["error"]["message"] and f"weights: not found: front ({front})" in answer["error"]["message"]
     front.touch()
     machines = tmp_path / "machines.csv"
     machines.write_text("a,label\n1,0\n,1\n")
@@ -53,7 +53,7 @@ def test_check_says_what_is_right_and_what_is_not(tmp_path, address, broker):
     assert found["broker"].startswith("answers") and found["weights"] == ["front"]
     assert [(each["name"], each["rows"], each["counts"]) for each in found["datasets"]] == [("machines", 16, {"0": 10, "1": 10})]
     Agent(tmp_path / "a", address, policy={"methods": ["fedavgg"]})
-    assert "policy.methods: 'fedavgg' is no learning method of this node, which has" in command("check", "--config", agent.config).stderr
+    assert "policy.methods: 'fedavgg' is not a learning method of this node, which has" in command("check", "--config", agent.config).stderr
     Agent(tmp_path / "a", address)
     broker.stop()
     result = command("check", "--config", agent.config)
@@ -65,7 +65,7 @@ def test_install_writes_a_unit_that_systemd_accepts(tmp_path, address):
     agent = Agent(tmp_path / "a", address, state_dir=None)
     root = tmp_path / "root"
     result = command("install", "--config", agent.config, "--prefix", root, "--no-start")
-    if result.returncode == 2 and "out of a service's sight" in result.stderr:
+    if result.returncode == 2 and "not visible to a service" in result.stderr:
         pytest.skip("this environment lies in a home or in /tmp, which services do not see")
     assert result.returncode == 0, result.stderr
     unit = root / "etc/systemd/system/fog-agent.service"

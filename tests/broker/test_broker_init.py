@@ -350,7 +350,7 @@ def test_root_is_told_of_a_folder_that_mosquitto_cannot_enter(tmp_path: Path, ca
     closed = _open_folder(tmp_path) / "closed"
     closed.mkdir(mode=0o700)
     assert fogctl.run(["broker", "init", "--listen", "127.0.0.1", "--out", str(closed / "lan")]) == 2
-    assert "closed to mosquitto's own user" in capsys.readouterr().err
+    assert "cannot be read by the user mosquitto" in capsys.readouterr().err
 
 
 def test_a_plain_folder_gets_tls_and_locks_nobody_out_before_its_plain_listener_closes(tmp_path: Path) -> None:

@@ -70,8 +70,8 @@ def test_each_refusal_has_its_words_and_ends_fogctl_at_once(secure: Broker, keys
         "does not name localhost": replace(good, host="localhost"),
         "does not know the CA of the certificate": access(secure, foreign, tls_ca=good.tls_ca),
         "node-old.crt has expired": access(secure, keys.of("old", "node", valid_s=-60.0)),
-        "not that of a client": access(secure, keys.of("site", "broker", ["127.0.0.1"])),
-        "needs a client's certificate": replace(good, tls_cert="", tls_key=""),
+        "not a client certificate": access(secure, keys.of("site", "broker", ["127.0.0.1"])),
+        "needs a client certificate": replace(good, tls_cert="", tls_key=""),
     }
     for words, config in cases.items():
         with pytest.raises(Refused, match=words), Client(Settings(broker=config), timeout_s=30.0):

@@ -189,8 +189,8 @@ def test_predict_takes_a_table_as_version_1_did_and_says_what_it_lacks(tmp_path:
     found, notes = predict(capsys, file, tmp_path / "same.csv", "--scale", f"{{shift: {recorded['shift']}, divide: {recorded['divide']}}}")
     np.testing.assert_allclose([[*row["scores"].values()] for row in found["answers"]], scores, atol=1e-5)
     assert found["accuracy"] is None
-    assert "no names of columns" in notes
-    assert "no names of classes" in notes
+    assert "no column names" in notes
+    assert "no class names" in notes
 
 
 @pytest.mark.parametrize(

@@ -100,7 +100,7 @@ def test_the_example_learns_digits_with_its_trunk_in_the_cloud(client: Client) -
     step, messages = status["step_bytes"], 3 * NODES + 1
     assert step["formula"] <= step["tensors"] <= 1.05 * step["formula"]
     assert step["measured"] <= 1.05 * step["formula"] + HEADER_BYTES * messages
-    assert "by formula" in dict(summary(client.ask(ReadJob(status["job"]))))["bytes a step"]
+    assert "by formula" in dict(summary(client.ask(ReadJob(status["job"]))))["bytes per step"]
     profiles = [client.request("node.show", node=task["node"])["profile"] for task in status["tasks"]]
     assert all(profile["save_s"] and profile["machine"] for profile in profiles)
     measured = [profile["message_s"] for profile in profiles if profile["message_s"]]  # on a busy machine a worker may run out of time for it

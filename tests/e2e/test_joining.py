@@ -193,7 +193,7 @@ def test_a_join_that_broke_off_is_finished_by_the_same_machine_alone(running: tu
     (line,), path = fleet.enroll(capsys, "shaky"), fleet.machine("shaky")
     (obstacle := path.with_name("agent.crt")).mkdir()
     code, said = join(capsys, line, path)
-    assert code == 2 and "give the same line again" in said
+    assert code == 2 and "run the same line again" in said
     code, said = join(capsys, line, fleet.machine("second"))
     assert code == 4 and "used by another machine" in said
     obstacle.rmdir()

@@ -23,7 +23,7 @@ def test_a_node_runs_what_its_policy_allows_and_says_why_not_otherwise(tmp_path:
         end = fleet.finished(client, fleet.submit(client, name="gait-1", train={"rounds": 3}, evaluation={"where": "federated"}))
         assert "accuracy" not in end["metrics"] and [slot["rating"] for slot in end["slots"]] == [None, None]
         job = fleet.submit(client, name="digits")
-        why = "takes only jobs named gait-*"
+        why = "accepts only jobs named gait-*"
         status = fleet.until(client, job, lambda status: any(why in line for line in status["problems"]), "failed")
         assert status["round"] == 0
         assert fleet.broker is not None

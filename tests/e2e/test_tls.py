@@ -45,7 +45,7 @@ def test_a_revoked_node_is_out_within_five_seconds_and_its_task_is_placed_again(
             placed_s = time.monotonic() - began
             assert heard.next(Connected).refused == (casts,)
         fleet.whole_round(client, job, 3)
-        assert f"{node}: revoked, and out of {job}; the broker has ended its connections" in capsys.readouterr().out
+        assert f"{node}: revoked, and removed from {job}; the broker has ended its connections" in capsys.readouterr().out
         with capsys.disabled():
             print(f"\nrevoked: out after {out_s:.2f} s, its task runs on {server(moved)['node']} after {placed_s:.2f} s")  # noqa: T201
         assert max(out_s, placed_s) <= OUT_S

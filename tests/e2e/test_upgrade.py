@@ -126,7 +126,7 @@ def test_both_versions_work_together_until_a_job_is_sealed(tmp_path: Path, capsy
             fleet.until(client, "s", lambda status: [each["version"] for each in status["serving"]["nodes"]] == [1, 1], "late node that answers")
             sentence = f"has foglearn {LAST.version} and the coordinator has {VERSION}"
             assert sentence in client.ask(ReadNode("agent-1")).note
-            assert client.ask(ReadNode("agent-2")).note.startswith("would take jobs that are not sealed")
+            assert client.ask(ReadNode("agent-2")).note.startswith("would accept jobs that are not sealed")
             sealed = fleet.submit(client, name="sealed", nodes=both)
             fleet.until(client, sealed, lambda status: "agent-1" in status["line"] and sentence in status["line"], "refusal")
             refused = fleet.last_fogctl("job cancel sealed")

@@ -67,7 +67,7 @@ class DeviceDoor:
         form, offering = form_of(payload), self._host.offering
         try:
             if len(payload) > MESSAGE_BYTES:
-                raise HttpError("too_large", f"the message has {len(payload)} bytes, at most {MESSAGE_BYTES} are taken; send fewer rows")
+                raise HttpError("too_large", f"the message has {len(payload)} bytes, at most {MESSAGE_BYTES} are accepted; send fewer samples")
             if not offering.answering:
                 raise HttpError("not_ready", "the model is not loaded on this node; try again later, or ask another one")
             if self._waiting[user] >= OPEN_EACH:
@@ -109,7 +109,7 @@ class DeviceDoor:
     def _encoded(self, request: _Open, answer: InferAnswer) -> bytes:
         limit = self._reply_bytes
         if tensor_bytes(answer.outputs) > MESSAGE_BYTES or len(payload := request.form.answer(self._model, request.signature, answer)) > limit:
-            raise HttpError("too_large", f"the answer is longer than the {limit} bytes of a message; send fewer rows, or name fewer outputs")
+            raise HttpError("too_large", f"the answer is longer than the {limit} bytes of a message; send fewer samples, or name fewer outputs")
         return payload
 
     def _reply(self, user: str, payload: bytes) -> None:
@@ -134,4 +134,4 @@ class DeviceDoor:
         kind = type(error).__name__
         if self._faults.bit_count() == 1:
             self._emit(Trace(f"error {self._faults} in the request of a device", RuntimeError(kind).with_traceback(error.__traceback__)))
-        return HttpError("failed", f"a fault of the node ({kind}); the worker's log says where")
+        return HttpError("failed", f"internal error on the node ({kind}); the worker's log has the details")

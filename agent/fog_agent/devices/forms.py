@@ -1,4 +1,4 @@
-"""The two forms of a device's request and of its reply: the JSON of the HTTP server, and a binary one (docs/how-to/mqtt-requests.md). Pure."""
+"""The two forms of a device's request and of its reply: the JSON of the HTTP server, and a binary one (docs/reference/protocols.md). Pure."""
 
 from __future__ import annotations
 
@@ -63,19 +63,19 @@ class BinaryForm(Struct, frozen=True, gc=False):
         """As JsonForm.read."""
         spec = signature.inputs[0]
         if len(payload) < REQUEST_HEAD.size:
-            raise HttpError("bad_input", f"a binary request begins with a head of {REQUEST_HEAD.size} bytes, got {len(payload)}")
+            raise HttpError("bad_input", f"a binary request begins with a header of {REQUEST_HEAD.size} bytes, got {len(payload)}")
         if len(signature.inputs) > 1 or not spec.shape or min(spec.shape[1:], default=1) < 1:
-            raise HttpError("bad_input", "the binary form is for models with one input whose rows have a fixed size; send JSON")
+            raise HttpError("bad_input", "the binary form is for models with one input whose samples have a fixed size; send JSON")
         _, coding, deadline_ms, _ = REQUEST_HEAD.unpack_from(payload)
         if coding != AS_MODEL and (coding, spec.datatype) != (AS_BYTES, "FP32"):
-            raise HttpError("bad_input", f"the second byte must be {AS_MODEL} ({spec.datatype}), or {AS_BYTES} (a byte a value) if that is FP32")
+            raise HttpError("bad_input", f"the second byte must be {AS_MODEL} ({spec.datatype}), or {AS_BYTES} (one byte per value) if that is FP32")
         data, row_values = payload[REQUEST_HEAD.size :], prod(spec.shape[1:])
         row_bytes = row_values * (1 if coding == AS_BYTES else ITEM_BYTES[spec.datatype])
         rows, rest = divmod(len(data), row_bytes)
         if rest or not rows:
-            raise HttpError("bad_input", f"a row has {row_bytes} bytes, got {len(data)} behind the head; send whole rows")
+            raise HttpError("bad_input", f"a sample has {row_bytes} bytes, got {len(data)} after the header; send whole samples")
         if rows * row_values * ITEM_BYTES[spec.datatype] > limit_bytes:
-            raise HttpError("too_large", f"the rows need more than {limit_bytes} bytes; send fewer at a time")
+            raise HttpError("too_large", f"the samples need more than {limit_bytes} bytes; send fewer at a time")
         tensor = InferTensor(spec.name, spec.datatype, (rows, *spec.shape[1:]), _widened(data) if coding == AS_BYTES else data)
         return self, InferRequest((tensor,), str(self.id or ""), deadline_s=deadline_ms / 1000)
 

@@ -182,7 +182,7 @@ class InferenceApp:
         count, told = self._faults.add(kind := type(error).__name__)
         if told:
             log.error("a request failed error=%s count=%d\n%s", kind, count, "".join(traceback.format_tb(error.__traceback__)))
-        return HttpError("failed", f"a fault of the server ({kind}); the worker's log says where")
+        return HttpError("failed", f"internal server error ({kind}); the worker's log has the details")
 
 
 def _route(path: str) -> tuple[str, dict[str, str]]:

@@ -136,4 +136,4 @@ class HttpConnection(HttpToolsProtocol):
 
 
 def _long_head() -> HttpError:
-    return HttpError("too_large", f"the head of a request may have {HEAD_BYTES} bytes and {HEADERS} headers", 431)
+    return HttpError("too_large", f"a request may have at most {HEAD_BYTES} bytes of headers and {HEADERS} headers", 431)

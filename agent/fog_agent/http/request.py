@@ -85,7 +85,7 @@ def parse_request(body: bytes, json_length: bytes | None = None, limit_bytes: in
             datatype, shape = _form(given)
             size = prod(shape) * ITEM_BYTES[datatype]
             if (total_bytes := total_bytes + size) > limit_bytes:
-                raise HttpError("too_large", f"the shapes of the inputs need more than {limit_bytes} bytes; send fewer rows at a time")
+                raise HttpError("too_large", f"the shapes of the inputs need more than {limit_bytes} bytes; send fewer samples at a time")
             if _is_binary(given, size, len(body) - at):
                 data, at = body[at : at + size], at + size
             else:

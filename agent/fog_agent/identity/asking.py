@@ -26,11 +26,13 @@ CONNECT_S: Final = 10.0
 ANSWER_S: Final = 30.0
 RESEND_S: Final = 2.0
 REFUSALS: Final[dict[EnrolRefusal, str]] = {
-    "unknown": "the coordinator does not know this line: it is of another fleet, was altered, or a newer line or `fogctl node rm` has withdrawn it",
-    "altered": "the request was altered on its way to the coordinator; the line is not spent",
+    "unknown": (
+        "the coordinator does not know this line: it belongs to another fleet, was altered, or was withdrawn by a newer line or by `fogctl node rm`"
+    ),
+    "altered": "the request was altered on its way to the coordinator; the line is still valid",
     "expired": "the line has expired",
     "used": "the line was used by another machine",
-    "barred": "the fleet takes no node of this name any more",
+    "barred": "the fleet no longer accepts a node of this name",
 }
 
 
@@ -40,8 +42,8 @@ def one_time_broker(invitation: Invitation) -> Iterator[BrokerConfig]:
     certificate = _certificate_at(invitation.host, invitation.password_port)
     if signed_kind(certificate, invitation.ca_key) != "broker":
         raise Refused(
-            f"{invitation.host}:{invitation.password_port} is not the broker of this line's fleet: its certificate is not one for a broker of that CA. "
-            "Nothing was sent to it; check the address, or ask the operator for a new line"
+            f"{invitation.host}:{invitation.password_port} is not the broker of this line's fleet: its certificate is not a broker "
+            "certificate from that fleet's CA. Nothing was sent to it; check the address, or ask the operator for a new line"
         )
     _reach(invitation.host, invitation.port).close()
     with tempfile.NamedTemporaryFile("w", suffix=".crt") as pinned:
@@ -55,7 +57,7 @@ def _reach(host: str, port: int) -> socket.socket:
         return socket.create_connection((host, port), CONNECT_S)
     except (OSError, UnicodeError) as error:
         why = getattr(error, "strerror", None) or error
-        raise Unreachable(f"cannot reach the broker at {host}:{port}: {why}; the line is not spent, try it again") from None
+        raise Unreachable(f"cannot reach the broker at {host}:{port}: {why}; the line is still valid, so try it again") from None
 
 
 def _certificate_at(host: str, port: int) -> bytes:
@@ -65,7 +67,7 @@ def _certificate_at(host: str, port: int) -> bytes:
         with _reach(host, port) as plain, context.wrap_socket(plain) as secure:
             return secure.getpeercert(binary_form=True) or b""
     except OSError as error:
-        raise Unreachable(f"{host}:{port} does not answer with TLS: {error}; the line is not spent") from None
+        raise Unreachable(f"{host}:{port} does not answer with TLS: {error}; the line is still valid") from None
 
 
 class Asking:
@@ -111,8 +113,8 @@ class Asking:
                     try:
                         return checked_answer(self._invitation, self._key, payload)
                     except WireError:
-                        why = f"an answer came from {self._where} that is not of this line's coordinator"
-        raise Unreachable(f"{why}; give the same line again on this machine")
+                        why = f"an answer came from {self._where} that is not from this line's coordinator"
+        raise Unreachable(f"{why}; run the same line again on this machine")
 
     def confirm(self) -> None:
         """Say that the certificate is stored. If that is lost, the one-time user goes at its expiry."""
@@ -131,14 +133,14 @@ def checked_answer(invitation: Invitation, key: PrivateKey, payload: bytes) -> E
     if answer.refusal is not None:
         raise _refused(invitation, REFUSALS[answer.refusal])
     if not invitation.key.has_marked(answer.statement, answer.mark):
-        raise WireError("the answer lacks the mark of the one-time key")
+        raise WireError("the answer is not authenticated with the one-time key")
     if signed_kind(answer.certificate, invitation.ca_key) != "node":
-        raise _refused(invitation, "the coordinator has another CA than the line names")
+        raise _refused(invitation, "the coordinator has a different CA from the one that the line names")
     return answer
 
 
 def _refused(invitation: Invitation, why: str) -> Refused:
-    return Refused(f"{why}; an operator makes a new line with `fogctl enroll {invitation.node}`")
+    return Refused(f"{why}; ask an operator for a new line from `fogctl enroll {invitation.node}`")
 
 
 def unknown_user(invitation: Invitation, now: float) -> str:

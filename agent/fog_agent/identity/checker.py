@@ -20,7 +20,7 @@ def renew(identity: IdentityConfig, certificate: bytes) -> None:
     keys = Keyring.read(identity)
     old, new = keys.own, keys.holder(certificate)
     if (new.name, new.kind, new.public_key) != (old.name, old.kind, old.public_key):
-        raise WireError("the certificate is that of another holder or key")
+        raise WireError("the certificate belongs to another holder or key")
     if new.expires_at <= old.expires_at:
         raise WireError("the certificate ends no later than the present one")
     write_whole(Path(identity.certificate), certificate_text(certificate), secret=False)

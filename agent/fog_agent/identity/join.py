@@ -72,10 +72,10 @@ def _present(invitation: Invitation, path: Path, keys: dict[str, Any], keep_brok
     for key, wanted in (("node", invitation.node), ("fleet", invitation.fleet)):
         if keys.get(key, wanted) != wanted:
             raise ConfigError(
-                f"{path} is that of {key} {keys[key]!r}, the line is for {wanted!r}; take this machine's line, or remove `{key}:` from the file"
+                f"{path} belongs to {key} {keys[key]!r}, but the line is for {wanted!r}; use this machine's line, or remove `{key}:` from the file"
             )
     if keep_broker and not keys.get("broker"):
-        raise ConfigError(f"{path}: broker: the node has to ask as its own user; write host, port, tls_ca, username and password_file there first")
+        raise ConfigError(f"{path}: broker: the node needs its own user to enrol; set host, port, tls_ca, username and password_file there first")
     return located(config.convert({**keys, "node": invitation.node}, AgentConfig, str(path)), path)
 
 
@@ -96,7 +96,7 @@ def _drafted_key(draft: Path) -> PrivateKey:
         if not draft.exists():
             draft.parent.mkdir(parents=True, exist_ok=True)
             write_whole(draft, key_text(new_key()), secret=True)
-    return read_key(str(draft), "the key of an earlier try")
+    return read_key(str(draft), "the key of an earlier attempt")
 
 
 def _names(stem: str) -> dict[str, str]:
@@ -134,4 +134,4 @@ def _files(path: Path) -> Iterator[None]:
     except PermissionError:
         raise Refused(f"may not use the files in {path.parent}; run it with sudo, or name a file of your own with --config") from None
     except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"cannot use {path}: {getattr(error, 'strerror', None) or error}; mend that, and give the same line again") from None
+        raise ConfigError(f"cannot use {path}: {getattr(error, 'strerror', None) or error}; fix that, and run the same line again") from None

@@ -260,7 +260,7 @@ class _Worker:
             try:
                 frame = pipe.receive(self._ours)
             except Exception as error:
-                self._nonsense = f"stopped, it sent nonsense: {error}"
+                self._nonsense = f"stopped, it sent an invalid message: {error}"
                 process.kill()
                 return
             if frame is None:
@@ -283,7 +283,7 @@ class _Worker:
         except OSError:
             return  # the worker is gone, as `life` reports
         except Exception as error:
-            self._nonsense = f"stopped, it cannot be told its job: {error}"
+            self._nonsense = f"stopped, its job could not be sent to it: {error}"
             self.kill()
 
 

@@ -67,7 +67,7 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
         if not roles.isdisjoint(method_of(job).learner_roles(job)):
             options |= _learner_options(setup, job, desired)
         elif job.learner.shipped is not None or job.learner.weight_files:
-            options |= {"allow_models": (), "on_unfit": lambda why: _end("it needs the Learner's files, with which the next worker starts")}
+            options |= {"allow_models": (), "on_unfit": lambda why: _end("it needs the Learner's files, so a new worker starts with them")}
         return open_backend("learner", job, *slots, roles=roles, trial=desired.inputs is None, **options)
     if desired.light and setup.backend == "torch" and find_spec("numpy") is not None:
         from fog_learning.backend.plain import PlainBackend
@@ -90,7 +90,7 @@ def _learner_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> d
         unpack(project, files.path(project.file.digest), folder)
     elif job.learner is not UNSET and job.learner.project and not is_allowed(job.learner.reference, setup.allow_models):
         raise Refused(
-            f"learner {job.learner.reference}: its project folder was not shipped, and a node imports from no path that a job names; "
+            f"learner {job.learner.reference}: its project folder was not shipped, and a node does not import from paths that a job names; "
             "submit the job with `fogctl submit`"
         )
     return {"weights": setup.weights | bases, "project": folder}

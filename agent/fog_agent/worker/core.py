@@ -125,7 +125,7 @@ class WorkerCore:
     @property
     def problems(self) -> tuple[str, ...]:
         """Problems of the job here, each as a sentence for a person."""
-        disk = (f"cannot save: {self._saving.says}; free some space, the job goes on from there",) if self._saving.says else ()
+        disk = (f"cannot write a checkpoint: {self._saving.says}; free some space, and the job will continue",) if self._saving.says else ()
         deaf = f"the broker refuses {self.setup.broker.login} the subscription {', '.join(self._denied)}; correct its access list"
         lonely = (f"no connection to the broker: {self._unreached}",) if self._unreached and self.phase == "connecting" else ()
         between = self.host.problems if self.host is not None else ()
@@ -223,7 +223,7 @@ class WorkerCore:
     def on_save_unfit(self, now: float, persist: Persist, why: str) -> None:
         """Something is wrong with the Save itself, so that it is never written. why: for a person."""
         self._saving.ended()
-        self._effects.append(Note(f"save cannot be written task={persist.record.task} label={persist.record.label} why={why}", warning=True))
+        self._effects.append(Note(f"checkpoint cannot be written task={persist.record.task} label={persist.record.label} why={why}", warning=True))
         self._hosted.on_unfit(now, persist.record, persist.replica, why)
 
     def on_timer(self, now: float) -> None:

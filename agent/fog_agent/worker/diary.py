@@ -30,9 +30,9 @@ class Diary:
         for name, task in tasks.items():
             old, at = self._tasks.get(name, (None, now))
             if task.finished and (old is None or not old.finished):
-                notes.append(Note(f"{name} has failed: {task.why}", warning=True) if task.why else Note(f"{name} has finished"))
+                notes.append(Note(f"{name} failed: {task.why}", warning=True) if task.why else Note(f"{name} has finished"))
             elif old is None:
-                notes.append(Note(f"{name} begins"))
+                notes.append(Note(f"{name} starts"))
             elif task.round != old.round and now >= at + QUIET_S:
                 notes.append(Note(f"{name} is in round {task.round}"))
             else:

@@ -83,7 +83,7 @@ def current(job: JobFile, codebook: Codebook, record: Record) -> Record:
             record = converted(record, job, codebook)
         codebook.check(record)
     except WireError as error:
-        raise unknown_version(f"the Save of {record.task} here", error) from None
+        raise unknown_version(f"the checkpoint of {record.task} on this node", error) from None
     return record
 
 

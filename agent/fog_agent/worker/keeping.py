@@ -48,5 +48,5 @@ def keep(host: Host, job: JobFile, backend: Backend, desired: DesiredJob | None,
         name = desired.job if owner == node else f"{desired.job}.{owner}"
         write(name, own_file(card, node, job_of(job, peer.model or "").model, contents["own"], contents.get("shared")))
     except Exception as error:
-        raise OpError(f"the node's own model cannot be kept: {error}") from error
+        raise OpError(f"the node's personalised model cannot be stored: {error}") from error
     return {}, {}

@@ -127,7 +127,7 @@ class JobStore:
         """
         saves.check_names(record)
         if not _TASK.fullmatch(record.task) or record.label < -1:
-            raise WireError(f"save {record.label} of {record.task[:100]!r} cannot name a file")
+            raise WireError(f"checkpoint {record.label} of {record.task[:100]!r} cannot name a file")
         if record.task not in self._record_files:
             self._record_files[record.task] = DurableFolder(self._saves / record.task)
         records, final = self._record_files[record.task], f"{record.label}{'.replica' if replica else '.save'}"
@@ -160,7 +160,9 @@ class JobStore:
         """OSError if a copy of so many bytes would leave too little of the disk to this node's own Saves."""
         disk = shutil.disk_usage(self._blobs)
         if disk.free - size_bytes < min(OWN_BYTES, disk.total // 20):
-            raise OSError(errno.ENOSPC, f"no room for a copy of {size_bytes >> 20} MB: the rest is kept for Saves of this node")
+            raise OSError(
+                errno.ENOSPC, f"no room for a replica of {size_bytes >> 20} MB: the remaining space is reserved for this node's own checkpoints"
+            )
 
     def _has(self, blob: Blob, replica: bool) -> bool:
         """Whether the blob is on the disk as its name says. The bytes are read for copies only, and once."""
@@ -206,5 +208,5 @@ def _bytes_of(record: Record, blob: Blob, content: Callable[[str], memoryview | 
     bytes_ = content(blob.digest)
     if bytes_ is None or len(bytes_) != blob.size:
         have = "is not in memory" if bytes_ is None else f"has {len(bytes_)} B instead of {blob.size}"
-        raise WireError(f"blob {blob.digest[:12]} of {record.task}'s save {record.label} {have}", "missing_blob")
+        raise WireError(f"blob {blob.digest[:12]} of {record.task}'s checkpoint {record.label} {have}", "missing_blob")
     return bytes_

@@ -20,8 +20,9 @@ EARLIER_S: Final = 60.0
 """Time for which frames under the job's former key still count, because the members are not told of a new one at the same moment."""
 CHALLENGE_BYTES: Final = 12
 UNSEALED: Final = (
-    "the job is not sealed, and this node takes sealed jobs only: submit it to a coordinator that has `identity` and no `insecure: true`, "
-    f"or set `broker.insecure: true` in the agent's configuration (it has foglearn {VERSION}; a coordinator before {SEALS_SINCE} seals nothing)"
+    "the job is not sealed, and this node accepts only sealed jobs: submit it to a coordinator that has `identity` and no `insecure: true`, "
+    f"or set `broker.insecure: true` in the agent's configuration (it has foglearn {VERSION}; a coordinator before {SEALS_SINCE} seals "
+    "nothing)"
 )
 ReadKeys = Callable[[], Keys]
 """Reads the node's keys. ConfigError if it cannot."""
@@ -48,7 +49,7 @@ class Warrant:
         before = self._believed
         try:
             if before is not None and (before.grant is None) != (table.grant is None):
-                raise WireError("a job stays sealed, or not sealed, as it began")
+                raise WireError("a running job cannot change between sealed and not sealed")
             if table.grant is not None:
                 if before is not None and table.placement.view < before.placement.view:
                     return False  # a removed member may know its key
@@ -66,7 +67,7 @@ class Warrant:
         if self._read_keys is None:
             raise ConfigError(f"the job is sealed, and this node has no `identity`; `fogctl enroll {setup.node}` prints the line that makes one")
         if table.job != setup.job or (before is not None and before.submitted_at != table.submitted_at):
-            raise WireError("it is that of another job")
+            raise WireError("it belongs to another job")
         is_new = (grant.wrapped, grant.cipher) != self._taken
         keys = self._read_keys() if is_new or self._keys is None else self._keys  # the node may have another certificate by now
         if (terms := terms_of(table)) != self._digested[0]:

@@ -143,7 +143,7 @@ def _listeners(earlier: Listeners, listen: str, plain: Plain, password_port: int
     else:
         if plain == "close" and not earlier.certificates and earlier.plain:
             raise ConfigError(
-                "--close-plain: nobody has a certificate yet; run the command without it, and move all nodes first (docs/how-to/tls.md)"
+                "--close-plain: nobody has a certificate yet; run the command without it, and move all nodes first (see `fogctl docs upgrade`)"
             )
         port = (port if port != earlier.plain else 0) or earlier.certificates or mosquitto.TLS_PORT
         listeners = Listeners(host, port, password_port or earlier.passwords or port + 1, earlier.plain if plain == "keep" else 0)

@@ -25,7 +25,7 @@ VALID_S: Final = 10 * 365 * 86_400
 def check_clock() -> None:
     """ConfigError if a new certificate would end before it begins."""
     if time.time() < CLOCK_SET_AT:
-        raise ConfigError("this machine's clock is before 2000; set it, because the end of a certificate follows from it")
+        raise ConfigError("this machine's clock is before 2000; set it, because the expiry dates of certificates depend on it")
 
 
 class Identities:

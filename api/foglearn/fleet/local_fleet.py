@@ -199,7 +199,7 @@ class LocalFleet:
         def look(silent_s: float) -> None:
             self.check()
             if silent_s >= NOTE_S:
-                notes.say(f"no answer of the coordinator for {silent_s:.0f} s; its process lives{self._disk()}")
+                notes.say(f"no answer from the coordinator for {silent_s:.0f} s; its process is still running{self._disk()}")
 
         return Client(self._settings, timeout_s=math.inf, look=look)
 

@@ -59,7 +59,7 @@ def equip_caller(operator_file: Path) -> str:
     config, text = folder / "fogctl.yaml", operator_file.read_text(encoding="utf-8")
     marks = files or {config.name: text}  # Without keys only the text tells the fleet.
     if config.exists() and any(present(folder / name) != content for name, content in marks.items()):
-        return f"{config} is that of another fleet or operator, and stays; for this fleet: sudo fogctl --config {operator_file} …"
+        return f"{config} belongs to another fleet or operator, and was kept; for this fleet: sudo fogctl --config {operator_file} …"
     root_ids = os.geteuid(), os.getegid()
     os.setegid(user.pw_gid)
     os.seteuid(user.pw_uid)  # Links in a user's folder must not lead root's writes elsewhere.

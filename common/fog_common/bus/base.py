@@ -132,4 +132,4 @@ class BrokerConfig(Struct, frozen=True, forbid_unknown_fields=True):
         if why := misplaced(self.host):
             raise ValueError(f"host: {why}")
         if self.tls_cert and not self.has_tls:
-            raise ValueError("tls_cert: it needs TLS; name the broker's CA (tls_ca), or say `tls: true`")
+            raise ValueError("tls_cert: it needs TLS; name the broker's CA (tls_ca), or set `tls: true`")

@@ -20,12 +20,12 @@ _NOT_YET_VALID, _EXPIRED, _OTHER_NAME, _OTHER_ADDRESS = 9, 10, 62, 64
 _UNKNOWN_ISSUER: Final = (2, 7, 18, 19, 20, 21)
 """OpenSSL's codes X509_V_ERR_…, as those above."""
 _ALERTS: Final = {
-    "ALERT_CERTIFICATE_EXPIRED": "says that the certificate {certificate} has expired; check the broker's clock, or get a new one (`fogctl enroll`)",
-    "ALERT_CERTIFICATE_REVOKED": "says that the certificate {certificate} is revoked; join again under a new name (`fogctl enroll`)",
-    "ALERT_UNKNOWN_CA": "does not know the CA of the certificate {certificate}; it is one of another fleet",
+    "ALERT_CERTIFICATE_EXPIRED": "reports that the certificate {certificate} has expired; check the broker's clock, or get a new one (`fogctl enroll`)",
+    "ALERT_CERTIFICATE_REVOKED": "reports that the certificate {certificate} is revoked; join again under a new name (`fogctl enroll`)",
+    "ALERT_UNKNOWN_CA": "does not know the CA of the certificate {certificate}; it belongs to another fleet",
     "ALERT_BAD_CERTIFICATE": "refuses the certificate {certificate}; check the broker's clock, and see its log",
-    "ALERT_UNSUPPORTED_CERTIFICATE": "refuses the certificate {certificate}, which is not that of a client",
-    "ALERT_CERTIFICATE_REQUIRED": "needs a client's certificate: name broker.tls_cert and tls_key, or the port of its listener for passwords",
+    "ALERT_UNSUPPORTED_CERTIFICATE": "refuses the certificate {certificate}, which is not a client certificate",
+    "ALERT_CERTIFICATE_REQUIRED": "needs a client certificate: set broker.tls_cert and tls_key, or the port of its listener for passwords",
 }
 
 
@@ -33,8 +33,8 @@ def check_plain_text(config: BrokerConfig) -> None:
     """ConfigError for a connection without TLS beyond loopback that the configuration does not allow."""
     if not (config.has_tls or config.insecure or is_loopback(config.host)):
         raise ConfigError(
-            f"broker: {config.host}:{config.port} would be reached in plain text, which the network can read and change; "
-            "use TLS (docs/how-to/tls.md), or allow it with `insecure: true` under `broker:` in the configuration file"
+            f"broker: {config.host}:{config.port} would be reached in plain text, which the network can read and change; use TLS (see `fogctl "
+            "docs tls`), or allow it with `insecure: true` under `broker:` in the configuration file"
         )
 
 
@@ -97,7 +97,7 @@ def _flaw(error: ssl.SSLCertVerificationError, config: BrokerConfig) -> str:
         return f"has expired by this machine's clock ({today}); set the clock, or renew it (`fogctl broker init`)"
     if code == _NOT_YET_VALID:
         return f"is not valid yet by this machine's clock ({today}); set the clock"
-    return f"is not good: {error.verify_message}"
+    return f"is not valid: {error.verify_message}"
 
 
 def speaks_tls(config: BrokerConfig, patience_s: float) -> bool:

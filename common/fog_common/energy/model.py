@@ -34,17 +34,13 @@ class EnergyConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """The `energy:` section of an agent's configuration."""
 
     reader: str = "auto"
-    """Where the energy figures come from. Several agents on one machine must use `model`, or each of them counts the whole machine. Intervals
-    that a sensor misses are modelled.
+    """Where the energy figures come from. `auto` takes the first sensor that the machine has, and otherwise the model. `model` estimates from
+    `idle_w`, `core_w` and `link`, and `none` reports nothing. Several agents on one machine must use `model`, or each of them counts the whole
+    machine.
 
-    - `auto`: the first sensor that the machine has, otherwise the model.
-    - `pmic`: the power management chip of a Raspberry Pi 5, read with `vcgencmd`. It needs access to `/dev/vcio`.
-    - `ina3221`: the total power rail of a Jetson board.
-    - `rapl`: the processor packages and DRAM of an x86 machine. Only root can read them, unless you name this reader before `fog-agent install`.
-    - `battery`: the energy drawn from the battery while it discharges.
-    - `nvml`: NVIDIA graphics cards. With `auto` they are added to a sensor that does not cover the whole node.
-    - `model`: an estimate from `idle_w`, `core_w` and `link`.
-    - `none`: no energy figures.
+    The sensors are `pmic` (Raspberry Pi 5, needs access to `/dev/vcio`), `ina3221` (Jetson), `rapl` (processor and DRAM of x86 machines),
+    `battery` (while it discharges) and `nvml` (NVIDIA cards). Only root can read `rapl`, unless you set it here before `fog-agent install`.
+    Intervals that a sensor misses are modelled.
     """
     board: BoardName | None = None
     """The board that supplies the energy model's defaults for `idle_w` and `core_w`. `null` means `server` for the tier `cloud`, and `pi5`

@@ -29,7 +29,7 @@ STALL_S: Final = 20.0
 LACKS: Final[dict[PieceLack, str]] = {
     "missing": "it is missing on the disk of {}",
     "damaged": "it is damaged on the disk of {}",
-    "too_often": "{} has sent it too often in the last minutes",
+    "too_often": "{} has sent it too often in the last few minutes",
     "sealed_only": "{} sends it only sealed, and knows no valid certificate of this machine: see `fogctl enroll`",
 }
 
@@ -191,7 +191,7 @@ class FileFetch:
             self._store.delete(check.name)
             self.have_bytes = 0
             if check.name == self._partial:
-                self.why = "the bytes that came do not match its digest"
+                self.why = "the received bytes do not match its digest"
             else:
                 self.found_damaged = True
         elif check.read_bytes != self.file.size_bytes:

@@ -51,7 +51,7 @@ class FileStore(Protocol):
 def lack_of_room(store: FileStore, size_bytes: int) -> str:
     """Why so many more bytes may not be written, for a person; '' if they leave SPARE_BYTES free."""
     needed, free = size_bytes + SPARE_BYTES, store.free_bytes()
-    return f"{DISK_FULL}: {needed / 1e6:.0f} MB must be free, {free / 1e6:.0f} MB are" if needed > free else ""
+    return f"{DISK_FULL}: {needed / 1000000.0:.0f} MB must be free, but only {free / 1000000.0:.0f} MB are" if needed > free else ""
 
 
 def unwritable(error: OSError) -> str:

@@ -46,7 +46,7 @@ def opened_reply(keys: Keys, session: str, id: str, parcel: SealedParcel) -> Sta
     try:
         return msgspec.msgpack.decode(content, type=StampedReply)
     except msgspec.MsgspecError as error:
-        raise WireError(f"it is of another version: {error}") from None
+        raise WireError(f"it comes from an incompatible version: {error}") from None
 
 
 def _statement(session: str, request: Request, stamp: CoordinatorStamp) -> bytes:

@@ -33,9 +33,9 @@ def checked_certificates(user: str, broker: BrokerConfig, identity: IdentityConf
 
 def _checked(key: str, path: str, user: str, names: list[str], expires_at: float) -> float:
     if names != [user]:
-        raise ConfigError(f"{key}: {path} is that of {', '.join(names) or 'nobody'}, not of {user}; each name needs a certificate of its own")
+        raise ConfigError(f"{key}: {path} was issued to {', '.join(names) or 'nobody'}, not to {user}; each name needs a certificate of its own")
     if expires_at < time.time():
-        raise ConfigError(f"{key}: {path} expired on {_day(expires_at)}; set this machine's clock, or get a new one (docs/how-to/tls.md)")
+        raise ConfigError(f"{key}: {path} expired on {_day(expires_at)}; set this machine's clock, or get a new one (see `fogctl docs tls`)")
     return expires_at
 
 

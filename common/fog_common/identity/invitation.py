@@ -87,7 +87,9 @@ def invitation_in(line: str) -> Invitation:
     line = "".join(line.split())
     kind, _, rest = line.partition(".")
     if kind != FORMAT:
-        raise ConfigError(f"this is not a line of `fogctl enroll` of this version, which begins with `{FORMAT}.`; give only the part in quotes")
+        raise ConfigError(
+            f"this is not a line from this version of `fogctl enroll`, whose lines begin with `{FORMAT}.`; give only the part in quotes"
+        )
     node, _, text = rest.partition(".")
     try:
         body = base64.urlsafe_b64decode(text + "==")[:-CHECK_BYTES]
@@ -96,7 +98,7 @@ def invitation_in(line: str) -> Invitation:
             return invitation
     except (ValueError, RecursionError, msgspec.MsgspecError):
         pass
-    raise ConfigError("the line is damaged: a character is wrong or missing; copy it again, whole")
+    raise ConfigError("the line is damaged: a character is wrong or missing; copy the whole line again")
 
 
 def _check(node: str, body: bytes) -> bytes:

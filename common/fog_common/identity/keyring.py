@@ -32,9 +32,9 @@ def holder_of(certificate: bytes, ca: x509.Certificate) -> Holder:
         (name,), (kind,) = (parsed.subject.get_attributes_for_oid(oid) for oid in (NameOID.COMMON_NAME, NameOID.ORGANIZATIONAL_UNIT_NAME))
         key = parsed.public_key()
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion):
-        raise WireError("the certificate is not one of this fleet's CA", "foreign_certificate") from None
+        raise WireError("the certificate was not issued by this fleet's CA", "foreign_certificate") from None
     if kind.value not in get_args(HolderKind) or not isinstance(key, ec.EllipticCurvePublicKey):
-        raise WireError("the certificate is not that of a member of the fleet", "foreign_certificate")
+        raise WireError("the certificate does not belong to a member of the fleet", "foreign_certificate")
     return Holder(str(name.value), cast(HolderKind, kind.value), point_of(key), parsed.serial_number, parsed.not_valid_after_utc.timestamp())
 
 
@@ -64,7 +64,7 @@ class Keyring:
         self._key, self._ca, self.certificate = key, ca, certificate
         self.own = self.holder(certificate)
         if self.own.public_key != point_of(key.public_key()):
-            raise WireError("the certificate is that of another key", "bad_key")
+            raise WireError("the certificate belongs to another key", "bad_key")
 
     @classmethod
     def read(cls, config: IdentityConfig) -> Self:

@@ -31,7 +31,7 @@ def fault(error: Exception, program: str) -> RuntimeError:
     """Our own mistake, for people who did not make it: what, and where, without a traceback."""
     last = traceback.extract_tb(error.__traceback__)[-1:]
     where = "".join(f" in {frame.filename.rpartition('/')[2]}:{frame.lineno}" for frame in last)
-    return RuntimeError(f"{type(error).__name__}: {one_line(error)} (a fault of {program}{where}; --debug shows the way to it)")
+    return RuntimeError(f"{type(error).__name__}: {one_line(error)} (internal error in {program}{where}; --debug shows the traceback)")
 
 
 def finite(value: Any) -> Any:

@@ -91,8 +91,8 @@ class Unit:
             raise ConfigError(f"{program} does not exist; install foglearn into the environment of {sys.executable}")
         if hidden(program):
             raise ConfigError(
-                f"{program} is out of a service's sight (ProtectHome); install the Debian package, or make an environment in /opt/foglearn"
-                " (docs/how-to/install.md)"
+                f"{program} is not visible to a service (ProtectHome); install the Debian package, or make an environment in /opt/foglearn "
+                "(see `fogctl docs install`)"
             )
         return program
 

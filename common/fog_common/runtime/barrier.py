@@ -193,12 +193,12 @@ class Barrier:
     def overdue(self, now: float) -> None:
         """Wait no longer for copies that do not get on."""
         for task, node in self._hosted.copies.overdue(now):
-            self._alone(now, task, node, "it does not take them")
+            self._alone(now, task, node, "it does not accept them")
 
     def _alone(self, now: float, task: str, node: str, why: str) -> None:
         """The task's Saves count without a copy: no job waits for a buddy that keeps none."""
         hosted = self._hosted
-        hosted.troubles[task] = f"{node} keeps no copies of {task}'s Saves: {why}"
+        hosted.troubles[task] = f"{node} holds no replicas of {task}'s checkpoints: {why}"
         hosted.change(urgent=True)
         if task == hosted.table.root and (newest := hosted.shelf.newest(task)) is not None:
             self._announce(now, newest.label)

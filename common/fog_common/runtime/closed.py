@@ -102,7 +102,7 @@ class ClosedRounds:
             try:
                 kept = _kept_decoder.decode(saved)
             except (msgspec.MsgspecError, ValueError) as error:
-                raise WireError(f"rounds of a save: {error}") from None
+                raise WireError(f"rounds of a checkpoint: {error}") from None
             self._pages, self._recent = kept.pages, _unpacked(kept.recent)
 
     def close(self, record: RoundRecord) -> None:

@@ -137,7 +137,7 @@ class Collector(Struct):
 
     def waiting(self, now: float) -> Waiting:
         have = len(self.models)
-        return Waiting("the nodes' own models", have, have + len(self.owed), tuple(self.owed), self.since, self._until(), "finishes")
+        return Waiting("the nodes' personalised models", have, have + len(self.owed), tuple(self.owed), self.since, self._until(), "finishes")
 
     def _wanted(self, task: str = "") -> OwnWanted:
         needed = self.terms.derived or (self.terms.stays and self.terms.overlays) or task in self.served

@@ -134,7 +134,7 @@ def decode_host_message(body: bytes) -> HostMessage:
     try:
         message = _decoder.decode(body)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise WireError(f"letter between hosts: {error}") from None
+        raise WireError(f"message between hosts: {error}") from None
     if isinstance(message, Replica):
         check_names(message.record)
     return message

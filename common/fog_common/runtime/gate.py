@@ -69,7 +69,7 @@ class RowGate:
         if why := row_refusal(self._sharing, self._sharer(table, sender), self._sharer(table, receiver)):
             return why
         passed = isinstance(message, PassedRows) and not self.may_move(table).all_may(message.owners, receiver)
-        return "not all owners of the rows allow it" if passed else ""
+        return "not all owners of the samples allow it" if passed else ""
 
     def may_move(self, table: Table) -> MayMove:
         """The same for the ops of the job."""

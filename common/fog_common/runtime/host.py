@@ -194,7 +194,7 @@ class Host:
         if replica:
             self._inbound.replica_unfit(now, record)
         elif (task := hosted.tasks.get(record.task)) is not None:
-            self._stepping.fail(now, task, f"its Save {record.label} cannot be written: {why}")
+            self._stepping.fail(now, task, f"its checkpoint {record.label} cannot be written: {why}")
         self._pump(now)
 
     def on_connected(self, now: float) -> None:
@@ -360,7 +360,7 @@ class Host:
                     try:
                         self._inbound.arrived(now, letter)
                     except Exception as error:  # what another node wrote costs that letter, and not this process
-                        hosted.emit(Raised(f"a letter of {letter.node}", error))
+                        hosted.emit(Raised(f"a message from {letter.node}", error))
                         hosted.refuse(letter, "faulty")
                 case Acked(key, node):
                     self._barrier.acked(now, key, node)

@@ -218,7 +218,7 @@ class Inbound:
             return
         tasks = {peer.task for peer in hosted.table.peers.values() if peer.node == letter.node}
         if not hosted.fetches.is_answer(letter, record.task) and hosted.shelf.bytes_with(record, tasks) > COPIES_BYTES:
-            hosted.refuse(letter, "copies_full", f"holds at most {COPIES_BYTES >> 20} MB of Saves for one node")
+            hosted.refuse(letter, "copies_full", f"holds at most {COPIES_BYTES >> 20} MB of checkpoints for one node")
             return
         if (before := hosted.replica_letters.pop((record.task, record.label), None)) is not None:
             hosted.refuse(before, "repeated")  # its sender has sent it anew
@@ -233,7 +233,7 @@ class Inbound:
         peer = hosted.table.peers.get(record.task)
         came = {(meta.digest, meta.size) for meta in letter.content.blobs}
         if peer is None or record.role != peer.role or {(blob.digest, blob.size) for blob in {*record.blobs} - {*there}} != came:
-            raise WireError(f"save of {record.task}: not of its role, or its blobs did not come with it")
+            raise WireError(f"checkpoint of {record.task}: not of its role, or its blobs did not come with it")
         hosted.codebook.check(record, hosted.refs.blobs)
 
     def _refuse_save(self, now: float, letter: Letter, task: str, reason: str) -> None:

@@ -41,9 +41,9 @@ def unpacked(replica: Replica, base: Record) -> Record:
     try:
         record = saves.decode(unpacker.decompress(replica.packed, MOST_BYTES))
     except zlib.error as error:
-        raise WireError(f"copy of {base.task}: {error}") from None
+        raise WireError(f"replica of {base.task}: {error}") from None
     if not unpacker.eof or (record.task, record.label) != (replica.record.task, replica.record.label):
-        raise WireError(f"copy of {base.task}: it is cut short, or is that of another Save")
+        raise WireError(f"replica of {base.task}: it is truncated, or belongs to another checkpoint")
     return record
 
 

@@ -181,7 +181,7 @@ class Placer:
         """Wait no longer for Saves that do not come. Returns whether a task begins now."""
         begins = False
         for name, node in self._hosted.fetches.patience.over(now):
-            self._hosted.troubles[name] = f"{node} does not send the newest Save of {name}"
+            self._hosted.troubles[name] = f"{node} does not send the latest checkpoint of {name}"
             self._hosted.change(urgent=True)
             begins |= self.missing(now, name, node, silent=True)
         return begins

@@ -150,7 +150,7 @@ class Codebook:
         blobs: its blobs; then the older part of its spool is read, too.
         """
         if record.format > FORMAT:
-            raise WireError(f"save of {record.task}: it has format version {record.format}, and this foglearn reads versions 1 to {FORMAT}")
+            raise WireError(f"checkpoint of {record.task}: it has format version {record.format}, and this foglearn reads versions 1 to {FORMAT}")
         if record.label < 0:
             return
         pages = [blobs.get(page.digest) for page in record.spooled] if blobs is not None else []
@@ -160,12 +160,12 @@ class Codebook:
             state += refs_in([spool, ClosedRounds(MemoryBlobs(), record.rounds).pages, record.spooled])
             rest = self.rest(record)
         except (msgspec.MsgspecError, KeyError, ValueError, RecursionError) as error:
-            raise WireError(f"save of {record.task}: {error}") from None
+            raise WireError(f"checkpoint of {record.task}: {error}") from None
         listed = set(record.blobs)
         if any(ref not in listed for ref in state) or any(ref not in listed for ref in refs_in(rest) if isinstance(ref, Blob)):
-            raise WireError(f"save of {record.task}: it needs a value that it does not list")
+            raise WireError(f"checkpoint of {record.task}: it needs a value that it does not list")
         if any(map(is_transient, refs_in([command for command in rest if not isinstance(command, Run)]))):
-            raise WireError(f"save of {record.task}: it sends a transient value")
+            raise WireError(f"checkpoint of {record.task}: it sends a transient value")
 
     def machine(self, record: Record) -> Machine:
         machine: Machine = decoder_of(self._machines[record.role]).decode(record.machine)
@@ -197,7 +197,7 @@ def decode(content: bytes | memoryview) -> Record:
     try:
         record = _record_decoder.decode(content)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise WireError(f"save record: {error}") from None
+        raise WireError(f"checkpoint record: {error}") from None
     check_names(record)
     return record
 
@@ -212,7 +212,7 @@ def read(content: bytes, where: str) -> Record:
     try:
         stored = msgspec.msgpack.decode(content, type=dict[str, Any])
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise WireError(f"save record: {error}") from None
+        raise WireError(f"checkpoint record: {error}") from None
     if "format" in stored:
         check_format(where, stored["format"])
         return decode(content)
@@ -225,15 +225,15 @@ def read(content: bytes, where: str) -> Record:
 def unknown_version(where: str, error: WireError) -> FormatError:
     """Make the error for a checkpoint whose fields are those of no version that this release reads."""
     return FormatError(
-        f"{where} is of another version of foglearn: its format version is unknown, and this foglearn reads versions 1 to {FORMAT} ({error}). "
-        "It is left as it is; go on with the release that wrote it"
+        f"{where} comes from another version of foglearn: its format version is unknown, and this foglearn reads versions 1 to {FORMAT} "
+        f"({error}). It is left as it is; continue with the release that wrote it"
     )
 
 
 def check_names(record: Record) -> None:
     """WireError if the record names a blob otherwise than by its hash, or twice: names become those of files."""
     if not all(is_hash(blob.digest) for blob in record.blobs) or len(record.digests()) < len(record.blobs):
-        raise WireError(f"save of {record.task}: a blob is named twice, or not by its hash")
+        raise WireError(f"checkpoint of {record.task}: a blob is named twice, or not by its hash")
 
 
 @cache

@@ -43,7 +43,7 @@ class Stepping:
         task.held = []  # they wait for a Save that may never be written
         task.saves_done = task.saves_begun
         task.saving.clear()
-        self._barrier.perform(now, task, [Finish(why=f"{task.peer.task} cannot go on: {why}")])
+        self._barrier.perform(now, task, [Finish(why=f"{task.peer.task} cannot continue: {why}")])
 
     def _collects(self, now: float, task: OpenTask, event: Event) -> bool:
         """Whether the event was for the collecting of the nodes' own models."""

@@ -45,7 +45,7 @@ def check_grant(keys: Keys, digest: bytes, table: DesiredJob, grant: KeyGrant) -
     if signer.kind != "coordinator":
         raise WireError(f"it is signed by the {signer.kind} {signer.name}, not by the coordinator", "wrong_signature")
     if not keys.is_signed(statement(digest, table, keys.own.name, grant), grant.signature, signer):
-        raise WireError("it was altered on its way, or the coordinator is of a newer version than this agent", "wrong_signature")
+        raise WireError("it was altered on its way, or the coordinator is newer than this agent", "wrong_signature")
 
 
 def _unmarked(deployment: Deployment | None) -> Deployment | None:

@@ -194,7 +194,7 @@ def encode(message: Message, sealed: bool = False) -> bytearray:
 def decode(payload: Payload, limit_bytes: int, sealed: bool = False) -> Message:
     """The message in a frame other than a chunk. WireError: malformed, unknown_version, wrong_crc, unknown_tag, too_large."""
     if len(payload) > limit_bytes:
-        raise TooLarge(len(payload), limit_bytes, "letter frame")
+        raise TooLarge(len(payload), limit_bytes, "message frame")
     if len(payload) < _MESSAGE_HEAD.size or payload[0] != MESSAGE_MAGIC:
         raise WireError(f"not a frame: {len(payload)} B")
     _, version, _, crc = _MESSAGE_HEAD.unpack_from(payload)
@@ -221,7 +221,7 @@ def decode_rest(content: memoryview, max_letter_bytes: int) -> Rest:
     try:
         rest = _rest_decoder.decode(content)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise WireError(f"last part of a letter: {error}") from None
+        raise WireError(f"last part of a message: {error}") from None
     if len(rest.body) > max_letter_bytes:
         raise TooLarge(len(rest.body), max_letter_bytes, "letter")
     for name, blob in rest.blobs:
@@ -246,9 +246,9 @@ def check_offer(offer: Offer, sender: str, limits: TransferLimits) -> None:
     if len(offer.body) > limits.max_letter_bytes:
         raise TooLarge(len(offer.body), limits.max_letter_bytes, "letter")
     if offer.base > offer.seq:
-        raise WireError(f"letter {offer.seq} of stream {offer.stream!r} with base {offer.base}")
+        raise WireError(f"message {offer.seq} of stream {offer.stream!r} with base {offer.base}")
     if offer.long and not offer.parts:
-        raise WireError("a long letter without its body")
+        raise WireError("a long message without its body")
     inside = 0
     names = set()
     for part in offer.parts:
@@ -261,15 +261,15 @@ def check_offer(offer: Offer, sender: str, limits: TransferLimits) -> None:
         if not (offer.long and part is offer.parts[-1]):
             check_name(part.digest, sender)
         elif not part.digest.startswith(REST):
-            raise WireError(f"the last part of a long letter is named {part.digest[:12]}")
+            raise WireError(f"the last part of a long message is named {part.digest[:12]}")
         if part.number == 0:
             if inside >= len(offer.inline) or len(offer.inline[inside]) != part.size:
-                raise WireError(f"blob {part.digest[:12]} of {part.size} B is not in its letter")
+                raise WireError(f"blob {part.digest[:12]} of {part.size} B is not in its message")
             inside += 1
         elif part.size == 0 or part.chunk < LEAST_SLICE or part.count > MAX_CHUNKS:
             raise WireError(f"blob {part.digest[:12]} of {part.size} B in chunks of {part.chunk} B")
     if inside != len(offer.inline):
-        raise WireError("more bytes inside a letter than its manifest names")
+        raise WireError("more bytes inside a message than its manifest names")
 
 
 def inside(offer: Offer) -> dict[str, memoryview]:

@@ -80,7 +80,7 @@ class Outbox:
         if len(content.body) > self.limits.max_letter_bytes:
             raise TooLarge(len(content.body), self.limits.max_letter_bytes, "letter")
         if len(content.blobs) > frames.MAX_BLOBS:
-            raise TooLarge(len(content.blobs), frames.MAX_BLOBS, "number of blobs of a letter", unit="")
+            raise TooLarge(len(content.blobs), frames.MAX_BLOBS, "number of blobs of a message", unit="")
         contents: dict[str, memoryview] = {}
         limit = min(self.limits.max_blob_bytes, frames.MAX_CHUNKS * (self.limits.chunk_bytes - frames.CHUNK_HEAD_BYTES))
         for meta in content.blobs:

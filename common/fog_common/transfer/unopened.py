@@ -19,7 +19,7 @@ FORGET_S: Final = 90.0
 MOST_NODES: Final = 16
 WHY: Final = {
     UNKNOWN_KEY: "they are sealed with a key that this node lacks; check that both nodes reach the coordinator",
-    OLD_KEY: "they are sealed with a former key of the job; check that it reaches the coordinator",
+    OLD_KEY: "they are sealed with an old key of the job; check that it reaches the coordinator",
     "unsealed": "they are not sealed; check its version of foglearn, and the broker's access rules",
     "wrong_seal": "they were altered on their way; check the brokers between the two",
 }

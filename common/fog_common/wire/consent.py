@@ -96,11 +96,11 @@ def _job_refusal(sharing: Sharing, sender: Sharer, receiver: Sharer) -> str:
         case True | "fleet":
             return ""
         case False | "none" | ():
-            return "the job shares no rows"
+            return "the job shares no samples"
         case "site":
-            return "" if sender.site == receiver.site else "the job shares rows only within a site"
+            return "" if sender.site == receiver.site else "the job shares samples only within a site"
         case names:
-            return "" if receiver.node in names else f"the job shares rows only with {', '.join(names)}"
+            return "" if receiver.node in names else f"the job shares samples only with {', '.join(names)}"
 
 
 def request_refusal(entry: Sharer, policy: RowPolicies, receiver: Sharer, inputs: bool) -> str:

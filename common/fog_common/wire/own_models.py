@@ -12,10 +12,10 @@ LACKS: Final[dict[OwnLack, str]] = {
     "stays": "it stays on the node, in `models` of the agent's state folder",
     "untrained": "the node has not trained",
     "failed": "the node could not make or write it; see its log",
-    "away": "the node was away at the end",
-    "silent": "it did not come within own_models.wait_s",
+    "away": "the node was offline at the end",
+    "silent": "it did not arrive within own_models.wait_s",
     "too_large": "it does not fit into own_models.most_mb",
-    "unfit": "its tensors are not those of the node's model",
+    "unfit": "its tensors do not match the node's model",
 }
 """For a person."""
 

@@ -41,8 +41,8 @@ class FileState(Struct, frozen=True):
         """For a person, after the receiver's name."""
         name = f"file {self.file.digest[:12]}"
         if self.why:
-            return f"cannot get {name}: {self.why}"
-        return f"fetches {name}: {self.have_bytes / 1e6:.1f} of {self.file.size_bytes / 1e6:.1f} MB"
+            return f"cannot fetch {name}: {self.why}"
+        return f"fetching {name}: {self.have_bytes / 1000000.0:.1f} of {self.file.size_bytes / 1000000.0:.1f} MB"
 
 
 class TensorSpec(Struct, frozen=True):

@@ -1,4 +1,4 @@
-"""Who may say what to whom, and what comes of it: one row for each message of the wire. The table in docs/design/security.md is made from it.
+"""Who may say what to whom, and what comes of it: one row for each message of the wire. docs/design/security.md names this command:
 
     python -m fog_common.wire.speakers
 
@@ -87,19 +87,25 @@ RULES: Final = (
         "a piece of that file is sent; in an upload the coordinator asks the operator",
     ),
     Speech(NoPiece, "all", "who was asked for a piece", "all", "this try to fetch the file fails"),
-    Speech(Offer, "host", "of a node that the job's table names", "host", "a letter; its blobs are taken in, within the node's budget"),
+    Speech(Offer, "host", "of a node that the job's table names", "host", "a message; its blobs are taken in, within the node's budget"),
     Speech(Chunk, "host", "that offered the blob", "host", "a piece of that blob"),
     Speech(StateProbe, "host", "of a node that the job's table names", "host", "an acknowledgement of a bounded length"),
-    Speech(Ack, "host", "to which something was sent", "host", "letters to that node count as delivered, or are sent again"),
-    Speech(Replica, "host", "that runs the task", "host", "a copy of the task's Save is kept, if the table makes the hearer its keeper"),
-    Speech(Fetch, "host", "to which the table gives the task", "host", "the task's newest Save is sent there"),
-    Speech(Missing, "host", "that was asked", "host", "the next keeper of a copy is asked"),
+    Speech(Ack, "host", "to which something was sent", "host", "messages to that node count as delivered, or are sent again"),
+    Speech(
+        Replica,
+        "host",
+        "that runs the task",
+        "host",
+        "a replica of the task's checkpoint is kept, if the table makes the receiver its replica holder",
+    ),
+    Speech(Fetch, "host", "to which the table gives the task", "host", "the task's latest checkpoint is sent there"),
+    Speech(Missing, "host", "that was asked", "host", "the next replica holder is asked"),
     Speech(
         Tidings,
         "host",
         "of a node that the job's table names",
         "host",
-        "none; its envelope says which Save of the root is safe, as every letter does, and counts from the nodes above",
+        "none; its envelope says which checkpoint of the root is safe, as every message does, and counts from the nodes above",
     ),
     Speech(Result, "host", "that runs the job's root", "coordinator", "the job ends with this model, if it fits the job and its history"),
 )
@@ -112,7 +118,7 @@ def kinds() -> tuple[type[Any], ...]:
 
 def lines() -> Iterator[str]:
     """The table in Markdown."""
-    yield "| message | who may say it | to | effect |"
+    yield "| message | who may send it | to | effect |"
     yield "|---|---|---|---|"
     for rule in RULES:
         yield f"| `{rule.message.__name__}` | {' '.join(filter(None, (rule.speaker, rule.who)))} | {rule.hearer} | {rule.effect} |"

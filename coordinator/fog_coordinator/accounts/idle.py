@@ -84,7 +84,7 @@ def idle(entry: Entry) -> Iterator[Idle]:
             rounds = min(sum(fault.rounds for fault in faults), max(1, due))
             yield Idle(seat.node, rounds, due, faults[-1].why, all(fault.always for fault in faults) and rounds >= due - 1)
         elif (rounds := silent.get(seat.slot, 0)) >= min(SILENT, job.rounds):
-            why = seat.why_left or "no update of it came in time, or it was refused"
+            why = seat.why_left or "its update came too late or was refused"
             yield Idle(seat.node, rounds, due, why, always=False, newest=rounds < due)
 
 
@@ -93,8 +93,8 @@ def idle_lines(entry: Entry) -> list[str]:
     lacks: list[tuple[str, str]] = []
     for each in idle(entry):
         rounds = f"{'the last ' if each.newest else ''}{each.rounds} of {max(1, each.due)} rounds"
-        rounds += " in which it was due" if each.due < entry.history.newest else ""
-        lacks.append((each.node, f"gave nothing in {rounds}: {each.why}"))
+        rounds += " in which it was expected" if each.due < entry.history.newest else ""
+        lacks.append((each.node, f"contributed nothing in {rounds}: {each.why}"))
     return [f"{listed(list(group.nodes))} {group.text}" for group in grouped(lacks)]
 
 

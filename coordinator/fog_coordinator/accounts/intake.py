@@ -139,14 +139,14 @@ class Intake:
         newest = max((seat.last[1] for seat in job.seating.naming(node.node) if seat.last[0] == node.node), default=0)
         if new.incarnation < newest and not job.is_stale(node.node, new.incarnation):
             job.stale[node.node] = new.incarnation
-            self._quote(now, job, node.node, "the worker on {} starts anew", "a newer one has run on another machine with this id")
+            self._quote(now, job, node.node, "the worker on {} restarts", "a newer one has run on another machine with this id")
             docket.desk.changed(node.node, renew=True)
         for note in new.classes.notes if new.classes is not None else ():
             if note not in job.warned and self._ration.take(now, job.id, node.node):
                 job.warned.add(note)
                 docket.out.write(entry.quotes.add(now, node.node, "{}", note))
         for text in note_faults(entry, node.node, new):
-            self._quote(now, job, node.node, "{} gave nothing to this round", text)
+            self._quote(now, job, node.node, "{} contributed nothing to this round", text)
         if new.advanced:
             job.ends.pop(node.node, None)
         if new.start_s is not None:
@@ -164,14 +164,18 @@ class Intake:
             if seat.fetch and not seat.fetched:
                 seat.fetched = True  # the task runs, so that the source of its Save may leave
                 if not state.labels:
-                    docket.log(now, job, f"{seat.task} begins anew on {node.node}: {seat.fetch} has no Save of it, and neither has its buddy")
+                    docket.log(
+                        now,
+                        job,
+                        f"{seat.task} restarts from scratch on {node.node}: neither {seat.fetch} nor its replica holder has a checkpoint of it",
+                    )
                 docket.index(now, job)
             if state.task == job.root and state.history:
                 self.history(now, entry, state.history)
                 if len(state.history) > HISTORY_LAG:
                     docket.desk.changed(node.node, renew=True)
             if state.task == job.root and state.finished and not (state.busy or state.why) and job.state == RUNNING and new.view >= job.view:
-                docket.raise_view(now, job, f"an earlier coordinator had the result; {state.task} hands it in again")
+                docket.raise_view(now, job, f"an earlier coordinator had the result; {state.task} delivers it again")
             if state.finished and state.why and job.state == RUNNING and (seat.movable or not self._goes_on(now, entry, seat, state.why)):
                 docket.end(now, job, job.ends_as(state.why), f"{state.task} on {node.node}: {with_nodes(state.why, job.owners)}")
         if node.leaving:
@@ -213,7 +217,7 @@ class Intake:
         count = note_end(entry, node.node, worker, why)
         if not count:
             return
-        self._quote(now, job, node.node, "{} gave the job up" if worker.given_up else "the worker on {} ended", why)
+        self._quote(now, job, node.node, "{} gave up the job" if worker.given_up else "the worker on {} ended", why)
         if job.serving is not None and job.serving.rollout is not None:
             job.serving.rollout.crashed(node.node, why, worker.given_up)
         if job.state == PREPARING and not (job.under_way or job.serves) and count >= MAX_CRASHES:

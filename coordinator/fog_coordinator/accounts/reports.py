@@ -76,7 +76,7 @@ def finite_rounds(job: Job, records: Iterable[RoundRecord]) -> tuple[tuple[Round
     for record in records:
         numbers = {name: value for name, value in record.numbers.items() if isfinite(value)}
         for name in sorted(without_parts(record.numbers).keys() - numbers.keys()):  # the worth of sources follows from the others
-            problem = f"{name} is not a number: the model gives NaN or infinity, or its values are too large; lower train.lr, or look at the model"
+            problem = f"{name} is not a number: the model gives NaN or infinity, or its values are too large; lower train.lr, or check the model"
             if len(job.problems) < MOST_PROBLEMS and problem not in job.problems:
                 job.problems.append(problem)
                 lines.append(f"round {record.round}: {problem}")

@@ -44,14 +44,14 @@ def _unfit_rounds(now: float, entry: Entry, told: set[int], whole: bool) -> str:
     """whole: the job ends because all its rounds are closed. A root may have lost the account of some rounds; it cannot have skipped them."""
     job, newest = entry.job, entry.history.newest
     if wrong := [number for number in told if not 0 <= number <= job.rounds]:
-        return f"it closes round {wrong[0]} of {job.rounds}"
+        return f"it completes round {wrong[0]} of {job.rounds}"
     last = max([newest, *told])
     if whole and last < job.rounds:
         return f"it ends after round {last} of {job.rounds}"
     first = min(told, default=0) if job.adopted and not newest else newest + 1
     lost = sum(number not in told for number in range(first, last))
     if lost and lost > _closed_since(now, entry):
-        return f"it lacks {lost} of the rounds after round {newest}, and there was no time for so many"
+        return f"it lacks {lost} of the rounds after round {newest}, and there was not enough time for that many"
     return ""
 
 
@@ -88,5 +88,5 @@ def _unfit_models(entry: Entry, models: Mapping[int, Buffer | None]) -> str:
         except WireError as error:
             return f"{name} cannot be read: {error}"
         if found != wanted:
-            return f"{name} has other tensors than the job's workers have"
+            return f"{name} has different tensors from those of the job's workers"
     return ""

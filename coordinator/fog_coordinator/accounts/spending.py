@@ -21,7 +21,7 @@ def spend(now: float, entry: Entry, docket: Docket, *reporters: str) -> None:
     for use in budgets.nearly_spent(job, entry.file.budgets, entry.tally, now, reporters):
         if use.ratio >= 1.0 and (node := budgets.lone_spender(job, use)):
             job.spender = node
-            docket.log(now, job, f"{node} leaves the job, which goes on: by its word alone the job used {use.text}")
+            docket.log(now, job, f"{node} is removed from the job, which continues: according to this node's reports alone, the job used {use.text}")
             docket.write(job)
             docket.touch(now, job)
             return

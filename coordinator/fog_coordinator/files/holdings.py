@@ -133,7 +133,7 @@ class Holdings:
 
     def _read(self, now: float, peer: FilePeer, grant: FileGrant, digest: str, offset: int, length: int) -> bytes | PieceLack:
         if digest not in grant.digests:
-            raise WireError(f"{peer.user} asks for file {digest[:12]}, which is not named to it", NOT_NAMED)
+            raise WireError(f"{peer.user} asks for file {digest[:12]}, which it may not fetch", NOT_NAMED)
         if self._credentials.seals and grant.holder is None and digest not in grant.unsealed:
             return "sealed_only"
         size = self.store.size(digest)

@@ -101,7 +101,7 @@ class Adoption:
                 docket.book.forgotten.discard(table.job)
                 entry = None
             if not fits:
-                why = "its table is not of this coordinator, which had another password at the broker or runs another version"
+                why = "its table was not made by this coordinator; the one that made it had another password at the broker, or ran another version"
                 _note(self.strange, table.job, why)
             elif entry is None and docket.book.is_older(table.submitted_at, docket.rules.keep_jobs):
                 docket.book.forgotten.add(table.job)

@@ -68,8 +68,8 @@ def lost_columns(job: Job, registry: Registry) -> list[str]:
     every = ((name, each, job.inputs.of(data)) for data, examples in _sets(job, registry).items() for name, each in examples.items())
     lost = {name: drowned(each, inputs) for name, each, inputs in every if inputs is not None}
     return [
-        f"{name}: to the model all rows have the same {listed(columns)}, because the nodes' values lie much further apart; "
-        "say data.scale: per_node or data.ignore"
+        f"{name}: after scaling, all its samples have nearly the same {listed(columns)}, because the values differ far more between the "
+        "nodes; set data.scale: per_node or data.ignore"
         for name, columns in lost.items()
         if columns
     ]
@@ -89,17 +89,21 @@ def misfit(job: Job, worker: WorkerState) -> str:
     mine, theirs = worker.classes, job.classes
     if mine is not None and theirs is not None and mine.digest != theirs.digest:
         return (
-            f"its labels mean {_meant(mine)}, those of the job {_meant(theirs)}; give it the same classes under the same names and restart its agent"
+            f"its labels mean {_meant(mine)}, but those of the job mean {_meant(theirs)}; give it the same classes under the same names and "
+            "restart its agent"
         )
     if mine is not None and theirs is not None and mine.outputs != theirs.outputs:
-        return f"its data has {mine.outputs} classes, the job's model {theirs.outputs}; say model.classes in the job file"
+        return f"its data has {mine.outputs} classes, but the job's model has {theirs.outputs}; set model.classes in the job file"
     if mine is not None and theirs is not None and mine.public != theirs.public:
-        return "its rows of data.public are not those with which the job began; copy their files from another node and restart its agent"
+        return "its samples of data.public differ from those with which the job began; copy their files from another node and restart its agent"
     if worker.examples is not None and job.inputs is not None and (why := _misfit_examples(worker.examples, job.inputs)):
         return why
     if job.weights and worker.weights != job.weights:
         name = (job.spec.get("model") or {}).get("weights", "")
-        return f"its file of model.weights {name} is {worker.weights or 'none'}, the job began with {job.weights}; copy it from another node and restart its agent"
+        return (
+            f"its file of model.weights {name} is {worker.weights or 'none'}, but the job began with {job.weights}; copy it from another node and "
+            "restart its agent"
+        )
     return other_base(job, worker)
 
 
@@ -107,11 +111,11 @@ def _misfit_examples(examples: ExampleSet, inputs: Inputs) -> str:
     """inputs: of the job."""
     same = inputs.of(examples.data)
     if same is None:
-        return f"its data set {examples.data} is not one of the job; restart its agent"
+        return f"its data set {examples.data} is not one that the job uses; restart its agent"
     if (examples.shape, examples.features) == (same.shape, same.features):
         return ""
     own, common = _formed(examples, same), _formed(same, examples)
-    return f"its examples have {own}, those of the job {common}; give it the same columns and restart its agent"
+    return f"its examples have {own}, but those of the job have {common}; give it the same columns and restart its agent"
 
 
 def _unequal_examples(job: Job, registry: Registry) -> str:
@@ -136,7 +140,7 @@ def _unequal_forms(data: str, examples: Mapping[str, ExampleSet]) -> str:
         return f"the nodes' examples differ: {groups}; give every node the same columns, or choose common ones with data.features"
     usual = _alike({name: each.shift for name, each in examples.items()})
     if len(usual) > 1:
-        groups = "; ".join(f"{_have(nodes)} {'it so' if examples[nodes[0]].shift else 'other values'}" for nodes in usual)
+        groups = "; ".join(f"{_have(nodes)} {'bytes' if examples[nodes[0]].shift else 'other values'}" for nodes in usual)
         return f"data set {data} is usually stored as bytes (0 to 255): {groups}; give every node the same files"
     return ""
 
@@ -151,7 +155,7 @@ def _unequal_classes(job: Job, registry: Registry) -> str:
     if len(outputs) > 1:
         groups = "; ".join(f"{classes[nodes[0]].outputs} on {listed(nodes, 4)}" for nodes in outputs)
         return (
-            f"the nodes' data has different numbers of classes: {groups}; say model.classes: {max(each.outputs for each in classes.values())} or more"
+            f"the nodes' data has different numbers of classes: {groups}; set model.classes: {max(each.outputs for each in classes.values())} or more"
         )
     return ""
 
@@ -163,7 +167,7 @@ def _unequal_public(job: Job, registry: Registry) -> str:
     if len(sets) < 2:
         return ""
     groups = "; ".join(f"{_have(nodes)} {digests[nodes[0]] or 'none'}" for nodes in sets)
-    return f"the rows of data.public are not the same on all nodes: {groups}; copy the files of one node to all"
+    return f"the samples of data.public are not the same on all nodes: {groups}; copy the files of one node to all"
 
 
 def _unequal_weights(job: Job, registry: Registry) -> str:

@@ -174,7 +174,7 @@ class Docket:
             self.end(now, job, FINISHED, why)
         elif not job.stop:
             job.stop = why
-            self.raise_view(now, job, f"{why}; {job.root} hands in the model that it has")
+            self.raise_view(now, job, f"{why}; {job.root} delivers its current model")
 
     def touch(self, now: float, job: Job, node: str | None = None) -> None:
         """The job's table may have to change. node: only by news of this node; '': only by the time; None: by anything."""
@@ -233,7 +233,7 @@ class Docket:
             "place them on fewer nodes (placement, topology), or fewer jobs at a time"
         )
         for job in jobs:
-            self.log(now, job, f"{name} cannot be told what to run: {node.unsent}")
+            self.log(now, job, f"{name} cannot be sent its tasks: {node.unsent}")
         return node.unsent
 
     # -- time --------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import READY
 from fog_coordinator.state.troubles import listed
 
-SAME_BASE = "write the first weights with `fogctl models init` and name that file in model.weights"
+SAME_BASE = "write the initial weights with `fogctl models init` and name that file in model.weights"
 
 
 def agree_on_base(job: Job, registry: Registry) -> str:
@@ -28,15 +28,15 @@ def agree_on_base(job: Job, registry: Registry) -> str:
         return ""
     if "" in nodes:
         return (
-            f"whole models travel, because no frozen base is known on {listed(nodes[''], 4)}; "
-            "upgrade foglearn there, and if model.weights is a file of `fogctl models init`, write it again"
+            f"whole models are sent, because no frozen base is known on {listed(nodes[''], 4)}; upgrade foglearn there, and if model.weights "
+            "is a file of `fogctl models init`, write it again"
         )
     if len(nodes) > 1:
         bases = "; ".join(f"{digest} on {listed(names, 4)}" for digest, names in list(nodes.items())[:4])
-        return f"whole models travel, because the nodes' frozen bases differ ({bases}); to send only what is trained, {SAME_BASE}"
+        return f"whole models are sent, because the nodes' frozen bases differ ({bases}); to send only what is trained, {SAME_BASE}"
     (digest,) = nodes
     job.inputs = replace(job.inputs, frozen=digest)
-    return f"the frozen base {digest} is the same on all nodes: only what is trained travels"
+    return f"the frozen base {digest} is the same on all nodes: only the trained weights are sent"
 
 
 def other_base(job: Job, worker: WorkerState) -> str:
@@ -46,6 +46,6 @@ def other_base(job: Job, worker: WorkerState) -> str:
     if job.spec["method"].get("layers"):  # such a job leaves nothing out, and has the digest only for its result
         return ""
     return (
-        f"its frozen base is {worker.frozen or 'unknown'}, the job began with {job.inputs.frozen}; give it the same foglearn, module and files "
-        f"and restart its agent. If it is another kind of processor, {SAME_BASE}, then submit again"
+        f"its frozen base is {worker.frozen or 'unknown'}, but the job began with {job.inputs.frozen}; give it the same foglearn, module and "
+        f"files and restart its agent. If it is another kind of processor, {SAME_BASE}, then submit again"
     )

@@ -96,9 +96,9 @@ def misfit_learner(job: Job, worker: WorkerState) -> str:
     if not worker.layout or not job.layout:
         return ""
     if worker.layout != job.layout:
-        return f"its Learner shares other arrays than those with which the job began; {SAME_ARRAYS}, and restart its agent"
+        return f"its Learner shares different arrays from those with which the job began; {SAME_ARRAYS}, and restart its agent"
     if worker.weights != job.weights:
-        return f"its frozen base is {worker.weights or 'none'}, the job began with {job.weights or 'none'}; {SAME_BASE}, and restart its agent"
+        return f"its frozen base is {worker.weights or 'none'}, but the job began with {job.weights or 'none'}; {SAME_BASE}, and restart its agent"
     return ""
 
 

@@ -50,7 +50,7 @@ def go_on(now: float, job: Job, docket: Docket) -> None:
     job.state, job.since, job.why = RUNNING, now, ""
     if job.cancel_by is not None:
         job.cancel_by = now + docket.rules.cancel_s
-    docket.log(now, job, "training goes on")
+    docket.log(now, job, "training resumes")
     docket.write(job)
 
 

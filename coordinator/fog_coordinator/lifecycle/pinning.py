@@ -96,7 +96,7 @@ def _pin_version(file: JobFile, method: Method, models: ModelRegistry) -> tuple[
     if method.serves:
         return replace(file, model=model), ()
     if version.card is None:
-        raise ConfigError(f"model.registry: method {method.name} takes the result of a job, which {version.ref} is not")
+        raise ConfigError(f"model.registry: method {method.name} needs the result of a job, and {version.ref} is not one")
     named = file.nodes.select.names
     described = {"source": version.source, "card": card_for(version.card, named[0] if len(named) == 1 else "")}
     return replace(file, model=model | msgspec.json.decode(msgspec.json.encode(described))), (version.source,)

@@ -54,6 +54,8 @@ def _forget_saves(now: float, job: Job, name: str, docket: Docket) -> None:
             copies = [(labels[-1], node) for node, labels in job.saves.get(seat.task, {}).items() if labels]
             source = max(copies, default=(0, ""))[1]
             seat.fetch, seat.last = source if source != seat.node else "", ("", seat.last[1])  # a new instance: the host asks again
-            docket.log(now, job, f"{seat.task} {f'is restored from {source}' if source else 'begins anew'}: its newest Save is on {name}")
+            docket.log(
+                now, job, f"{seat.task} {f'is restored from {source}' if source else 'restarts from scratch'}: its latest checkpoint is on {name}"
+            )
         seat.fetched = False
         job.seating.note(seat)

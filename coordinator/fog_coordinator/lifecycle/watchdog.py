@@ -59,7 +59,7 @@ class Watchdog:
             if job.state == RUNNING and job.cancel_by is not None and now >= job.cancel_by and not stopped(job, docket.registry):
                 more_s = 0.0 if (terms := own_terms(entry.file)) is None else terms.wait_s
                 if now >= job.cancel_by + more_s:
-                    why = f"{job.root} did not hand in its model within {rules.cancel_s + more_s:.0f} s, so none is kept"
+                    why = f"{job.root} did not deliver its model within {rules.cancel_s + more_s:.0f} s, so none is kept"
                     docket.end(now, job, CANCELLED, f"{BY_USER}; {why}")
             if again and job.state == RUNNING and not job.serves:
                 self._relocate(now, entry)
@@ -100,7 +100,7 @@ class Watchdog:
         if nodes and (left := self._join(now, entry, nodes)) and (watchers := sorted(left.difference(job.watching))):
             job.watching = [*(name for name in job.watching if docket.registry.get(name)), *watchers]
             for name in watchers:
-                docket.log(now, job, f"{name} is here, but no slot is free: it watches, and takes the next one")
+                docket.log(now, job, f"{name} is online, but no slot is free: it stands by for the next one")
             docket.write_soon(now, job)
 
     def _join(self, now: float, entry: Entry, nodes: list[Node]) -> set[str]:

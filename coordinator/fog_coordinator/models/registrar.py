@@ -56,7 +56,7 @@ class Registrar:
             self._docket.log(now, job, f"its model is {version.ref} in the registry")
         job.own = files.own
         if job.own_digests:
-            self._docket.log(now, job, f"its result has the own models of {len(job.own_digests)} of {len(job.own)} nodes")
+            self._docket.log(now, job, f"its result has the personalised models of {len(job.own_digests)} of {len(job.own)} nodes")
         for export in files.exports:
             job.digest = ""  # the list of exports is not a model
             if job.pinned is not None and (exported := self._models.get(*job.pinned)) is not None:

@@ -35,7 +35,7 @@ def only_code(version: ModelVersion) -> str:
 
 
 def only_weights(version: ModelVersion) -> str:
-    return f"{version.ref} is base weights without a model; a job uses them by `weights: {version.ref}` in its section `model` or `learner`"
+    return f"{version.ref} is base weights without a model; a job uses them with `weights: {version.ref}` in its section `model` or `learner`"
 
 
 def needs_torch(version: ModelVersion) -> bool:
@@ -99,7 +99,7 @@ class ModelRegistry:
         """The version's export, or why there is none. start: float32 is written if nobody has wanted it before."""
         if precision in version.exports:
             return version.exports[precision]
-        pending = NoExport(f"the coordinator prepares the {precision} export of {version.ref}", pending=True)
+        pending = NoExport(f"the coordinator is preparing the {precision} export of {version.ref}", pending=True)
         if precision in self.pending(version):
             return pending
         if version.module is not None:

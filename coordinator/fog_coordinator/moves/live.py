@@ -75,7 +75,7 @@ def why_not_live(now: float, job: Job, seat: Seat, node: Node | None) -> str:
         return STOPPED if node.goodbye else "the node is drained"
     worker = node.workers.get(job.id)
     if node.held or worker is None:
-        return "its agent started again"
+        return "its agent restarted"
     if seat.node == job.spender and not seat.movable:
         return "the node's reports alone used up a budget"
     if _has_failed(seat, worker):
@@ -83,8 +83,8 @@ def why_not_live(now: float, job: Job, seat: Seat, node: Node | None) -> str:
     if worker.phase != READY and worker.problems:
         return printable(f"its worker {'ended' if worker.phase == 'exited' else 'cannot run'}: {'; '.join(worker.problems)}", 300)
     if node.is_restless(now):
-        return "its worker starts too often"
-    return printable(misfit(job, worker), 300) or "its worker starts again"
+        return "its worker restarts too often"
+    return printable(misfit(job, worker), 300) or "its worker restarts"
 
 
 def goes_on(job: Job, seat: Seat, node: Node | None) -> bool:

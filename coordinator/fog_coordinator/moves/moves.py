@@ -139,14 +139,14 @@ def _recover(now: float, job: Job, seat: Seat, registry: Registry, rules: Rules,
         return []
     text = f"{seat.task} moves from {seat.node}, which {'is gone' if seat.away_since is not None else 'refuses it'}, to {target.node}"
     _place(job, seat, target, way.source if way.source != target.node else "")
-    return [text + (f", from Save {way.label} on {way.source}" if way.source else ", from the beginning" if seat.ran else "")]
+    return [text + (f", from checkpoint {way.label} on {way.source}" if way.source else ", from the beginning" if seat.ran else "")]
 
 
 def _drain(job: Job, seat: Seat, registry: Registry, busy: Mapping[str, str]) -> list[str]:
     """Prepare a successor for a task whose node drains, and move the task when the successor's worker is ready."""
     node = registry.get(seat.node)
     bar = barred(node, seat.role, seat.bound, job) if node is not None and not node.leaving else None
-    why = f"{seat.node} {bar.text}" if bar is not None else f"{seat.wanted} is better placed" if seat.wanted else f"{seat.node} drains"
+    why = f"{seat.node} {bar.text}" if bar is not None else f"{seat.wanted} is better placed" if seat.wanted else f"{seat.node} is draining"
     successor = registry.get(seat.successor) if seat.successor else None
     if successor is None or not is_there(successor) or refused(successor, job):
         seat.successor = ""
@@ -182,8 +182,8 @@ def _other_source(now: float, job: Job, seat: Seat, registry: Registry, rules: R
     seat.fetch = name if name != seat.node else ""
     job.seating.note(seat)
     seat.last = ("", seat.last[1])  # a new instance: the host asks again
-    how = f"is restored from {name}" if name else "begins anew"
-    return [f"{seat.task} {how}: the node with its newest Save is gone"]
+    how = f"is restored from {name}" if name else "restarts from scratch"
+    return [f"{seat.task} {how}: the node with its latest checkpoint is gone"]
 
 
 def _place(job: Job, seat: Seat, node: Node, fetch: str) -> None:

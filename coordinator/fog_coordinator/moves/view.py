@@ -46,7 +46,7 @@ def settle(now: float, job: Job, registry: Registry, rules: Rules, busy: Mapping
             seat.why_left = ""
         old = before[0].get(seat.task)
         if seat.incarnation and (seat.node, seat.incarnation) != seat.last:
-            done.append(f"{seat.task} {'starts again' if seat.ran else 'starts'} on {seat.node}")
+            done.append(f"{seat.task} {'restarts' if seat.ran else 'starts'} on {seat.node}")
             if seat.ran:
                 again.add(seat.node)
                 done += _after_lost_disk(job, seat, registry)
@@ -98,4 +98,4 @@ def _after_lost_disk(job: Job, seat: Seat, registry: Registry) -> list[str]:
         return []
     seat.fetch, seat.fetched = newest(holders(job, seat.task, registry, but=seat.node)), False
     job.seating.note(seat)
-    return [f"{seat.task} is restored from {seat.fetch}: {seat.node} has none of its Saves"] if seat.fetch else []
+    return [f"{seat.task} is restored from {seat.fetch}: {seat.node} has none of its checkpoints"] if seat.fetch else []

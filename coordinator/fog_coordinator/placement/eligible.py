@@ -55,7 +55,7 @@ class Refusal(Struct, frozen=True):
     """busy: the job that has the node."""
 
 
-UNHEARD: Final = Refusal("unheard", "not heard of yet")
+UNHEARD: Final = Refusal("unheard", "not seen yet")
 
 
 class TaskNeeds(Struct, frozen=True):
@@ -159,7 +159,7 @@ def unable(node: Node, role: str, job: Job) -> Refusal | None:
         return unscaled
     if not node.profile.torch and role not in job.light:
         return Refusal("torch", f"has no torch, which {role} needs")
-    return Refusal("constraint", "has no data of the job") if job.rating and role == job.rating and node.node not in job.roster else None
+    return Refusal("constraint", "has none of the job's data") if job.rating and role == job.rating and node.node not in job.roster else None
 
 
 def unfit_for(node: Node, served: ServedVersion, job: Job) -> Refusal | None:
@@ -170,7 +170,7 @@ def unfit_for(node: Node, served: ServedVersion, job: Job) -> Refusal | None:
 
 
 def _unscaled(node: Node, served: ServedVersion) -> Refusal | None:
-    text = f"version {served.version} was trained with data.scale: per_node, and lacks the numbers of this node"
+    text = f"version {served.version} was trained with data.scale: per_node, and has no input scaling for this node"
     return None if served.fits(node.node) else Refusal("scale", text)
 
 

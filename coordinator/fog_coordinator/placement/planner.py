@@ -365,7 +365,7 @@ def short_of_memory(what: str, need: int, places: Sequence[Place]) -> str:
     return f"{what} needs {need / 1e6:.0f} MB, largest free is {(largest.memory_bytes or 0) / 1e6:.0f} MB on {largest.node}"
 
 
-UNITS: Final = {"idle_w": "W at rest", "core_w": "W more while computing", "byte_j": "J a byte"}
+UNITS: Final = {"idle_w": "W idle", "core_w": "W more while computing", "byte_j": "J per byte"}
 
 
 def _assumed(places: Sequence[Place]) -> tuple[str, ...]:

@@ -32,7 +32,7 @@ def add_devices(core: Core, now: float, user: str, question: AddDevices) -> Devi
             raise Refused(why)
         old = records.get(name)
         if (old is not None and not old.device) or (old is None and core.registry.get(name) is not None):
-            raise ConfigError(f"{name!r} is a node; `fogctl node set {name} --right infer` lets it ask")
+            raise ConfigError(f"{name!r} is a node; `fogctl node set {name} --right infer` lets it send requests")
     if (count := len({*records.askers(), *question.devices})) > MOST_DEVICES:
         raise Refused(f"a fleet has at most {MOST_DEVICES} devices, these would make {count}; `fogctl node rm` forgets one")
     for name in question.devices:

@@ -43,7 +43,7 @@ def absent_metrics(entry: Entry) -> list[str]:
         training = name.startswith(TRAIN)
         if figure.name not in entry.history.names and entry.history.newest > (0 if training else min(evaluated, entry.job.rounds - 1)):
             why = "its formula divides by zero, or reads a name that no node returns" if metric.formula else "no node has returned it"
-            lines.append(f"learner.metrics: {name} has no value in any round: {why}; look at the Learner's {'train' if training else 'evaluate'}")
+            lines.append(f"learner.metrics: {name} has no value in any round: {why}; check the Learner's {'train' if training else 'evaluate'}")
     return lines
 
 

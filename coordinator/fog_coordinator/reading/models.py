@@ -100,7 +100,7 @@ def set_tag(core: Core, user: str, question: TagModel) -> ModelTagged:
 def remove(core: Core, user: str, ref: str) -> ModelRemoved:
     name, number = split_reference(ref)
     if not isinstance(number, int):  # a repeated request would remove a second version
-        raise ConfigError(f"say the number of the version that is to go, as in {core.models.resolve(ref).ref}")
+        raise ConfigError(f"give the number of the version to delete, as in {core.models.resolve(ref).ref}")
     if core.models.was_removed(name, number):
         return ModelRemoved(model=ref)
     version = None if (name, number) in core.models.unreadable else core.models.resolve(ref)

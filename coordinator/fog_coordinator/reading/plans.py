@@ -48,7 +48,7 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
     serving = check_service(file, core.book, core.models, core.registry) if method.serves else None
     job = admission.trial(file, method, core.registry, serving=serving)
     if job.why:
-        raise Refused(f"nobody could run it now: {job.why}")
+        raise Refused(f"it could not run now: {job.why}")
     faster = _with_placement(core, job) if job.plan is not None and file.placement is None else None
     helped = _with_helpers(job, file, method, core.registry)
     busy = {} if job.serves else occupied(core.book.jobs, core.rules)
@@ -87,13 +87,14 @@ def _with_helpers(job: Job, file: JobFile, method: Method, registry: Registry) -
             lacks.append((entry.node, pool.why_few(entry)))
     few = f"; too few nodes behind {'; '.join(merged(lacks)[:3])}" if lacks else ""
     return (
-        f"serves {job.spec['model']['registry']} until it is stopped; each entry's way is chosen once the nodes have measured blocks and links{few}"
+        f"serves {job.spec['model']['registry']} until it is stopped; the chain of each entry node is chosen once the nodes have measured "
+        f"blocks and links{few}"
     )
 
 
 def _note(job: Job) -> str:
     if job.serves:
-        more = "" if job.serving is not None else " and room for two versions, whose size the export will tell"
+        more = "" if job.serving is not None else " and room for two versions, whose size is known after the export"
         return f"serves {job.spec['model']['registry']} until it is stopped; each node keeps {job.serving_bytes() / 1e6:.0f} MB for it{more}"
     return "" if job.plan is not None else f"the costs of {job.method} on this model are not known here: tasks are placed by tier"
 

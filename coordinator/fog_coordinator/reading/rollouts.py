@@ -90,14 +90,14 @@ def _start(core: Core, now: float, user: str, id: str, job: Job, question: Start
         checked_candidate(job, version, policy, core.models, core.registry)
         core.director.start(now, job, Rollout(serving.active.version, version.number, policy, now, request=id), user)
     elif last is not None and any(trial.why for trial in last.behind.values()):
-        with core.director.changing(now, job, f"{user} lets the nodes that are behind try {version.ref} again"):
+        with core.director.changing(now, job, f"{user} retries {version.ref} on the nodes that are behind"):
             last.retry(policy.load_timeout_s)
 
 
 def _policy(keys: dict[str, float | bool]) -> RolloutPolicy:
     policy = config.convert(keys, RolloutPolicy)
     if policy.breaking and policy.canary:
-        raise ConfigError("--breaking: a canary cannot compare versions with other inputs or outputs; leave --canary out")
+        raise ConfigError("--breaking: a canary cannot compare versions with different inputs or outputs; leave --canary out")
     return policy
 
 
@@ -105,7 +105,7 @@ def _steer(core: Core, now: float, user: str, job: Job, action: str) -> None:
     serving = _serving(job)
     rollout, model = serving.rollout, serving.model
     if rollout is None:
-        raise Refused(f"{job.id} has had no rollout; `fogctl rollout {model}:N` begins one")
+        raise Refused(f"{job.id} has had no rollout; `fogctl rollout {model}:N` starts one")
     gone_back = rollout.phase not in (*FORWARD, "done")
     if action == "promote" and gone_back:
         raise Refused(f"{rollout_line(model, rollout)}; `fogctl rollout {model}:{rollout.new} --canary 0%` repeats it without the gates")
@@ -147,7 +147,7 @@ def _status(core: Core, now: float, job: Job, unchanged: bool = False) -> Rollou
         new=rollout.new,
         phase=rollout.phase,
         line=rollout_line(model, rollout, rollout.awaited(reports)),
-        advice=f"it goes on when {job.id} runs again" if halted else rollout_advice(model, rollout),
+        advice=f"it continues when {job.id} runs again" if halted else rollout_advice(model, rollout),
         started_at=rollout.started_at,
         policy=rollout.policy,
         canaries=tuple(sorted(rollout.trials)) if rollout.phase == "canary" else (),

@@ -62,7 +62,7 @@ def serving_line(job: Job, shown: ServingShown) -> str:
     if job.state in ENDED:
         return f"{job.why if job.stop or job.why.startswith(job.state) else f'{job.state}: {job.why}'}; {requests}"
     if job.state == PAUSED:
-        return f"{job.why}, no node answers; `fogctl job resume {job.id}` goes on"
+        return f"{job.why}, no node answers; `fogctl job resume {job.id}` resumes it"
     if job.state not in PLACED:
         return f"{'waiting for nodes' if job.state == WAITING else job.state}: {job.why}"
     nodes: dict[int, list[str]] = {}
@@ -115,7 +115,7 @@ def _member(job: Job, node: Node) -> ServerShown:
     refuses = worker.phase == REFUSED or (worker.phase == "queued" and worker.problems)
     stranded = report is not None and report.split is not None and _lacks_chain(job, node) and not worker.fetching and not report.loading
     broken = failed or stranded or worker.phase == "exited" or any(file.failures >= 2 for file in worker.fetching)
-    note = "; ".join(notes) or ("loads the model" if worker.phase == READY else "its worker starts")
+    note = "; ".join(notes) or ("loading the model" if worker.phase == READY else "its worker is starting")
     return ServerShown(node=node.node, state="refused" if refuses else "failed" if broken else "starting", note=printable(note, LONGEST))
 
 

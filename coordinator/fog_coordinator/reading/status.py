@@ -164,7 +164,7 @@ def line(core: Core, now: float, job: Job) -> str:
             return f"{job.state}{rounds}, {rest}"  # cancelled after 3 of 9 rounds, by its user
         return f"{job.state}{rounds}{f': {why}' if why else ''}"
     if job.state == PAUSED:
-        return f"{job.why} after {current_round(core, job)} of {job.rounds} rounds; `fogctl job resume {job.id}` goes on"
+        return f"{job.why} after {current_round(core, job)} of {job.rounds} rounds; `fogctl job resume {job.id}` resumes it"
     found = waits(core, now, job)
     if job.state in {WAITING, QUEUED}:
         return found[0].what

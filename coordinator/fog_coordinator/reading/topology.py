@@ -33,7 +33,7 @@ def of_file(core: Core, file: JobFile, method: Method, slots: Sequence[str] = ()
     """As it would be placed now, if no other job were there. slots: nodes that the job has already. Refused, with the reason, if it cannot be."""
     job = trial(file, method, core.registry, slots)
     if not job.seats:
-        raise Refused(f"nobody could run it now: {job.why}")
+        raise Refused(f"it could not run now: {job.why}")
     return _entries(core, job.seats)
 
 

@@ -118,7 +118,9 @@ class Forbidden(Refused):
 def _admit(core: Core, user: str, request: Request) -> None:
     """Forbidden if this user may not ask for that. What the arguments are worth is asked later: a stranger learns nothing from it."""
     if core.registry.get(user) is not None or user in core.registry.records:
-        raise Forbidden(f"{user!r} is a node, and nodes ask for nothing: use an operator's user (`fogctl broker init --operator NAME`)")
+        raise Forbidden(
+            f"{user!r} is a node, and nodes may not send requests to the coordinator: use an operator's user (`fogctl broker init --operator NAME`)"
+        )
     kind, owner = QUESTIONS.get(request.verb), None
     owned = kind is not None and (kind.needs == "submit" or kind is ReadWorkerLog)
     if owned and (entry := core.book.get(str(request.arguments.get("job")))) is not None:
@@ -298,7 +300,7 @@ def _kept_round(core: Core, job: Job, wanted: str) -> int:
     if wanted == "best":
         best = best_round(entry, {*job.kept, last} if entry.file.evaluation.keep_best else None)
         if best is None:
-            raise Refused(f"no round of {job.id} was rated")
+            raise Refused(f"no round of {job.id} was evaluated")
         number, hint = best, "evaluation.keep_best: true"
     elif not wanted or wanted.isdecimal():
         number, hint = int(wanted or last), "evaluation.keep_every"
@@ -308,7 +310,7 @@ def _kept_round(core: Core, job: Job, wanted: str) -> int:
         return 0
     if number not in job.kept:
         there = ", ".join(str(each) for each in (*sorted(job.kept), last))
-        raise Refused(f"the model of round {number} was not kept, only of {there}; say {hint} in the job file")
+        raise Refused(f"the model of round {number} was not kept, only of {there}; set {hint} in the job file")
     return number
 
 
@@ -340,9 +342,9 @@ def _set(core: Core, now: float, user: str, question: SetNode) -> NodeSet:
         raise Refused(why)
     lacking = [key for key in ("tier", "site") if not getattr(question, key)] if old is None else []
     if lacking:
-        raise ConfigError(f"node {name!r} has no record yet: say {' and '.join(f'--{key}' for key in lacking)}, too")
+        raise ConfigError(f"node {name!r} has no record yet: pass {' and '.join(f'--{key}' for key in lacking)}, too")
     if both := sorted({*question.rights} & {*question.without}):
-        raise ConfigError(f"rights: {both[0]} is to be added and taken away; say one of them")
+        raise ConfigError(f"rights: {both[0]} is both granted and taken away; choose one")
     tier, site = question.tier or (old.tier if old else ""), question.site or (old.site if old else "")
     record = config.convert({"tier": tier, "site": site, "rights": old.rights if old else None, "device": bool(old and old.device)}, NodeRecord)
     if question.rights or question.without:

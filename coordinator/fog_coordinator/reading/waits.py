@@ -48,13 +48,13 @@ def waits(core: Core, now: float, job: Job) -> list[Said]:
     """All that the job waits for now, the most telling first."""
     if job.id in core.ending:
         who = core.ending.nodes(job.id)
-        return [Said(f"the result is here; {listed(who)} finish", who, job.since, core.ending.until(job.id))]
+        return [Said(f"the result has arrived; waiting for {listed(who)} to finish", who, job.since, core.ending.until(job.id))]
     if job.state in (PAUSED, *ENDED):
         return []
     if job.state == WAITING:
         return [Said(f"waiting for nodes: {job.why}", since=job.since)]
     if job.state == QUEUED:
-        return [Said(f"queued{' to hand in its model' if job.stop else ''}: {job.why}", since=job.since)]
+        return [Said(f"queued{' to deliver its model' if job.stop else ''}: {job.why}", since=job.since)]
     if job.serves:  # it waits for none of its nodes; reading.servers tells of each
         return list(_of_unsent(core, job))
     if job.state == PREPARING:
@@ -87,7 +87,7 @@ def _consistent(reported: list[Said]) -> Iterator[Said]:
         elif (other := awaited.get(said.idle)) is not None:
             since = max(said.since, other.since)
             if min(said.seen_at, other.seen_at) - since >= BRIEF_S:
-                yield Said(f"a message to or from {said.idle} on {said.who[0]} has been on its way", said.who, since, minor=True)
+                yield Said(f"a message to or from {said.idle} on {said.who[0]} has been in transit", said.who, since, minor=True)
 
 
 def _of_preflight(core: Core, now: float, job: Job) -> list[Said]:
@@ -144,35 +144,35 @@ def _worded(job: Job, seat: Seat, node: Node | None, wait: Wait) -> Said:
     why = node.why if node is not None else ""
     against = f": {'; '.join(wait.reasons)}" if wait.reasons else ""
     against += f"; bring {name} back, or start another node" if seat.roams and wait.kind == "no taker" else ""
-    against += "; it goes on there until another node is started" if seat.roams and wait.kind == "no successor" else ""
-    taker = "no other node is there to take it" + against if seat.movable else "no neighbour is there to take its samples over"
+    against += "; it continues there until another node is started" if seat.roams and wait.kind == "no successor" else ""
+    taker = "no other node is available to take it" + against if seat.movable else "no neighbour is available to take over its samples"
     who, what = wait.other or name, ""
     if job.lockstep and wait.kind in ("node back", "worker back"):  # the root decides how long all wait, and says so
         lack = f"{why or 'its connection ended'}; offline" if wait.kind == "node back" else _lack_text(job, node, "worker")
         return Said(f"{task} waits for {name}: {lack}", (who,), wait.since)
     match wait.kind:
         case "successor":
-            what = f"{task} is to leave {name}, which drains: {wait.other} is prepared to take it"
+            what = f"{task} must leave {name}, which is draining: {wait.other} is prepared to take it"
         case "no successor":
-            what = f"{task} is to leave {name}, which drains: no other node can take it{against}"
+            what = f"{task} must leave {name}, which is draining: no other node can take it{against}"
         case "round end":
-            what = f"{task} finishes its round on {name}, which drains, and leaves in"
+            what = f"{task} finishes its round on {name}, which is draining, and leaves in"
         case "node back" | "worker back" if not job.rounds:
             what = f"{task} waits for {name}: {_lack_text(job, node, 'absent' if wait.kind == 'node back' else 'worker')}; it counts as lost in"
         case "node back":
-            what = f"{name} is gone, {why or 'its connection ended'}; the round goes on without {task} in"
+            what = f"{name} is gone, {why or 'its connection ended'}; the round continues without {task} in"
         case "word":
-            what = f"{task} is taken to run on {name}, which was not heard of yet"
+            what = f"{task} is assumed to run on {name}, which has not been seen yet"
         case "worker back":
-            what = f"{task} waits for {name}: {_lack_text(job, node, 'worker')}; the round goes on without it in"
+            what = f"{task} waits for {name}: {_lack_text(job, node, 'worker')}; the round continues without it in"
         case "first sight" | "drain":
             what = f"{task} waits for {name}: {_lack_text(job, node, 'absent')}"
         case "only save":
-            what = f"{task} waits for {name}: offline, {why}; its only Save is there"
+            what = f"{task} waits for {name}: offline, {why}; its only checkpoint is there"
         case "recovery":
             what = f"{task} waits for {name}: offline, {why}; it moves to another node in"
         case "heir":
-            what = f"{task} waits for {name}: offline, {why}; a neighbour takes its samples over in"
+            what = f"{task} waits for {name}: offline, {why}; a neighbour takes over its samples in"
         case "node":
             what = f"{task} waits for {name}: {why}; offline"
         case "no taker":
@@ -182,7 +182,7 @@ def _worded(job: Job, seat: Seat, node: Node | None, wait: Wait) -> Said:
         case "next view":
             what = f"{task} is about to join on {name}"
         case "worker":
-            what = f"{task} waits for {name}: {_lack_text(job, node, 'worker')}{', starts again in' if wait.until is not None else ''}"
+            what = f"{task} waits for {name}: {_lack_text(job, node, 'worker')}{', restarts in' if wait.until is not None else ''}"
     return Said(what, (who,), wait.since, wait.until)
 
 
@@ -198,7 +198,7 @@ def _lack_text(job: Job, node: Node | None, lack: Lack) -> str:
     if lack == "start" or worker is None:
         return "its worker is not started yet"
     if lack == "anew" or (node is not None and job.is_stale(node.node, worker.incarnation)):
-        return "its worker starts anew"
+        return "its worker is restarting"
     return misfit(job, worker) or f"worker {worker.phase}" + (f": {'; '.join(worker.problems)}" if worker.problems else "")
 
 
@@ -260,7 +260,7 @@ def _of_unsent(core: Core, job: Job) -> Iterator[Said]:
         if (node := core.registry.get(name)) is not None and node.unsent:
             same.setdefault(node.unsent, []).append(name)
     for why, names in same.items():
-        yield Said(f"{listed(tuple(names))} cannot be told what to run: {why}", tuple(names), job.since)
+        yield Said(f"{listed(tuple(names))} cannot be sent its tasks: {why}", tuple(names), job.since)
 
 
 def _of_disks(core: Core, job: Job) -> Iterator[Said]:

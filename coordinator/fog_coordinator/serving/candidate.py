@@ -26,14 +26,14 @@ def checked_candidate(job: Job, version: ModelVersion, policy: RolloutPolicy, mo
         return None
     if not policy.breaking and (changes := "; ".join(_changes(active.export.signature, served.export.signature))):
         raise Refused(
-            f"{version.ref} would break clients of {version.name}:{active.version}: {printable(changes, 1000)}; "
-            "if they are ready for that, say --breaking"
+            f"{version.ref} would break clients of {version.name}:{active.version}: {printable(changes, 1000)}; if they are ready for that, "
+            "pass --breaking"
         )
     if policy.canary and (cutting := job.serving.cutting) is not None and cutting.plan.is_cut:
         entries = [seat for seat in job.seats if seat.slot >= 0 and is_there(registry.get(seat.node))]
         keeps = cutting.plan.fallback
         if lacking := [seat.node for seat in entries if not (keeps and all(cutting.holds_all(seat.task, each.export) for each in (active, served)))]:
-            raise Refused(f"a canary compares both versions on one node, and {listed(lacking)} would not have all their blocks; say --canary 0%")
+            raise Refused(f"a canary compares both versions on one node, and {listed(lacking)} would not have all their blocks; pass --canary 0%")
     nodes = (node for node in map(registry.get, job.roster) if node is not None and is_there(node))
     if unfit := merged((node.node, reason.text) for node in nodes if (reason := unfit_for(node, served, job)) is not None):
         raise Refused(f"{version.ref} cannot run on {'; '.join(unfit[:3])}; `fogctl node drain NODE` leaves a node out")

@@ -42,7 +42,7 @@ class Ingress:
         number = self._docket.models.resolve(question.model).number if ":" in question.model else 0
         jobs = self._jobs(model, number, question.node)
         if SESSION_MARK in user or len(user) > 64 or any(job.seat(user) for job in jobs):
-            raise Refused(f"user {printable(user, 80)!r} cannot ask nodes; use a name of a-z, 0-9 and '-' that no task has")
+            raise Refused(f"user {printable(user, 80)!r} cannot send requests to nodes; use a name of a-z, 0-9 and '-' that no task has")
         if holder is None and (sealed := next((job for job in jobs if job.sealed), None)) is not None:
             raise Refused(f"job {sealed.id} is sealed, and a request needs the operator's certificate: {REMEDY.format(user=printable(user))}")
         keys = self._docket.desk.keys

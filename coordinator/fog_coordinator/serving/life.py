@@ -38,8 +38,8 @@ def check_service(file: JobFile, book: Book, models: ModelRegistry, registry: Re
         selected = {*file.nodes.select.names, *(node.node for node in simple.matching(file.nodes, registry))}
         if selected.isdisjoint(known):
             raise Refused(
-                f"{version.ref} was trained with data.scale: per_node, and has the numbers of {listed(known) or 'no node'} only; "
-                f"none of these is {simple.described(file.nodes)}"
+                f"{version.ref} was trained with data.scale: per_node, and has the input scaling of {listed(known) or 'no node'} only; none "
+                f"of these is {simple.described(file.nodes)}"
             )
     return _serving(file, models, start=False)
 
@@ -72,7 +72,7 @@ def begin_service(now: float, job: Job, docket: Docket) -> None:
     """Let a job that is prepared run as soon as one of its workers is ready."""
     if not any(node is not None and is_there(node) and lacking(job, node) is None for node in map(docket.registry.get, job.roster)):
         return
-    docket.log(now, job, "serving goes on" if job.under_way else "serving begins")
+    docket.log(now, job, "serving resumes" if job.under_way else "serving begins")
     job.paused_s, job.paused_at = job.stood_s(now), None
     job.state, job.since, job.why = RUNNING, now, ""
     job.started_at = now if job.started_at is None else job.started_at

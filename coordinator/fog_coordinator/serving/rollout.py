@@ -303,7 +303,7 @@ class Rollout(Struct):
                 return True
         elif trial.waited_s >= self.policy.load_timeout_s:
             hangs = state is None or state.loading > 0
-            cause = "its worker does not report" if state is None else "the load does not end" if hangs else "the file has not arrived"
+            cause = "its worker does not report" if state is None else "loading does not finish" if hangs else "the file has not arrived"
             cause = "its files have not arrived, or its segments are not ready" if state is not None and state.split and not hangs else cause
             trial.why = f"version {wanted} is not ready after {self.policy.load_timeout_s:g} s (--load-timeout): {cause}"
             return hangs

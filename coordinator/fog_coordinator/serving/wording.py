@@ -36,14 +36,14 @@ def rollout_line(model: str, rollout: Rollout, awaited: Sequence[str] = ()) -> s
 def rollout_advice(model: str, rollout: Rollout) -> str:
     """'' if there is nothing to do."""
     if rollout.stalled and not rollout.trials:
-        return f"if {model}:{rollout.old} lets no worker run, stop the job, and `fogctl serve {model}:{rollout.new}`"
+        return f"if no worker can run {model}:{rollout.old}, stop the job and run `fogctl serve {model}:{rollout.new}`"
     if rollout.phase == "canary":
-        return f"it goes on by itself as requests come; `fogctl rollout {model} --promote` skips the gates, `--abort` goes back"
+        return f"it continues automatically as requests arrive; `fogctl rollout {model} --promote` skips the gates, `--abort` goes back"
     if rollout.phase == "rolled_back" and (gates := [each.gate for each in failed_gates(rollout.policy, rollout.counts) or ()]):
-        lead = "a better model disagrees, too: if this one is better" if gates == ["agreement"] else "if that is acceptable"
+        lead = "a better model also disagrees with the old one; if this one is better" if gates == ["agreement"] else "if that is acceptable"
         return f"{lead}, repeat `fogctl rollout {model}:{rollout.new}` with {' and '.join(_OPTIONS[gate] for gate in gates)}"
     if rollout.settled and any(trial.why for trial in rollout.behind.values()):
-        return f"`fogctl rollout {model}:{rollout.stable}` lets the nodes that are behind try again"
+        return f"`fogctl rollout {model}:{rollout.stable}` retries on the nodes that are behind"
     if rollout.phase == "rolled_back" and rollout.previous:
         return further_back(model, rollout)
     return f"`fogctl rollout {model} --rollback` goes back" if rollout.phase == "done" else ""

@@ -205,7 +205,7 @@ def _credentials(config: CoordinatorConfig) -> Credentials:
     keys = Keyring.read(config.identity)
     if keys.own.kind != "coordinator":
         raise ConfigError(
-            f"identity.certificate: {config.identity.certificate} is that of the {keys.own.kind} {keys.own.name}, not of the coordinator"
+            f"identity.certificate: {config.identity.certificate} belongs to the {keys.own.kind} {keys.own.name}, not to the coordinator"
         )
     issuer = Authority.read(config.identity.ca, config.ca_key) if config.ca_key else None
     return Credentials(keys, issuer, config.broker.insecure, config.dynamic_security, config.password_port or config.broker.port, config.fleet)

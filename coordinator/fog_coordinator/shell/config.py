@@ -93,11 +93,8 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     With `null` the fleet is open: every node is admitted with the tier and site that it announces.
     """
     operators: dict[Id, OperatorRole] | None = None
-    """The role of each operator, by user name at the broker:
-
-    - `read` may see everything, including results and models, except worker logs.
-    - `submit` may also submit jobs and push models, manage its own jobs and versions, and read the worker logs of its own jobs.
-    - `admin` may do everything.
+    """The role of each operator, by user name at the broker. `read` may see everything except worker logs, including results and models. `submit`
+    may also submit jobs, push models, manage its own jobs and versions, and read the worker logs of its own jobs. `admin` may do everything.
 
     With `null`, every user whom the broker lets send requests to the coordinator may do everything.
     """

@@ -50,7 +50,7 @@ class Blame:
         self._last = (sender, culprit(error), text)
         if count & (count - 1) == 0:  # 1, 2, 4, 8 …: a flood must not fill the log
             lines = "".join(traceback.format_exception(error)).splitlines()[-LINES:]
-            log.error("a fault, after which the state is read from the journal sender=%r count=%d\n%s", sender, count, "\n".join(lines))
+            log.error("internal error, reloading the state from the journal sender=%r count=%d\n%s", sender, count, "\n".join(lines))
         return text
 
     def settle(self, now: float, core: Core) -> None:
@@ -63,7 +63,7 @@ class Blame:
             self._senders.setdefault(job, set()).add(sender)
         if sender and len(self._senders.get(job, ())) < 2:
             if core.senders.fault(now, sender):
-                log.error("a user is not heard for a while: its messages hit faults user=%r", sender)
+                log.error("ignoring a user for a while, because its messages caused internal errors user=%r", sender)
         elif job:
             self._jobs[job] = self._jobs.get(job, 0) + 1
             if self._jobs[job] >= MOST_FAULTS:

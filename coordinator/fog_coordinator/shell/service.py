@@ -171,7 +171,7 @@ class Service:
             self._count("internal")
             text = self._faults.note(error, sender)
             self._broken = True
-            self._sorry = self._exchange.drop(f"a fault of the coordinator: {text}; see its log")
+            self._sorry = self._exchange.drop(f"internal error in the coordinator: {text}; see its log")
 
     def _renew(self, now: float) -> None:
         """Go on with a core from the journal, as after a crash; only when all is written that was said before the fault. Nobody pays for the
@@ -223,7 +223,7 @@ class Service:
 
     def _say_deaf(self, refused: tuple[str, ...]) -> None:
         if refused:
-            log.error("the coordinator is deaf: the broker refuses %s; correct its access list", ", ".join(refused))
+            log.error("the coordinator receives nothing: the broker refuses %s; correct its access list", ", ".join(refused))
 
     def _keep(self, now: float) -> None:
         """Not while the journal refuses: what waits for it must not pile up."""
@@ -302,7 +302,7 @@ class Service:
                     case Turned(job, node, reason):
                         log.warning("result refused job=%s node=%s reason=%s", job, node, reason)
                     case Unsent(node, why):
-                        log.error("a node cannot be told what to run node=%s why=%s", node, why)
+                        log.error("a node cannot be sent its tasks node=%s why=%s", node, why)
                     case _:
                         self._waiting.append(effect)
 

@@ -109,7 +109,10 @@ class BrokerUsers:
             return []
         why = self._error or "no answer"
         return [
-            f"the broker takes no changes of its users ({why}): start it with the files of `fogctl broker init`, or say `dynamic_security: false`"
+            (
+                f"the broker does not accept changes to its users ({why}): start it with the files of `fogctl broker init`, or set "
+                "`dynamic_security: false`"
+            )
         ]
 
     def on_connected(self) -> None:

@@ -55,7 +55,7 @@ class Callers:
             if (user, request.id) in self._calls:
                 raise WireError("an unsigned request with the id of a signed one", "wrong_seal")
             if keys is not None and proof is not None:
-                return _refusal(request, f"fogctl's certificate has expired, or is not that of operator {user} in this fleet", user)
+                return _refusal(request, f"fogctl's certificate has expired, or does not belong to operator {user} in this fleet", user)
             if self._credentials.seals and (changes or kind is OpenFile):
                 needs = f"the operator's certificate and fogctl {SEALS_SINCE} or later"
                 return _refusal(request, f"this fleet is sealed, and {request.verb} needs {needs}", user)

@@ -180,7 +180,12 @@ class Node(Struct):
         remedy = f"; if it is yours: fogctl node set {self.node} --tier {tier or self.profile.tier} --site {self.profile.site}" if unknown else ""
         shut = [f"gets nothing to run: {self.shut}{remedy}"] if self.shut else []
         other = (
-            [f"its agent says tier {tier}, its record {record.tier}, which counts: correct the wrong one (agent.yaml, `fogctl node set`)"]
+            [
+                (
+                    f"its agent announces tier {tier}, but its record has {record.tier}, which applies: correct the wrong one (agent.yaml, `fogctl "
+                    "node set`)"
+                )
+            ]
             if record is not None and tier not in ("", record.tier)
             else []
         )

@@ -26,9 +26,12 @@ class Operators:
             return ""
         role = self._roles.get(user)
         if role is None:
-            return f"user {user!r} is no operator of this fleet; an admin can add it to `operators:` of the coordinator's configuration"
+            return f"user {user!r} is not an operator of this fleet; an admin can add it to `operators:` of the coordinator's configuration"
         if ROLES.index(role) < ROLES.index(needs):
             return f"{verb} needs the role {needs}; operator {user!r} has {role}"
         if owner is not None and not self.may_change(user, owner):
-            return f"{verb}: the job is of {owner or 'an unknown operator'}; operator {user!r} may {'ask that of' if needs == 'read' else 'change'} its own jobs only"
+            return (
+                f"{verb}: the job belongs to {owner or 'an unknown operator'}; operator {user!r} may "
+                f"{'request this for' if needs == 'read' else 'change'} its own jobs only"
+            )
         return ""

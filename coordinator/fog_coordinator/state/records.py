@@ -54,7 +54,7 @@ class Records:
         if node in self.revoked:
             return REVOKED
         if node in self._records and self._records[node].device:
-            return "its record is that of a device, which runs no agent; give the node a name of its own"
+            return "it is registered as a device, which runs no agent; give the node a name of its own"
         return "" if self.open or node in self._records else "no operator has admitted it (`fogctl node set`)"
 
     def put(self, node: str, record: NodeRecord) -> Row:

@@ -156,7 +156,7 @@ class Registry:
         if record is not None:
             profile = replace(profile, tier=record.tier, site=record.site)
             if site not in ("", record.site) and not node.shut:
-                where = f"its agent is at site {site} and hears nothing at {record.site}, where its record has it"
+                where = f"its agent is at site {site}, but its record has site {record.site}, so it receives nothing"
                 node.shut = f"{where}: correct the wrong one (agent.yaml, `fogctl node set`)"
         if node.holder is None or profile.certificate != node.profile.certificate:
             holder = self._credentials.holder(profile.certificate, node.node, "node")
@@ -194,7 +194,7 @@ class Registry:
         """Declare nodes offline that are silent for too long, and return them."""
         gone = list(takewhile(lambda node: now > self.silent_at(node), self._by_silence.values()))
         for node in gone:
-            why = f"nothing heard for {self.silent_s:.0f} s" if node.state == ONLINE else "not heard of since the coordinator's start"
+            why = f"no heartbeat for {self.silent_s:.0f} s" if node.state == ONLINE else "not seen since the coordinator started"
             self._offline(now, node, why, node.heard_at)
         return sorted(gone, key=lambda node: node.node)
 

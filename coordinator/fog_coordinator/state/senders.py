@@ -55,7 +55,7 @@ class Senders:
         if sender is None:
             return ""
         if now < sender.until:
-            return f"is not heard for {sender.until - now:.0f} s more: its messages hit faults of the coordinator, see its log"
+            return f"is ignored for another {sender.until - now:.0f} s: its messages caused internal errors in the coordinator, see its log"
         return f"{sender.refused} of its messages were refused, the last one as {sender.reason}"
 
     def troubles(self, now: float) -> list[tuple[str, str]]:

@@ -61,13 +61,13 @@ def order_lines(status: JobStatus) -> list[str]:
         for slot, turn, base in entry.order
     ]
     if not rows:
-        return [f"{status.job} has closed no asynchronous round; only a job with `rounds: {{mode: async}}` keeps the order of its updates"]
+        return [f"{status.job} has completed no asynchronous round; only a job with `rounds: {{mode: async}}` keeps the order of its updates"]
     return listing(("round", "slot", "node", "turn", "from round", "staleness"), rows, ("node",))
 
 
 def history_lines(status: JobStatus) -> list[str]:
     if not status.history:
-        return [f"{status.job} has closed no round: {status.line}"]
+        return [f"{status.job} has completed no round: {status.line}"]
     figures = (*status.headline, *unnamed_figures(status))
     columns = ("round", *map(label, figures), "updates", "bytes", "energy", "bytes so far", "energy so far", "time so far")
     rows = [
@@ -83,6 +83,6 @@ def history_lines(status: JobStatus) -> list[str]:
         )
         for entry in status.history
     ]
-    notes = [f"energy is that of training ({status.energy_j.source})"] if status.energy_j.source else []
+    notes = [f"energy counts training only ({status.energy_j.source})"] if status.energy_j.source else []
     notes += [SPREAD] if any(entry.counted == "spread" for entry in status.history) else []
     return [*listing(columns, rows, ("energy so far", "bytes so far", "updates")), *notes]

@@ -24,11 +24,11 @@ KINDS: Final = (".png", ".svg", ".pdf")
 def checked(out: Path) -> Path:
     """The file, checked before any request. ConfigError if it cannot be written as a picture, or matplotlib is missing."""
     if out.suffix.lower() not in KINDS:
-        raise ConfigError(f"--out {out}: a picture ends in {', '.join(KINDS)}")
+        raise ConfigError(f"--out {out}: the file name must end in {', '.join(KINDS)}")
     if not out.parent.is_dir():
         raise ConfigError(f"--out {out}: the folder {out.parent} does not exist")
     if find_spec("matplotlib") is None:
-        raise ConfigError('pictures need matplotlib: pip install "foglearn[plot]"')
+        raise ConfigError('plots need matplotlib: pip install "foglearn[plot]"')
     return out
 
 
@@ -56,7 +56,7 @@ def draw(status: JobStatus, out: Path) -> None:
 def picture(status: JobStatus) -> Picture:
     """The picture, its first axes those of the first headline number. Refused as of `draw`."""
     if not status.history:
-        raise Refused(f"{status.job} has closed no round yet: {status.line}")
+        raise Refused(f"{status.job} has completed no round yet: {status.line}")
     from matplotlib.figure import Figure  # pyplot would need a display and global state
 
     figures = columns(status)

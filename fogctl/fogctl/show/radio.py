@@ -25,7 +25,7 @@ def radio_data(report: RadioReport) -> dict[str, Any]:
 
 def radio_cells(report: RadioReport) -> dict[str, str]:
     """Columns of a table of seeds."""
-    return {"rated loss": number(_loss(report)), "energy": f"{report.joules:.3g} J", "reliability": f"{report.reliability:.1%}"}
+    return {"evaluation loss": number(_loss(report)), "energy": f"{report.joules:.3g} J", "reliability": f"{report.reliability:.1%}"}
 
 
 def radio_lines(report: RadioReport) -> list[str]:
@@ -36,7 +36,7 @@ def radio_lines(report: RadioReport) -> list[str]:
     send_s, train_s = sum(each.send_s for each in rounds) / len(rounds), sum(each.train_s for each in rounds) / len(rounds)
     send_j, empty = sum(each.send_j for each in rounds), sum(not each.counted for each in rounds)
     rows = [
-        ("loss", f"{number(_loss(report))} on the held-out rows"),
+        ("loss", f"{number(_loss(report))} on the held-out data"),
         ("convergence time", f"{duration(report.seconds)}: {len(rounds)} rounds, {step_time(send_s)} to send, {step_time(train_s)} to train"),
         ("energy", f"{report.joules:.3g} J: {send_j:.3g} J radiated, {report.joules - send_j:.3g} J to train"),
         ("reliability", f"{report.reliability:.1%}: {counted} of {granted} updates" + (f"; {empty} of the rounds had none" if empty else "")),
@@ -51,9 +51,9 @@ def _air_rows(report: RadioReport) -> list[tuple[str, str]]:
     silent = sum(each.silent for each in rounds)
     rows = [
         ("over the air", f"{sum(each.symbols for each in rounds)} channel uses; the bytes above have reports in place of updates"),
-        ("silent", f"{silent} of {silent + sum(each.granted for each in report.rounds)} times that a node was due"),
+        ("silent", f"{silent} of {silent + sum(each.granted for each in report.rounds)} times that a node was scheduled"),
     ]
     if errors := [(10 * math.log10(each.error), 10 * math.log10(each.formula)) for each in rounds if each.error and each.formula]:
         measured, formula = map(fmean, zip(*errors, strict=True))
-        rows.append(("error of the sum", f"{measured:.1f} dB of the exact sum in the mean of the rounds; {formula:.1f} dB by formula"))
+        rows.append(("error of the sum", f"{measured:.1f} dB of the exact sum on average over the rounds; {formula:.1f} dB by formula"))
     return rows

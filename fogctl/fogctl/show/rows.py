@@ -21,17 +21,17 @@ def planned_lines(spec: dict[str, Any], body: DryRun) -> Iterator[str]:
     try:
         plan = previewed(job_from(spec), body)
     except (ImportError, ConfigError):
-        yield f"where rows go can be planned here with {INSTALL}"
+        yield f"to plan the movement of samples here, run {INSTALL}"
         return
     if plan is None:
         return
-    note = f", if each node has room for them ({INSTALL} counts with the room)" if plan.roomy else ""
-    yield f"the plan for the rows saves {plan.saving:.0%} of their cost{note}; modelled, with as many rows at each node:"
-    yield from (f"  {sender} sends {part:.0%} of its rows to {receiver}" for part, sender, receiver in plan.flows)
-    yield from (f"  {node} discards {part:.0%} of its rows" for part, node in plan.discarded)
+    note = f", if each node has room for them (after {INSTALL}, the plan takes capacities into account)" if plan.roomy else ""
+    yield f"moving the samples saves {plan.saving:.0%} of their cost{note}; modelled, with the same number of samples on each node:"
+    yield from (f"  {sender} sends {part:.0%} of its samples to {receiver}" for part, sender, receiver in plan.flows)
+    yield from (f"  {node} discards {part:.0%} of its samples" for part, node in plan.discarded)
     if not plan.flows and not plan.discarded:
-        yield "  each node processes its own rows"
-    yield "  1000 rows take " + ", ".join(f"{step_time(1000 * place.row_s)} on {place.sharer.node}" for place in body.rows)
+        yield "  each node processes its own samples"
+    yield "  1000 samples take " + ", ".join(f"{step_time(1000 * place.row_s)} on {place.sharer.node}" for place in body.rows)
     if guessed := [f"{place.sharer.node} ({', '.join(place.guessed)})" for place in body.rows if place.guessed]:
         yield f"  not measured yet, guessed by tier: {'; '.join(guessed)}"
 
@@ -44,8 +44,8 @@ def moved_rows(moved: RowsMoved | None) -> list[tuple[str, str]]:
     more = ", …" if len(moved.flows) > FLOWS_SHOWN else ""
     lines = [("rows", f"{moved.sent:,} sent{f' ({flows}{more})' if flows else ''}, {moved.discarded:,} discarded")]
     if moved.planned is None or moved.measured_since is None:
-        return [*lines, ("cost of the rows", _costs(moved.measured))]
-    return [*lines, (f"their cost, rounds {moved.since} on", f"{_costs(moved.measured_since)}"), ("the same as planned", _costs(moved.planned))]
+        return [*lines, ("cost of the samples", _costs(moved.measured))]
+    return [*lines, (f"their cost from round {moved.since}", f"{_costs(moved.measured_since)}"), ("the same as planned", _costs(moved.planned))]
 
 
 def _costs(costs: RowCosts) -> str:

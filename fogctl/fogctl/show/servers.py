@@ -38,16 +38,16 @@ def _counts(server: ServerShown) -> tuple[str, str]:
 def cut_lines(serving: ServingShown) -> list[str]:
     """The exits of the job, and a line for each entry that runs blocks."""
     lines = [
-        f"exit behind {each.block}: from a confidence of {each.threshold:.4g}, for {each.share:.0%} of the held-out rows" for each in serving.exits
+        f"exit after {each.block}: from a confidence of {each.threshold:.4g}, for {each.share:.0%} of the held-out samples" for each in serving.exits
     ]
     for node, cut in ((server.node, server.cut) for server in serving.nodes if server.cut is not None):
-        parts = [cut.taken or "no way"]
+        parts = [cut.taken or "no chain"]
         if cut.chosen not in ("", cut.taken):
             parts.append(f"chosen: {cut.chosen}")
         if cut.settled and cut.row_s is not None and cut.row_j is not None and cut.row_bytes is not None:
-            parts.append(f"a row is modelled at {1e3 * cut.row_s:.3g} ms, {1e3 * cut.row_j:.3g} mJ, {cut.row_bytes:.0f} B")
+            parts.append(f"a sample is modelled at {1000.0 * cut.row_s:.3g} ms, {1000.0 * cut.row_j:.3g} mJ, {cut.row_bytes:.0f} B")
         if serving.exits and cut.rows:
-            parts.append(f"{cut.early_rows / cut.rows:.0%} of {cut.rows} rows have ended early")
+            parts.append(f"{cut.early_rows / cut.rows:.0%} of {cut.rows} samples exited early")
         lines.append(f"{node}: {'; '.join(parts)}")
     return lines
 
@@ -62,7 +62,7 @@ def asking_lines(serving: ServingShown) -> list[str]:
     model, body = f"{server.url}/v2/models/{serving.model}", _zeros(serving.signature)
     if not body:
         return [*lines, f"on {server.node}, the model's inputs and outputs:", f"  curl {shlex.quote(model)}{token}"]
-    return [*lines, f"on {server.node}, with a row of zeros:", f"  curl {shlex.quote(f'{model}/infer')}{token} -d {body}"]
+    return [*lines, f"on {server.node}, with a sample of zeros:", f"  curl {shlex.quote(f'{model}/infer')}{token} -d {body}"]
 
 
 def _zeros(signature: Signature) -> str:

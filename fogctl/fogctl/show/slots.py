@@ -24,7 +24,7 @@ def slot_lines(status: JobStatus) -> list[str]:
     notes = (
         []
         if "of round" in columns or "slot" in columns
-        else ["no node has rated the model by itself: see `evaluation.where` in docs/how-to/manage-jobs.md"]
+        else ["no node has evaluated the model on its own data; set `evaluation.where: federated` (see `fogctl docs manage-jobs`)"]
     )
     return [*listing(columns, rows, ("of round", "not chosen", "rows")), *notes, *_adapted_lines(status)]
 
@@ -37,7 +37,7 @@ def _adapted_lines(status: JobStatus) -> list[str]:
     for slot in status.slots:
         ratings = {each.steps: figure_text(each.rating, figure.unit) for each in slot.adapted}
         rows.append([slot.node, "no" if slot.held_out else "yes", *(ratings.get(count, "-") for count in steps)])
-    return ["", f"{label(figure)} after so many steps of adaptation:", *listing(["node", "trained", *map(str, steps)], rows)]
+    return ["", f"{label(figure)} by number of adaptation steps:", *listing(["node", "trained", *map(str, steps)], rows)]
 
 
 def _cells(status: JobStatus, slot: SlotShown) -> dict[str, object]:
@@ -76,7 +76,7 @@ def node_rows(status: JobStatus) -> list[tuple[str, str]]:
         worst, middle, best = (figure_text(value, figure.unit) for value in (rated.worst, rated.median, rated.best))
         rows.append((f"{label(figure)} by node", f"worst {worst} ({rated.worst_node}), median {middle}, best {best} ({rated.best_node})"))
     if there := sum(bool(model.digest) for model in status.own_models):
-        rows.append(("own models", f"of {there} of {len(status.own_models)} nodes in the result"))
+        rows.append(("personalised models", f"of {there} of {len(status.own_models)} nodes in the result"))
     lacks = {model.node: LACKS[model.lack] for model in status.own_models if model.lack is not None}
     return [*rows, *(("not in the result", f"the model of {text}") for text in by_reason(lacks))]
 

@@ -25,12 +25,12 @@ def source_rows(sources: Sequence[SourceShown], headline: Sequence[Figure], deta
     rows = [(f"source {source.name}", _worth(source, headline, details)) for source in order]
     if (more := len(rows) - SHOWN) > 0:
         half = SHOWN // 2
-        return [*rows[:half], (f"{more} sources more", "--json names them"), *rows[-half:]]
+        return [*rows[:half], (f"{more} more sources", "--json names them"), *rows[-half:]]
     return rows
 
 
 def _worth(source: SourceShown, headline: Sequence[Figure], details: bool) -> str:
-    parts = [gain(source.adds, headline[0]) if source.adds is not None and headline else "worth unknown"]
+    parts = [gain(source.adds, headline[0]) if source.adds is not None and headline else "contribution unknown"]
     if source.bytes_ratio is not None:
         parts.append(f"costs {'at most ' if source.serves else ''}{100 * source.bytes_ratio:.0f} % of the bytes")
     if source.share is not None and details:

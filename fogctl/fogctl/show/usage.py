@@ -23,15 +23,15 @@ def part_rows(parts: ByteParts, total: int) -> list[tuple[str, str]]:
         "full models": parts.joiners,
         "headers": parts.headers,
         "acknowledgements": parts.acks,
-        "copies of Saves": parts.copies,
+        "checkpoint replicas": parts.copies,
         "result": parts.result,
-        "use not told": parts.unknown,
+        "use not reported": parts.unknown,
     }
     rows = [(f"  {use}", size(count)) for use, count in uses.items() if count] if parts.unknown < total else []
-    rows += [("Saves on disks", size(parts.saved))] if parts.saved else []
+    rows += [("checkpoints on disks", size(parts.saved))] if parts.saved else []
     if parts.dense and parts.payload and not parts.unknown:
         ratios = f"{parts.dense / (parts.payload + parts.joiners):.1f} times in tensors, {parts.dense / total:.1f} times in all"
-        rows.append(("saving", f"{ratios} (dense: {size(parts.dense)} by formula)"))
+        rows.append(("saving", f"{ratios} (uncompressed: {size(parts.dense)} by formula)"))
     return rows
 
 

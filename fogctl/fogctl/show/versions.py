@@ -44,7 +44,7 @@ def version_lines(details: ModelDetails) -> Iterator[str]:
         yield ""
         yield from listing(("export", "size", "blocks", "lost against float32"), exports, ("blocks",), "  ")
     yield from (f"  {name}: {_exits(version.ref, each)}" for name, each in version.exports.items() if each.exits)
-    yield from (f"  {precision}: the coordinator prepares it" for precision in details.pending)
+    yield from (f"  {precision}: the coordinator is preparing it" for precision in details.pending)
     yield from (f"  {precision} failed: {why}" for precision, why in version.failed.items() if precision not in details.pending)
     yield from (f"  problem: file {digest[:12]} is missing or damaged at the coordinator; restore it from a backup" for digest in details.missing)
 
@@ -84,8 +84,8 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
     yield "classes", _some(named) or (f"0 to {card.outputs - 1}" if card.outputs and card.loss == "cross_entropy" else "")
     scale = card.scale
     if card.version1 and scale == "shared":
-        scale = "never stored" + (f"; that of the usual files of {card.version1.name}" if card.inputs is not None else "")
-    yield "scaling", scale + (f", known of {_some(list(card.scales))}" if card.scales else "")
+        scale = "never stored" + (f"; assumed from the usual files of {card.version1.name}" if card.inputs is not None else "")
+    yield "scaling", scale + (f", known for {_some(list(card.scales))}" if card.scales else "")
 
 
 def _tensors(specs: Sequence[TensorSpec]) -> str:
@@ -94,22 +94,22 @@ def _tensors(specs: Sequence[TensorSpec]) -> str:
 
 def _lost(export: Export) -> str:
     figures = (f"accuracy {100 * value:.2f} points" if name == "accuracy" else f"{name} {value:.3g}" for name, value in export.lost.items())
-    rows = f" on {export.held_out_rows} rows" if export.held_out_rows else ""
+    rows = f" on {export.held_out_rows} samples" if export.held_out_rows else ""
     return ", ".join(figures) + rows or ("-" if export.precision == "float32" else "not measured")
 
 
 def _exits(ref: str, export: Export) -> str:
     from fog_learning.exits.choice import chosen_exits
 
-    heads = f"side heads behind {', '.join(export.exits)}"
+    heads = f"side heads after {', '.join(export.exits)}"
     if export.exit_table is None:
         return f"{heads}, without thresholds; `fogctl model export {ref} --precision {export.precision}` measures them"
     try:
         exits = chosen_exits(export, None, SHOWN_LOSS)
     except ConfigError as error:
         return f"{heads}; {error}"
-    shares = ", ".join(f"{100 * each.share:.1f} % behind {each.block}" for each in exits)
-    return f"at threshold {exits[0].threshold:g} (at most {100 * SHOWN_LOSS:g} points lost), {export.exit_table.rows} held-out rows end: {shares}"
+    shares = ", ".join(f"{100 * each.share:.1f} % after {each.block}" for each in exits)
+    return f"at threshold {exits[0].threshold:g} (at most {100 * SHOWN_LOSS:g} points lost), {export.exit_table.rows} held-out samples exit: {shares}"
 
 
 def _some(names: Sequence[str]) -> str:

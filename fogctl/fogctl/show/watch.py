@@ -87,7 +87,7 @@ class Watch:
             return
         changed, self._state = status.state != self._state, status.state
         if changed and self._state not in ENDED:
-            self._say("training goes on" if self._state == RUNNING and status.paused_s else BEGINNINGS.get(self._state, self._state))
+            self._say("training resumes" if self._state == RUNNING and status.paused_s else BEGINNINGS.get(self._state, self._state))
         for entry in new:
             if entry.round > self._told:
                 self._say(_round_line(entry, status))
@@ -188,7 +188,7 @@ def summary(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
     for use in status.budgets:
         amount = joules_text if "joules" in use.budget else size if "bytes" in use.budget else duration
         used = "unknown" if use.used is None else f"{amount(use.used)} of {amount(use.limit)} ({use.ratio or 0.0:.0%})"
-        rows.append((f"budget {use.budget}", f"{used}, with preparing and idle" if "joules" in use.budget and use.used else used))
+        rows.append((f"budget {use.budget}", f"{used}, including preparation and idle time" if "joules" in use.budget and use.used else used))
     return [*rows, *energy_rows(status.energy_j, "serving" if status.serving else "training")]
 
 
@@ -203,7 +203,7 @@ def predicted_lines(plan: PlanReport | None) -> list[tuple[str, str]]:
         text += ", dominated by messaging"
     elif plan.error is not None:
         text += f" ({round(100 * plan.error):+d} %)"
-    return [("plan", plan.predicted.title), ("time a step", text)]
+    return [("plan", plan.predicted.title), ("time per step", text)]
 
 
 def _step_bytes(step: StepBytes, wall_s: float) -> list[tuple[str, str]]:
@@ -214,9 +214,9 @@ def _step_bytes(step: StepBytes, wall_s: float) -> list[tuple[str, str]]:
     if step.error is not None and step.tensors is not None:
         formula += f", {100 * step.error:+.1f} % (tensors alone {100 * (step.tensors / step.formula - 1):+.1f} %)"
     formula += "" if step.paper is None else f"; the paper counts {size(step.paper)}"
-    pace = [(f"{step.step}s", f"{step.steps:.0f}, {step.steps / wall_s:.1f} a second")] if step.compared and wall_s else []
+    pace = [(f"{step.step}s", f"{step.steps:.0f}, {step.steps / wall_s:.1f} per second")] if step.compared and wall_s else []
     compared = [(f"  {title}", f"{size(sent)} by formula") for title, sent in step.compared.items()]
-    return [*pace, (f"bytes {'an' if step.step[:1] in 'aeiou' else 'a'} {step.step}", formula), *compared]
+    return [*pace, (f"bytes per {step.step}", formula), *compared]
 
 
 def summary_lines(status: JobStatus, details: bool = True, *more: tuple[str, str]) -> list[str]:
@@ -242,7 +242,7 @@ def details(status: JobStatus) -> Iterator[str]:
     for problem in _untold(status, [head, *(wait.what for wait in status.waits)]):
         yield f"  problem: {problem}"
     if status.watching:
-        yield f"  no slot is free for {', '.join(status.watching)}: they watch, and take the next one"
+        yield f"  no slot is free for {', '.join(status.watching)}: they stand by for the next one"
     yield from (f"  {line}" if line else "" for line in summary_lines(status))
     if status.tasks:
         columns = ("task", "role", "node", "tier", "site", "state", "round", "memory")

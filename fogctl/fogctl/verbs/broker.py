@@ -124,9 +124,12 @@ def crl(
     except OSError as error:
         raise ConfigError(f"cannot write {out}: {error.strerror}") from None
     lines = [
-        f"{out}: certificates of {', '.join(body.nodes) or 'no node'}; a broker that has read it (mosquitto: kill -HUP) refuses their next connection"
+        (
+            f"{out}: certificates of {', '.join(body.nodes) or 'no node'}; a broker that has read this file (mosquitto: kill -HUP) refuses their "
+            "next connection"
+        )
     ]
-    session.out.result(body, lines + ([f"no certificate is known of {', '.join(body.unknown)}"] if body.unknown else []))
+    session.out.result(body, lines + ([f"no certificate is known for {', '.join(body.unknown)}"] if body.unknown else []))
 
 
 def _folder(out: Path | None, install: bool) -> Path:
@@ -212,7 +215,9 @@ def _enterable(folder: Path) -> None:
     from fog_common.errors import ConfigError
 
     if closed := [place for place in (folder, *folder.parents) if place.exists() and not place.stat().st_mode & 0o001]:
-        raise ConfigError(f"{closed[-1]} is closed to mosquitto's own user, as which a broker started by root runs; choose --out /etc/foglearn")
+        raise ConfigError(
+            f"{closed[-1]} cannot be read by the user mosquitto, which a broker switches to when root starts it; choose --out /etc/foglearn"
+        )
 
 
 def _instructions(written: dict[str, Any]) -> list[str]:
@@ -248,13 +253,13 @@ def _instructions(written: dict[str, Any]) -> list[str]:
     if written["unrecorded"]:
         lines += [
             "",
-            f"# {coordinator['file']} lacks these lines; add them, and restart the coordinator (docs/how-to/coordinator.md says what they change)",
+            f"# {coordinator['file']} lacks these lines; add them, and restart the coordinator (see `fogctl docs coordinator`)",
         ]
         for section, entries in written["unrecorded"].items():
             lines += [f"{section}:", *(f"  {line}" for line in roster.listed(entries))]
     elif newcomers and not coordinator["new"] and "installed" not in written:
         people = any(member["kind"] == "operator" for member in newcomers)
-        lines += ["", f"# a coordinator that runs already: restart it{'' if people else ', or admit the new ones at once'}"]
+        lines += ["", f"# if the coordinator is already running, restart it{'' if people else ', or admit the new ones at once'}"]
         if not people:
             for member in newcomers:
                 verb = f"device add {member['name']}" if member["kind"] == "device" else f"node set {member['name']} --tier {member['tier']}"
@@ -263,7 +268,7 @@ def _instructions(written: dict[str, Any]) -> list[str]:
 
 
 def _starts(written: dict[str, Any], files: dict[str, str]) -> list[str]:
-    again = "" if written["members"][0]["new"] else "; one that runs already needs a restart, and its clients come back by themselves"
+    again = "" if written["members"][0]["new"] else "; if it is already running, restart it, and its clients will reconnect"
     lines = [f"# on this machine: the broker{again}", shlex.join(written["start"]), "", "# on this machine, in other terminals"]
     for member in written["members"]:
         if member["kind"] == "coordinator":

@@ -133,7 +133,7 @@ def run_demo(
     out = session.out
     began = time.monotonic()
     if sites > agents or (sites and broker == "embedded"):
-        raise ConfigError(f"--sites {sites}: at least one agent for each, and mosquitto as the broker (the embedded one knows no bridges)")
+        raise ConfigError(f"--sites {sites}: at least one agent for each, and mosquitto as the broker (the embedded one does not support bridges)")
     methods = {"methods": list(session.methods())}
     if unequal and agents < 3:
         raise ConfigError(f"--unequal: expected 3 agents or more, got {agents}")
@@ -161,7 +161,7 @@ def run_demo(
         lines = ["", *summary_lines(status, details, ("broker", label)), *broker_lines(passed)]
         if passed:
             data |= {"broker_bytes": passed, "stray_bytes": strays}
-            lines.append(f"{strays} bytes of a site's own traffic (d2d, casts of the site) were seen at another broker")
+            lines.append(f"{strays} bytes of a site's own traffic (d2d, broadcasts within the site) were seen at another broker")
         yield fleet, data, lines
 
 
@@ -178,7 +178,7 @@ def check_nodes(spec: dict[str, Any], places: dict[str, tuple[str, str]]) -> Non
     if not fit:
         raise ConfigError(f"nodes.select: the demo has no such node; it has {there}")
     if count is not None and count > len(fit):
-        raise ConfigError(f"nodes.count: {count} nodes wanted, the demo has {len(fit)} that fit; say --agents {count}")
+        raise ConfigError(f"nodes.count: {count} nodes wanted, the demo has {len(fit)} that fit; pass --agents {count}")
 
 
 def broker_lines(counts: dict[str, dict[str, int]]) -> list[str]:

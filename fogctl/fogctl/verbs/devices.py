@@ -31,7 +31,7 @@ def add(
     with session.client() as client:
         body, fleet = client.ask(question), client.settings.fleet
     user = names[0] if len(body.devices) == 1 else "NAME"
-    session.out.result(body, [f"{_named(body)}: may ask, at site {site}", *topic_lines(fleet, user, site), *_unreached(body)], wrap=False)
+    session.out.result(body, [f"{_named(body)}: may send requests, at site {site}", *topic_lines(fleet, user, site), *_unreached(body)], wrap=False)
 
 
 @command(app, "revoke")
@@ -52,7 +52,7 @@ def list_(session: Session) -> None:
     with session.client() as client:
         body = client.ask(ListDevices())
     rows = [(each.name, each.site, "node" if each.node else "device", "yes" if each.infer else "revoked") for each in body.devices]
-    session.out.table(body, ("name", "site", "kind", "may ask"), rows, "no devices yet: `fogctl device add NAME --site SITE`")
+    session.out.table(body, ("name", "site", "kind", "may send requests"), rows, "no devices yet: `fogctl device add NAME --site SITE`")
 
 
 def topic_lines(fleet: str, user: str, site: str) -> list[str]:
@@ -70,4 +70,4 @@ def _named(body: DeviceList) -> str:
 
 
 def _unreached(body: DeviceList) -> list[str]:
-    return [f"not online, and told when they are back: {', '.join(body.unreached)}"] if body.unreached else []
+    return [f"offline, and updated when they return: {', '.join(body.unreached)}"] if body.unreached else []

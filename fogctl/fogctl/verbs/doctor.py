@@ -90,7 +90,7 @@ def machine() -> Iterator[Check]:
             "torch",
             "warning",
             "not installed: no training on this machine",
-            "only agents need it; install the package foglearn-agent-torch, or torch from PyTorch's CPU index (docs/how-to/install.md)",
+            "only agents need it; install the package foglearn-agent-torch, or torch from PyTorch's CPU index (see `fogctl docs install`)",
         )
     else:
         yield Check("torch", "ok", version("torch"))
@@ -112,7 +112,7 @@ def fleet(session: Session) -> Iterator[Check]:
     try:
         with session.client() as client:
             anonymous = not (settings.broker.username or settings.broker.tls_cert)
-            yield Check("broker", "ok", f"{client.where}, as {'nobody in particular' if anonymous else settings.user}")
+            yield Check("broker", "ok", f"{client.where}, as {'an anonymous user' if anonymous else settings.user}")
             yield from _messages(client, anonymous)
             yield from _coordinator(client)
     except Refused as error:
@@ -136,7 +136,7 @@ def _protection(settings: Settings) -> Iterator[Check]:
         yield Check("certificate", "failed", str(error), "", error.exit_code)
     if settings.broker.insecure:
         found = "unsealed files and answers are accepted" if settings.broker.has_tls else "the network can read passwords and messages"
-        yield Check("plain text", "warning", f"`insecure: true`: {found}", "docs/how-to/tls.md says how a fleet moves to TLS")
+        yield Check("plain text", "warning", f"`insecure: true`: {found}", "`fogctl docs upgrade` explains how to move a fleet to TLS")
 
 
 def _messages(client: Client, anonymous: bool) -> Iterator[Check]:
@@ -166,7 +166,7 @@ def _messages(client: Client, anonymous: bool) -> Iterator[Check]:
             "access list",
             "warning" if anonymous else "failed",
             open_door,
-            "fine for a test on one machine; for a network take the files of `fogctl broker init`",
+            "fine for a test on one machine; for a network use the files of `fogctl broker init`",
         )
     else:
         yield Check("access list", "ok", "a message in another's name was dropped")
@@ -180,7 +180,7 @@ def _length(client: Client) -> Check:
         try:
             long = client.echo("long", filler=size - ENVELOPE)
         except TooLarge as error:
-            return Check("message size", "ok", f"up to {error.limit_bytes} B, as the broker says")
+            return Check("message size", "ok", f"up to {error.limit_bytes} B, as the broker announces")
         behind = client.echo("short")
         came = client.hear({long, behind}, until={behind}, at_most_s=client.timeout_s)
         if long in came:
@@ -207,12 +207,10 @@ def _coordinator(client: Client) -> Iterator[Check]:
     )
     yield Check("coordinator", "ok" if online else "warning", text, "" if online else "start `fog-agent run --config FILE` on the machines")
     if body.unknown:
-        hint = "restore its state from a backup, or end these jobs: see docs/how-to/coordinator.md"
+        hint = "restore its state from a backup, or end these jobs: see `fogctl docs upgrade`"
         yield Check("coordinator", "warning", "; ".join(body.unknown), hint)
     if body.open:
-        lacks = {"nodes": "every node is what it says, and may run everything", "operators": "every operator may do all"}
+        lacks = {"nodes": "every node is admitted as it announces itself, and may run any task", "operators": "every operator may do everything"}
         found = f"its configuration has no {' and no '.join(f'`{name}:`' for name in body.open)}: {'; '.join(lacks[name] for name in body.open)}"
-        yield Check(
-            "trust", "warning", found, "fine for a test on one machine; for a network see docs/how-to/coordinator.md, and `fogctl broker init`"
-        )
+        yield Check("trust", "warning", found, "fine for a test on one machine; for a network see `fogctl docs coordinator` and `fogctl broker init`")
     yield from (Check("node", "warning", trouble) for trouble in body.troubles)

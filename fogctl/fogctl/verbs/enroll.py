@@ -72,9 +72,9 @@ def enroll(
     ]
     session.out.result({"lines": shown}, [f"sudo fog-agent join '{invitation.line}' --install" for invitation in invitations], wrap=False)
     places = ", ".join(dict.fromkeys(f"tier {ticket.tier} at site {ticket.site}" for ticket in body.tickets))
-    session.out.note(f"{places}; a line works once, within {duration(question.expires_s)}, and is a secret until then")
+    session.out.note(f"{places}; a line works once, within {duration(question.expires_s)}, and must stay secret until then")
     if not body.password_port:
-        session.out.note("the coordinator makes no users at this broker: each node needs its own user under `broker:` in its agent.yaml first")
+        session.out.note("the coordinator cannot create users at this broker: each node needs its own user under `broker:` in its agent.yaml first")
 
 
 def invite(client: Client, question: EnrolNodes, host: str = "") -> tuple[TicketList, list[Invitation]]:

@@ -129,7 +129,7 @@ def _run(session: Session, client: Client, spec: dict[str, Any], at_most_s: floa
 
     client.ask(PlanJob(spec))  # refused if no node could take it now
     job, began, said = client.ask(SubmitJob(spec, secrets.token_hex(16))).job, time.monotonic(), set()
-    goes_on = f"{job} goes on; `fogctl job watch {job}` shows it"
+    goes_on = f"{job} keeps running; `fogctl job watch {job}` shows it"
 
     def ended(status: JobStatus) -> bool:
         if status.state in ENDED:

@@ -49,7 +49,7 @@ def history(
         _log(session, job, tensorboard, mlflow, follow)
         return
     if follow:
-        raise ConfigError(f"--follow needs --tensorboard or --mlflow; `fogctl job watch {job}` shows the rounds as they close")
+        raise ConfigError(f"--follow needs --tensorboard or --mlflow; `fogctl job watch {job}` shows the rounds as they complete")
     with session.client() as client:
         status = with_rounds(client, job)
     if csv:

@@ -43,13 +43,16 @@ def infer(
     if len(id) > ID_LENGTH or not id.isprintable():
         raise ConfigError(f"--id: expected at most {ID_LENGTH} printable characters")
     if find_spec("numpy") is None:
-        raise ConfigError("reading rows needs numpy, and for images pillow: pip install numpy pillow")
+        raise ConfigError("reading samples needs numpy, and for images pillow: pip install numpy pillow")
     from fogctl.served_answers import served_answers
     from foglearn.inference import InferenceClient
 
     with session.client() as client:
         served = InferenceClient(client, model, node=node)
         if served.signature.own_scale and not node:
-            raise ConfigError(f"{model} has a scale for each node (data.scale: per_node); say with --node whose rows these are")
+            raise ConfigError(
+                f"{model} scales its inputs differently on each node (data.scale: per_node); pass --node to name the node that these samples come "
+                "from"
+            )
         found = served_answers(served, files, id, deadline or session.timeout)
     session.out.result(found, [*answer_lines(found), f"answered by {found['model']}:{found['version']} on {', '.join(found['nodes'])}"])

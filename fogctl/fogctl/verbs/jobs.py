@@ -71,7 +71,7 @@ def submit(
         if not again and body.job != spec["name"]:
             again = f" (an ended job has the name {spec['name']}; the new job is called {body.job})"
         if body.replaced:
-            again += " (it replaces a try that ended before its first round)"
+            again += " (it replaces an attempt that ended before its first round)"
         if not wait:
             session.out.result(body, [f"{body.job}: {body.state}{again}"])
             return
@@ -135,7 +135,7 @@ def cancel(
         client.ask(CancelJob(job, keep=not discard))
         end = until_ended(client, job)
     if end.state not in ENDED:
-        later = f"it ends once it has handed in its model; `fogctl job cancel {job} --discard` ends it now, without the model"
+        later = f"it ends once it has delivered its model; `fogctl job cancel {job} --discard` ends it now, without the model"
         session.out.result({"job": job, "state": end.state, "why": end.why, "digest": ""}, [f"{job}: {end.line}", later])
         return
     model = (
@@ -156,7 +156,7 @@ def pause(session: Session, job: Name) -> None:
     """
     with session.client() as client:
         body = client.ask(PauseJob(job))
-    session.out.result(body, [f"{job}: paused; `fogctl job resume {job}` goes on"])
+    session.out.result(body, [f"{job}: paused; `fogctl job resume {job}` resumes it"])
 
 
 @command(app, "resume")
@@ -218,7 +218,7 @@ def result(
     with session.client() as client:
         written = fetch(client, job, out.expanduser(), round_)
     figures = ", ".join(f"{name} {number(value)}" for name, value in sorted(written["numbers"].items()))
-    session.out.result(written, [f"{job}: {figures or 'no figures'}", *class_lines(written.get("class_metrics")), *written_lines(written)])
+    session.out.result(written, [f"{job}: {figures or 'no metrics'}", *class_lines(written.get("class_metrics")), *written_lines(written)])
 
 
 @command(app, "plot")
@@ -248,7 +248,7 @@ def show_answering(session: Session, client: Client, job: str, at_most_s: float 
     try:
         status = until_answering(client, job, session.out.note, at_most_s)
     except KeyboardInterrupt:
-        raise KeyboardInterrupt(f"{job} goes on; `fogctl job status {job}` shows it, `fogctl job stop {job}` ends it") from None
+        raise KeyboardInterrupt(f"{job} keeps running; `fogctl job status {job}` shows it, `fogctl job stop {job}` ends it") from None
     serving = status.serving
     assert serving is not None
     head = f"{serving.model}:{serving.version} ({serving.precision}) answers until `fogctl job stop {job}`"
@@ -266,7 +266,7 @@ def _follow(session: Session, client: Client, job: str, at_most_s: float | None,
     try:
         end = follow(client, job, session.out, at_most_s=at_most_s, known=known)
     except KeyboardInterrupt:
-        raise KeyboardInterrupt(f"{job} goes on; `fogctl job watch {job}` shows it, `fogctl job stop {job}` ends it with its model") from None
+        raise KeyboardInterrupt(f"{job} keeps running; `fogctl job watch {job}` shows it, `fogctl job stop {job}` ends it with its model") from None
     session.out.result(checked_end(end), summary_lines(end))
 
 

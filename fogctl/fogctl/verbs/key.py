@@ -26,6 +26,6 @@ def key_(session: Session, key: KeyOption = None, new: Annotated[bool, typer.Opt
     path = key_path(key or session.settings().signing_key)
     if new:
         write_new_key(path)
-        session.out.note(f"wrote {path}; keep it secret: with it, anybody's code runs on the nodes that trust this line")
+        session.out.note(f"wrote {path}; keep it secret: whoever has it can run code on the nodes that trust this public key")
     line = signing.public_line(read_key(path))
     session.out.result({"file": str(path), "key": line}, [line], wrap=False)

@@ -54,7 +54,7 @@ def show(session: Session, name: Annotated[str, typer.Argument(metavar="NAME", h
             ]
         )
     ]
-    lines += ["", "judged by"] if headline else []
+    lines += ["", "main metrics"] if headline else []
     lines += [f"  {each.title}{f', in {each.unit}' if each.unit else ''}: {each.better} is better" for each in method.judged_by()]
     lines += ["", "sections of the job file that it reads", "  " + (", ".join(method.sections) or "none")]
     lines += ["", "keys of the `method` section"]

@@ -63,14 +63,14 @@ def show(
             f"{block.parameters:,}",
             size(block.parameter_bytes),
             "-" if block.name in impossible else f"{block.flops:,}",
-            "no cut behind it" if block.name in impossible else size(block.activation_bytes),
+            "no cut after it" if block.name in impossible else size(block.activation_bytes),
         )
         for block in blocks
     ]
     total = sum(block.parameter_bytes for block in blocks)
     rows.append(("total", "", f"{parameters:,}", size(total), f"{flops:,}", ""))
     for block, why in impossible.items():
-        session.out.note(f"behind {block}: {why}")
+        session.out.note(f"after {block}: {why}")
     data = {
         "name": name,
         "input_shape": spec.input_shape,
@@ -115,14 +115,14 @@ def init(
     if "registry" in job.model:
         raise ConfigError(f"the job takes a trained model; `fogctl model pull {job.model['registry']}` fetches its weights")
     if "import" in job.model and not is_allowed(job.model["import"], allow_model or ()):
-        raise ConfigError(f"the job runs the code of {job.model['import']}; if you trust it, say --allow-model {job.model['import']}")
+        raise ConfigError(f"the job runs the code of {job.model['import']}; if you trust it, pass --allow-model {job.model['import']}")
     if "" not in sys.path:
         sys.path.append("")  # last, so that a torch.py there is not taken for torch
     try:
         from fog_learning.backend.stored import whole_file
         from fog_learning.backend.torch import TorchBackend
     except ImportError as error:
-        raise ConfigError(f"making the first weights needs torch here: {error}") from None
+        raise ConfigError(f"creating the initial weights needs torch here: {error}") from None
     backend = TorchBackend(job, {}, 1, allow_models=allow_model or (), device="cpu")
     content = whole_file(backend.first_arrays(), backend.untrained, backend.models.frozen_names())
     try:
@@ -146,7 +146,7 @@ def _own_facts(spec: ModelSpec) -> tuple[tuple[BlockFacts, ...], dict[str, str]]
         from fog_learning.models.build import build
         from fog_learning.models.imported import facts
     except ImportError as error:
-        raise ConfigError(f"{spec.factory}: showing a module of your own needs torch here: {error}") from None
+        raise ConfigError(f"{spec.factory}: showing a custom model needs torch here: {error}") from None
     return facts(build(spec), spec.input_shape)
 
 
@@ -177,7 +177,7 @@ def _parameters(type: Any) -> str:
     import msgspec
 
     return " ".join(
-        f"{field.name}={'(needed)' if field.required else literal(field.default if field.default is not msgspec.NODEFAULT else field.default_factory())}"
+        f"{field.name}={'(required)' if field.required else literal(field.default if field.default is not msgspec.NODEFAULT else field.default_factory())}"
         for field in msgspec.structs.fields(type)
     )
 

@@ -104,10 +104,10 @@ def revoke(session: Session, node: Name) -> None:
             body = replace(body, barred=client.ask(RevokeNode(node)).barred)
     at_broker = {
         True: "the broker has ended its connections and refuses it every topic",
-        False: "the broker has not confirmed its bar yet; the coordinator goes on asking, and `fogctl doctor` tells of trouble",
+        False: "the broker has not yet confirmed that it blocks the node; the coordinator keeps trying, and `fogctl doctor` reports any problem",
         None: "the broker still lets it in: remove its password there, or give the broker the list of `fogctl broker crl`",
     }
-    session.out.result(body, [f"{node}: revoked{', and out of ' + ', '.join(body.jobs) if body.jobs else ''}; {at_broker[body.barred]}"])
+    session.out.result(body, [f"{node}: revoked{', and removed from ' + ', '.join(body.jobs) if body.jobs else ''}; {at_broker[body.barred]}"])
 
 
 @command(app, "rm")

@@ -161,7 +161,7 @@ def _report(session: Session, one: Experiment, outcome: Outcome, data: dict[str,
     for table in outcome.tables:
         lines += ["", table.title, *whole_table(table.columns, table.rows)]
     lines += ["", "setting: " + ", ".join(f"{key} {value}" for key, value in outcome.setting.items())]
-    for title, sentences in (("what holds", outcome.findings), ("simulated", outcome.simulated), ("assumptions", outcome.assumptions)):
+    for title, sentences in (("findings", outcome.findings), ("simulated", outcome.simulated), ("assumptions", outcome.assumptions)):
         lines += ["", title, *(f"- {sentence}" for sentence in sentences)] if sentences else []
     if out is not None:
         files, why = report.write(out, one, outcome, data, gif)

@@ -54,19 +54,19 @@ def _lines(body: DryRun) -> Iterator[str]:
         yield f"  {body.heads_with_data}"
     for item in body.rows_stay:
         others = f" and {item.count - len(item.receivers)} more" if item.count > len(item.receivers) else ""
-        yield f"  rows of {item.sender} do not go to {', '.join(item.receivers)}{others}: {item.why}"
+        yield f"  samples of {item.sender} do not go to {', '.join(item.receivers)}{others}: {item.why}"
     if body.codecs:
-        yield "  compression by the announced links; the job measures them and may choose again:"
+        yield "  compression chosen from the announced links; the job measures them and may choose again:"
         yield from (f"    {line}" for line in body.codecs)
     if body.choice is None:
         return
     plans = [("choice", body.choice), *([("runner-up", body.runner_up)] if body.runner_up is not None else [])]
-    columns = ("modelled", "time a step", "bytes a step", "J a step, with idle", f"all {body.rounds} rounds")
+    columns = ("modelled", "time per step", "bytes per step", "J per step, with idle", f"all {body.rounds} rounds")
     rows = [(name, step_time(item.step_s), size(item.step_bytes), f"{item.step_joules:.3g}", duration(item.total_s)) for name, item in plans]
     yield ""
     yield from (f"  {name}: {item.title}" for name, item in plans)
     yield from listing(columns, rows, indent="  ")
-    yield "  of a step: " + ", ".join(f"{part.what} {step_time(part.seconds)}" for part in body.choice.parts)
+    yield "  in each step: " + ", ".join(f"{part.what} {step_time(part.seconds)}" for part in body.choice.parts)
     if body.choice.dominated_by_messaging:
         yield f"  dominated by messaging: a step takes {step_time(body.choice.messaging_s)} even with empty messages, so its time is a rough figure"
     if (faster := body.with_placement) is not None:
@@ -76,7 +76,7 @@ def _lines(body: DryRun) -> Iterator[str]:
     if body.choice.guessed:
         yield f"  not measured yet, guessed by tier: {_guessed(body.choice.guessed)}"
     if body.choice.assumed:
-        yield "  joules follow from assumed figures (an agent's `energy:` section sets others):"
+        yield "  energy is based on assumed figures (set your own under `energy:` in the agent's configuration):"
         yield from (f"    {figure}" for figure in body.choice.assumed)
 
 

@@ -50,7 +50,7 @@ def predict(
             f"foglearn.load({str(result)!r}, project=FOLDER) gives the model; `fogctl model export` prepares it for `fogctl serve` and `infer`"
         )
     if find_spec("torch") is None:
-        raise ConfigError("a model needs torch to answer: pip install 'foglearn[torch]'")
+        raise ConfigError("running a model needs torch: pip install 'foglearn[torch]'")
     from fogctl.answers import answers
 
     found = answers(result.expanduser(), files, node, allow_model or (), supplied(trained_on, scale, model), session.out.note)

@@ -53,7 +53,7 @@ def push(
     source = registry.model_source(file, supplied(trained_on, scale, model) if file.suffix == ".safetensors" else None, session.out.note)
     name = registry.model_name(file, name)
     with session.client() as client:
-        body = registry.push_model(client, name, source, lambda: session.out.note(f"the coordinator checks {file.name}"))
+        body = registry.push_model(client, name, source, lambda: session.out.note(f"the coordinator is checking {file.name}"))
     session.out.result(body, [f"{file.name} is {body.model}{' already' if body.repeated else ''}"])
 
 
@@ -64,7 +64,7 @@ def _push_weights(session: Session, file: Path, name: str) -> None:
     with session.client() as client:
         body = push_weights(client, name, file)
     again = " already" if body.repeated else ""
-    session.out.result(body, [f"{file.name} is {body.model}{again}, as weights without a model; a job says `weights: {body.model}`"])
+    session.out.result(body, [f"{file.name} is {body.model}{again}, as weights without a model; use it in a job with `weights: {body.model}`"])
 
 
 def _push_module(session: Session, file: Path, name: str, factory: str, key: Path | None, unsigned: bool) -> None:
@@ -77,8 +77,8 @@ def _push_module(session: Session, file: Path, name: str, factory: str, key: Pat
     with session.client() as client:
         body = push_module(client, module, source)
     lines = [
-        f"{file.name} is {body.model}{' already' if body.repeated else ''}; a job says `model: {{module: {body.model}}}`",
-        f"it runs on the nodes whose policy.modules.{'digests' if unsigned else 'keys'} has",
+        f"{file.name} is {body.model}{' already' if body.repeated else ''}; use it in a job with `model: {{module: {body.model}}}`",
+        f"it runs on the nodes that list this under policy.modules.{'digests' if unsigned else 'keys'}:",
         module.key or module.file.digest,
     ]
     session.out.result(body, lines)

@@ -80,9 +80,9 @@ def rollout(
     config.convert(policy, RolloutPolicy)
     name, starts, _ = model.partition(":")
     if (changes := bool(starts) + promote + abort + rollback) > 1:
-        raise ConfigError(f"say only one of {name or 'NAME'}:N, --promote, --abort and --rollback; the last three take the name without a version")
+        raise ConfigError(f"give only one of {name or 'NAME'}:N, --promote, --abort and --rollback; the last three take the name without a version")
     if policy and not starts:
-        raise ConfigError(f"say which version to roll out: {name or 'NAME'}:N or {name or 'NAME'}:latest")
+        raise ConfigError(f"name the version to roll out: {name or 'NAME'}:N or {name or 'NAME'}:latest")
     with session.client(watching=True) as client:
         status = client.ask(ReadRollout(job, name))
         if starts:
@@ -125,9 +125,9 @@ def _follow(client: Asks, status: RolloutStatus, out: Output, at_most_s: float |
             time.sleep(following.POLL_S)
             status = following.insist(client, ReadRollout(first.job))
             if status.started_at != first.started_at:
-                raise JobFailed(f"another rollout has followed that of {first.model}:{first.new}; `fogctl job logs {first.job}` says how it ended")
+                raise JobFailed(f"another rollout has followed that of {first.model}:{first.new}; `fogctl job logs {first.job}` shows how it ended")
     except KeyboardInterrupt:
-        raise KeyboardInterrupt(f"the rollout goes on; `fogctl rollout --job {first.job}` shows it, and takes it back with --abort") from None
+        raise KeyboardInterrupt(f"the rollout continues; `fogctl rollout --job {first.job}` shows it, and --abort undoes it") from None
     return status
 
 

@@ -125,7 +125,7 @@ def test_a_version_is_tagged_pulled_served_and_asked() -> None:
     ("rows", "message"),
     [
         ([1, 2, 3, 4], r"shape \(4,\)"),
-        (np.zeros((0, 4)), "any length but 0"),
+        (np.zeros((0, 4)), "any length above 0"),
         ([[1, 2], [3]], "array of numbers"),
         ("rows.csv", "array of numbers"),
         ([[1e300] * 4], "cannot hold"),

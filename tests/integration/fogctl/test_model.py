@@ -49,10 +49,10 @@ def test_a_model_with_a_scale_for_each_node_is_pulled_for_one_of_them(terminal: 
     scales = {"pi-1": Scale((0.5,), (2.0,)), "pi-2": Scale((9.0,), (1.0,))}
     Path("m.safetensors").write_bytes(small_result(scale="per_node", scales=scales))
     typed(terminal, "push m.safetensors")
-    assert "per_node, known of pi-1, pi-2" in typed(terminal, "show m")
+    assert "per_node, known for pi-1, pi-2" in typed(terminal, "show m")
     assert Path(typed(terminal, "pull m")).read_bytes() == Path("m.safetensors").read_bytes()
     assert "--node pi-1" in typed(terminal, "pull m --onnx", 2)
-    assert "no scale of 'pi-3'" in typed(terminal, "pull m --node pi-3", 2)
+    assert "no input scaling for 'pi-3'" in typed(terminal, "pull m --node pi-3", 2)
     assert "has no int8 export" in typed(terminal, "pull m --node pi-1 --precision int8", 1)
     whole, blocks, other = (typed(terminal, f"pull m --node {more}").split() for more in ("pi-1", "pi-1 --blocks", "pi-2"))
     assert len(blocks) == 2
@@ -63,7 +63,7 @@ def test_bad_input_says_why_and_changes_nothing(terminal: Terminal):
     Path("Cut Off.onnx").write_bytes(Path("m.onnx").read_bytes()[:-40])
     before = typed(terminal, "list")
     for command, why in {
-        "push 'Cut Off.onnx'": "say --name",
+        "push 'Cut Off.onnx'": "pass --name",
         "push 'Cut Off.onnx' --name m": "no version of m was made: the file",
         "push m.onnx --name ../m": "is not allowed",
         "push m.pt": "expected a .onnx or .safetensors",

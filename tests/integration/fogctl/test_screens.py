@@ -189,7 +189,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fogctl.verbs.broker._enterable", lambda folder: None)
     monkeypatch.setattr("fogctl.verbs.broker._program", lambda: "mosquitto")
     terminal.type("sim fog.yaml --links sites", "broker init --listen 192.0.2.1 --out broker --node pi-1 --device cam-1")
-    advice = "fine for a test on one machine; for a network take the files of `fogctl broker init`"
+    advice = "fine for a test on one machine; for a network use the files of `fogctl broker init`"
     monkeypatch.setattr("fogctl.verbs.doctor.machine", lambda: [Check("python", "ok", "3.12.1, 64 bit")])
     monkeypatch.setattr("fogctl.verbs.doctor.fleet", lambda _: [Check("access list", "warning", "anybody may send in anybody's name", advice)])
     answers = [{"row": f"rows.csv:{row}", "answer": "lorry", "scores": {"lorry": 0.9}} for row in (2, 3)]

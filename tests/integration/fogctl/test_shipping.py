@@ -106,10 +106,10 @@ def test_bad_input_is_explained_and_changes_nothing(terminal: Terminal):
     for command, why in {
         "model key --new": "File exists",
         "model push gait.py": "--module FILE.py --factory NAME",
-        "model push --module gait.py": "--factory: say",
+        "model push --module gait.py": "--factory: name",
         "model push --module gait.py --factory system": "does not define system",
         "model push --module bad.py --factory Net": "line 1",
-        "model push --module near.py --factory Net": "only this file travels",
+        "model push --module near.py --factory Net": "only this file is shipped",
         "model push --module long.py --factory Net": "at most 1000000 B",
         f"{PUSH} --key absent": "fogctl model key --new",
         f"{PUSH} --key gait.py": "not a private key",

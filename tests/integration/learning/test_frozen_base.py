@@ -70,7 +70,7 @@ def test_the_base_costs_no_bytes_and_is_in_the_result(method: str, coded: dict[s
     tuned, head = (Run(spec_of(module, **METHODS[method], **coded)) for module in ("Tuned", "Head"))
     assert tuned.wire <= 1.05 * head.wire and 0 < tuned.parts.saved <= 1.05 * head.parts.saved
     assert tuned.changed(tuned.result) == TRAINED
-    assert "only what is trained travels" in tuned.log
+    assert "only the trained weights are sent" in tuned.log
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ def test_kept_rounds_a_local_run_and_a_killed_server_give_whole_models(last: int
     spec = spec_of(train={"rounds": 4}, evaluation={"every": 2, "keep_every": 2})
     calm, local = Run(spec), run_local(job_from(spec), 3, BACKEND)
     killed = Run(spec, kill_after=last)
-    assert killed.status["digest"] == calm.status["digest"] and "server starts again" in killed.log
+    assert killed.status["digest"] == calm.status["digest"] and "server restarts" in killed.log
     kept = Arrays.decode(killed.world.coordinator.kept[killed.job][2])
     assert calm.changed(kept) == TRAINED
     assert (as_arrays(local.weights).encode(), as_arrays(local.kept[2]).encode()) == (calm.result.encode(), kept.encode())

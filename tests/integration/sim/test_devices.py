@@ -102,7 +102,7 @@ def test_a_node_asks_only_with_the_right_and_a_device_runs_nothing(world: Servin
         world.strike("join", name)
     world.until(lambda: "late" in world.answering())
     world.wait(10.0)
-    assert "cam-1" not in world.answering() and "record is that of a device" in world.do("node.show", node="cam-1")["note"]
+    assert "cam-1" not in world.answering() and "registered as a device" in world.do("node.show", node="cam-1")["note"]
 
 
 @pytest.mark.parametrize(

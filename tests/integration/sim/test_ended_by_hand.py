@@ -69,5 +69,5 @@ def test_a_model_that_nobody_can_hand_in_is_waited_for_within_a_limit():
     world.coordinator.request("job.cancel", job=name, keep=True)
     status = world.run(name, 200.0)
     assert status["state"] == "cancelled"
-    assert status["why"].endswith(f"did not hand in its model within {Rules().cancel_s:.0f} s, so none is kept")
+    assert status["why"].endswith(f"did not deliver its model within {Rules().cancel_s:.0f} s, so none is kept")
     assert Rules().cancel_s <= status["ended_at"] - asked_at <= Rules().cancel_s + 5.0

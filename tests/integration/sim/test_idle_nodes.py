@@ -44,7 +44,7 @@ def ended(lame: Mapping[int, Collection[int]], slowness: Mapping[str, float] = {
 
 
 def lost(nodes: str, rounds: int) -> str:
-    return f"{nodes} gave nothing in {rounds} of {ROUNDS} rounds: train: the sensor gave no rows"
+    return f"{nodes} contributed nothing in {rounds} of {ROUNDS} rounds: train: the sensor gave no rows"
 
 
 ALWAYS = range(1, ROUNDS + 1)
@@ -57,7 +57,7 @@ def test_a_node_that_gives_nothing_in_any_round_is_named_and_missed_as_far_as_th
     assert lost("node-2", ROUNDS) in status["problems"]
     assert status["line"] == f"finished after {ROUNDS} of {ROUNDS} rounds: {lost('node-2', ROUNDS)}"
     events = [event["text"] for event in world.coordinator.request("job.logs", job=status["job"]).body["events"]]
-    assert events.count("node-2 gave nothing to this round: train: the sensor gave no rows") == 1
+    assert events.count("node-2 contributed nothing to this round: train: the sensor gave no rows") == 1
 
 
 def test_a_job_fails_if_more_nodes_gave_nothing_than_its_quorum_allows():
@@ -81,7 +81,7 @@ def test_a_job_in_which_no_node_can_train_names_the_node_beside_the_slot():
 @pytest.mark.parametrize("method", [{}, TREE], ids=["fedavg", "fog"])
 def test_a_node_whose_updates_always_come_too_late_is_named(method: dict[str, Any]):
     _, status = ended({}, {"node-2": 20.0}, stragglers={"quorum": 0.5, "grace_s": 2.0}, **method)  # enough for all others
-    assert status["line"] == "finished after 4 of 4 rounds: node-2 gave nothing in 4 of 4 rounds: no update of it came in time, or it was refused"
+    assert status["line"] == "finished after 4 of 4 rounds: node-2 contributed nothing in 4 of 4 rounds: its update came too late or was refused"
 
 
 def test_late_updates_that_are_accepted_count():
@@ -101,4 +101,6 @@ def test_a_sampled_node_is_judged_by_the_rounds_for_which_it_was_chosen():
     for _, status in (ended({}, {"node-2": 20.0}, **sections), ended({1: range(13)}, **sections)):
         due = sum(record["absent"] == [1] for record in status["history"])
         assert 3 <= due < 12
-        assert [text.split(":")[0] for text in status["problems"]] == [f"node-2 gave nothing in {due} of {due} rounds in which it was due"]
+        assert [text.split(":")[0] for text in status["problems"]] == [
+            f"node-2 contributed nothing in {due} of {due} rounds in which it was expected"
+        ]

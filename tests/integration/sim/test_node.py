@@ -27,7 +27,7 @@ def test_an_agent_that_ends_in_order_is_offline_at_once_and_comes_back_as_itself
     assert world.coordinator.ask(ReadNode("node-1")).state == "offline"
     world.kernel.run(20.0)
     assert world.coordinator.ask(ReadNode("node-1")).state == "online"
-    assert "another agent calls itself" not in log.getvalue()
+    assert "another agent uses the name" not in log.getvalue()
 
 
 def test_a_node_that_is_frozen_twice_wakes_to_its_events_in_their_order():
@@ -78,7 +78,9 @@ def test_a_worker_that_aborts_in_every_training_is_given_up_and_the_job_goes_on(
     status = world.run(name, 1000.0)
     assert (status["state"], ends) == ("finished", {"node-1": MOST_ENDS})
     (problem,) = status["problems"]
-    assert problem.startswith("node-1 gave nothing in 200 of 200 rounds: its worker ended 8 times without progress, the last time: killed by SIGABRT")
+    assert problem.startswith(
+        "node-1 contributed nothing in 200 of 200 rounds: its worker ended 8 times without progress, the last time: killed by SIGABRT"
+    )
     assert problem in status["line"]
 
 
@@ -87,7 +89,7 @@ def test_a_job_that_is_over_before_the_aborting_worker_is_given_up_names_it_too(
     world = Simulation(2, chaos.SLOW, standin_backend, seed=1)
     status = world.run(world.submit(chaos.JOB), 1000.0)  # its quorum is all nodes
     rounds = status["rounds"]
-    why = f"node-1 gave nothing in {rounds} of {rounds} rounds: its worker ended: killed by SIGABRT"
+    why = f"node-1 contributed nothing in {rounds} of {rounds} rounds: its worker ended: killed by SIGABRT"
     assert (status["state"], status["why"], status["round"]) == ("failed", why, rounds)
 
 

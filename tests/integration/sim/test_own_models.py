@@ -142,7 +142,7 @@ def test_a_job_that_is_ended_has_the_models_of_the_nodes_that_answer(tmp_path: P
     world.coordinator.ask(question)
     written = ended(world, tmp_path)
     assert list(written["own_models"]) == ["node-1", "node-3"]
-    assert written["without_model"] == {"node-2": "it did not come within own_models.wait_s"}
+    assert written["without_model"] == {"node-2": "it did not arrive within own_models.wait_s"}
     assert "has a model, which would be lost" in world.coordinator.request("job.rm", job="alone").error
 
 
@@ -177,7 +177,7 @@ def test_a_forged_model_costs_only_itself(tmp_path: Path, monkeypatch: pytest.Mo
         return Blob(digest, len(content)) if self.slot == 1 else self.weights
 
     monkeypatch.setattr(METHODS["loners"].role("loner").machine, "own_model", forged)
-    assert ended(world, tmp_path)["without_model"] == {"node-2": "its tensors are not those of the node's model"}
+    assert ended(world, tmp_path)["without_model"] == {"node-2": "its tensors do not match the node's model"}
 
 
 def test_the_files_outlive_the_coordinator_and_go_with_the_job(tmp_path: Path):

@@ -108,7 +108,7 @@ def test_a_paused_job_ends_with_its_model_however_long_its_nodes_are_busy(verb: 
     world = paused().begin(spec("b", 1000))
     world.do(verb, job="a", **arguments)
     world.wait(70.0)
-    assert until_ended(world.coordinator, "a").line.startswith("queued to hand in its model")
+    assert until_ended(world.coordinator, "a").line.startswith("queued to deliver its model")
     assert "about to end" in world.refused("job.pause", job="a")
     world.do("job.pause", job="b")
     end = world.run("a", 60.0)

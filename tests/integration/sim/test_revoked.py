@@ -50,7 +50,7 @@ def test_the_server_moves_at_once_from_a_copy(sealed: bool):
     node, _ = seats(world, job)["server"]
     assert world.coordinator.ask(RevokeNode(node)).jobs == (job,)
     assert seats(world, job)["server"][0] != node
-    assert f"server moves from {node}, which is gone, to cloud-2, from Save" in log(world, job)
+    assert f"server moves from {node}, which is gone, to cloud-2, from checkpoint" in log(world, job)
     assert ("the job has a new key" in log(world, job)) == sealed
     assert goes_on(world, job)
 
@@ -85,7 +85,7 @@ def test_a_save_is_not_fetched_from_it():
     world.coordinator.ask(RevokeNode("cloud-1"))
     assert state.seat("server").fetch == keeper
     world.coordinator.ask(RevokeNode(keeper))
-    assert state.seat("server").fetch == "" and f"server begins anew: its newest Save is on {keeper}" in log(world, job)
+    assert state.seat("server").fetch == "" and f"server restarts from scratch: its latest checkpoint is on {keeper}" in log(world, job)
     wait(world, 120.0)
     assert goes_on(world, job)
 

@@ -106,9 +106,9 @@ def test_the_canary_goes_where_the_requests_are():
 @pytest.mark.parametrize(
     ("fields", "why"),
     [
-        ({"signature": replace(SIGNATURE, classes=("a", "c", "b"))}, "its class 1 is 'c', not 'b'; if they are ready for that, say --breaking"),
+        ({"signature": replace(SIGNATURE, classes=("a", "c", "b"))}, "its class 1 is 'c', not 'b'; if they are ready for that, pass --breaking"),
         ({"signature": replace(SIGNATURE, inputs=(TensorSpec("input", "FP32", (-1, 5)),))}, "its input 0 is 'input FP32 [-1, 5]'"),
-        ({"signature": replace(SIGNATURE, own_scale=True)}, "lacks the numbers of this node"),
+        ({"signature": replace(SIGNATURE, own_scale=True)}, "has no input scaling for this node"),
         ({"memory_bytes": 10**12}, "MB needed"),
     ],
 )
@@ -166,7 +166,7 @@ def test_another_version_revives_a_node_that_gave_the_job_up(forward: bool, monk
 def test_a_worker_whose_load_hangs_is_replaced(monkeypatch: pytest.MonkeyPatch):
     poison(monkeypatch, crashes=False)
     world = RolloutWorld().roll_out(load_timeout_s=10)
-    assert world.settled().line.endswith("the load does not end")
+    assert world.settled().line.endswith("loading does not finish")
     assert world.roll_out(b"third", canary=0).settled().answering == {3: 3}
 
 

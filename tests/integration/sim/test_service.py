@@ -146,7 +146,7 @@ def test_onnxruntime_is_enough_and_nodes_that_cannot_serve_are_named():
     changed(world, "node-3", torch=False)
     servers = world.serve().servers()
     assert world.answering() == {"node-3": 1} and servers["node-1"].state == servers["node-2"].state == "refused"
-    assert "has no onnxruntime" in servers["node-1"].note and "only jobs of the methods fedavg" in servers["node-2"].note
+    assert "has no onnxruntime" in servers["node-1"].note and "only jobs with the methods fedavg" in servers["node-2"].note
     changed(world, "node-1", onnx=True)
     world.strike("kill_agent", "node-1")
     world.until(lambda: "node-1" in world.answering())
@@ -157,7 +157,7 @@ def test_a_model_with_a_scale_per_node_runs_only_where_that_is_known():
     model = per_node(world, "node-1", "node-2")
     world.wait(3.0)
     assert "numbers of node-1, node-2 only" in world.refused("job.submit", spec=serving_job(model, nodes={"select": {"names": ["node-3"]}}))
-    assert "lacks the numbers of this node" in world.serve(model).servers()["node-3"].note
+    assert "has no input scaling for this node" in world.serve(model).servers()["node-3"].note
     assert {node: world.nodes[node].core.slots["s"].desired.deployment.active.scale.shift for node in world.answering()} == {
         "node-1": (1.0,),
         "node-2": (2.0,),

@@ -214,7 +214,7 @@ def test_a_rollout_of_a_split_model_loses_no_request(fallback: bool) -> None:
     world.load(clients=4, pause_s=0.1)
     new, policy = world.add_export(cnn(1)), {"min_requests": 10, "min_agreement": 0.0}
     if not fallback:
-        assert "say --canary 0%" in world.refused("rollout.start", job="s", model=new)
+        assert "pass --canary 0%" in world.refused("rollout.start", job="s", model=new)
     world.do("rollout.start", job="s", model=new, policy=policy if fallback else {"canary": 0.0})
     world.until(lambda: world.do("rollout.status", job="s")["phase"] == "done")
     world.wait(10.0)

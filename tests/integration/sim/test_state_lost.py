@@ -119,4 +119,4 @@ def test_a_result_that_a_coordinator_did_not_expect_is_handed_in_again():
     assert (status["state"], status["round"]) == ("finished", 5), status["line"]
     assert lost.world.coordinator.results[lost.job]
     events = [event["text"] for event in lost.world.coordinator.request("job.logs", job=lost.job).body["events"]]
-    assert any("hands it in again" in text for text in events)
+    assert any("delivers it again" in text for text in events)

@@ -70,7 +70,7 @@ def test_a_worker_starts_once_its_file_is_there_and_no_later_job_fetches_it_agai
     fleet.client.wait(10.0)
     assert 0 < fleet.lacks(job)[0].have_bytes < FILE.size_bytes
     assert not fleet.world.nodes["node-1"].workers and fleet.disk.size(FILE.digest) is None
-    assert f"fetches file {FILE.digest[:12]}" in str(fleet.world.status(job))
+    assert f"fetching file {FILE.digest[:12]}" in str(fleet.world.status(job))
     assert fleet.world.run(job, 15.0)["state"] == "finished"
     fleet.world.nodes["node-1"].restart()
     assert fleet.world.run(fleet.submit(), 30.0)["state"] == "finished"

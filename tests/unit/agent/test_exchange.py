@@ -57,7 +57,7 @@ def test_a_retained_presence_of_a_former_life_is_not_another_agent():
     assert core.take() == []
     exchange.on_bus(2.0, presence("n0", online=True, retain=False))
     (warning,) = core.take()
-    assert "another agent calls itself pi-1" in warning.text
+    assert "another agent uses the name pi-1" in warning.text
 
 
 def test_a_retained_offline_presence_is_answered():

@@ -38,7 +38,7 @@ def test_an_answer_counts_only_as_the_coordinator_of_the_line_has_made_it():
     for change in ({"insecure": True}, {"site": "hall"}, {"ca": foreign.certificate}, {"public_key": b"x", "refusal": "used"}):
         with pytest.raises(WireError):
             checked_answer(line, key, encode(replace(answer, **change)))
-    with pytest.raises(Refused, match="another CA than the line names"):
+    with pytest.raises(Refused, match="a different CA from the one that the line names"):
         checked_answer(replace(line, ca_key=point_of(foreign.key.public_key())), key, encode(answer))
 
 
@@ -74,8 +74,8 @@ def test_the_clock_chooses_the_words_for_a_key_that_the_broker_does_not_know():
         ("node: pi-2\n", [], 2, "is that of node 'pi-2', the line is for 'pi-1'"),
         ("dutty: 0.5\n", [], 2, "did you mean 'duty'"),
         ("state_dir: /srv\n", ["--install"], 2, "leave it out for a service"),
-        ("# nothing\n", ["--keep-broker"], 2, "has to ask as its own user"),
-        ("# nothing\n", [], 3, "the line is not spent"),
+        ("# nothing\n", ["--keep-broker"], 2, "needs its own user to enrol"),
+        ("# nothing\n", [], 3, "the line is still valid"),
     ],
 )
 def test_a_join_that_cannot_succeed_changes_no_file(
@@ -97,7 +97,7 @@ def test_a_renewal_is_kept_in_the_state_folder_until_the_node_joins_again(tmp_pa
     assert running.identity is not None and running.broker.tls_cert == running.identity.certificate != files.certificate
     new = identities.authority.issue("pi-1", "node", Keyring.read(files).own.public_key, FAR)
     events: queue.SimpleQueue[Renewed] = queue.SimpleQueue()
-    for certificate, problem in ((b"junk", "exit code 1: the certificate is not one of this fleet's CA"), (new, "")):
+    for certificate, problem in ((b"junk", "exit code 1: the certificate was not issued by this fleet's CA"), (new, "")):
         Renewer(running.identity, events.put).offer(certificate)
         assert events.get(timeout=60) == Renewed(problem)
     assert certificate_in(renewable(config, tmp_path).broker.tls_cert, "") == new

@@ -57,9 +57,9 @@ class Node:
 @pytest.mark.parametrize(
     ("policy", "why"),
     [
-        (Policy(operators=("ben",)), "takes no jobs of ada"),
+        (Policy(operators=("ben",)), "accepts no jobs from ada"),
         (Policy(jobs=("digits-*",)), "only jobs named digits-*"),
-        (Policy(methods=("other",)), "only jobs of the methods other"),
+        (Policy(methods=("other",)), "only jobs with the methods other"),
         (Policy(operators=()), "operators: none"),
     ],
 )
@@ -125,7 +125,7 @@ def test_workers_stop_when_the_days_bytes_are_used_and_go_on_the_next_day():
     node.supervisor.on_exited("gait-1", 1, 0, 21.0)
     phase, said = node.state(21.0)
     assert phase == "refused"  # its server goes elsewhere, and a job that has not begun ends with this reason
-    assert "used its 1000 bytes of this day" in said
+    assert "used its daily limit of 1000 bytes" in said
     assert node.supervisor.next_timer(True) == DAY_S
     node.supervisor.on_timer(DAY_S, True)
     assert StartWorker("gait-1", 2) in node.take()

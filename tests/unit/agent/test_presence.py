@@ -128,7 +128,7 @@ def test_another_agent_of_the_same_name_is_warned_of():
     node.herald.show(5.0)
     assert node.herald.on_presence(Presence("pi-1", "n2", online=True), 5.1, leaving=False) is None
     (warning,) = [effect for effect in node.effects if isinstance(effect, Say)]
-    assert warning.warning and "another agent calls itself pi-1" in warning.text
+    assert warning.warning and "another agent uses the name pi-1" in warning.text
     assert node.herald.on_presence(Presence("pi-1", "n1", online=True), 5.2, leaving=False) == pytest.approx(0.2), "its own echo still counts"
 
 

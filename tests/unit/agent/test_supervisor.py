@@ -244,7 +244,7 @@ def test_leaving_stops_the_workers_and_exits_once_after_the_last():
     assert node.take() == [] and node.phases(10.0)["a"] == "queued", "nothing starts while the node drains"
     node.supervisor.on_timer(21.0, connected=True)
     assert node.take() == [StopWorker("b")]
-    node.supervisor.leave(21.5, "asked twice")
+    node.supervisor.leave(21.5, "a second stop signal arrived")
     node.supervisor.on_exited("b", 1, 0, 22.0)
     node.supervisor.on_timer(23.0, connected=True)
     assert node.take() == [Exit()] and node.supervisor.exited

@@ -55,7 +55,7 @@ def test_keys_and_links_out_of_the_folder_never_travel_and_are_named(tmp_path: P
         ("parts/steps.py", "\n\nreturn 1\n", r"parts/steps.py:3: SyntaxError: 'return' outside function"),
         ("parts/steps.py", "\0", r"parts/steps.py.* null bytes"),
         ("login.py", f"KEY = {signing.new_key().decode()!r}", "login.py holds a private key"),
-        ("two\nlines.txt", "", "odd characters; rename it"),
+        ("two\nlines.txt", "", "unsupported characters; rename it"),
     ],
     ids=["syntax", "misplaced", "binary", "key", "name"],
 )

@@ -68,7 +68,7 @@ def test_a_silent_broker_is_asked_again_and_named():
     for now in (0.0, 1.0, AGAIN_S):
         users.on_timer(now)
     assert len(out.take()) == 2 and users.troubles(AGAIN_S) == []
-    assert "takes no changes of its users (no answer)" in users.troubles(LATE_S)[0]
+    assert "does not accept changes to its users (no answer)" in users.troubles(LATE_S)[0]
     for payload in (b"", b"[]", b'{"responses": [7]}', b"[" * 100_000):
         with pytest.raises(WireError):
             users.on_response(3.0, payload)

@@ -76,7 +76,7 @@ def test_only_an_admin_who_signs_gets_a_line_even_where_jobs_are_not_sealed():
     office = Office(operators={"ada": "admin", "bob": "submit"})
     office.credentials = dataclasses.replace(office.credentials, insecure=True)
     office.restart()
-    assert "travel only to a fogctl with `identity:`" in office.ask(office.question("pi-1"), signed=False).error
+    assert "are sent only to a fogctl with `identity:`" in office.ask(office.question("pi-1"), signed=False).error
     assert "needs the role admin" in office.ask(office.question("pi-1"), keyring(office.authority, "bob", "operator")).error
     assert office.join(office.line("pi-1"), new_key()).insecure
 
@@ -127,7 +127,7 @@ def test_a_second_key_needs_replace_keeps_the_record_and_ends_the_first():
     new = office.join(line, new_key()).certificate
     for _ in range(2):
         details = office.ask(ReadNode("pi-1")).body
-        assert details.certificate_ends_at is None and "not of the key that was enrolled last" in details.note
+        assert details.certificate_ends_at is None and "not to the key that was enrolled last" in details.note
         assert (details.tier, details.rights) == ("fog", ("head",))
         office.restart()
     office.hear("pi-1", new)
@@ -158,10 +158,10 @@ def test_a_node_that_stays_away_is_warned_of_and_is_not_renewed_after_the_end():
     old = office.join(office.line("pi-1"), new_key()).certificate
     office.hear("pi-1", old)
     office.now += 355 * DAY
-    assert "its certificate ends in 10.0 days" in office.ask(ReadNode("pi-1")).body.note
+    assert "its certificate expires in 10.0 days" in office.ask(ReadNode("pi-1")).body.note
     office.now += 10 * DAY
     assert not renewals(office.hear("pi-1", old))
-    assert "has ended, and is not renewed any more; `fogctl enroll pi-1 --replace`" in office.ask(ReadNode("pi-1")).body.note
+    assert "has expired, and can no longer be renewed; `fogctl enroll pi-1 --replace`" in office.ask(ReadNode("pi-1")).body.note
 
 
 def test_a_revoked_name_gets_neither_a_line_nor_a_certificate():

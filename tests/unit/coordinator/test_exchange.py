@@ -189,10 +189,10 @@ def test_a_table_that_no_message_holds_is_named_by_the_job_and_not_taken_for_a_s
     assert exchange.frames(running.now, tell) == []
     assert not any(isinstance(effect, Unsent) for effect in exchange.take()), "told once"
     waits = running.look(ReadJob("digits")).waits
-    assert any("pi-1 cannot be told what to run" in wait.what for wait in waits), waits
+    assert any("pi-1 cannot be sent its tasks" in wait.what for wait in waits), waits
     running.ask("node.drain", node="pi-2")
     running.run(30.0)  # another table
-    assert not any("cannot be told" in wait.what for wait in running.look(ReadJob("digits")).waits)
+    assert not any("cannot be sent its tasks" in wait.what for wait in running.look(ReadJob("digits")).waits)
 
 
 # -- results -------------------------------------------------------------------------------
@@ -288,4 +288,4 @@ def test_a_result_that_does_not_fit_is_not_stored_and_the_job_fails_with_its_nod
     assert [type(each) for each in said] == [LetterRefused]
     assert running.core is not None
     job = running.core.book["digits"].job
-    assert (job.state, "server on cloud-1 handed in a result that does not fit" in job.why) == ("failed", True)
+    assert (job.state, "server on cloud-1 delivered an invalid result" in job.why) == ("failed", True)

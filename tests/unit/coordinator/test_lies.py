@@ -118,7 +118,7 @@ def test_one_node_alone_does_not_use_up_a_budget(budgets: dict[str, int], restar
     said["pi-1"] = (5000.0, 50_000)
     world.run(15.0)
     assert not job_of(world).stop and "pi-1" not in world.live().values()
-    assert any(event["text"].startswith("pi-1 leaves the job, which goes on") for event in world.body("job.logs", job="digits")["events"])
+    assert any(event["text"].startswith("pi-1 is removed from the job, which continues") for event in world.body("job.logs", job="digits")["events"])
     said["pi-2"] = (5000.0, 50_000)  # one of the two may be right
     world.run(2.0)
     assert job_of(world).stop

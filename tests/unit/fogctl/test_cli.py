@@ -113,7 +113,7 @@ def test_a_model_shows_what_its_blocks_cost(capsys: pytest.CaptureFixture[str]) 
         ("{select: {names: [agent-1, pi-9]}}", "nodes.select.names: the demo has no pi-9; it has cloud-1 (cloud, cloud), agent-1 (edge, home)"),
         ("{select: {tier: [thing, fog]}}", "nodes.select: the demo has no such node; it has cloud-1"),
         ("{select: {site: [hall-2]}}", "nodes.select: the demo has no such node"),
-        ("{select: {tier: [edge]}, count: 5}", "nodes.count: 5 nodes wanted, the demo has 2 that fit; say --agents 5"),
+        ("{select: {tier: [edge]}, count: 5}", "nodes.count: 5 nodes wanted, the demo has 2 that fit; pass --agents 5"),
     ],
 )
 def test_a_demo_whose_nodes_can_never_be_there_is_refused_at_once(capsys: pytest.CaptureFixture[str], tmp_path: Path, nodes: str, said: str) -> None:
@@ -199,5 +199,5 @@ def test_a_fault_of_ours_is_one_line_too_unless_debug(capsys: pytest.CaptureFixt
     runner = CliRunner()
     result = runner.invoke(app, ["--json"])
     assert result.exit_code == 1
-    assert "a fault of fogctl in test_cli.py:" in error_of(result.stdout)["message"]
+    assert "internal error in fogctl in test_cli.py:" in error_of(result.stdout)["message"]
     assert isinstance(runner.invoke(app, ["--debug"]).exception, KeyError)

@@ -26,7 +26,7 @@ UsePurpose = Literal["deployed", "candidate", "way_back", "input", "code"]
 _PURPOSES: Final = {
     "deployed": "deployed by",
     "candidate": "in a rollout of",
-    "way_back": "the way back of",
+    "way_back": "the rollback target of",
     "input": "read by",
     "code": "the code of",
 }

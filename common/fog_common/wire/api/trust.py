@@ -38,16 +38,13 @@ class NodeRecord(Struct, frozen=True, forbid_unknown_fields=True):
     site: Id
     """The node's site. The agent's `site` must be the same, or the node receives nothing from the coordinator."""
     rights: tuple[Right, ...] | None = None
-    """What the node may do, besides training on its own data:
+    """What the node may do, besides training on its own data. With `aggregate` it may run a job's server and any other task without data, with
+    `head` it may be a cluster head, and with `hold_copies` it may hold replicas of checkpoints. With `see_samples` it may receive samples,
+    activations or labels of other nodes, and hold replicas of tasks that do. With `infer` it may send requests to served models as plain MQTT
+    messages.
 
-    - `aggregate`: run a job's server, and any other task without data.
-    - `head`: act as a cluster head.
-    - `hold_copies`: hold replicas of other tasks' checkpoints.
-    - `see_samples`: receive samples, activations or labels of other nodes, and hold replicas of tasks that do.
-    - `infer`: send requests to served models as plain MQTT messages.
-
-    With `null`, the tier decides: `thing` has `hold_copies`, `edge` also has `head`, and `fog` and `cloud` have every right except `infer`. A
-    device has only `infer`.
+    If this is `null`, the tier decides: `thing` has `hold_copies`, `edge` also has `head`, and `fog` and `cloud` have every right except `infer`.
+    A device has only `infer`.
     """
     device: bool = False
     """Set this for a device: a user that runs no agent and only sends requests to served models. It is never given tasks."""

@@ -17,7 +17,7 @@ def test_each_set_is_opened_whatever_becomes_of_the_others(tmp_path: Path, monke
     (tmp_path / "random.py").write_text("raise SystemExit('not this one')\n")
     monkeypatch.chdir(tmp_path)
     broken, pets = opened({"pets": "pets.csv", "broken": "pets"})
-    assert pets.text == "pets: 16 rows to train and 4 to test, shape [1], columns a, 2 classes (cat: 10, dog: 10)"
+    assert pets.text == "pets: 16 training and 4 test samples, shape [1], columns a, 2 classes (cat: 10, dog: 10)"
     assert "not found in pets" in broken.problem
 
 
@@ -31,4 +31,4 @@ def test_a_reader_that_ends_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 def test_class_counts_that_the_policy_withholds_are_not_announced():
     core = fresh(policy=Policy(withhold=("class_counts",)))
     core.on_contents((Contents("pets", 16, 4, (1,), 2, {"cat": 10, "dog": 10}),), 2.0)
-    assert core.profile.contents[0].text == "pets: 16 rows to train and 4 to test, shape [1], 2 classes"
+    assert core.profile.contents[0].text == "pets: 16 training and 4 test samples, shape [1], 2 classes"

@@ -95,7 +95,7 @@ def test_the_candidate_of_a_rollout_stays_and_then_its_way_back():
     world.do("rollout.steer", job="s", action="promote")
     world.until(lambda: world.do("rollout.status")["phase"] == "done")
     add(world, 1)
-    assert "is the way back of job s" in world.refused("model.rm", model="m:1")
+    assert "is the rollback target of job s" in world.refused("model.rm", model="m:1")
     assert listed(world)[-3:] == ["m:4", "m:2", "m:1"]
 
 

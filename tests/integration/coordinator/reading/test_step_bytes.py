@@ -116,7 +116,7 @@ def test_tensors_alone_are_the_formula_and_what_else_was_sent_is_shown(method: d
     assert step.measured > step.tensors
     assert step.measured == pytest.approx(status.bytes.total / step.steps)
     assert step.error == pytest.approx(step.measured / step.formula - 1)
-    text = dict(summary(status))["bytes a step"]
+    text = dict(summary(status))["bytes per step"]
     assert "measured" in text
     assert "by formula, +" in text
     assert "the paper counts" in text
@@ -125,4 +125,4 @@ def test_tensors_alone_are_the_formula_and_what_else_was_sent_is_shown(method: d
 def test_a_job_without_a_formula_says_nothing_of_it() -> None:
     status = status_of({"name": "gossip", "local_steps": 2}, {"rounds": 2})
     assert status.step_bytes is None
-    assert "bytes a step" not in dict(summary(status))
+    assert "bytes per step" not in dict(summary(status))

@@ -189,7 +189,7 @@ def test_a_save_of_another_version_is_refused_and_does_not_end_the_worker():
     shelf.add(Record("server", "server", 5, 1.0, msgspec.msgpack.encode({"lived": "elsewhere"}), b"\x90", b"\x90", ()), replica=False)
     core.on_prepared(0.0, Prepared(JOB, backend, disk=JobDisk({}, []), shelf=shelf))
     assert core.phase == "refused"
-    assert "the Save of server here is of another version of foglearn" in core.problems[0]
+    assert "the checkpoint of server on this node comes from another version of foglearn" in core.problems[0]
 
 
 def test_an_event_that_a_phase_does_not_know_is_a_fault():
@@ -249,7 +249,7 @@ def test_a_full_disk_is_asked_again_until_it_takes_the_save():
     report(core, 0.0)
     core.on_save_refused(1.0, "No space left on device")
     state = report(core, 1.0)
-    assert state.problems == ("cannot save: No space left on device; free some space, the job goes on from there",)
+    assert state.problems == ("cannot write a checkpoint: No space left on device; free some space, and the job will continue",)
     assert (state.waited_s, state.retry_s) == (0.0, RETRY_S)
     core.on_timer(1.0 + RETRY_S)
     assert some(core.take(), Persist) == [save]

@@ -169,7 +169,7 @@ def test_copies_do_not_fill_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyP
     made, held = record("server", 1, ("a",))
     store = JobStore(tmp_path, "digits")
     monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(total=32 << 30, free=OWN_BYTES))
-    with pytest.raises(OSError, match="no room for a copy"):
+    with pytest.raises(OSError, match="no room for a replica"):
         store.write(made, True, held.get)
     store.write(made, False, held.get)
     assert store.load().labels("server") == (1,)

@@ -54,7 +54,7 @@ FORGERIES: dict[str, DesiredJob] = {
     "signed by a node": granted(by=OTHER),
     "of another fleet": granted(by=keyring(Authority.new("main"), "coordinator", "coordinator")),
     "for another node": granted(to=OTHER),
-    "of another job": granted(replace(TABLE, job="k")),
+    "belongs to another job": granted(replace(TABLE, job="k")),
     "without its grant": replace(GOOD, grant=None),
 }
 

@@ -88,7 +88,7 @@ def test_a_page_that_cannot_be_read_holds_up_what_comes_behind_it():
 
 
 def test_a_torn_log_is_an_error_of_the_wire():
-    with pytest.raises(WireError, match="rounds of a save"):
+    with pytest.raises(WireError, match="rounds of a checkpoint"):
         ClosedRounds(BlobTable(), b"\x93\x01")
 
 

@@ -222,7 +222,7 @@ def test_copies_of_one_node_have_a_limit_and_the_job_goes_on(monkeypatch: pytest
     saved(net, "cloud-1", 8, (Finish(),))
     net.place(table(1, "cloud-1"))
     assert net.write() == [] and refusals(net, "node-1", "copies_full") == 1
-    assert net.hosts["cloud-1"].problems == ("node-1 keeps no copies of server's Saves: holds at most 0 MB of Saves for one node",)
+    assert net.hosts["cloud-1"].problems == ("node-1 holds no replicas of server's checkpoints: holds at most 0 MB of checkpoints for one node",)
     assert net.results[:1] == ["cloud-1"]
 
 

@@ -25,7 +25,7 @@ def test_a_buddy_that_never_answers_stops_no_job():
     assert host.root_saved == -1
     puppets.later(PATIENCE_S / 2 + 1)
     assert host.root_saved == 1
-    assert host.problems == ("m keeps no copies of root's Saves: it does not take them",)
+    assert host.problems == ("m holds no replicas of root's checkpoints: it does not accept them",)
     assert host.task_states(puppets.now)[0].refusers == ("m",)
     puppets.compute()
     puppets.write()
@@ -79,7 +79,7 @@ def test_a_task_begins_anew_only_if_everybody_says_that_there_is_no_save():
         puppets.later(PATIENCE_S + 1)
         puppets.place(**table)
         assert puppets.running("k") == ["near"]
-    assert puppets.hosts["k"].problems == ("n does not send the newest Save of root",)
+    assert puppets.hosts["k"].problems == ("n does not send the latest checkpoint of root",)
     puppets.deaf = set()
     puppets.later(PATIENCE_S + 1)
     puppets.write()

@@ -146,7 +146,7 @@ def test_a_refused_copy_stops_no_job():
     puppets.hosts[node].on_unfit(0.0, persist.record, persist.replica, "no such blob")
     puppets.settle()
     assert puppets.hosts["n"].root_saved == 1
-    assert puppets.hosts["n"].problems == ("m keeps no copies of root's Saves: malformed",)
+    assert puppets.hosts["n"].problems == ("m holds no replicas of root's checkpoints: malformed",)
 
 
 @pytest.mark.thorough

@@ -73,9 +73,7 @@ def test_frames_that_come_before_their_key_count_when_it_comes() -> None:
     assert len(ada.acked) == 2 and not ada.endpoint.counters and not bob.endpoint.rejected
 
 
-@pytest.mark.parametrize(
-    ("reason", "words"), [("unknown_key", "a key that this node lacks"), ("old_key", "a former key"), ("unsealed", "not sealed")]
-)
+@pytest.mark.parametrize(("reason", "words"), [("unknown_key", "a key that this node lacks"), ("old_key", "an old key"), ("unsealed", "not sealed")])
 def test_a_lasting_failure_is_a_problem_until_it_ends(reason: str, words: str) -> None:
     net, second = Net(key=new_key()), new_key()
     ada, bob = pair(net)

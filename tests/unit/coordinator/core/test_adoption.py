@@ -80,7 +80,7 @@ def test_a_table_that_this_coordinator_did_not_make_is_left_alone_and_shown():
     world.run(30.0)
     assert world.body("job.list")["jobs"] == []
     assert workers(world) == running
-    text = "runs digits, which this coordinator does not know: its table is not of this coordinator"
+    text = "runs digits, which this coordinator does not know: its table was not made by this coordinator"
     assert world.body("node.show", node="pi-1")["note"].startswith(text)
     assert [line.partition(" ")[0] for line in world.body("ping")["unknown"]] == ["cloud-1", "pi-1", "pi-2", "pi-3"]
 

@@ -35,7 +35,7 @@ def test_a_finished_job_waits_a_moment_for_the_last_figures_of_its_workers():
     world.core.on_result(world.now, "digits", {}, "d" * 64)
     world.core.on_heartbeat(world.now, Heartbeat("pi-1", node.nonce, node.desired, (worker,), uptime_s=world.now - node.born))
     assert world.status()["state"] == "running"
-    assert world.status()["line"] == "the result is here; cloud-1, pi-1, pi-2, pi-3 finish"
+    assert world.status()["line"] == "the result has arrived; waiting for cloud-1, pi-1, pi-2, pi-3 to finish"
     world.run(1.0)
     assert world.status()["state"] == "finished"
     assert world.status()["bytes"]["up"] >= 5_000

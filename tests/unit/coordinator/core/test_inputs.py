@@ -82,10 +82,10 @@ def test_every_task_hears_how_many_rows_a_slot_had_when_the_job_began():
 def test_a_column_whose_differences_the_common_scale_loses_on_a_node_is_said():
     world = begun(Owner("pi-1", examples=examples(30, 0.0)), Owner("pi-2", examples=examples(30, 1e9)), Owner("pi-3", examples=examples(30, 1e5)))
     texts = [event["text"] for event in world.body("job.logs", job="digits")["events"]]
-    said = [text for text in texts if "to the model all rows have the same a, b" in text]
+    said = [text for text in texts if "after scaling, all its samples have nearly the same a, b" in text]
     assert [text.split(":")[0] for text in said] == ["pi-1", "pi-2", "pi-3"]
     calm = begun(Owner("pi-1", examples=examples(30, 0.0)), Owner("pi-2", examples=examples(30, 1e5)))
-    assert not any("to the model" in event["text"] for event in calm.body("job.logs", job="digits")["events"])
+    assert not any("after scaling" in event["text"] for event in calm.body("job.logs", job="digits")["events"])
 
 
 def test_it_stays_for_late_joiners_for_restarted_workers_and_over_a_restart_of_the_coordinator():

@@ -39,7 +39,7 @@ def test_without_a_copy_the_server_waits_for_its_node():
     world.run(2.0)
     world.kill("cloud-1")
     world.run(120.0)
-    assert "its only Save is there" in world.status()["line"]
+    assert "its only checkpoint is there" in world.status()["line"]
     assert "server" not in world.live()
     world.boot("cloud-1")
     world.run(2.0)

@@ -47,7 +47,7 @@ def test_a_node_that_calls_itself_cloud_is_not_given_the_server_on_a_drain():
     world.body("node.drain", node="cloud-1")
     world.run(30.0)
     assert world.live()["server"] == "cloud-1"  # nobody else may aggregate
-    assert "its agent says tier cloud, its record edge" in note(world, "nd")
+    assert "its agent announces tier cloud, but its record has edge" in note(world, "nd")
     assert any("no right to aggregate" in wait["what"] for wait in world.status()["waits"]), world.status()["waits"]
     world.body("node.set", node="nd", rights=["aggregate"])
     world.run(30.0)
@@ -65,7 +65,7 @@ def test_a_node_without_a_record_is_seen_and_gets_nothing_to_run_until_it_is_adm
     world.run(5.0)
     assert (world.status()["state"], world.status()["why"]) == ("waiting_nodes", "new: no operator has admitted it (`fogctl node set`)")
     refused = world.ask("node.set", node="new", tier="edge")
-    assert (refused.exit_code, refused.error) == (2, "node 'new' has no record yet: say --site, too")
+    assert (refused.exit_code, refused.error) == (2, "node 'new' has no record yet: pass --site, too")
     world.body("node.set", node="new", tier="edge", site="home")
     world.run(5.0)
     assert world.status()["state"] == "running"
@@ -93,7 +93,7 @@ def test_a_record_outlives_the_coordinator_and_wins_over_its_file():
 
 def test_a_node_at_another_site_than_its_record_says_gets_nothing_to_run():
     world = fleet(StandIn("nd", "edge", "hall"))
-    assert "its agent is at site hall and hears nothing at home" in note(world, "nd")
+    assert "its agent is at site hall, but its record has site home" in note(world, "nd")
     world.submit()
     world.run(5.0)
     assert "nd" not in world.live().values()

@@ -44,7 +44,7 @@ def test_a_node_with_data_that_is_gone_is_waited_for_and_the_wait_is_shown():
     status = world.status()
     assert (status["view"], world.live()["trainer-1"]) == (view, "pi-2")
     wait = next(wait for wait in status["waits"] if wait["who"] == ["pi-2"])
-    assert wait["what"] == "pi-2 is gone, its connection ended; the round goes on without trainer-1 in"
+    assert wait["what"] == "pi-2 is gone, its connection ended; the round continues without trainer-1 in"
     assert (round(wait["since_s"]), round(wait["until_s"])) == (3, 7)
     world.run(9.0)
     assert "trainer-1" not in world.live()
@@ -63,7 +63,7 @@ def test_a_worker_that_ended_is_waited_for_and_its_next_life_joins_at_once():
     status = world.status()
     assert (status["view"], "trainer-1" in world.live()) == (view, True)
     wait = next(wait for wait in status["waits"] if wait["who"] == ["pi-2"])
-    assert wait["what"] == "trainer-1 waits for pi-2: worker exited: killed by SIGKILL; the round goes on without it in"
+    assert wait["what"] == "trainer-1 waits for pi-2: worker exited: killed by SIGKILL; the round continues without it in"
     world.deliver("", Heartbeat("pi-2", node.nonce, 99, (WorkerState("digits", 2, "ready", view=view),), uptime_s=world.now + 2.0))
     world.core.on_timer(world.now + 0.4)
     placement = world.core.placement(world.core.book["digits"].job)
@@ -104,7 +104,7 @@ def test_a_job_goes_on_without_nodes_that_gave_it_up_until_none_with_data_is_lef
         given_up(world, name)
     assert world.status()["state"] == "running"
     texts = [event["text"] for event in world.body("job.logs", job="digits")["events"]]
-    assert any(line.endswith("pi-1, pi-2 gave the job up: its worker ended 8 times") for line in texts)
+    assert any(line.endswith("pi-1, pi-2 gave up the job: its worker ended 8 times") for line in texts)
     given_up(world, "pi-3")
     status = world.status()
     assert (status["state"], status["why"]) == ("failed", "pi-1, pi-2, pi-3: its worker ended 8 times")
@@ -210,7 +210,7 @@ def test_silence_means_offline_but_not_while_the_coordinator_itself_is_cut_off()
     assert "trainer-1" in world.live()
     world.run(10.0)
     assert "trainer-1" not in world.live()
-    assert "nothing heard for 20 s" in world.status()["line"]
+    assert "no heartbeat for 20 s" in world.status()["line"]
 
 
 def test_an_unknown_node_is_asked_who_it_is():
@@ -279,7 +279,7 @@ def test_a_node_without_a_slot_watches_until_one_is_free_for_good():
     assert world.status()["watching"] == ["pi-2"]
     assert not world.nodes["pi-2"].jobs
     texts = [event["text"] for event in world.body("job.logs", job="digits")["events"]]
-    assert "pi-4 is here, but no slot is free: it watches, and takes the next one" in texts
+    assert "pi-4 is online, but no slot is free: it stands by for the next one" in texts
     assert "pi-4 takes slot 1 of pi-2, which is gone for good" in texts
 
 

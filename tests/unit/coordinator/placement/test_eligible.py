@@ -40,7 +40,7 @@ def test_a_node_without_a_refusal_may_take_the_task():
     ("changed", "kind", "text"),
     [
         ({"state": OFFLINE, "why": "its connection ended"}, "offline", "offline: its connection ended"),
-        ({"state": UNKNOWN}, "unheard", "not heard of yet"),
+        ({"state": UNKNOWN}, "unheard", "not seen yet"),
         ({"drain": True}, "leaving", "draining"),
         ({"goodbye": True}, "leaving", "draining"),
     ],

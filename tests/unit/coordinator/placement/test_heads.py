@@ -296,7 +296,7 @@ def test_a_named_head_is_refused_like_any_node(job: dict[str, Any], why: str):
     world.run(2.0)
     assert world.status()["line"] == f"waiting for nodes: topology.parents: {why}"
     plan = world.ask("job.plan", spec={"name": "x", "model": {"name": "mlp"}, **FOG, "topology": NAMED, **job})
-    assert plan.exit_code and plan.error == f"nobody could run it now: topology.parents: {why}"
+    assert plan.exit_code and plan.error == f"it could not run now: topology.parents: {why}"
 
 
 def test_a_job_begins_once_the_heads_that_it_names_can_take_their_tasks():

@@ -167,7 +167,7 @@ def test_watts_that_nobody_has_configured_are_said_to_be_assumed():
     assert world.status()["plan"]["predicted"]["assumed"] == [
         "3 W at rest: pi-1, pi-2",
         "1.5 W more while computing: pi-2",
-        "1e-08 J a byte: pi-1, pi-2",
+        "1e-08 J per byte: pi-1, pi-2",
     ]
 
 
@@ -285,7 +285,7 @@ def test_job_plan_names_nodes_that_nobody_has_heard_of():
 def test_job_plan_of_what_nobody_could_run_is_refused():
     world = fleet(Measured("cloud-1", "cloud", "cloud", flops=1e8))
     reply = world.ask("job.plan", spec={"name": "digits", **CUT_JOB})
-    assert (reply.exit_code, reply.error) == (4, "nobody could run it now: no node online that is of tier thing or edge")
+    assert (reply.exit_code, reply.error) == (4, "it could not run now: no node online that is of tier thing or edge")
     assert world.ask("job.plan", spec={"name": "digits", **CUT_JOB, "placement": {"objective": "speed"}}).exit_code == 2
 
 

@@ -41,8 +41,8 @@ def test_each_role_may_do_its_own(world: World):
     for user, verb, arguments, said in (
         ("eve", "job.submit", {"spec": {**SPEC, "name": "two"}}, "job.submit needs the role submit; operator 'eve' has read"),
         ("ben", "node.drain", {"node": "pi-1"}, "node.drain needs the role admin; operator 'ben' has submit"),
-        ("mallory", "ping", {}, "user 'mallory' is no operator of this fleet"),
-        ("pi-1", "job.list", {}, "'pi-1' is a node, and nodes ask for nothing"),
+        ("mallory", "ping", {}, "user 'mallory' is not an operator of this fleet"),
+        ("pi-1", "job.list", {}, "'pi-1' is a node, and nodes may not send requests to the coordinator"),
     ):
         reply = ask(world, user, verb, **arguments)
         assert reply.exit_code == 4 and said in reply.error, reply.error

@@ -73,7 +73,7 @@ def test_a_wait_that_was_short_when_it_was_reported_is_not_told():
     assert not any("trainer-0" in wait["what"] for wait in world.status()["waits"])
 
 
-@pytest.mark.parametrize(("awaited_s", "more"), [(0.1, []), (3.0, ["a message to or from trainer-0 on pi-1 has been on its way"])])
+@pytest.mark.parametrize(("awaited_s", "more"), [(0.1, []), (3.0, ["a message to or from trainer-0 on pi-1 has been in transit"])])
 def test_no_task_waits_for_a_round_while_the_round_waits_for_a_node(awaited_s: float, more: list[str]):
     world = running()
     status = world.status()
@@ -96,7 +96,7 @@ def test_a_drain_says_since_when():
 def test_a_worker_that_starts_again_says_when():
     world = running(rules=Rules(return_s=0.0))
     report(world, "pi-1", WorkerState("digits", 1, "exited", problems=("exit code 1",), waited_s=2.0, retry_s=6.0))
-    found = wait(world.status(), "trainer-0 waits for pi-1: worker exited: exit code 1, starts again in")
+    found = wait(world.status(), "trainer-0 waits for pi-1: worker exited: exit code 1, restarts in")
     assert (round(found["since_s"]), round(found["until_s"])) == (2, 6)
 
 
@@ -119,7 +119,7 @@ def test_what_was_not_heard_of_since_the_coordinators_start_is_a_wait_that_ends(
     world.start_core()
     assert world.core is not None
     world.core.on_timer(world.now + 0.01)
-    found = wait(world.status(), "server is taken to run on cloud-1, which was not heard of yet")
+    found = wait(world.status(), "server is assumed to run on cloud-1, which has not been seen yet")
     assert found["until_s"] is not None
     assert found["until_s"] <= world.rules.silent_s
     assert "computing" not in world.status()["line"]
@@ -131,7 +131,7 @@ def test_a_node_that_says_nothing_on_its_new_connection_is_waited_for_until_it_c
     registry, node = world.core.registry, world.core.registry.get("cloud-1")
     assert node is not None
     world.core.on_announce(world.now, Announce("cloud-1", "another", node.profile))
-    found = wait(world.status(), "server is taken to run on cloud-1, which was not heard of yet")
+    found = wait(world.status(), "server is assumed to run on cloud-1, which has not been seen yet")
     assert found["until_s"] == pytest.approx(world.rules.silent_s)
     end = world.now + found["until_s"]
     assert node not in registry.silent(end - 0.01)

@@ -149,7 +149,7 @@ def test_one_crash_is_chance_and_two_are_not():
     assert (nodes.run(), nodes.rollout.why) == ("rolled_back", "n0: its worker ended 2 times: killed by SIGSEGV")
 
 
-@pytest.mark.parametrize(("loading", "hung", "cause"), [(0, [], "the file has not arrived"), (4, ["n0"], "the load does not end")])
+@pytest.mark.parametrize(("loading", "hung", "cause"), [(0, [], "the file has not arrived"), (4, ["n0"], "loading does not finish")])
 def test_a_worker_is_replaced_if_its_load_hangs_but_not_for_a_slow_download(loading: int, hung: list[str], cause: str):
     nodes = Nodes(load_timeout_s=10.0)
     nodes.deaf, nodes.states["n0"] = {"n0"}, ServingState(3, (3,), attempt=1, loading=loading)

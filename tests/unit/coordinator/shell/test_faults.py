@@ -111,7 +111,7 @@ def test_a_job_that_cannot_be_handled_fails_and_the_others_go_on(office: Office,
         office.wait(2.0)
         office.greet()
     bad = office.core.book["bad"].job
-    assert (bad.state, bad.why.startswith("a fault of the coordinator: ZeroDivisionError")) == ("failed", True), bad.why
+    assert (bad.state, bad.why.startswith("internal error in the coordinator: ZeroDivisionError")) == ("failed", True), bad.why
     assert bad.view < 1000, "nothing is left of the half change"
     assert office.core.book["good"].job.state == "preparing" and office.core.validate_state() == []
     assert max(len(record.getMessage().splitlines()) for record in caplog.records) <= LINES + 1
@@ -122,7 +122,7 @@ def test_who_sends_what_hits_faults_is_not_heard_for_a_while(office: Office, mon
     for _ in range(FAULTS + 2):
         office.hear("pi-1", Heartbeat("pi-1", "n"))
     assert office.service.rejected["quarantined"] >= 2
-    assert "is not heard for" in office.ask("node.show", node="pi-1").body["note"]
+    assert "is ignored for" in office.ask("node.show", node="pi-1").body["note"]
     begun = office.begun
     office.hear("pi-1", Heartbeat("pi-1", "n"))
     assert office.begun == begun
@@ -155,7 +155,7 @@ def test_a_question_that_hits_a_fault_is_answered_with_it(office: Office, monkey
     broken(monkeypatch, Core, "add_job", lambda *_: True)
     for _ in range(2 * FAULTS):
         reply = office.ask("job.submit", spec={"name": "digits", **SPEC})
-        assert (reply.exit_code, reply.error.startswith("a fault of the coordinator: ZeroDivisionError")) == (1, True)
+        assert (reply.exit_code, reply.error.startswith("internal error in the coordinator: ZeroDivisionError")) == (1, True)
     monkeypatch.undo()
     assert not office.ask("job.submit", spec={"name": "digits", **SPEC}).exit_code
 

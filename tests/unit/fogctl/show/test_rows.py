@@ -41,14 +41,14 @@ def lines(*row_s: float, terms: RowTerms = RowTerms(), tasks: tuple[PlannedTask,
 
 def test_the_plan_says_who_sends_what_and_what_it_saves():
     first, *flows, speeds, guesses = lines(0.04, 0.01, 0.01, guessed=("speed",))
-    assert first == "the plan for the rows saves 50% of their cost; modelled, with as many rows at each node:"
+    assert first == "moving the samples saves 50% of their cost; modelled, with the same number of samples on each node:"
     assert flows and all(line.startswith("  pi-0 sends ") for line in flows)
-    assert speeds.startswith("  1000 rows take 40") and "s on pi-0, 10" in speeds
+    assert speeds.startswith("  1000 samples take 40") and "s on pi-0, 10" in speeds
     assert guesses == "  not measured yet, guessed by tier: pi-0 (speed); pi-1 (speed); pi-2 (speed)"
 
 
 def test_rows_without_consent_stay_in_the_plan():
-    assert "  each node processes its own rows" in lines(0.02, 0.01, terms=RowTerms(rows_to=Circle()))
+    assert "  each node processes its own samples" in lines(0.02, 0.01, terms=RowTerms(rows_to=Circle()))
 
 
 def test_a_job_that_plans_no_flows_says_nothing():
@@ -71,7 +71,7 @@ def test_measured_costs_stand_beside_the_planned_ones():
     text = "3.5 (processing 3, sending 0.5, discarding 0)"
     assert moved_rows(moved) == [
         ("rows", "1,200 sent (pi-1 -> pi-2 1,200), 3 discarded"),
-        ("their cost, rounds 3 on", text),
+        ("their cost from round 3", text),
         ("the same as planned", text),
     ]
     assert moved_rows(None) == []

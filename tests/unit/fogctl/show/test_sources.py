@@ -26,12 +26,12 @@ def test_the_closing_table_says_it_for_each_source_the_best_one_first():
     assert [line for line in summary_lines(status, details=False) if line.startswith("source")] == [
         "source camera-1            adds 12.3 points, costs at most 42 % of the bytes",
         "source camera-4            adds 0.3 points, costs 21 % of the bytes",
-        "source camera-2            worth unknown, costs 20 % of the bytes, not in the last round",
+        "source camera-2            contribution unknown, costs 20 % of the bytes, not in the last round",
     ]
     assert [line.split("  ")[-1].strip() for line in details(status) if line.startswith("  source")] == [
         "adds 12.3 points, costs at most 42 % of the bytes, has 50 % of the weights (pi-1, which serves junction, too; round 20)",
         "adds 0.3 points, costs 21 % of the bytes, has 8 % of the weights (pi-4; round 20)",
-        "worth unknown, costs 20 % of the bytes, not in the last round (pi-2)",
+        "contribution unknown, costs 20 % of the bytes, not in the last round (pi-2)",
     ]
     assert not [line for line in summary_lines(status_of("finished", 3)) if "source" in line]
 
@@ -48,7 +48,7 @@ def test_of_many_sources_the_best_and_the_worst_are_shown():
     many = [replace(CAMERAS[0], name=f"camera-{number}", adds=number / 100) for number in range(30)]
     rows = source_rows(many, (ACCURACY,))
     assert len(rows) == SHOWN + 1
-    assert (rows[0][0], rows[SHOWN // 2], rows[-1][0]) == ("source camera-29", ("18 sources more", "--json names them"), "source camera-0")
+    assert (rows[0][0], rows[SHOWN // 2], rows[-1][0]) == ("source camera-29", ("18 more sources", "--json names them"), "source camera-0")
 
 
 def test_top_names_the_best_and_the_worst_source_in_the_line_of_the_job():

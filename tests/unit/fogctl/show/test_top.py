@@ -150,7 +150,7 @@ def test_a_job_without_rounds_has_no_picture(tmp_path: Path):
         draw(status_of("queued", 0), tmp_path / "x.png")
 
 
-@pytest.mark.parametrize(("out", "what"), [("x.bmp", "a picture ends in"), ("nowhere/x.png", "does not exist")])
+@pytest.mark.parametrize(("out", "what"), [("x.bmp", "the file name must end in"), ("nowhere/x.png", "does not exist")])
 def test_a_picture_that_cannot_be_written_is_refused_first(tmp_path: Path, out: str, what: str):
     with pytest.raises(ConfigError, match=what):
         checked(tmp_path / out)

@@ -76,7 +76,7 @@ def test_other_public_rows_end_a_job_before_it_begins_and_keep_a_later_worker_ou
     nodes[1].restart_worker(world.now, "digits")
     world.run(20.0)
     assert sorted(world.live()) == ["server", "trainer-0"]
-    assert any("its rows of data.public are not those" in wait["what"] for wait in world.status()["waits"])
+    assert any("its samples of data.public differ from those" in wait["what"] for wait in world.status()["waits"])
 
 
 def test_nodes_that_agree_are_named_together(tmp_path: Path):
@@ -144,7 +144,7 @@ def test_a_label_beyond_the_model_is_named_by_the_worker(tmp_path: Path):
     [
         ("ant dog", 3, "its labels mean ant, dog, those of the job cat, dog"),
         ("0 1", 3, "its labels mean the numbers 0 to 1, those of the job cat, dog"),
-        ("cat dog", 4, "its data has 4 classes, the job's model 3"),
+        ("cat dog", 4, "its data has 4 classes, but the job's model has 3"),
     ],
 )
 def test_a_worker_that_comes_later_with_other_labels_waits_outside_and_is_named(tmp_path: Path, labels: str, classes: int, said: str):
