@@ -16,13 +16,13 @@ from __future__ import annotations
 
 
 class FogError(Exception):
-    """Everything we raise on purpose."""
+    """The base class of all errors that foglearn raises on purpose."""
 
     exit_code = 1
 
 
 class ConfigError(FogError):
-    """A file, key or option of the user is wrong: what, where, what is allowed."""
+    """A file, key or option is wrong. The message names the place and what is allowed."""
 
     exit_code = 2
 
@@ -34,13 +34,13 @@ class Unreachable(FogError):
 
 
 class Refused(FogError):
-    """A policy or a permission says no."""
+    """A policy or a missing permission forbids the request."""
 
     exit_code = 4
 
 
 class TimedOut(FogError):
-    """Waiting ended before the thing that was waited for happened."""
+    """A time limit expired while waiting."""
 
     exit_code = 5
 

@@ -134,8 +134,8 @@ def test_the_check_of_certificates_names_the_file(secure: Broker, keys: Identiti
     assert checked_certificates("pi-1", BrokerConfig(), None) == ""
     Path(shutil.copy(files.key, tmp_path / "open.key")).chmod(0o644)
     for words, user, broker, identity in (
-        ("identity.certificate: .* is that of pi-1, not of pi-2", "pi-2", access(secure, files), files),
-        ("broker.tls_cert: .* is that of old, not of pi-1", "pi-1", access(secure, old), files),
+        ("identity.certificate: .* was issued to pi-1, not to pi-2", "pi-2", access(secure, files), files),
+        ("broker.tls_cert: .* was issued to old, not to pi-1", "pi-1", access(secure, old), files),
         ("node-old.crt expired on", "old", BrokerConfig(), old),
         ("every user of this machine can read", "pi-1", access(secure, files, tls_key=str(tmp_path / "open.key")), files),
     ):

@@ -20,11 +20,14 @@ from fog_coordinator.state.broker_users import COMMANDS, RESPONSES
 
 ITERATIONS: Final = 101
 """Number of iterations of mosquitto_passwd; 192 random bits need no more."""
-QUOTAS: Final = (
-    "# The queue of one slow or absent subscriber. Senders keep less than this in flight to it.\n# Beyond 250 nodes, allow four messages per "
-    "node: the coordinator gets that many at once when it starts (see `fogctl docs scale`).\nmax_queued_messages 1000\nmax_queued_bytes "
-    "268435456\n# foglearn leaves no sessions behind; those of others are removed.\npersistent_client_expiration 1h\n"
-)
+QUOTAS: Final = """\
+# The queue of one slow or absent subscriber. Senders keep less than this in flight to it.
+# Beyond 250 nodes, allow four messages per node: the coordinator gets that many at once when it starts (see `fogctl docs scale`).
+max_queued_messages 1000
+max_queued_bytes 268435456
+# foglearn leaves no sessions behind; those of others are removed.
+persistent_client_expiration 1h
+"""
 BRIDGED_QUOTAS: Final = """\
 # A bridge is one subscriber that stands for a whole site.
 max_queued_messages 10000

@@ -42,7 +42,7 @@ def moved_rows(moved: RowsMoved | None) -> list[tuple[str, str]]:
         return []
     flows = ", ".join(f"{flow.sender} -> {flow.receiver} {flow.rows:,}" for flow in moved.flows[:FLOWS_SHOWN])
     more = ", …" if len(moved.flows) > FLOWS_SHOWN else ""
-    lines = [("rows", f"{moved.sent:,} sent{f' ({flows}{more})' if flows else ''}, {moved.discarded:,} discarded")]
+    lines = [("samples", f"{moved.sent:,} sent{f' ({flows}{more})' if flows else ''}, {moved.discarded:,} discarded")]
     if moved.planned is None or moved.measured_since is None:
         return [*lines, ("cost of the samples", _costs(moved.measured))]
     return [*lines, (f"their cost from round {moved.since}", f"{_costs(moved.measured_since)}"), ("the same as planned", _costs(moved.planned))]

@@ -29,13 +29,13 @@ class Pong(Struct, frozen=True, kw_only=True):
 class NodeSummary(Struct, frozen=True, kw_only=True):
     node: str
     state: str
-    """One of NODE_STATES."""
+    """One of `online`, `offline` and `unknown`."""
     since: float
     tier: str
     site: str
     draining: bool
     stopped: bool = False
-    """Offline, because its agent was stopped in order."""
+    """The node is offline because its agent was shut down cleanly."""
     revoked: bool = False
     jobs: tuple[str, ...]
     cores: int
@@ -46,7 +46,7 @@ class NodeSummary(Struct, frozen=True, kw_only=True):
     datasets: tuple[str, ...]
     version: str
     note: str
-    """One line for a person: what a drain waits for, what is wrong with the node."""
+    """A line for a person, such as what a drain is waiting for or what is wrong with the node."""
 
 
 class NodeList(Struct, frozen=True, kw_only=True):

@@ -203,61 +203,61 @@ class JobSummary(Struct, frozen=True, kw_only=True):
 
 
 class JobStatus(JobSummary, frozen=True, kw_only=True):
-    """All about a job."""
+    """The full status of a job."""
 
     now: float
     view: int
     user: str
     wall_s: float
-    """Since started_at, until ended_at, without paused_s; 0 before."""
+    """Seconds from `started_at` until now or `ended_at`, without `paused_s`; 0 before the start."""
     refused: bool
-    """The preflight found that the nodes cannot run the job as it is: `problems` say why."""
+    """The preflight found that the nodes cannot run the job. `problems` has the reasons."""
     problems: tuple[str, ...]
     waits: tuple[WaitShown, ...]
     watching: tuple[str, ...]
-    """Online nodes that came later and have no slot: they take the next free one."""
+    """Online nodes that came later and stand by for the next free slot."""
     tasks: tuple[TaskShown, ...]
     history: tuple[RoundShown, ...]
     """The rounds after the one asked for, at most MAX_ROUNDS of them."""
     metrics: dict[str, float]
-    """The last value of every number in the history; after the end also the result's."""
+    """The last value of every metric in the history, and after the end also those of the result."""
     bytes: SentBytes
     byte_parts: ByteParts = ByteParts()
     energy_j: Energy
     step_bytes: StepBytes | None
-    """Of a training step; null where the method has no formula, or a fact of the model or the data is not known to the coordinator."""
+    """The bytes of a training step; null if the method has no formula, or the coordinator lacks a fact about the model or the data."""
     plan: PlanReport | None
     """Null where the costs of the method are not known."""
     sources: tuple[SourceShown, ...] = ()
-    """In the order of their slots; () until a round has measured what they are worth, and for a model without several."""
+    """The model's sources in the order of their slots; empty for a model with one source, and until a round has measured their contributions."""
     slots: tuple[SlotShown, ...] = ()
     by_node: NodeRatings | None = None
-    """Null unless nodes have rated a model on their own rows."""
+    """Null unless nodes have evaluated a model on their own data."""
     slots_move: bool = False
     """The slots are bound to no data."""
     own_models: tuple[OwnModelShown, ...] = ()
-    """In the order of the slots; () before the end, and for a job that collects none."""
+    """The personalised models in the order of the slots; empty before the end, and for a job that collects none."""
     pairs: PairsShown | None = None
-    """Of the newest round that tells them; null for most methods."""
+    """The relations between nodes in the latest round that reports them; null for most methods."""
     spec: dict[str, Any] = {}
     """The job file as it was submitted, with the defaults of all sections but `method` and `model`."""
     budgets: tuple[BudgetUse, ...]
     buddies: dict[str, str]
-    """task -> node that keeps a copy of its Saves."""
+    """The node that holds the replica of each task's checkpoints, by task."""
     heads_with_data: str = ""
     """A sentence if the heads of a tier that `topology.layers` names also train; otherwise ''."""
     rows_stay: tuple[RowsStay, ...] = ()
     rows_moved: RowsMoved | None = None
-    """Null for a job during which no rows arrive."""
+    """Null for a job during which no samples arrive."""
     digest: str
-    """Of the weights; '' before the end."""
+    """The digest of the weights; '' before the end."""
     version: str = ""
     """`NAME:N` of its model, as long as the registry has it."""
     module: ShippedModule | None = None
     """The shipped code that it runs."""
     sealed: bool = False
     class_metrics: ClassMetrics | UnsetType = UNSET
-    """Of an ended job that has counted classes in its evaluation."""
+    """The metrics by class of an ended job whose evaluation counted classes."""
 
 
 class Submitted(Struct, frozen=True, kw_only=True):

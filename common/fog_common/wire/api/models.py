@@ -46,7 +46,7 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
 
     name: Id
     number: int = 0
-    """From 1; the registry gives it, and never gives it again."""
+    """Counts from 1. The registry never reuses a number."""
     source: StoredFile
     """The job's weights, or the file that was pushed."""
     format: ModelFormat = "safetensors"
@@ -57,15 +57,15 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     method: str = ""
     data: str = ""
     data_keys: dict[str, Any] = {}
-    """Keys of the job's `data` that say how its rows are read. An export reads them so, with the job's `seed`."""
+    """The keys of the job's `data` section that determine how its samples are read. An export uses them with the job's `seed`."""
     seed: int = 0
     rounds: int = 0
     metrics: dict[str, float] = {}
-    """The method's headline numbers come first."""
+    """The method's main metrics come first."""
     card: ModelCard | None = None
     """Architecture, classes and scaling; null for a pushed ONNX file and for base weights."""
     module: ShippedModule | None = None
-    """Not null: the version is the code of a model, without weights."""
+    """Set if the version is the code of a model, without weights."""
     tags: tuple[str, ...] = ()
     exports: dict[Precision, Export] = {}
     failed: dict[Precision, str] = {}

@@ -118,14 +118,14 @@ class DryRun(Struct, frozen=True, kw_only=True):
     with_placement: PlanShown | None = None
     """Of a job without a `placement` section: a faster plan that the section would allow."""
     waits_for: tuple[str, ...]
-    """Jobs."""
+    """The jobs that it would wait for."""
     unknown: tuple[str, ...]
-    """Nodes never seen."""
+    """Nodes that it needs and that the coordinator has never seen."""
     note: str
     heads_with_data: str = ""
     """A sentence if the heads of a tier that `topology.layers` names also train; otherwise ''."""
     rows_stay: tuple[RowsStay, ...] = ()
     rows: tuple[RowPlace, ...] = ()
-    """By slot, for a job during which rows arrive; () also if the model's costs are not known here."""
+    """By slot, for a job during which samples arrive; also empty if the coordinator does not know the model's costs."""
     codecs: tuple[str, ...] = ()
     """With `compression.up: auto`: sentences on the nodes' codecs, by their announced links."""

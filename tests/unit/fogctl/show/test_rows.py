@@ -70,7 +70,7 @@ def test_measured_costs_stand_beside_the_planned_ones():
     moved = RowsMoved(flows=(flow,), sent=1200, discarded=3, measured=costs, since=3, planned=costs, measured_since=costs)
     text = "3.5 (processing 3, sending 0.5, discarding 0)"
     assert moved_rows(moved) == [
-        ("rows", "1,200 sent (pi-1 -> pi-2 1,200), 3 discarded"),
+        ("samples", "1,200 sent (pi-1 -> pi-2 1,200), 3 discarded"),
         ("their cost from round 3", text),
         ("the same as planned", text),
     ]
