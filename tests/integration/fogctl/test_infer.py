@@ -108,7 +108,7 @@ def test_long_files_for_two_inputs_keep_their_order(infer):
 @pytest.mark.parametrize(
     ("words", "piped", "text"),
     [
-        ("m -", b"1,2,3", "standard input has rows of shape (3,), the model takes (4,)"),
+        ("m -", b"1,2,3", "standard input has samples of shape (3,), but the model takes (4,)"),
         ("m -", b"1,2,3,nan", "NaN"),
         ("m -", b"", "is empty"),
         ("m -", b"[[1], [1, 2]]", "equal length"),

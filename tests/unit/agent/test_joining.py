@@ -71,7 +71,7 @@ def test_the_clock_chooses_the_words_for_a_key_that_the_broker_does_not_know():
 @pytest.mark.parametrize(
     ("text", "options", "code", "words"),
     [
-        ("node: pi-2\n", [], 2, "is that of node 'pi-2', the line is for 'pi-1'"),
+        ("node: pi-2\n", [], 2, "belongs to node 'pi-2', but the line is for 'pi-1'"),
         ("dutty: 0.5\n", [], 2, "did you mean 'duty'"),
         ("state_dir: /srv\n", ["--install"], 2, "leave it out for a service"),
         ("# nothing\n", ["--keep-broker"], 2, "needs its own user to enrol"),

@@ -117,6 +117,6 @@ def test_a_wrong_password_is_refused_not_unreachable() -> None:
 def test_an_answer_of_another_version_is_one_line() -> None:
     with (
         Client(Settings(), connect=Desk(ping=[Reply("", {"nodes": "many"})])) as client,
-        pytest.raises(WireError, match="ping is of another version"),
+        pytest.raises(WireError, match="ping comes from an incompatible version"),
     ):
         client.ask(Ping())

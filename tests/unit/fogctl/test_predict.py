@@ -77,7 +77,7 @@ def test_arrays_with_and_without_labels(tmp_path: Path, capsys: pytest.CaptureFi
     assert [answer["answer"] for answer in asked(capsys, result(tmp_path), tmp_path / "alone.npz")["answers"]] == ["warm", "cold"]
     assert asked(capsys, result(tmp_path), tmp_path / "both.npz")["accuracy"] == 1.0
     np.savez(tmp_path / "wide.npz", x=np.ones((2, 3)))
-    assert "has rows of shape (3,), the model takes (2,)" in refused(capsys, result(tmp_path), tmp_path / "wide.npz")
+    assert "has samples of shape (3,), but the model takes (2,)" in refused(capsys, result(tmp_path), tmp_path / "wide.npz")
 
 
 def test_an_image_a_folder_of_images_and_a_folder_for_each_class(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
@@ -98,7 +98,7 @@ def test_a_regression_answers_in_its_unit_and_says_its_error(tmp_path: Path, cap
     assert [answer["answer"] for answer in found["answers"]] == pytest.approx([56.0, 52.0])
     assert found["rmse"] == pytest.approx(0.5**0.5)
     np.savez(tmp_path / "two.npz", x=np.ones((3, 2)), y=np.ones((3, 2)))
-    assert "has 2 numbers to learn per row, the model gives 1" in refused(capsys, result(tmp_path, inputs, 1, loss="mse"), tmp_path / "two.npz")
+    assert "has 2 target values per sample, but the model outputs 1" in refused(capsys, result(tmp_path, inputs, 1, loss="mse"), tmp_path / "two.npz")
 
 
 def test_files_of_other_kinds_and_missing_ones_are_refused_in_a_sentence(tmp_path: Path, capsys: pytest.CaptureFixture[str]):

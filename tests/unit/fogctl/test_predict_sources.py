@@ -66,7 +66,7 @@ def test_files_that_do_not_fit_are_refused_in_a_sentence(result: Path, tmp_path:
     np.savez(tmp_path / "right.npz", x=ROWS[:9, [1]])
     assert "right.npz has 9 rows" in refused(capsys, result, left, right)
     np.savez(tmp_path / "right.npz", x=ROWS)
-    assert "has rows of shape (3,), right takes (1,)" in refused(capsys, result, left, right)
+    assert "has samples of shape (3,), but right takes (1,)" in refused(capsys, result, left, right)
     np.savez(tmp_path / "right.npz", x=ROWS[:, [1]], y=np.where(ROWS[::-1, 0] > 0, "yes", "no"))
     assert "another file says no; the files are about the same examples" in refused(capsys, result, f"left={tmp_path / 'all.csv'}", right)
 

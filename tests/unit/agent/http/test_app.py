@@ -62,7 +62,7 @@ BAD = [
     (body(shape=[2, 2], data=[[1], [2, 3, 4]]), {}, 400, "nested as the shape"),
     (body(shape=[-1, 2]), {}, 400, "whole numbers from 1"),
     (body(shape=[0, 2], data=[]), {}, 400, "whole numbers from 1"),
-    (body(shape=[2**53] * 32), {}, 413, "send fewer rows"),
+    (body(shape=[2**53] * 32), {}, 413, "send fewer samples"),
     (body(datatype="INT32"), {}, 400, "the model takes FP32"),
     (body(datatype="BYTES", data=["a", "b"]), {}, 400, "'BYTES' is not supported"),
     (body(datatype="FP16"), {}, 400, "as binary data"),

@@ -136,7 +136,7 @@ def test_the_result_of_an_op_that_raises_an_error_counts_as_a_failed_op():
     puppets.compute()
     assert puppets.results, "the failure raises an error too: the job ends and says so"
     (state,) = puppets.hosts["n"].task_states(0.0)
-    assert state.finished and state.why == "root cannot go on: KeyError: 'no such round'"
+    assert state.finished and state.why == "root cannot continue: KeyError: 'no such round'"
 
 
 def test_a_refused_copy_stops_no_job():

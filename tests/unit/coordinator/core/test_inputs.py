@@ -172,4 +172,4 @@ def test_a_node_that_claims_data_of_no_view_takes_no_part():
     world.run(1.0)
     world.submit(**{**JOB, **KINDS})
     world.run(3.0)
-    assert "its data set jumps is not one of the job" in str(world.status()["waits"])
+    assert "its data set jumps is not one that the job uses" in str(world.status()["waits"])

@@ -165,7 +165,7 @@ def test_watts_that_nobody_has_configured_are_said_to_be_assumed():
     )
     world.submit(**CUT_JOB, placement={"objective": "energy", "names": ["cloud-1"]})
     assert world.status()["plan"]["predicted"]["assumed"] == [
-        "3 W at rest: pi-1, pi-2",
+        "3 W idle: pi-1, pi-2",
         "1.5 W more while computing: pi-2",
         "1e-08 J per byte: pi-1, pi-2",
     ]

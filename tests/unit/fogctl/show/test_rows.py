@@ -61,7 +61,7 @@ def test_without_a_solver_the_plan_ignores_room_and_says_so(monkeypatch: pytest.
 
     monkeypatch.setattr(planning, "flow_solver", missing)
     said = lines(0.04, 0.04, 0.04, 0.01)
-    assert "foglearn[planner]" in said[0] and "  pi-0 sends 100% of its rows to pi-3" in said
+    assert "foglearn[planner]" in said[0] and "  pi-0 sends 100% of its samples to pi-3" in said
 
 
 def test_measured_costs_stand_beside_the_planned_ones():
