@@ -1,4 +1,4 @@
-# Targets: setup demo check test test-flower test-models test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean.
+# Targets: setup demo check test docs test-tutorials test-flower test-models test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean.
 # All work in a fresh clone. `make demo` installs only what the demo needs into .venv; `make setup` and the other targets add the rest.
 #
 #   make setup PYTHON=python3.12                 another interpreter (3.11 or newer)
@@ -33,13 +33,15 @@ TORCH ?=
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test pytest-check pytest-test test-flower test-models test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean
+.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-tutorials test-flower test-models test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean
 
 help:
 	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
 	@echo "make demo    train a classifier on four agents over a real broker (ARGS=... for fogctl demo)"
-	@echo "make check   format, lint, types, import rules, and the unit tests with a few seeds of each campaign; no broker"
+	@echo "make check   format, lint, types, import rules, the docs, and the unit tests with a few seeds of each campaign; no broker"
 	@echo "make test    the same with more seeds, and the integration, compatibility, contract, broker and end-to-end tests"
+	@echo "make docs    regenerate the reference and the plots in docs, and build the site into build/site"
+	@echo "make test-tutorials  type the commands of the tutorials against the demo's fleet"
 	@echo "make test-flower  install Flower into build/flower, and run its clients as Learners"
 	@echo "make test-models  install transformers and peft, and run the tests that download a pretrained model (DistilBERT, 268 MB)"
 	@echo "make test-floors  install the oldest versions that pyproject.toml allows into build/floors; train, serve and export with them"
@@ -51,7 +53,7 @@ help:
 	@echo "make chaos   5 000 simulated and more than 50 live schedules of faults, serving under faults, then every test with all of its cases (over an hour)"
 	@echo "make attacks mutated messages against fleets with jobs of fedavg and fog, for ten minutes (ARGS=\"--minutes 60 --jobs fog-d2d\")"
 	@echo "make packages  the wheel and the Debian packages, into dist (ARCH=arm64 PY=3.13 for other machines)"
-	@echo "make test-packages  as root: lintian, then the README's commands, upgrade and purge on four Debian machines in namespaces"
+	@echo "make test-packages  as root: lintian, then the commands of the tutorial for real machines, upgrade and purge on four Debian machines in namespaces"
 	@echo "make arm     as root: the arm64 package on an emulated machine without torch, as the averaging server of a job"
 	@echo "make clean   remove caches and build outputs (rm -rf .venv to begin anew)"
 
@@ -75,15 +77,26 @@ lint: $(READY)
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-# lint takes one core, so it runs beside the tests
+docs: $(READY)
+	$(BIN)/python -m tools.reference
+	$(BIN)/python -m tools.plots
+	@$(MAKE) --no-print-directory site
+
+site: $(READY)
+	$(BIN)/mkdocs build --strict
+
+# lint and the site take one core, so they run beside the tests
 check test: %: $(READY)
-	@$(MAKE) --no-print-directory -j2 lint pytest-$*
+	@$(MAKE) --no-print-directory -j2 pytest-$* lint site
 
 pytest-check: $(READY)
 	$(PYTEST) -n auto --tier check tests/unit $(ARGS)
 
 pytest-test: $(READY)
 	$(PYTEST) -n $(WORKERS) --tier test $(TESTS) $(ARGS)
+
+test-tutorials: $(READY)
+	$(BIN)/python -m pytest --tier chaos tests/e2e/test_tutorials.py $(ARGS)
 
 # Flower's pins conflict with the tested versions, so it gets an environment of its own
 build/flower/.ready: tests/flower/requirements.txt

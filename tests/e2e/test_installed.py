@@ -52,6 +52,7 @@ def test_a_new_project_and_an_example_run_outside_the_checkout(source: str, temp
     assert Path(output(python, "-c", "import foglearn; print(foglearn.__file__)", cwd=work).strip()).is_relative_to(tmp_path)
 
     assert "`fogctl examples`" in output(fogctl, "sim", "examples/digits.yaml", cwd=work, code=2)
+    assert output(fogctl, "docs", "tls", cwd=work) == (ROOT / "docs/how-to/tls.md").read_text(encoding="utf-8")
     written = json.loads(output(fogctl, "examples", "--json", cwd=work))["data"]["written"]
     assert {"examples/digits.yaml", "deploy/prometheus/alerts.yml", "deploy/grafana/dashboards/job.json"} < set(written)
     assert set(map(Path, written)) <= bundled_files().keys()

@@ -72,19 +72,6 @@ def test_the_whole_manual_runs_and_leaves_no_process(capsys: pytest.CaptureFixtu
     assert psutil.Process().children() == before
 
 
-def test_the_reference_has_every_method_and_argument() -> None:
-    listed = {name: re.findall(r"\w+|\*", words) for name, words in re.findall(r"`((?:foglearn|[A-Z]\w+)\.\w+)\(([\w, *]*)\)`", MANUAL)}
-    functions = {f"foglearn.{name}": getattr(foglearn, name) for name in ("connect", "local_fleet", "simulate", "write_examples")}
-    for kind in (foglearn.Fleet, foglearn.Job, foglearn.Registry, foglearn.Run, foglearn.Result):
-        functions |= {f"{kind.__name__}.{name}": each for name, each in vars(kind).items() if inspect.isfunction(each) and name[0] != "_"}
-    actual = {}
-    for name, function in functions.items():
-        parameters = [each for each in inspect.signature(function).parameters.values() if each.name != "self"]
-        keywords = [each.name for each in parameters if each.kind == each.KEYWORD_ONLY]
-        actual[name] = [*(each.name for each in parameters if each.kind == each.POSITIONAL_OR_KEYWORD), *["*"] * bool(keywords), *keywords]
-    assert listed == actual
-
-
 def test_type_checkers_see_the_names_that_programs_get() -> None:
     imports = [node for node in ast.walk(ast.parse(inspect.getsource(foglearn))) if isinstance(node, ast.ImportFrom)]
     assert sorted(name.asname for node in imports for name in node.names if name.asname) == foglearn.__all__

@@ -1,4 +1,4 @@
-"""The network of a module's machines, and words for the README's commands."""
+"""The network of a module's machines, and words for the tutorial's commands."""
 
 from __future__ import annotations
 

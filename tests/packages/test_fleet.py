@@ -1,4 +1,4 @@
-"""The README's commands on four blank machines with systemd; then sensors, upgrade, removal and purge, each on a board of its own."""
+"""The tutorial's commands on four blank machines with systemd; then sensors, upgrade, removal and purge, each on a board of its own."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 from fog_common.energy.sensors import SENSORS
 from packages.conftest import SERVER, asked, online
 from support.machines import NATIVE, USER, Lan, Machine, base, debs, until
-from support.readme import typed_commands
+from support.pages import typed_commands
 from support.sensing import DEVICES, PROBE, stand_ins
 
 pytestmark = pytest.mark.slow

@@ -54,7 +54,7 @@ class Commands:
             ["bash", "-c", f"exec {line}"], cwd=home, env=environment, stdin=subprocess.DEVNULL, text=True, start_new_session=True, **options
         )
 
-    def run(self, line: str) -> subprocess.CompletedProcess[str]:
+    def run(self, line: str, patience_s: float = PATIENCE_S) -> subprocess.CompletedProcess[str]:
         """A whole line, `&&` included, to its end."""
         return subprocess.run(
             ["bash", "-c", line],
@@ -63,7 +63,7 @@ class Commands:
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=PATIENCE_S,
+            timeout=patience_s,
             check=False,
         )
 

@@ -23,6 +23,7 @@ _DOTTED: Final = r"(?:fog_(?:common|learning|agent|coordinator|sim)|fogctl|fogle
 _FROM: Final = re.compile(rf"\bfrom ({_DOTTED}) import (\([^)]*\)|[\w, ]+)")
 _NAMED: Final = re.compile(rf"(?<![\w/.-]){_DOTTED}")
 _RUN: Final = re.compile(rf"-m,? ({_DOTTED})")
+_REFERENCED: Final = re.compile(r"^::: (\S+)$", re.MULTILINE)
 _BY_POSITION: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 
 
@@ -33,6 +34,10 @@ def imports(root: Path = ROOT) -> Iterator[str]:
     with warnings.catch_warnings(action="ignore"):
         for file in (root / "README.md", *pages, *examples, *(root / "tests").rglob("test_new_method.py")):
             yield from list(_lines(file.read_text(encoding="utf-8")))
+        for name in _REFERENCED.findall("".join(page.read_text(encoding="utf-8") for page in pages)):  # the site shows all of their methods
+            if inspect.isclass(found := resolved(name)):
+                methods = {member: each for member, each in vars(found).items() if inspect.isfunction(each) and member[0] != "_"}
+                yield from [line for member, method in methods.items() for line in call(f"{name}.{member}", method)]
     yield from (target.replace(":", ".") for target in tomllib.loads((root / "pyproject.toml").read_text())["project"]["scripts"].values())
 
 

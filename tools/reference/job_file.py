@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import groupby, islice
+from itertools import groupby
 from typing import Final
-
-from msgspec import Struct
 
 from fog_learning.job.registered import RegisteredModel
 from fog_learning.job.sections import JobFile
@@ -24,20 +22,6 @@ The file is strict: an unknown key or an impossible value is refused with its li
 `--set train.lr=0.05` changes a key without editing it. In the tables, `a.b` is the key `b` in the section `a`, `[]` is an item of a list,
 `NAME` is a name that you choose, and `[x]` marks the keys of the variant `x`."""
 
-MODEL_KEYS: Final = (
-    Key("model.name", "a text", "", "One of the built-in models below."),
-    Key("model.import", "a text", "", "In place of `name`: `package.module:Factory`, a torch module that the nodes have installed and allow."),
-    Key("model.module", "a text", "", "In place of `name`: `NAME:N`, a signed Python file in the registry."),
-    Key("model.arguments", "a mapping", "`{}`", "Keyword arguments for the factory of `import` or `module`."),
-    Key(
-        "model.send_frozen", "true or false", "`false`", "With `import` or `module`: frozen parameters travel too. Set it if you unfreeze any later."
-    ),
-    Key("model.classes", "an integer ≥ 1", "", "The number of outputs. If left out, it comes from the data."),
-    Key("model.input_shape", "a list of 1 to 3 integers ≥ 1", "", "The shape of one example. If left out, it comes from the data."),
-    Key("model.weights", "a text", "", "Initial weights: a name in the agents' `weights`, or `NAME:N` in the registry."),
-)
-"""The keys of `model` that no struct describes; fog_learning.models reads them."""
-
 
 def page() -> Iterator[str]:
     yield INTRODUCTION
@@ -52,21 +36,24 @@ def _section(key: Key) -> str:
 
 
 def _model_keys() -> Iterator[Key]:
-    yield from MODEL_KEYS
     yield from keys(ExitKeys, "model.")
-    registry, precision = islice(keys(RegisteredModel, "model."), 2)  # the coordinator fills in the other fields
-    yield from (registry._replace(default=""), precision)
+    yield from (key._replace(default="") if key.default == "required" else key for key in keys(RegisteredModel, "model."))
 
 
 def _methods() -> Iterator[str]:
-    shown: dict[type[Struct], str] = {}
-    for name in sorted(name for name in METHODS if METHODS[name].plan.__module__.startswith("fog_learning.")):
+    """Yield a section for each method, fedavg first. The keys that a method shares with fedavg are only named."""
+    shared = list(keys(METHODS["fedavg"].plan))
+    for name in sorted(METHODS, key=lambda name: (name != "fedavg", name)):
         method = METHODS[name]
+        if not method.plan.__module__.startswith("fog_learning."):  # a plug-in that is installed here
+            continue
         yield f"### method: {name}"
         sections = ", ".join(f"[`{section}`](#{section.partition('.')[0]})" for section in method.sections)
-        yield f"{_sentence(method.title)} Source: {markdown.text(method.source)}." + (f" Supports {sections}." if sections else "")
-        first = shown.setdefault(method.plan, name)
-        yield table(keys(method.plan)) if first == name else f"It has the keys of [`{first}`](#method-{first})."
+        yield f"{_sentence(method.title)} Source: {markdown.text(method.source)}." + (f" It supports the sections {sections}." if sections else "")
+        rows = list(keys(method.plan))
+        same = [key for key in rows if key in shared and name != "fedavg"]
+        yield table(key for key in rows if key not in same)
+        yield f"As in [`fedavg`](#method-fedavg): {', '.join(f'`{key.path}`' for key in same)}." if same else ""
 
 
 def _models() -> Iterator[str]:

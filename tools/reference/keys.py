@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable, Iterator
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import msgspec.inspect as kinds
@@ -14,6 +14,9 @@ from msgspec import NODEFAULT, UNSET, Struct
 from fog_common.config import describe
 from fog_common.field_docs import field_docs
 from tools.reference import markdown
+
+INTERNAL: Final = "Do not set this"
+"""Begins the description of a field that the programs fill in, which the reference leaves out."""
 
 
 class Key(NamedTuple):
@@ -41,6 +44,8 @@ def keys(struct: type[Struct], prefix: str = "", defaults: Struct | None = None,
         description = described.get(field.name) or (summary(below[0][1].cls) if below else "")
         if not description:
             raise ValueError(f"{struct.__module__}.{struct.__qualname__}.{field.name} needs a docstring, which describes the key {path}")
+        if description.startswith(INTERNAL):
+            continue
         yield Key(path, describe(field.type), _default(default), description)
         for step, kind in below:
             tag = "" if kind.tag_field is None else f"[{kind.tag}]"

@@ -14,7 +14,7 @@ Every metric that the coordinator exports. An agent exports those of its own nod
 to scrape them. Units are seconds, bytes, joules, watts, and ratios from 0 to 1. A value that is not known is absent, never 0."""
 
 GROUPS: Final = {
-    "Nodes": ("fog_node_",),
+    "Nodes": ("fog_node_", "fog_link_"),
     "Jobs": ("fog_job_", "fog_round_"),
     "Workers": ("fog_worker_",),
     "Serving": ("fog_serving_", "fog_rollout_"),

@@ -1,4 +1,4 @@
-"""The documentation names files, folders and modules that exist."""
+"""The docs name files and modules that exist, the code points to pages that exist, and the generated reference is current."""
 
 from __future__ import annotations
 
@@ -7,12 +7,32 @@ from pathlib import Path
 from typing import Final
 
 import pytest
+from tools import reference
 
 import foglearn
+from fog_learning.job.sections import JobFile
+from foglearn import manual
+from support.pages import DOCS
 from support.source import PACKAGES, ROOT, product
 
-DOCS: Final = ("docs/design/architecture.md", "docs/design/security.md", "CONTRIBUTING.md", "README.md")
-FOLDERS: Final = ("agent", "api", "bench", "common", "coordinator", "deploy", "docs", "examples", "fogctl", "learning", "sim", "systemd", "tests")
+CHECKED: Final = ("README.md", "CONTRIBUTING.md", "docs/how-to/write-a-method.md", "docs/design/architecture.md", "docs/design/recovery.md")
+"""The pages that name the source. MkDocs checks the links of all pages in docs."""
+FOLDERS: Final = (
+    "agent",
+    "api",
+    "bench",
+    "common",
+    "coordinator",
+    "deploy",
+    "docs",
+    "examples",
+    "fogctl",
+    "learning",
+    "sim",
+    "systemd",
+    "tests",
+    "tools",
+)
 MADE: Final = ("bench/results/",)
 """Written by a run, not part of the repository."""
 PUBLIC: Final = {f"foglearn.{name}" for name in (*foglearn.__all__, "methods")}
@@ -48,17 +68,33 @@ def missing(text: str, folder: Path) -> list[str]:
     return wrong
 
 
-@pytest.mark.parametrize("path", DOCS)
+@pytest.mark.parametrize("path", CHECKED)
 def test_what_the_documentation_names_exists(path: str) -> None:
     file = ROOT / path
     assert missing(file.read_text(encoding="utf-8"), file.parent) == []
 
 
-def test_the_page_on_security_names_every_attack() -> None:
-    written = {
-        name for file in (ROOT / "tests/e2e/attacks").glob("test_*.py") for name in re.findall(r"^def (test_\w+)", file.read_text(), re.MULTILINE)
-    }
-    assert set(re.findall(r"`(test_\w+)`", (ROOT / "docs/design/security.md").read_text())) == written
+def test_the_generated_reference_is_current() -> None:
+    stale = [name for name, text in reference.pages().items() if (DOCS / "reference" / name).read_text(encoding="utf-8") != text]
+    assert not stale, "run `make docs`"
+
+
+def test_the_reference_has_every_section_of_a_job_and_every_public_name() -> None:
+    page = (DOCS / "reference/job-file.md").read_text(encoding="utf-8")
+    assert re.findall(r"^## (.*)", page, re.MULTILINE) == list(JobFile.__struct_encode_fields__)
+    assert "| `train.lr` | `0.05` |" in page and "| `rounds.mode` |" in page
+    page = (DOCS / "reference/python.md").read_text(encoding="utf-8")
+    assert sorted(re.findall(r"^::: foglearn\.(\w+)", page, re.MULTILINE)) == foglearn.__all__
+
+
+def test_pointers_in_code_and_messages_lead_to_pages() -> None:
+    folders = [ROOT / name for name in FOLDERS if name not in ("docs", "tests")]
+    kinds = (".py", ".yaml", ".yml", ".conf", ".service", ".json", ".xml", ".1", "")
+    files = [file for folder in folders for file in folder.rglob("*") if file.suffix in kinds and file.is_file()]
+    text = "\n".join(file.read_text(encoding="utf-8", errors="replace") for file in (*files, ROOT / "pyproject.toml", ROOT / "README.md"))
+    paths, names = set(re.findall(r"(?<![\w/])docs/[\w/-]+\.md", text)), set(re.findall(r"`fogctl docs ([a-z][\w/-]*)`", text))
+    assert paths and [path for path in paths if not (ROOT / path).is_file()] == []
+    assert names and all(manual.find(name) for name in names)
 
 
 @pytest.mark.parametrize(

@@ -1,10 +1,10 @@
-"""The README's way to a first job is short; `make test-packages` types it."""
+"""The tutorial's way to a first job is short; `make test-packages` types it."""
 
 from __future__ import annotations
 
 import re
 
-from support.readme import typed_commands
+from support.pages import typed_commands
 
 
 def test_four_machines_take_ten_commands_and_none_hides_another() -> None:

@@ -1,0 +1,61 @@
+"""Every YAML example in the docs loads as the file that its title names; without a title it is a job, or sections of one."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import pytest
+import yaml
+
+from fog_agent.config import AgentConfig
+from fog_common import config
+from fog_common.errors import ConfigError
+from fog_coordinator.shell.config import CoordinatorConfig
+from fog_learning.job.reading import job_from
+from fog_sim.faults import Schedule
+from fog_sim.links import Fleet
+from fog_sim.shape import Shape
+from foglearn.settings import Settings
+from support.pages import PAGES, Block, blocks
+from support.paths import ROOT
+
+FILES: Final[dict[str, tuple[type, dict[str, Any]]]] = {
+    "agent.yaml": (AgentConfig, {"node": "pi-1"}),
+    "coordinator.yaml": (CoordinatorConfig, {}),
+    "fogctl.yaml": (Settings, {}),
+    "links.yaml": (Fleet, {}),
+    "topology.yaml": (Shape, {}),
+    "faults.yaml": (Schedule, {}),
+}
+"""Title -> the file's type, and the required keys that an example may leave out."""
+FOREIGN: Final = ("prometheus.yml",)
+EXAMPLES: Final = {
+    f"{page.relative_to(ROOT)}:{number}": block for page in PAGES for number, block in enumerate(blocks(page), 1) if block.language in ("yaml", "yml")
+}
+
+
+def load(block: Block) -> object:
+    if block.title in FOREIGN:
+        return yaml.safe_load(block.text)
+    written = config.compose(block.text).value
+    if block.title in FILES:
+        struct, required = FILES[block.title]
+        return config.convert(required | written, struct)
+    base = {"name": "example", "method": {"name": "fedavg"}} | ({} if "learner" in written else {"model": {"name": "mlp"}})
+    return job_from(base | written)
+
+
+@pytest.mark.parametrize("place", EXAMPLES)
+def test_an_example_loads(place: str) -> None:
+    assert load(EXAMPLES[place])
+
+
+@pytest.mark.parametrize(("title", "text"), [("agent.yaml", "metrics: on"), ("", "train: {round: 3}"), ("links.yaml", "link: lte")])
+def test_a_wrong_example_is_refused(title: str, text: str) -> None:
+    with pytest.raises(ConfigError):
+        load(Block("yaml", title, text))
+
+
+def test_no_example_hides_in_a_block_without_a_language() -> None:
+    for page in PAGES:
+        assert 2 * sum(bool(block.language) for block in blocks(page)) == page.read_text(encoding="utf-8").count("```"), page
