@@ -45,7 +45,8 @@ class Reader:
         if line == DEMO:
             self.demo = self.commands.start("fogctl demo --stay", stdout=subprocess.PIPE)
             while len(self._exports) < 2:
-                assert (printed := self.demo.stdout.readline()), "the demo has ended"
+                printed = self.demo.stdout.readline()
+                assert printed, "the demo has ended"
                 self._exports |= re.findall(r"export (\w+)=(.*)", printed)
         elif name := re.match(r"export (\w+)=", line):
             self.commands.environment[name[1]] = self._exports[name[1]]

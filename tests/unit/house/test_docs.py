@@ -82,7 +82,7 @@ def test_the_generated_reference_is_current() -> None:
 def test_the_reference_has_every_section_of_a_job_and_every_public_name() -> None:
     page = (DOCS / "reference/job-file.md").read_text(encoding="utf-8")
     assert re.findall(r"^## (.*)", page, re.MULTILINE) == list(JobFile.__struct_encode_fields__)
-    assert "| `train.lr` | `0.05` |" in page and "| `rounds.mode` |" in page
+    assert "| `train.lr` | `0.1` |" in page and "| `rounds.mode` |" in page
     page = (DOCS / "reference/python.md").read_text(encoding="utf-8")
     assert sorted(re.findall(r"^::: foglearn\.(\w+)", page, re.MULTILINE)) == foglearn.__all__
 
