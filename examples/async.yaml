@@ -1,4 +1,4 @@
-# Asynchronous rounds (FedBuff): any three nodes close a round, so that a slow node holds nobody up. See docs/methods/async.md.
+# Asynchronous rounds (FedBuff): updates from any three nodes close a round, so a slow node does not hold up the others. See `fogctl docs async`.
 #   fogctl demo --job examples/async.yaml --agents 6
 name: async
 method: {name: fedavg, local_steps: 20}

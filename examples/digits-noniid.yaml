@@ -1,4 +1,4 @@
-# Very unequal nodes: each holds about two of the ten digits, and a round may close when 3 of 4 (4 of 5) have answered.
+# Non-IID data: each node holds about two of the ten digits. A round may close once 3 of 4 nodes (or 4 of 5) have answered.
 name: digits-noniid
 method: {name: fedavg, local_steps: 10}
 model: {name: mlp, hidden: [64]}
@@ -7,6 +7,6 @@ data:
   partition: {kind: shards, shards_per_node: 2}
 train: {rounds: 60, batch_size: 32, lr: 0.05, momentum: 0.5}
 stragglers:
-  quorum: 0.8        # of the nodes that are there, rounded down; then the adaptive deadline counts
-  late: accept       # an update that comes later still counts, with less weight
+  quorum: 0.8        # the fraction of live nodes, rounded down, after which the adaptive deadline applies
+  late: accept       # a late update still counts, with a lower weight
 seed: 7

@@ -4,6 +4,6 @@ method: {name: fedavg, local_steps: 20}
 model: {name: mlp, hidden: [64]}
 data:
   name: digits
-  partition: {kind: dirichlet, alpha: 0.5}   # every node sees the digits in other proportions
+  partition: {kind: dirichlet, alpha: 0.5}   # every node sees the digits in different proportions
 train: {rounds: 30, batch_size: 32, lr: 0.1, momentum: 0.9}
 seed: 7

@@ -1,4 +1,4 @@
-# Distillation: two architectures teach each other. Each node lacks four of the ten digits, and only outputs on 300 public rows travel.
+# Distillation: two architectures teach each other. Each node lacks four of the ten digits, and sends only its outputs on 300 public examples.
 #   fogctl demo --job examples/distill.yaml
 name: distill
 method: {name: distill, variant: dsfl, local_steps: 20, distill_steps: 20}

@@ -1,4 +1,4 @@
-# Decomposed training, cut and placed by what nodes and links can do; `fogctl plan examples/fcddt-auto.yaml` shows the choice.
+# Decomposed training, with the cut and placement chosen from the speeds of nodes and links. `fogctl plan examples/fcddt-auto.yaml` shows the choice.
 name: fcddt-auto
 method: {name: fcddt, cut: auto, round_steps: 20}
 model: {name: cnn}

@@ -1,4 +1,4 @@
-# FedProx (Li et al. 2020): the term mu/2 |w - w_round|^2 holds nodes with unlike data together.
+# FedProx (Li et al. 2020): the term mu/2 |w - w_round|^2 keeps the models of nodes with different data from drifting apart.
 name: fedprox
 method: {name: fedavg, local_steps: 20, prox_mu: 0.1}
 model: {name: mlp, hidden: [64]}

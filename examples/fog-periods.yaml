@@ -1,13 +1,13 @@
-# Fog learning with periods: nodes that seldom speak to the cloud, and large blocks that seldom travel.
-# Each cluster runs two rounds of its own for each round above it. fc1, 4160 of the model's 4810 parameters, is averaged in every fourth
-# round (and the last); in between each node keeps its own. Rounds in between are rated with fc1 of the last such round.
-#   fogctl sim examples/fog-periods.yaml --topology fleet.yaml --links fog        (docs/methods/fog.md)
+# Fog learning with periods: clusters rarely contact the cloud, and large blocks are rarely sent. See `fogctl docs fog`.
+# Each cluster runs two rounds for each round above it. The block fc1, which has 4160 of the model's 4810 parameters, is averaged only in every
+# fourth round and in the last. In between, each node keeps its own fc1, and evaluation uses the most recent average.
+#   fogctl sim examples/fog-periods.yaml --topology fleet.yaml --links fog
 name: fog-periods
 method:
   name: fog
   mode: vertical
   local_steps: 10
-  period: [2] # of the lowest inner nodes; a second number would be that of the layer above them
+  period: [2] # for the lowest cluster heads; a second number would apply to the layer above them
   deep: [fc1]
   deep_every: 4
 model: {name: mlp, hidden: [64]}

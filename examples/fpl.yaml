@@ -1,5 +1,5 @@
-# Five cameras see the same digits, each from its own side. Each computes the first blocks on its own pictures; a junction layer learns what
-# each is worth; the rest of the model runs once. `fogctl demo --job examples/fpl.yaml` runs it on this machine.
+# Five cameras see the same digits, each in a different way. Each runs the first blocks on its own images, a junction layer learns how to weight
+# them, and the rest of the model runs once. `fogctl demo --job examples/fpl.yaml` runs it on this machine.
 name: fpl
 method:
   name: fpl

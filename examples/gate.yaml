@@ -1,6 +1,6 @@
-# Two cameras and a vibration sensor notice the same lorries. Each camera runs the first blocks of the job's model on its pictures, the sensor has
-# blocks of its own for its readings, and one model learns from all three. Needs the data sets `pictures` and `readings`, whose rows have ids
-# (docs/how-to/data.md). On real boards each source names its node: `north: {node: pi-1}`.
+# Two cameras and a vibration sensor observe the same lorries. Each camera runs the first blocks of the job's model on its images, the sensor has
+# separate blocks for its readings, and one model learns from all three. It needs the data sets `pictures` and `readings`, whose examples have ids
+# (see `fogctl docs data`). On real boards, each source names its node: `north: {node: pi-1}`.
 name: gate
 method:
   name: fpl

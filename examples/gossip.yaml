@@ -1,5 +1,5 @@
-# Decentralised SGD: no server. Every node averages with its neighbours on a ring after each 10 steps of its own.
-# For nodes whose data differs much: `tracking: true` in method, momentum 0 in train (gradient tracking; twice the bytes).
+# Decentralised SGD: no server. Every node averages with its neighbours on a ring after every 10 local steps.
+# If the nodes' data differs a lot, set `method.tracking: true` and `train.momentum: 0`. Gradient tracking sends twice the bytes.
 #   fogctl demo --job examples/gossip.yaml --agents 5
 name: gossip
 method: {name: gossip, local_steps: 10, consensus: {graph: ring, turns: 1}}

@@ -1,5 +1,5 @@
-# Three UAVs go through 24 layouts of users, and each learns a start for further layouts (Reptile).
-# The result is the three starts (docs/methods/multi-agent.md).   fogctl sim examples/marl-starts.yaml --local --out .
+# Three UAVs train on 24 layouts of users, and each meta-learns initial weights for new layouts (Reptile). See `fogctl docs multi-agent`.
+# The result is three sets of initial weights.   fogctl sim examples/marl-starts.yaml --local --out .
 name: marl-starts
 method:
   name: marl

@@ -1,5 +1,5 @@
 # MNIST with a small CNN. The files train-images-idx3-ubyte[.gz] etc. must be in $FOGLEARN_DATA/mnist on every node
-# (or where the agent's `datasets: {mnist: PATH}` says). Reaches 0.96 and more.
+# (or at the path in the agent's `datasets: {mnist: PATH}`). It reaches an accuracy of 0.96 or more.
 name: mnist-cnn
 method: {name: fedavg, local_steps: 40}
 model: {name: cnn, channels: [16, 32], hidden: 64}

@@ -1,4 +1,4 @@
-# Multi-task learning: each node gets a linear model of its own, and the server learns which nodes are alike.
+# Multi-task learning: each node gets its own linear model, and the server learns which nodes are alike.
 #   fogctl demo --job examples/multi-task.yaml --agents 6
 #   fogctl sim examples/multi-task.yaml --nodes 15
 name: multi-task
@@ -6,5 +6,5 @@ method: {name: fmtl, coupling: 0.1, relate_every: 5}
 model: {name: mlp, hidden: []}
 data: {name: digits, partition: {kind: shards, shards_per_node: 2}} # nodes that have the same digits turn out alike
 train: {rounds: 30}
-evaluation: {where: federated, every: 5} # each node rates its own model on rows that it holds out
+evaluation: {where: federated, every: 5} # each node evaluates its model on its held-out examples
 seed: 7

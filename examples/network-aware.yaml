@@ -1,4 +1,4 @@
-# Rows of the digits arrive at four nodes during the job and are processed where it costs least: `fogctl demo --unequal --job FILE`.
+# Examples arrive at four nodes during the job, and are processed where that costs least: `fogctl demo --unequal --job FILE`.
 name: network-aware
 method: {name: network_aware, local_steps: 1}
 model: {name: mlp, hidden: [64]}

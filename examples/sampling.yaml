@@ -6,5 +6,5 @@ model: {name: mlp, hidden: [64]}
 data: {name: digits, partition: {kind: dirichlet, alpha: 0.5}}
 train: {rounds: 40, batch_size: 32, lr: 0.05, momentum: 0.9}
 participation: {fraction: 0.5, by: random} # or count: 3
-evaluation: {where: federated} # each node rates the model on rows that it holds out
+evaluation: {where: federated} # each node evaluates the model on its held-out examples
 seed: 7

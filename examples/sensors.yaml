@@ -1,5 +1,5 @@
 # An accelerometer and a gyroscope on one body: two sources whose readings have different shapes, one model that tells walking from sitting.
-# Needs the data set uci-har (docs/how-to/data.md).
+# It needs the data set uci-har. See `fogctl docs federated-methods`.
 name: sensors
 method:
   name: fpl

@@ -1,4 +1,4 @@
-# A Flower app that runs unchanged; this file is the only addition. It needs flwr (docs/how-to/flower.md).
+# A Flower app that runs unchanged; this file is the only addition. It needs flwr. See `fogctl docs flower`.
 name: flower
 method: {name: fedavg}
 learner:

@@ -1,4 +1,4 @@
-"""Fine-tune a text classifier with LoRA. The adapters and the head travel; the pretrained base stays on each node."""
+"""Fine-tune a text classifier with LoRA. Only the adapters and the head are sent; the pretrained base stays on each node."""
 
 import csv
 import itertools

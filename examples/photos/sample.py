@@ -15,7 +15,7 @@ CORNERS = {"circle": 24, "square": 4, "triangle": 3, "line": 2}
 
 
 def write_photos(folder, slot=0, train=256, test=64):
-    """Write the photos of one node. Each node sees the shapes in other proportions."""
+    """Write the photos of one node. Each node sees the shapes in different proportions."""
     rng = np.random.default_rng(slot)
     shares = rng.dirichlet([4] * len(CORNERS))
     for part, count in (("train", train), ("test", test)):
