@@ -139,7 +139,9 @@ class DirectTasks:
                     self._finished[task] = command
                     self._alarms.pop(task, None)
                 case Rewind(label, why):
-                    raise self._failed(f"{task} goes back to its Save {label} ({why}), and a local run keeps none; run the job in the simulator")
+                    raise self._failed(
+                        f"{task} goes back to its checkpoint {label} ({why}), and a local run keeps none; run the job in the simulator"
+                    )
 
     def _fixed(self, task: str, message: Any, once: bool = False) -> Any:
         return map_refs(message, partial(self.refs.blob, task, once=once))
@@ -157,7 +159,7 @@ class DirectTasks:
         waits = [(task, wait) for task in open_ if (wait := self.machines[task].waiting(self._now)) is not None]
         said = [f"{task} waits for {wait.what}" + (f" ({listed(wait.who, MOST_NAMED)})" if wait.who else "") for task, wait in waits[:MOST_NAMED]]
         failure = [f"the last op that failed was {self._failure}"] if self._failure else []
-        return "; ".join(["no task can go on", *(said or ["none says for what it waits"]), *failure])
+        return "; ".join(["no task can continue", *(said or ["none reports what it is waiting for"]), *failure])
 
     def _failed(self, why: str) -> JobFailed:
         return JobFailed(f"{self._job.name} failed in round {self.machines[self._root].progress()}: {why}")

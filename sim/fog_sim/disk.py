@@ -62,7 +62,7 @@ class JobDisk:
             if blob.digest not in self.blobs:
                 held = content(blob.digest)
                 if held is None:
-                    raise WireError(f"blob {blob.digest} of {record.task} is gone before its Save", "missing_blob")
+                    raise WireError(f"blob {blob.digest} of {record.task} is gone before its checkpoint", "missing_blob")
                 self.blobs[blob.digest] = held
         others = [(old, flag) for old, flag in self.records if old.task != record.task]
         mine = {old.label: (old, flag) for old, flag in self.records if old.task == record.task} | {record.label: (record, replica)}

@@ -47,7 +47,7 @@ Interference = Annotated[float, Meta(ge=0, le=1)]
 
 
 class SchedulerModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The eNB gives each round's updates a resource block each (docs/methods/wireless.md)."""
+    """The eNB gives each round's updates a resource block each."""
 
     by: BlockRule = "joint"
     """How nodes and blocks are chosen. `joint` chooses both so that as few examples as possible are expected to miss the round. `random_blocks` takes
@@ -74,7 +74,7 @@ class SchedulerModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class AirModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The nodes send their updates at once, as analog values that add up on the way (docs/methods/wireless.md)."""
+    """The nodes send their updates at once, as analog values that add up on the way."""
 
     cutoff: Annotated[float, Meta(ge=0, le=1e6)] = 0.1
     """A node stays silent in a round if its channel's power gain is below this fraction of the mean gain at the edge of the cell. With 0, all nodes
@@ -82,7 +82,7 @@ class AirModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 
 class CellModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An LTE cell: nodes in a disc around the eNB, where the broker is. Formula and sources: docs/how-to/simulate.md."""
+    """An LTE cell: nodes in a disc around the eNB, where the broker is. See `fogctl docs wireless` for the formula."""
 
     radius_m: Annotated[float, Meta(gt=0, le=1e5)] = 500.0
     """The radius of the cell, in metres. The nodes start at uniformly random positions in it."""
@@ -208,7 +208,7 @@ class Fleet(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         if (self.link is None) == (self.cell is None):
             raise ValueError("link: nodes reach the broker either by a `link` each or by a `cell` that they share; give one of the two")
         if self.bridge is not None and self.d2d is None:
-            raise ValueError("bridge: a bridge joins brokers of sites; say with `d2d` how nodes reach theirs")
+            raise ValueError("bridge: a bridge joins brokers of sites; set `d2d`, the link by which nodes reach theirs")
 
 
 _WIFI = LinkModel(up_bytes_s=3e6, down_bytes_s=4e6, latency_s=0.004, radio="wifi")

@@ -144,5 +144,5 @@ def _own_model(job: JobFile, tasks: DirectTasks, peer: Peer, root: str, finish: 
     if not isinstance(model, Run):
         return model
     if isinstance(end := tasks.compute(peer.task, model), Failed):
-        raise JobFailed(f"{job.name}: the own model of {peer.task} cannot be made: {end.why}")
+        raise JobFailed(f"{job.name}: the personalised model of {peer.task} cannot be built: {end.why}")
     return end.refs.get("own") or end.refs.get("weights")

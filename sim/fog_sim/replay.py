@@ -37,7 +37,7 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
             last, state = states.get(slot, (0, None))
             trained, measured = backend.run("train", "", {"weights": models[base], **({} if state is None else {"own": state})}, numbers)
             if turn != last + 1 and (state is not None or "own" in trained):
-                raise ConfigError(f"turn {last + 1} of slot {slot} was refused, so the history does not say what it added to the Learner's state")
+                raise ConfigError(f"turn {last + 1} of slot {slot} was refused, so the history does not record what it added to the Learner's state")
             states[slot] = turn, trained.get("own")
             change = Handle(f"change{slot}")
             values[change] = backend.run("difference", "", {"trained": trained["weights"], "base": models[base]}, {})[0]["change"]

@@ -45,7 +45,7 @@ WORKER_START_S: Final = 0.5
 """Virtual seconds from the start of a process to its preflight, on a node of slowness 1."""
 STORY_SLOTS: Final = 64
 """Slots of the largest job whose hosts remember their last stimuli for debugging; these take much memory."""
-OUTSIDE: Final = "cell.air: this node has a link of its own, so its update cannot add up with those in the cell; select only nodes of the cell"
+OUTSIDE: Final = "cell.air: this node has its own link, so its update cannot add up with those in the cell; select only nodes of the cell"
 FULL: Final = "[Errno 28] No space left on device"
 
 

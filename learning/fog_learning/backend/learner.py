@@ -31,7 +31,7 @@ TRIAL_S: Final = 10.0
 """The preflight interrupts a training or an evaluation that takes longer."""
 STATE_COPIES: Final = 5
 """Of `round.state` that a worker may hold, so that rounds can be repeated."""
-ELSEWHERE: Final = "this node only evaluates; to leave that to nodes with data, say evaluation.where: federated, or evaluation.by: data_node"
+ELSEWHERE: Final = "this node only evaluates; to leave that to nodes with data, set evaluation.where: federated, or evaluation.by: data_node"
 
 
 class LearnerBackend:
@@ -156,7 +156,7 @@ class LearnerBackend:
     @property
     def shared(self) -> SharedWeights:
         if self._shared is None:
-            raise OpError("no node has told yet which arrays the job's Learner shares")
+            raise OpError("no node has reported yet which arrays the job's Learner shares")
         return self._shared
 
     @property
@@ -232,8 +232,8 @@ class LearnerBackend:
     def _received(self, first: Arrays) -> Arrays:
         """The first weights of another node, once they are checked."""
         if _layout(first) != self.shared.layout:
-            raise OpError("the first weights have other names, shapes or dtypes than the nodes told in the preflight")
-        _require_finite(first, self.untrained, "the first weights")
+            raise OpError("the initial weights have other names, shapes or dtypes than the nodes reported in the preflight")
+        _require_finite(first, self.untrained, "the initial weights")
         return Arrays(first, frozen=True)
 
     # -- preflight -------------------------------------------------------------------------

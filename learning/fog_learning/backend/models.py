@@ -172,7 +172,7 @@ class Models:
         for weights in layers_of_weights:
             for name, tensor in (weights or {}).items():
                 if name not in state:
-                    raise OpError(f"weights hold {name!r}, which model {self.spec.name} does not have; another model of the same job?")
+                    raise OpError(f"weights hold {name!r}, which model {self.spec.name} does not have; do the nodes have different models?")
                 if tensor.shape != state[name].shape:
                     raise OpError(f"weights {name!r} have shape {tuple(tensor.shape)}, model {self.spec.name} needs {tuple(state[name].shape)}")
                 chosen[name] = tensor
@@ -190,7 +190,9 @@ class Models:
             if name not in self.omitted:
                 weights[name] = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)
             elif not same_bits(tensor.cpu(), self.first_weights()[name]):
-                raise OpError(f"training changed {name}, which the preflight took for frozen; submit the job with `send_frozen: true` under `model`")
+                raise OpError(
+                    f"training changed {name}, which the preflight found to be frozen; submit the job with `send_frozen: true` under `model`"
+                )
         return weights
 
     def seed_draws(self, *name: int | str) -> None:

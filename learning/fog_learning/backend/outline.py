@@ -21,7 +21,7 @@ from fog_learning.models.exits import exit_keys
 
 ReadDataset = Callable[[str, Mapping[str, str], Mapping[str, str], Columns], Dataset]
 """As fog_learning.data.load_dataset."""
-SAY_SHAPE: Final = "or say model.input_shape and model.classes, which a node without the data cannot know"
+SAY_SHAPE: Final = "or set model.input_shape and model.classes, which a node without the data cannot know"
 
 
 def job_dataset(job: JobFile, read: ReadDataset, paths: Mapping[str, str], env: Mapping[str, str], data: Data) -> Dataset:

@@ -83,7 +83,7 @@ def inspect(backend: TensorBackend, device: Device, slots: Iterable[int], evalua
 
 def _device(device: Device) -> list[str]:
     if device.missing:
-        return ["nodes.device is cuda, but torch finds no CUDA device on this node; say auto or cpu"]
+        return ["nodes.device is cuda, but torch finds no CUDA device on this node; use auto or cpu"]
     return []
 
 
@@ -106,7 +106,7 @@ def _model(backend: TensorBackend, found: Findings, alone: bool, idle: bool) -> 
     except ConfigError as error:
         return [f"model {spec.name} {error}"]
     if takes_whole(module) and method_of(backend.job).reads_data and backend.job.data.scale != "none":
-        return [f"model {spec.name} takes whole numbers only, such as token ids, and data.scale changes them; say `data: {{scale: none}}`"]
+        return [f"model {spec.name} takes whole numbers only, such as token ids, and data.scale changes them; set `data: {{scale: none}}`"]
     problems = _method(backend, list(module.state_dict()))
     if not problems:
         _cut(backend)
@@ -179,7 +179,7 @@ def _data_set(backend: TensorBackend, found: Findings, name: str, rows: FileRows
     except DataError as error:
         if slots or not job.data.local:
             raise
-        hint = "this node only rates the model on it: say `evaluation: {where: federated}`, and the nodes with data do"
+        hint = "this node needs it only to evaluate the model; set `evaluation: {where: federated}` to leave that to the nodes with data"
         raise DataError(f"{error}; {hint}") from None
     spec, problems = backend.models.spec, []
     if not method_of(job).branches and (shapes := unequal(job.data.seen, dataset.input_shape)):
@@ -192,13 +192,13 @@ def _data_set(backend: TensorBackend, found: Findings, name: str, rows: FileRows
     top = int(max(dataset.train_y.max(initial=0), dataset.test_y.max(initial=0)))
     if job.regression and dataset.classes != spec.classes:
         problems.append(
-            f"data set {dataset.name} has {dataset.classes} numbers to learn per row, the model gives {spec.classes}; "
-            f"say model.classes: {dataset.classes}"
+            f"data set {dataset.name} has {dataset.classes} numbers to learn per row, the model gives {spec.classes}; set model.classes: "
+            f"{dataset.classes}"
         )
     if not job.regression and top >= spec.classes:
-        problems.append(f"data set {dataset.name} has labels up to {top}, the model has {spec.classes} outputs; say model.classes: {top + 1} or more")
+        problems.append(f"data set {dataset.name} has labels up to {top}, the model has {spec.classes} outputs; set model.classes: {top + 1} or more")
     if (rates or job.evaluation.by == "data_node") and not len(dataset.test_y):
-        problems.append(f"data set {dataset.name} has no test part on this node, which evaluates; say evaluation.where: federated")
+        problems.append(f"data set {dataset.name} has no test part on this node, which evaluates; set evaluation.where: federated")
     if isinstance(job.data.scale, GivenScale) and {len(job.data.scale.shift), len(job.data.scale.divide)} - {1, dataset.input_shape[0]}:
         width = dataset.input_shape[0]
         problems.append(
@@ -221,7 +221,7 @@ def _rounded(backend: TensorBackend, dataset: Dataset, slot: int) -> tuple[list[
     names = backend.job.data.view(slot).of(dataset.features or tuple(map(str, range(dataset.input_shape[0]))))
     dtype = str(backend.dtype).removeprefix("torch.")
     same, beyond = (", ".join(names[at] for at in columns[:5]) for columns in backend.rows.train(slot).rounded())
-    hint = "say data.scale: shared, or numbers that fit"
+    hint = "set data.scale: shared, or numbers that fit"
     return (
         [f"{dataset.origin}: {dtype} has one value for all rows of column {same} after data.scale; {hint}"] if same else [],
         [f"{dataset.origin}: column {beyond} is beyond {dtype} after data.scale; {hint}"] if beyond else [],

@@ -163,7 +163,9 @@ class FileRows:
     def test(self) -> Examples:
         """The data set's test part; with views once for each, one after another. DataError for views of different shapes."""
         if differ := self._mixed():
-            raise DataError(f"data.views: the examples of the views have different shapes ({differ}), so no single model can be rated on all of them")
+            raise DataError(
+                f"data.views: the examples of the views have different shapes ({differ}), so no single model can be evaluated on all of them"
+            )
         return self._part("test", -1)
 
     def public(self) -> Examples:
@@ -277,7 +279,7 @@ class FileRows:
 
     def _without_ids(self) -> DataError:
         why = self._known()[3] or "name their column or array with data.id"
-        return DataError(f"data set {self._job.data.name}: its rows have no ids, by which nodes know the same example: {why}")
+        return DataError(f"data set {self._job.data.name}: its rows have no ids, by which nodes recognise the same example: {why}")
 
     def _seen(self, slot: int, x: Index, ids: Index | None) -> Index:
         """Rows of the data set in the slot's view."""

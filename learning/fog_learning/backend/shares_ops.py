@@ -50,7 +50,7 @@ def _vet(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:
 
 def _require_fit(add: list[float], like: list[float]) -> None:
     if len(add) != len(like):
-        raise OpError(f"{len(add)} numbers came, the model has {len(like)}")
+        raise OpError(f"{len(add)} numbers were received, but the model has {len(like)}")
 
 
 def _mean(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:

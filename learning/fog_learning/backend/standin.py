@@ -191,7 +191,7 @@ class StandinBackend:
     def _vet(self, inputs: Mapping[str, Any]) -> None:
         add, like = inputs["add"], inputs.get("like")
         if like is not None and (add.n or len(add.numbers) != len(like.numbers)):
-            raise OpError(f"{len(add.numbers)} numbers came, the model has {len(like.numbers)}")
+            raise OpError(f"{len(add.numbers)} numbers were received, but the model has {len(like.numbers)}")
 
     def _mix(self, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> tuple[dict[str, Value], dict[str, float]]:
         value, sent = inputs["value"], inputs["sent"].numbers

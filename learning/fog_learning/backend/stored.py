@@ -58,7 +58,7 @@ def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) ->
         where = (
             f"not found: no file {', '.join(map(str, looked))}"
             if looked
-            else "not found: neither weights: in the agent's configuration nor $FOGLEARN_DATA says where"
+            else "not found: neither weights: in the agent's configuration nor $FOGLEARN_DATA gives its location"
         )
         raise ConfigError(f"model.weights {name} {where}; put the same file on every node of the job")
     try:
@@ -92,5 +92,5 @@ def fitted(name: str, stored: StoredWeights, state: Arrays, model: str, untraine
         if key not in untrained and not np.isfinite(chosen[key]).all():
             raise ConfigError(f"model.weights {name}: {key!r} holds values that are not finite")
     if stored.untrained is not None and (given.keys() != state.keys() or stored.untrained != set(untrained)):
-        raise ConfigError(f"model.weights {name} is of another version of model {model}; write it anew with `fogctl models init`")
+        raise ConfigError(f"model.weights {name} belongs to another version of model {model}; write it again with `fogctl models init`")
     return Arrays(chosen, frozen=True)

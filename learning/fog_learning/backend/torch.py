@@ -206,5 +206,5 @@ class TorchBackend:
     def slot_of(self, task: str, numbers: Arguments) -> int:
         slot = int(numbers.get("slot", self.slots.get(task, -1)))
         if slot < 0:
-            raise OpError(f"task {task} owns no data slot; its machine must say `slot`")
+            raise OpError(f"task {task} owns no data slot; its state machine must pass `slot`")
         return slot

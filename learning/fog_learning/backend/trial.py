@@ -43,7 +43,7 @@ def step_on_rows(backend: TensorBackend, slot: int) -> str:
     own = backend.models.built().to(backend.device).eval() if spec.factory else None
     rows = backend.rows.train(slot).x
     if own is not None and takes_whole(own) and rows.is_floating_point() and bool(rows.frac().any()):
-        return f"model {spec.name} takes whole numbers only, such as token ids, and rows of this node hold others"
+        return f"model {spec.name} takes whole numbers only, such as token ids, but this node's data has other values"
     try:
         for op in method_of(backend.job).ops:
             if op.trial:

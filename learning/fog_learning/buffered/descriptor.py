@@ -91,27 +91,31 @@ def check(job: JobFile, plan: Struct) -> None:
     size, rules, nodes = job.rounds.buffer, job.averaging, job.nodes.count or len(job.nodes.select.names)
     if size == 1 and job.rounds.server_lr >= 1:
         raise ConfigError(
-            "rounds.server_lr: with buffer: 1 full steps of stale updates make the model swing; say server_lr: 0.5 or less, or a larger buffer"
+            "rounds.server_lr: with buffer: 1, full steps of stale updates make the model oscillate; set server_lr: 0.5 or less, or a larger buffer"
         )
     if nodes and size > nodes:
         raise ConfigError(f"rounds.buffer: {size} updates of different nodes in a round, but the job has {nodes} nodes; lower it")
     if size < (least := rules.least if rules.streams or rules.clip else max(3, rules.least)):
-        raise ConfigError(f"rounds.buffer: {rules.rule} compares at least {least} updates, got {size}; raise it, or say aggregation: mean")
+        raise ConfigError(f"rounds.buffer: {rules.rule} compares at least {least} updates, got {size}; raise it, or set aggregation: mean")
 
 
 def _refuse_synchronous(job: JobFile, plan: Struct) -> None:
     mode = "with `rounds: {mode: async}`"
-    refuse_idle(plan, "method", ("layers",), f"{mode} a node keeps no blocks of its own")
-    refuse_idle(plan, "method", ("server_optimizer", "server_lr", "beta1", "beta2", "eps"), f"{mode} the server steps by rounds.server_lr alone")
+    refuse_idle(plan, "method", ("layers",), f"{mode} a node cannot keep blocks to itself")
+    refuse_idle(
+        plan, "method", ("server_optimizer", "server_lr", "beta1", "beta2", "eps"), f"{mode} the server's step depends only on rounds.server_lr"
+    )
     refuse_idle(job.stragglers, "stragglers", ("late", "mad_factor", "grace_s"), f"{mode} rounds.buffer and rounds.max_staleness decide this")
     refuse_idle(job.data, "data", ("shared",), f"{mode} nodes share no rows")
     if job.adaptation is not None:
-        raise ConfigError(f"adaptation: {mode} no last call gives the result to all nodes; remove the section")
+        raise ConfigError(f"adaptation: {mode} the final model is not sent to all nodes; remove the section")
     if job.participation is not None:
         raise ConfigError(f"participation: {mode} every node trains all the time; remove the section")
     if job.compression is not None:
         for key, scheme in (("up", job.compression.up_scheme), ("down", job.compression.down_scheme)):
             if scheme is None or scheme.codec in ("sign", "tcs"):
-                raise ConfigError(f"compression.{key}: {mode} auto, sign and tcs lack their common round; name another codec, e.g. {{ternary: 0.01}}")
+                raise ConfigError(
+                    f"compression.{key}: {mode} there is no common round, which auto, sign and tcs need; name another codec, e.g. {{ternary: 0.01}}"
+                )
     if job.evaluation.where == "federated":
-        raise ConfigError(f"evaluation.where: {mode} the nodes never hold the same model; say central or none")
+        raise ConfigError(f"evaluation.where: {mode} the nodes never hold the same model; use central or none")

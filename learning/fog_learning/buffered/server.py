@@ -50,11 +50,11 @@ from fog_learning.star.messages import branch_of
 PATIENCE_S: Final = 30.0
 """A round that any trainer could close names them after so long."""
 _OPS: Final = {
-    "init": "making the first weights",
+    "init": "creating the initial weights",
     "advanced": "averaging",
-    "coded": "coding the model",
-    "bound": "coding the model",
-    "rebuilt": "rebuilding the model from the copy of the Save",
+    "coded": "compressing the model",
+    "bound": "compressing the model",
+    "rebuilt": "rebuilding the model from the checkpoint's replica",
     "rated": "the evaluation",
 }
 
@@ -289,7 +289,7 @@ class BufferServer(Machine):
             return []
         if not self.buffer:
             slot = min(self.turns.troubled)
-            return self.ledger.fail(f"no trainer can go on in round {self.ledger.round}: slot {slot}: {self.turns.troubled[slot]}")
+            return self.ledger.fail(f"no trainer can continue in round {self.ledger.round}: slot {slot}: {self.turns.troubled[slot]}")
         if stale := [slot for slot, arrival in self.buffer.items() if arrival.update.base.version < self._oldest]:
             return [*(command for slot in stale for command in self._expire(slot)), *self._advance_if_ready(now)]
         assert self.weights is not None

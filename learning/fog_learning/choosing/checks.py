@@ -14,11 +14,11 @@ def checked_auto(job: JobFile) -> JobFile:
     if section is None or "auto" not in (section.up, section.down):
         return job
     if section.up != "auto":
-        raise ConfigError("compression.down: auto follows the choice for the updates; say up: auto, or name a codec")
+        raise ConfigError("compression.down: auto follows the choice for the updates; set up: auto, or name a codec")
     if section.down in ("union", "sign"):
         raise ConfigError(f"compression.down: {section.down} fits only one kind of update, and up: auto chooses several; remove the key")
     if not section.feedback:
         raise ConfigError("compression.feedback: up: auto chooses codecs that need error feedback; remove the key")
     if section.down_scheme is None and job.evaluation.where == "federated":
-        raise ConfigError("evaluation.where: with up: auto nodes hold different models; say central, or name a codec for compression.down")
+        raise ConfigError("evaluation.where: with up: auto nodes hold different models; use central, or name a codec for compression.down")
     return replace(job, compression=replace(section, up="none", down=None if section.down == "auto" else section.down))

@@ -41,8 +41,8 @@ NAMED: Final = 4
 """Nodes that a note names for each scheme."""
 WHY: Final[dict[CodecReason, str]] = {
     "free": "costs no time",
-    "time": "more would lengthen the round",
-    "price": "more would cost more than the rounds that it saves",
+    "time": "sending more would lengthen the round",
+    "price": "sending more would cost more than the rounds that it saves",
     "steady": "a change would gain too little",
     "late": "misses rounds",
 }
@@ -212,7 +212,7 @@ class SchemeChooser(Struct, omit_defaults=True):
             rate = f" ({'from ' * (len(group) > 1)}{1e-3 / max(each.gauge.byte_s for each in group):,.0f} kB/s)" if reason == "time" else ""
             lines.append(f"{self.ladder[at]} for {names}{rate}: {WHY[reason]}")
         harshness = self.trend.harshness
-        evidence = "" if harshness == 1.0 else f", by the job's loss {'more' if harshness > 1 else 'fewer'} than the table says"
+        evidence = "" if harshness == 1.0 else f", and the job's loss suggests {'more' if harshness > 1 else 'fewer'} than usual"
         return (
             [*lines, f"modelled: {self.round_s:.2g} s a round, {self.multiple:.2f} times the rounds without compression{evidence}"] if lines else []
         )

@@ -19,7 +19,7 @@ from fog_learning.rounds.conduct import Conduct
 from fog_learning.rounds.merging import few, merge, take
 from fog_learning.rounds.sampling import Showing
 
-FOREIGN: Final = "it speaks for slots of other clusters"
+FOREIGN: Final = "it includes slots of other clusters"
 TWICE: Final = "another member has one of its slots in this round"
 DISPUTES: Final = (FOREIGN, TWICE)
 """Reasons that cost a member the round, and no strike: an honest head may know less of a slot's moves than this one."""
@@ -61,7 +61,7 @@ class Vetted(Struct):
         child = children.get(name)
         if child is not None and not child.heads:
             if said.slots.members != (child.slot,):
-                return "it speaks for slots of other nodes"
+                return "it includes slots of other nodes"
             if why := self.conduct.overstated(name, said.examples):
                 return why
         elif self.places.foreign(name, said.slots):
@@ -69,7 +69,7 @@ class Vetted(Struct):
         elif not 0 < said.examples <= (most := self.places.most(said.slots)):
             return f"it claims {said.examples} examples, its nodes have {most}"
         elif said.counts and len(said.counts) != len(said.slots):
-            return "its numbers of examples are impossible"
+            return "its numbers of examples are out of range"
         if any(said.slots & answer.slots for answer in answers.values()):
             return TWICE
         if self._open(name, said, missing):

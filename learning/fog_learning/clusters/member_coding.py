@@ -74,7 +74,9 @@ class MemberCoding(Struct):
                 self.follower.failed()
                 if self.call is not None and (what == "first" or self.checks_whole):  # asking again would not help
                     self.due = False
-                    return [Send(self.head, NoContribution(self.call.number, self.call.line, f"it cannot make the model: {why}"), latest=True)], None
+                    return [
+                        Send(self.head, NoContribution(self.call.number, self.call.line, f"it cannot rebuild the model: {why}"), latest=True)
+                    ], None
         return self._go_on()
 
     def _go_on(self) -> tuple[list[Command], Call | None]:

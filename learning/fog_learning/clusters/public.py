@@ -25,7 +25,11 @@ from fog_learning.codecs.scheme import Scheme
 
 
 def usual_step(scheme: Scheme) -> float | None:
-    """A consensus step near the fastest one that was measured (docs/methods/fog.md); None if that depends on the shapes of the model."""
+    """A consensus step near the fastest one that was measured; None if that depends on the shapes of the model.
+
+    The steps were measured on random vectors of 1 000 values, on a ring of 6 and a full graph of 4. With a sparse codec, four times the step left
+    the peers far apart.
+    """
     match scheme.codec:
         case "topk" | "ternary":
             return min(0.5, 2 * scheme.amount)

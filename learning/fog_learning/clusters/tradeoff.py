@@ -119,7 +119,7 @@ class Chooser(Struct):
         if self.mode != "vertical" and len(sites) > 1:
             d2d, self.why = False, f"members of {len(sites)} sites: D2D stays inside a site"
         elif self.mode != "auto":
-            d2d, self.why = self.mode == "d2d", "as the job says"
+            d2d, self.why = self.mode == "d2d", "as set in the job file"
         elif called < 2:
             d2d, self.why = False, "fewer than two members"
         else:

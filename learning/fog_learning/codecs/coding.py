@@ -36,7 +36,7 @@ def encode(values: Array, shapes: Shapes, scheme: Scheme, seed: int = 0, known: 
     known: for tcs, a vector like `values` that the receiver has too, bit for bit, such as the last change of the global model.
     """
     if values.shape != (size_of(shapes),):
-        raise OpError(f"{values.shape} values cannot be coded as tensors with {size_of(shapes)}")
+        raise OpError(f"{values.shape} values cannot be encoded as tensors with {size_of(shapes)}")
     if not codable(values):
         raise OpError("training diverged: a value to send is not finite or beyond 1e15; lower train.lr")
     if scheme.codec not in LOSSLESS:
@@ -59,7 +59,7 @@ def decode(
     values = _values(reader, shapes, codec, parameter, known)
     reader.end()
     if values.itemsize > np.dtype(dtype).itemsize and np.abs(values).max(initial=0) > np.finfo(np.dtype(dtype)).max:
-        raise WireError(f"coded values: a value is too large for {np.dtype(dtype)}")
+        raise WireError(f"compressed values: a value is too large for {np.dtype(dtype)}")
     return values.astype(dtype, copy=codec == "none")
 
 
@@ -70,7 +70,10 @@ def scheme_of(content: Buffer, shapes: Shapes, allowed: Collection[Scheme]) -> S
     for scheme in allowed:
         if scheme.codec == codec and (codec in LOSSLESS or _parameter(scheme, size) == parameter):
             return scheme
-    raise WireError(f"coded values: {codec} with the parameter {parameter} came, the job allows {', '.join(sorted(map(str, allowed))) or 'nothing'}")
+    raise WireError(
+        f"compressed values: {codec} with the parameter {parameter} was received, but the job allows "
+        f"{', '.join(sorted(map(str, allowed))) or 'nothing'}"
+    )
 
 
 def _parameter(scheme: Scheme, size: int) -> int:
@@ -87,7 +90,7 @@ def _header(reader: FieldReader, size: int) -> tuple[CodecName, int]:
         **dict.fromkeys(COUNTED, range(min(1, size), size + 1)),
     }
     if parameter not in valid.get(codec, (0,)):
-        raise WireError(f"coded values: {codec} does not take the parameter {parameter}")
+        raise WireError(f"compressed values: {codec} does not take the parameter {parameter}")
     return codec, parameter
 
 

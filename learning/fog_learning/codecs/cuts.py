@@ -25,9 +25,9 @@ def check_cut_codec(codec: CutCodec, key: str) -> None:
     if isinstance(codec, str):
         return
     if codec.scheme.codec not in PER_ROW:
-        raise ConfigError(f"{key}: {codec.scheme.codec} codes the updates of a model, not single rows; say float16, int8, {', '.join(PER_ROW)}")
+        raise ConfigError(f"{key}: {codec.scheme.codec} compresses model updates, not activations; use float16, int8, {', '.join(PER_ROW)}")
     if codec.scheme.stochastic:
-        raise ConfigError(f"{key}.rounding: rows at a cut are rounded to the nearest value; remove the key")
+        raise ConfigError(f"{key}.rounding: activations at a cut are rounded to the nearest value; remove the key")
 
 
 def cut_name(codec: CutCodec) -> str:

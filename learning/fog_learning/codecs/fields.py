@@ -81,7 +81,7 @@ def valid_scales(scales: Array) -> Array:
 
 def _checked(scales: Array) -> Array:
     if not valid_scales(scales).all():
-        raise WireError("coded values: a scale is negative, too small, too large or not a number")
+        raise WireError("compressed values: a scale is negative, too small, too large or not a number")
     return scales
 
 
@@ -97,13 +97,13 @@ class FieldReader:
 
     def take(self, size_bytes: int) -> memoryview:
         if size_bytes > len(self._rest):
-            raise WireError(f"coded values: a field needs {size_bytes} bytes, {len(self._rest)} are left")
+            raise WireError(f"compressed values: a field needs {size_bytes} bytes, {len(self._rest)} are left")
         field, self._rest = self._rest[:size_bytes], self._rest[size_bytes:]
         return field
 
     def end(self) -> None:
         if len(self._rest):
-            raise WireError(f"coded values: {len(self._rest)} bytes follow the last field")
+            raise WireError(f"compressed values: {len(self._rest)} bytes follow the last field")
 
     def varint(self, name: str, most: int) -> int:
         number = 0
@@ -114,7 +114,7 @@ class FieldReader:
                 break
             if byte < 128:
                 return number
-        raise WireError(f"coded values: {name} is more than {most}")
+        raise WireError(f"compressed values: {name} is more than {most}")
 
     def array(self, dtype: str, count: int) -> Array:
         """A view of the content."""
@@ -123,14 +123,14 @@ class FieldReader:
     def floats(self, dtype: str, count: int) -> Array:
         values = self.array(dtype, count)
         if not np.isfinite(values).all():
-            raise WireError("coded values: a value is not finite")
+            raise WireError("compressed values: a value is not finite")
         return values
 
     def bit_fields(self, count: int, bits: int) -> Array:
         """uint8 up to 8 bits, otherwise int64."""
         packed = self.array("u1", -(-count * bits // 8))
         if count * bits % 8 and packed[-1] >> count * bits % 8:
-            raise WireError("coded values: bits are set after the last code")
+            raise WireError("compressed values: bits are set after the last code")
         if bits == 8:
             return packed
         if bits in (2, 4):
@@ -152,7 +152,7 @@ class FieldReader:
         """float32."""
         exponent = int.from_bytes(self.take(1), "little", signed=True)
         if exponent not in HALF_EXPONENTS:
-            raise WireError(f"coded values: the exponent {exponent} is out of range")
+            raise WireError(f"compressed values: the exponent {exponent} is out of range")
         return self.floats("<f2", count).astype(np.float32) * np.float32(2.0**exponent)
 
     def scales(self, count: int) -> Array:

@@ -67,13 +67,13 @@ def read_positions(reader: FieldReader, size: int, most: int) -> Array:
     gaps = _varint_gaps(reader, count, size) if form == VARINTS else _rice_gaps(reader, count, size, form - RICE)
     # A sum of floats cannot wrap around.
     if gaps.sum(dtype=np.float64) + count > size:
-        raise WireError(f"coded values: a position lies beyond the {size} values")
+        raise WireError(f"compressed values: a position lies beyond the {size} values")
     return np.cumsum(gaps + 1) - 1
 
 
 def _ones(bits: Array, count: int) -> Array:
     if np.count_nonzero(bits) != count:
-        raise WireError(f"coded values: {count} positions are announced, {np.count_nonzero(bits)} are there")
+        raise WireError(f"compressed values: {count} positions are announced, {np.count_nonzero(bits)} are there")
     return np.flatnonzero(bits.view(np.bool_))
 
 
@@ -83,7 +83,7 @@ def _varint_gaps(reader: FieldReader, count: int, size: int) -> Array:
     ends = _ones(content < 128, count)
     widths = np.diff(ends, prepend=-1)
     if widths.max() > widest or ends[-1] != len(content) - 1:
-        raise WireError("coded values: a gap is too long or has no end")
+        raise WireError("compressed values: a gap is too long or has no end")
     starts = ends - widths + 1
     shifts = 7 * (np.arange(len(content)) - np.repeat(starts, widths))
     return np.add.reduceat((content & 127).astype(np.int64) << shifts, starts)

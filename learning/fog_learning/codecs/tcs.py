@@ -51,10 +51,10 @@ def write_tcs(values: Array, count: int, known: Array | None) -> bytes:
 def read_tcs(reader: FieldReader, size: int, count: int, known: Array | None) -> Array:
     mask = _mask(known, count)
     if reader.take(4) != _check_of(mask):
-        raise WireError("coded values: tcs was coded with another global mask than this node has")
+        raise WireError("compressed values: tcs was encoded with a different global mask than this node has")
     local = read_positions(reader, size, count - len(mask))
     if np.isin(local, mask, assume_unique=True).any():
-        raise WireError("coded values: a local position of tcs lies in the global mask")
+        raise WireError("compressed values: a local position of tcs lies in the global mask")
     means = reader.scales(INTERVALS)
     levels = np.stack([means, -means], 1).reshape(-1)
     return scattered(np.concatenate([mask, local]), levels[reader.bit_fields(len(mask) + len(local), TCS_BITS)], size)

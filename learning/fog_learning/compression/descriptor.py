@@ -53,17 +53,21 @@ def check_compression(job: JobFile) -> None:
         return
     up, down, rule = section.up_scheme, section.down_scheme, job.averaging.rule
     if up is None or down is None:
-        raise ConfigError(f"compression.{'up' if up is None else 'down'}: this method does not choose by link; name a codec, e.g. {{ternary: 0.01}}")
+        raise ConfigError(
+            f"compression.{'up' if up is None else 'down'}: this method cannot choose a codec for each link; name a codec, e.g. {{ternary: 0.01}}"
+        )
     if not up.dense and rule not in ("mean", "clipped"):
-        raise ConfigError(f"compression.up: {rule} compares updates value by value, which {up.codec} does not keep; say none, float16 or quantize")
+        raise ConfigError(
+            f"compression.up: {rule} compares updates value by value, which {up.codec} does not preserve; use none, float16 or quantize"
+        )
     if up.stochastic and up.amount < 4 and section.feedback:
-        raise ConfigError("compression.up: stochastic rounding below 4 bits makes the residual grow; say rounding: nearest, or feedback: false")
+        raise ConfigError("compression.up: stochastic rounding below 4 bits makes the residual grow; set rounding: nearest, or feedback: false")
     if down.stochastic and down.amount < 4:
-        raise ConfigError("compression.down: stochastic rounding below 4 bits makes the model's error grow; say down: {quantize: BITS}")
+        raise ConfigError("compression.down: stochastic rounding below 4 bits makes the model's error grow; set down: {quantize: BITS}")
     if up.codec == "tcs" and job.stragglers.late == "accept":
-        raise ConfigError("stragglers.late: an update by tcs can be read only in its own round; say late: drop, or up: {ternary: FRACTION}")
+        raise ConfigError("stragglers.late: an update by tcs can be read only in its own round; set late: drop, or up: {ternary: FRACTION}")
     if up.codec == "tcs" and down.codec == "none":
-        raise ConfigError("compression.down: tcs takes its positions from the last coded change; say down: union")
+        raise ConfigError("compression.down: tcs takes its positions from the last compressed change; set down: union")
     if down.codec == "union" and (up.codec not in ("topk", "ternary", "tcs")):
         raise ConfigError(f"compression.down: union needs sparse updates (topk, ternary, tcs), these are {up.codec}; name another codec")
     _check_sign(job, up, down)
@@ -74,10 +78,10 @@ def _check_sign(job: JobFile, up: Scheme, down: Scheme) -> None:
     if up.codec != "sign":
         refuse_idle(job.compression, "compression", ("step",), f"only up: sign reads it, this is {up.codec}")
         if down.codec == "sign":
-            raise ConfigError("compression.down: sign is the result of a vote and needs up: sign; for one bit a value say {quantize: 1}")
+            raise ConfigError("compression.down: sign is the result of a vote and needs up: sign; for one bit per value, use {quantize: 1}")
     elif down.codec != "sign":
-        raise ConfigError(f"compression.down: the result of a vote has one bit a value, this is {down.codec}; remove the key")
+        raise ConfigError(f"compression.down: the result of a vote has one bit per value, this is {down.codec}; remove the key")
     elif job.averaging.rule != "mean":
         raise ConfigError(f"aggregation: up: sign has its own rule, the majority, in place of {job.averaging.rule}; remove the key")
     elif job.stragglers.late == "accept":
-        raise ConfigError("stragglers.late: up: sign counts the votes of one round; say late: drop")
+        raise ConfigError("stragglers.late: up: sign counts the votes of one round; set late: drop")

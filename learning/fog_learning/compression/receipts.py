@@ -77,6 +77,4 @@ class Receipts(Struct):
         """For a person; '' if no residual is lost."""
         if not self.losses:
             return ""
-        return (
-            f"{'1 residual was' if self.losses == 1 else f'{self.losses} residuals were'} lost with a disk or a node, of norm {self.lost:.3g} in all"
-        )
+        return f"{'1 residual was' if self.losses == 1 else f'{self.losses} residuals were'} lost with a disk or a node (total norm {self.lost:.3g})"

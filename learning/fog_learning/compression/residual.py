@@ -110,7 +110,11 @@ class Residual(Struct):
 
     def note(self) -> str:
         """For a person; '' unless updates are stranded."""
-        return f"the root has fallen back so far that updates up to round {self.stranded} cannot return to the residual" if self.stranded else ""
+        return (
+            f"the root resumed from so old a checkpoint that the updates up to round {self.stranded} cannot be added back to the residual"
+            if self.stranded
+            else ""
+        )
 
     def settle(self, receipt: Receipt) -> None:
         if self.forgotten >= max(1, receipt.complete_from) and all(number != self.forgotten for number, _ in receipt.counted):

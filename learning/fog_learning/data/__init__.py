@@ -75,7 +75,7 @@ def load_dataset(name: str, paths: Mapping[str, str], env: Mapping[str, str], co
     where = (
         f"not found in {', '.join(map(str, searched))}"
         if searched
-        else "not found: neither datasets: in the agent's configuration nor $FOGLEARN_DATA says where"
+        else "not found: neither datasets: in the agent's configuration nor $FOGLEARN_DATA gives its location"
     )
     raise NoData(f"data set {name} {where}; put its files there, or use a built-in one ({', '.join(_BUILT_IN)})")
 

@@ -104,7 +104,9 @@ def _check_rows(files: Mapping[str, Asked]) -> None:
     (first, known), *others = files.items()
     for file, each in others:
         if len(each.x) != len(known.x):
-            raise DataError(f"{file} has {len(each.x)} rows, {first} {len(known.x)}; without ids in every file, row by row they are one example")
+            raise DataError(f"{file} has {len(each.x)} rows, {first} {len(known.x)}; unless every file has ids, rows are matched by their position")
         for row, (mine, other) in enumerate(zip(each.names, known.names, strict=False), 1):
             if mine != other:
-                raise DataError(f"row {row} is {mine} in {file}, and {other} in {first}; without ids in every file, row by row they are one example")
+                raise DataError(
+                    f"row {row} is {mine} in {file}, and {other} in {first}; unless every file has ids, rows are matched by their position"
+                )

@@ -64,8 +64,8 @@ def _unnamed(file: Path, value: Any, features: tuple[str, ...]) -> Any:
     if not (isinstance(rows, list) and rows and all(isinstance(row, dict) for row in rows)):
         return value
     if not features:
-        raise DataError(f"{file}: the model has not learned from named columns; give an array of numbers")
+        raise DataError(f"{file}: the model was not trained on named columns; give an array of numbers")
     try:
         return [[row[name] for name in features] for row in rows]
     except KeyError as error:
-        raise DataError(f"{file}: a row has no key {error}, from which the model has learned") from None
+        raise DataError(f"{file}: a row has no key {error}, on which the model was trained") from None

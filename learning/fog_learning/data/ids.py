@@ -43,7 +43,7 @@ def ids_of(where: object, values: Sequence[str] | Array) -> Array:
     again = np.flatnonzero(ids[order][1:] == ids[order][:-1])
     if len(again):
         one, other = (texts[row][:40] for row in order[again[0] : again[0] + 2])
-        raise DataError(f"{where}: id {one} stands twice{'' if one == other else f', once as {other}'}; each row needs an id of its own")
+        raise DataError(f"{where}: id {one} appears twice{'' if one == other else f', once as {other}'}; each row needs a unique id")
     return ids
 
 

@@ -46,7 +46,7 @@ def read_idx(path: Path, axes: int) -> Array:
     except (OSError, EOFError, zlib.error) as error:
         raise DataError(f"{path} cannot be read: {getattr(error, 'strerror', None) or error}") from None
     if filled != size or more:
-        raise DataError(f"{path} says shape {shape} = {size} B but holds {'more' if more else f'{filled} B'}; download it again")
+        raise DataError(f"{path} declares shape {shape} = {size} B but holds {'more' if more else f'{filled} B'}; download it again")
     return content.reshape(shape)
 
 
@@ -69,7 +69,7 @@ def load_idx(name: str, place: Path, columns: Columns) -> Dataset | None:
     refuse_columns(place, columns)
     if len(files) > 1 and name.lower() not in files:
         found = ", ".join(sorted(each["train", "images"].name for each in files.values()))
-        raise DataError(f"{place} holds several data sets ({found}); put each into a folder of its own")
+        raise DataError(f"{place} holds several data sets ({found}); put each into its own folder")
     of_set = files[name.lower()] if len(files) > 1 else next(iter(files.values()))
     transposed = "emnist" in name.lower() or "emnist" in of_set["train", "images"].name.lower()
     parts = [_part(of_set, part, transposed, columns) for part in ("train", "test") if (part, "images") in of_set]

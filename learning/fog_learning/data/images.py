@@ -132,11 +132,12 @@ def _pixels(files: list[Path], shape: tuple[int, ...], dtype: np.dtype[Any]) -> 
     for row, file in enumerate(files):
         with _opened(file) as image:
             if sorted(image.size) != sorted(shape[1:]):  # of another size, which may be too large to unpack
-                raise DataError(f"{file} is {image.width} x {image.height}, the others {shape[2]} x {shape[1]}; all images need one size")
+                raise DataError(f"{file} is {image.width} x {image.height}, the others {shape[2]} x {shape[1]}; all images must have the same size")
             pixels = for_torch(file, _upright(image))
         if pixels.shape != shape or pixels.dtype != dtype:
             raise DataError(
-                f"{file} has shape {pixels.shape} of {pixels.dtype}, the others {shape} of {dtype} (channels, height, width); all images need one kind"
+                f"{file} has shape {pixels.shape} of {pixels.dtype}, the others {shape} of {dtype} (channels, height, width); "
+                "all images must have the same shape and type"
             )
         rows[row] = pixels
     return rows

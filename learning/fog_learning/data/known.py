@@ -29,10 +29,10 @@ DATASETS: Final[dict[str, DatasetEntry]] = {
         "1 797 scanned digits of scikit-learn, nothing to download", (1, 8, 8), 10, ((4.88,), (6.02,)), test_examples=359, train_examples=1438
     ),
     "diabetes": DatasetEntry(
-        "442 patients of scikit-learn and how far their illness went, nothing to download", (10,), 0, test_examples=88, train_examples=354
+        "disease progression of 442 patients, from scikit-learn, nothing to download", (10,), 0, test_examples=88, train_examples=354
     ),
     "mnist": DatasetEntry("handwritten digits, idx files", (1, 28, 28), 10, ((33.32,), (78.57,)), test_examples=10000, train_examples=60000),
-    "fashion-mnist": DatasetEntry("pictures of clothes, idx files", (1, 28, 28), 10, ((72.94,), (90.02,)), test_examples=10000, train_examples=60000),
+    "fashion-mnist": DatasetEntry("images of clothes, idx files", (1, 28, 28), 10, ((72.94,), (90.02,)), test_examples=10000, train_examples=60000),
     "emnist-byclass": DatasetEntry(
         "handwritten characters, idx files", (1, 28, 28), 62, ((44.27,), (84.56,)), test_examples=116323, train_examples=697932
     ),

@@ -70,7 +70,7 @@ def class_names(where: object, words: Iterable[str]) -> tuple[tuple[str, ...], i
     if all(_number(name) is not None for name in names):
         measured = next(name for name in sorted(names) if not _WHOLE.fullmatch(name))
         raise Unclear(
-            f"{where}: labels such as {measured[:40]} are measurements, not classes; say `loss: mse` to learn numbers, or name classes by words"
+            f"{where}: labels such as {measured[:40]} are measurements, not classes; set `loss: mse` to learn numbers, or name classes by words"
         )
     return tuple(sorted(names)), len(names)
 
@@ -89,7 +89,8 @@ def classes_of(where: object, y: Array) -> Labels:
     if y.ndim == 2 and y.dtype.kind in "biuf":
         if not y.shape[1] or not ((y != 0).sum(1) == 1).all() or not (y.max(1, initial=0) == 1).all():
             raise Unclear(
-                f"{where} has shape {y.shape}, but not one 1 and otherwise 0 in each row; accepted: one class per row, or say `loss: mse` to learn numbers"
+                f"{where} has shape {y.shape}, but not one 1 and otherwise 0 in each row; accepted: one class per row, or set `loss: "
+                "mse` to learn numbers"
             )
         return Labels(y.argmax(1).astype(np.int64), tuple(map(str, range(y.shape[1]))))
     if y.ndim != 1 or y.dtype.kind not in "biufUS":

@@ -72,7 +72,7 @@ def _part(file: Path, kind: str, columns: Columns) -> LabelledRows | None:
         if x is not None and y is not None:
             inputs, labels = _array(file, x, number=True), _array(file, y)
             if not inputs.shape or labels.shape[:1] != inputs.shape[:1]:
-                raise DataError(f"{file}: {x} has shape {inputs.shape} and {y} {labels.shape}; they need equally many rows")
+                raise DataError(f"{file}: {x} has shape {inputs.shape} and {y} {labels.shape}; they need the same number of rows")
             groups = next((_array(file, key) for key in GROUP_KEYS if key in names), None) if kind == "train" else None
             if groups is not None and groups.shape != labels.shape[:1]:
                 groups = None
@@ -89,7 +89,7 @@ def _ids(file: Path, name: str | None, rows: int, columns: Columns) -> tuple[Arr
             raise DataError(f"{file} has no array {columns.id or ID} beside x; name it with data.id (found: {', '.join(_names(file)[:8])})")
         ids = ids_of(f"{file}, array {name}", _array(file, name))
         if len(ids) != rows:
-            raise DataError(f"{file}: x has {rows} rows and {name} {len(ids)}; they need equally many rows")
+            raise DataError(f"{file}: x has {rows} rows and {name} {len(ids)}; they need the same number of rows")
         return ids, ""
     except DataError as error:
         if columns.id is not None:
@@ -129,7 +129,7 @@ def _array(file: Path, name: str, number: bool = False) -> Array:
         size = size_bytes(shape, dtype)
         check_room(where, size)
         if not 0 <= size <= member.file_size or min(shape, default=0) < 0:
-            raise DataError(f"{where} says shape {shape} = {size} B but holds {member.file_size} B; write it again")
+            raise DataError(f"{where} declares shape {shape} = {size} B but holds {member.file_size} B; write it again")
         with archive.open(member) as content:
             return np.lib.format.read_array(content, allow_pickle=False)
 

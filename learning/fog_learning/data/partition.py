@@ -39,7 +39,7 @@ def partition(labels: Array, slots: int, how: Partition, seed: int) -> list[Arra
     rows = len(labels)
     if labels.dtype.kind == "f":
         if how.kind in ("dirichlet", "labels"):
-            raise ConfigError(f"data.partition.kind: {how.kind} divides classes, and this job learns numbers; say iid or shards")
+            raise ConfigError(f"data.partition.kind: {how.kind} needs classes, but this job is a regression; use iid or shards")
         labels = labels[:, 0] if labels.ndim > 1 else labels
     if slots < 1:
         raise ConfigError(f"data cannot be divided over {slots} nodes; at least 1")

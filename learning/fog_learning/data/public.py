@@ -27,7 +27,7 @@ def set_aside(dataset: Dataset, rows: int, train_limit: int | None, seed: int) -
     """
     count = len(dataset.train_y)
     if rows >= count:
-        raise DataError(f"data.public.rows: data set {dataset.name} has {count} training rows, so {rows} leave none for the nodes; say fewer")
+        raise DataError(f"data.public.rows: data set {dataset.name} has {count} training examples, so {rows} leave none for the nodes; lower it")
     public = dataset.train_x[stream("train_limit", seed).permutation(count)[-rows:]]
     return replace(dataset.limited(min(train_limit or count, count - rows), None, seed), public_x=public)
 
@@ -41,7 +41,7 @@ def with_named(dataset: Dataset, name: str, rows: int, paths: Mapping[str, str],
     if public.shape[1:] != dataset.input_shape:
         raise DataError(f"data.public.name: the rows of {name} have shape {public.shape[1:]}, those of {dataset.name} {dataset.input_shape}")
     if len(public) < rows:
-        raise DataError(f"data.public.rows: data set {name} has {len(public)} rows on this node, not {rows}; say fewer")
+        raise DataError(f"data.public.rows: data set {name} has {len(public)} rows on this node, not {rows}; lower it")
     return replace(dataset, public_x=public[stream("public", seed).permutation(len(public))[:rows]])
 
 

@@ -33,8 +33,9 @@ def inputs_of(data: Data, examples: Iterable[ExampleSet]) -> Inputs:
         case _:
             if total is None:
                 raise ConfigError(
-                    f"data.scale: shared needs the mean and deviation of some node's rows, and no node has the {data.min_rows} training rows "
-                    "(data.min_rows) from which on it tells them; lower data.min_rows, or say scale: none, or scale: {shift: [..], divide: [..]}"
+                    f"data.scale: shared needs the mean and standard deviation of some node's data, but no node has the {data.min_rows} training "
+                    "examples (data.min_rows) that it needs to share them; lower data.min_rows, or set scale: none, or scale: "
+                    "{shift: [..], divide: [..]}"
                 )
             scale = scale_of(total)
     targets = target_scale(total) if total is not None else Scale((), ())

@@ -55,7 +55,7 @@ def load_csv(name: str, place: Path, columns: Columns) -> Dataset | None:
         other = _choice(test_file, columns)
         if list(other.features) != list(choice.features):
             ours, theirs = _listed(choice.features), _listed(other.features)
-            raise DataError(f"{test_file} has the features {theirs}, but {train_file.name} {ours}; say data.features or data.ignore")
+            raise DataError(f"{test_file} has the features {theirs}, but {train_file.name} {ours}; set data.features or data.ignore")
         test = _part(test_file, other, columns, train.x.dtype.name)
     return assembled(name, place, train, test, features=tuple(choice.features), notes=choice.notes)
 
@@ -67,9 +67,9 @@ def asked_table(file: Path, columns: Columns) -> tuple[LabelledRows, tuple[str, 
     header = _places(file)[1]
     places = _all_places(header)
     if not columns.features:
-        raise DataError(f"{file}: the model has not learned from named columns; put the rows into an npz file (array x)")
+        raise DataError(f"{file}: the model was not trained on named columns; put the rows into an npz file (array x)")
     if missing := [column for column in columns.features if column not in places]:
-        raise DataError(f"{file} has no column {_listed(missing)}, from which the model has learned (found: {_listed(header)})")
+        raise DataError(f"{file} has no column {_listed(missing)}, on which the model was trained (found: {_listed(header)})")
     usual = [column for column in places if column.lower() in LABEL_COLUMNS and column not in columns.features]
     label = columns.label if columns.label in places else usual[0] if len(usual) == 1 else None
     choice = _Choice(None if label is None else places[label], {column: places[column] for column in columns.features}, len(header), ())
@@ -121,7 +121,7 @@ def _places(file: Path) -> tuple[dict[str, int], list[str], list[str]]:
     named = [column for column in header if not _UNNAMED.fullmatch(column)]
     if len(named) > len(places):
         twice = next(column for column in named if named.count(column) > 1)
-        raise DataError(f"{file} has several columns {twice!r}; give each a name of its own")
+        raise DataError(f"{file} has several columns {twice!r}; give each a unique name")
     notes = []
     if len(named) < len(header):
         unnamed = ", ".join(str(at) for at, column in enumerate(header, 1) if _UNNAMED.fullmatch(column))
@@ -146,7 +146,7 @@ def _choice(file: Path, columns: Columns) -> _Choice:
     if not features:
         raise DataError(f"{file} has no feature columns beside the label {label}")
     if columns.id is None and ids in usable and not columns.features:
-        notes.append(f"{file}: nothing is learned from column {ids}, which holds the ids of the rows; name it in data.features if it does not")
+        notes.append(f"{file}: column {ids} is taken as the ids of the rows, and is not used as a feature; list it in data.features if it is one")
     chosen = {column: places[column] for column in features}
     return _Choice(places[label], chosen, len(header), tuple(notes), None if ids is None else places[ids])
 
@@ -177,12 +177,13 @@ def _label(file: Path, columns: list[str], wanted: str | None) -> str:
     candidates = [column for column in columns if column.lower() in LABEL_COLUMNS]
     if not candidates:
         raise Unclear(
-            f"{file} has no label column; say data.label in the job file, or name one of its columns {', '.join(LABEL_COLUMNS)} (found: {_listed(columns)})"
+            f"{file} has no label column; set data.label in the job file, or name one of its columns {', '.join(LABEL_COLUMNS)} (found: "
+            f"{_listed(columns)})"
         )
     if len(candidates) > 1:
-        raise Unclear(f"{file}: the label may be {' or '.join(candidates)}; say data.label, and data.ignore for what must not be a feature")
+        raise Unclear(f"{file}: the label may be {' or '.join(candidates)}; set data.label, and data.ignore for what must not be a feature")
     if candidates[0].lower() == "y" and len(columns) > 2 and "x" in map(str.lower, columns):
-        raise Unclear(f"{file}: {candidates[0]} may be the label, or a coordinate beside x; say data.label (columns: {_listed(columns)})")
+        raise Unclear(f"{file}: {candidates[0]} may be the label, or a coordinate beside x; set data.label (columns: {_listed(columns)})")
     return candidates[0]
 
 
@@ -243,7 +244,7 @@ def _part(file: Path, choice: _Choice, columns: Columns, dtype: str = "") -> Lab
         raise _first_wrong(file, choice, numbers)
     x = x.reshape(-1, len(places))
     known, no_ids = (
-        found_ids(file, ids, named=columns.id is not None) if ids else (None, f"{file} has no column id; say data.id if it has another name")
+        found_ids(file, ids, named=columns.id is not None) if ids else (None, f"{file} has no column id; set data.id if it has another name")
     )
     return LabelledRows(file, x.astype(dtype or exact_dtype(x), copy=False), None if label is None else y, ids=known, no_ids=no_ids)
 

@@ -105,7 +105,7 @@ class CheckedEnvironment:
         elif ended.any():
             if not self.spaces.ends_early:
                 what = f"the episode of seed {self._seeds[ended.argmax()]} ended before its {self.spaces.steps} steps"
-                raise self._error(what, "if it may, say ends_early=True in its spaces")
+                raise self._error(what, "if it may, set ends_early=True in its spaces")
             self._ended = ended
 
     def _error(self, what: str, advice: str = "correct the environment or its settings") -> OpError:

@@ -87,14 +87,14 @@ class ParallelCopies:
             terminated = self._of_each(terminations, "termination")
             ended = [bool(over or cut) for over, cut in zip(terminated, self._of_each(truncations, "truncation"), strict=True)]
             if any(ended) and not all(ended):
-                raise OpError(f"agent {self._names[ended.index(True)]} has ended while others go on; keep it until the end with a wrapper")
+                raise OpError(f"agent {self._names[ended.index(True)]} has ended while others continue; keep it until the end with a wrapper")
             self._terminated[copy], self._truncated[copy] = all(terminated), all(ended) and not all(terminated)
         return Stepped(observed, own.sum(1), own, own, self._terminated, self._truncated)
 
     def _sizes(self, agent: int) -> tuple[tuple[int, ...], int]:
         seen, acts = self._seen[agent], self._acts[agent]
         if not isinstance(acts, Discrete):
-            raise ConfigError(f"has actions {acts}; the agents choose among a few, so make them Discrete with a wrapper")
+            raise ConfigError(f"has actions {acts}; only discrete actions are supported, so make them Discrete with a wrapper")
         return (seen.shape if isinstance(seen, Box) and seen.shape else (flatdim(seen),)), int(acts.n)
 
     def _blank(self) -> Observed:

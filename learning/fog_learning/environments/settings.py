@@ -25,7 +25,7 @@ class GymnasiumSettings(EnvironmentKind, tag="gymnasium", frozen=True, kw_only=T
     id: Annotated[str, Meta(pattern=rf"^({_MODULE}:)?[\w./-]+\Z", max_length=256, description="an id like CartPole-v1 or pkg.mod:Name-v0")]
     """The environment's id, as you would pass it to `gymnasium.make`."""
     arguments: Builtins = field(default_factory=dict)
-    """Keyword arguments for the environment."""
+    """Keyword arguments for the environment. `render_mode` is not allowed."""
 
     @property
     def title(self) -> str:
@@ -37,7 +37,7 @@ class GymnasiumSettings(EnvironmentKind, tag="gymnasium", frozen=True, kw_only=T
 
     def spaces(self, agents: int) -> None:
         if agents != 1:
-            raise ConfigError(f"method.agents is {agents}, but a Gymnasium environment has one agent; say agents: 1, or use pettingzoo")
+            raise ConfigError(f"method.agents is {agents}, but a Gymnasium environment has one agent; set agents: 1, or use pettingzoo")
 
 
 class ImportedSettings(EnvironmentKind, frozen=True, kw_only=True):

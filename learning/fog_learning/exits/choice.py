@@ -29,7 +29,7 @@ def chosen_exits(export: Export, blocks: Sequence[str] | None, most_lost: float)
     if not export.exits:
         raise ConfigError("the model has no side heads; train it with `model: {exits: [BLOCK]}`")
     if unknown := [name for name in blocks or () if name not in export.exits]:
-        raise ConfigError(f"the model has no side head behind {unknown[0]!r}; name some of {', '.join(export.exits)}, or train it with model.exits")
+        raise ConfigError(f"the model has no side head after {unknown[0]!r}; name some of {', '.join(export.exits)}, or train it with model.exits")
     if not 0 <= most_lost <= 1:
         raise ConfigError(f"the accuracy that may be lost must be from 0 to 100 points, got {100 * most_lost:g}")
     wanted, table = tuple(name for name in export.exits if blocks is None or name in blocks), export.exit_table
@@ -38,14 +38,14 @@ def chosen_exits(export: Export, blocks: Sequence[str] | None, most_lost: float)
     counts = next((each for each in table.counts if each.blocks == wanted), None) if table is not None else None
     if table is None or counts is None:
         raise ConfigError(
-            f"the {export.precision} export has no thresholds for its side heads; "
-            f"`fogctl model export MODEL --precision {export.precision}` measures them on a node with held-out training rows"
+            f"the {export.precision} export has no thresholds for its side heads; `fogctl model export MODEL --precision {export.precision}` "
+            "measures them on a node with held-out training examples"
         )
     bounds = lost_bounds(counts, table.rows)
     trusted = len(list(takewhile(lambda bound: bound <= most_lost, bounds)))
     if not trusted:
         raise ConfigError(
-            f"{table.rows} held-out rows cannot promise a loss of at most {100 * most_lost:g} points of accuracy; "
+            f"{table.rows} held-out examples cannot guarantee a loss of at most {100 * most_lost:g} points of accuracy; "
             f"allow {100 * bounds[0] + 0.005:.2f} or more, or train with a larger model.exit_holdout"
         )
     at = trusted - 1

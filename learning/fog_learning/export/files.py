@@ -61,7 +61,7 @@ def checked_file(content: bytes) -> ExportFiles:
     try:
         msgspec.json.decode(msgspec.json.encode(export), type=Export)
     except msgspec.ValidationError as error:
-        raise ConfigError(f"the model is beyond what can be served: {error}") from None
+        raise ConfigError(f"the model exceeds the limits for serving: {error}") from None
     return ExportFiles(export, {export.whole.digest: content})
 
 

@@ -27,10 +27,12 @@ def loss_refusal(precision: Precision, lost: Mapping[str, float], rows: int, nod
     """Why an export that loses so much on so many held-out rows does not count; '' if it does."""
     metric = judged_metric(lost)
     if precision == "int8" and (rated := rows if metric else 0) < LEAST_HELD_OUT_ROWS:
-        return f"int8 must be rated on at least {LEAST_HELD_OUT_ROWS} held-out rows, but {node} has used {rated}; give it more, or use float16"
+        return (
+            f"int8 must be evaluated on at least {LEAST_HELD_OUT_ROWS} held-out examples, but {node} has used {rated}; give it more, or use float16"
+        )
     if metric and not lost[metric] <= MOST_LOST:
         return (
-            f"{precision} loses {100 * lost[metric]:.2f} points of {metric} on {rows} held-out rows of {node}, "
-            f"more than {100 * MOST_LOST:g}; use a higher precision"
+            f"{precision} loses {100 * lost[metric]:.2f} points of {metric} on {rows} held-out examples of {node}, more than {100 * MOST_LOST:g}; "
+            "use a higher precision"
         )
     return ""

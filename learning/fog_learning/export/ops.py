@@ -50,7 +50,7 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
         outputs_of(session, calibration)  # an error of the quantiser would quote the row on which the model fails
         model = with_int8(model, calibration.batches(session)) if precision == "int8" else with_float16(model)
     elif precision == "int8":
-        raise ConfigError(f"int8 needs rows to calibrate and rate it, but {why}; use float16")
+        raise ConfigError(f"int8 needs rows to calibrate and evaluate it, but {why}; use float16")
     elif precision == "float16":
         model = with_float16(model)
     as_written = bool(card.sources) or (precision == "float32" and bool(model.heads))  # the coordinator compares the latter with its own files
@@ -89,7 +89,7 @@ def _exit_table(backend: ExportBackend, files: ExportFiles, node: str) -> ExitTa
     rows = exit_rows(held, backend.job, backend.plan, backend.card, files.export.signature, node)
     heads, whole = exit_scores(files, rows)
     if not all(np.isfinite(scores).all() for scores in (*heads.values(), whole)):
-        raise ConfigError("the model's outputs are not finite on this node's held-out rows")
+        raise ConfigError("the model's outputs are not finite on this node's held-out examples")
     return exit_table(heads, whole, rows.labels)
 
 
@@ -97,10 +97,10 @@ def _unrated(backend: ExportBackend) -> str:
     """Why this node's rows may not be used; '' if they may."""
     data = backend.job.data
     if backend.card.sources and data.local:
-        return "each source of the model has its rows on a node of its own"
+        return "each source of the model has its data on a different node"
     rows = min(len(backend.dataset.train_y), backend.plan.calibration_rows)
     if backend.precision == "int8" and rows < LEAST_CALIBRATION_ROWS:
-        return f"the ranges of fewer than {LEAST_CALIBRATION_ROWS} training rows would tell too much of each"
+        return f"the ranges of fewer than {LEAST_CALIBRATION_ROWS} training examples would reveal too much about each"
     if data.local and rows < data.min_rows:
-        return f"fewer than {data.min_rows} training rows (data.min_rows) would tell too much of each"
-    return "" if len(backend.dataset.test_y) else f"data set {data.name} has no held-out rows here"
+        return f"fewer than {data.min_rows} training examples (data.min_rows) would reveal too much about each"
+    return "" if len(backend.dataset.test_y) else f"data set {data.name} has no held-out examples here"

@@ -66,7 +66,7 @@ def metrics(session: TrialSession, rows: RawRows) -> dict[str, float]:
     """accuracy, or rmse and r2, on at least one row. ConfigError for outputs that are not finite."""
     outputs = outputs_of(session, rows)
     if not np.isfinite(outputs).all():
-        raise ConfigError("the model's outputs are not finite on this node's held-out rows")
+        raise ConfigError("the model's outputs are not finite on this node's held-out examples")
     if rows.labels.dtype.kind != "f":
         return {"accuracy": float((outputs.argmax(1) == rows.labels).mean())}
     targets = rows.labels.reshape(outputs.shape)

@@ -39,7 +39,7 @@ def result_model(content: Buffer, card: ModelCard | None = None, write_module: M
     if (learner := card_learner(card)) is not None:
         raise Refused(f"{SUBJECT} is the result of the Learner {learner.reference}, which only a node with its code and torch can export")
     if len(card.sources) > FEW or not all(map(is_id, card.sources)):
-        raise ConfigError(f"{SUBJECT} may have {FEW} sources, with names of small letters, digits and -")
+        raise ConfigError(f"{SUBJECT} may have {FEW} sources, with names of lower-case letters, digits and -")
     writer, arrays, heads = GraphWriter(), Arrays.decode(content), {}
     if sources := source_inputs(SUBJECT, card, inputs, ""):
         joint = joint_spec(SUBJECT, card, sources, arrays)
@@ -57,7 +57,7 @@ def result_model(content: Buffer, card: ModelCard | None = None, write_module: M
             value, flops = write_blocks(writer, value, spec, weights), sum(facts.flops for facts in spec.facts())
             heads = side_models(spec, writer.borders, weights)
         elif write_module is None:
-            raise Refused(f"model {spec.factory} is a module of your own, which only a node with torch can export")
+            raise Refused(f"model {spec.factory} is a custom module, which only a node with torch can export")
         else:
             value, flops = write_module(writer, value, spec, content)
     if not 0 < spec.classes <= MANY or len(writer.borders) > FEW:
@@ -78,7 +78,7 @@ def _scales(card: ModelCard, inputs: Inputs) -> list[Inputs]:
     if card.scale != "per_node":
         return [node_inputs(SUBJECT, card, inputs, "")]
     if not card.scales:
-        raise ConfigError(f"each node of {card.job} scaled its rows in its own way (data.scale: per_node), and none has told its numbers")
+        raise ConfigError(f"each node of {card.job} scaled its data separately (data.scale: per_node), and none has shared its scale")
     return [node_inputs(SUBJECT, card, inputs, node) for node in card.scales]
 
 

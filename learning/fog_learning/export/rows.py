@@ -25,7 +25,7 @@ def model_rows(dataset: Dataset, job: JobFile, plan: ExportPlan, card: ModelCard
     views = views or {"": WHOLE}
     _check_fit(dataset, list(views.values()), signature)
     if signature.own_scale and node not in card.scales:
-        raise ConfigError("each node scaled its rows in its own way (data.scale: per_node); name one that has trained the model: --on node=NAME")
+        raise ConfigError("each node scaled its data separately (data.scale: per_node); name one that has trained the model: --on node=NAME")
 
     def rows(x: Array, y: Array, ids: Array | None) -> RawRows:
         assert ids is not None

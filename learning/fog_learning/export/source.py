@@ -95,7 +95,7 @@ def _checked_heads(claimed: Export, model: BlockModel, store: FileStore) -> dict
             or not head.batches
             or gives != [("FP32", claimed.signature.outputs[0].shape)]
         ):
-            raise ConfigError(f"the side head behind {name} does not take that block's output, or does not give the model's scores")
+            raise ConfigError(f"the side head after {name} does not take that block's output, or does not give the model's scores")
     return {name: ExitHead(claimed.exits[name].file, float(model.heads[name].flops)) for name in inner}
 
 

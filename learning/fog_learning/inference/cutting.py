@@ -76,17 +76,17 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         if len(self.cuts) > MOST_HOPS:
             raise ConfigError(f"method.cut: at most {MOST_HOPS} cuts, got {len(self.cuts)}")
         if len(self.cuts) > self.helpers:
-            raise ConfigError(f"method.helpers: {len(self.cuts)} cuts need as many nodes behind the entry, got {self.helpers}")
+            raise ConfigError(f"method.helpers: {len(self.cuts)} cuts need as many helpers, got {self.helpers}")
         if self.activations != "float32" and not self.is_cut:
-            raise ConfigError("method.activations: without a cut none travel; say `cut: auto` or remove the key")
+            raise ConfigError("method.activations: without a cut, no activations are sent; set `cut: auto` or remove the key")
         if self.exit_loss != CutKeys().exit_loss and self.exit_blocks == ():
-            raise ConfigError("method.exit_loss: no exit is open; say `exits: all` or remove the key")
+            raise ConfigError("method.exit_loss: no exit is enabled; set `exits: all` or remove the key")
 
     def firsts(self, export: Export) -> tuple[int, ...]:
         """The first block of each segment behind the entry, for a cut that is named. ConfigError if the model cannot be run so."""
         if not export.borders or has_free_axes(export.signature):
             raise ConfigError(
-                "method.cut, method.exits: only a chain of blocks with one input can be split, as of a result of training on one source; "
+                "method.cut, method.exits: only a chain of blocks with one input can be split, such as the result of training on one source; "
                 "a pushed ONNX file is served whole"
             )
         places = [INPUT, *export.borders][:-1]

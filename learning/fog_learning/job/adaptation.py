@@ -18,4 +18,4 @@ class Adaptation(Struct, frozen=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         if list(self.steps) != sorted(set(self.steps)):
-            raise ValueError(f"steps: expected rising numbers, e.g. [0, 1, 5, 20], got {list(self.steps)}")
+            raise ValueError(f"steps: expected ascending numbers, e.g. [0, 1, 5, 20], got {list(self.steps)}")

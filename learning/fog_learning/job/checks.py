@@ -24,10 +24,12 @@ def check(job: JobFile) -> None:
         if "name" not in table and not (section == "model" and table.keys() & {"import", "module", "registry"}):
             raise ConfigError(f"{section}: key 'name' is missing; `fogctl {section}s` lists what there is")
     if job.model.get("classes") == 1 and not job.regression:
-        raise ConfigError("model.classes: expected at least 2, got 1; a model that learns numbers needs `loss: mse`")
+        raise ConfigError("model.classes: expected at least 2, got 1; a regression needs `loss: mse`")
     if job.placement is not None and not OBJECTIVES[job.placement.objective].weighs and job.placement.weights != Prices():
         weighing = " or ".join(name for name, row in OBJECTIVES.items() if row.weighs)
-        raise ConfigError(f"placement.weights: objective {job.placement.objective} does not weigh; say objective: {weighing}, or remove the weights")
+        raise ConfigError(
+            f"placement.weights: objective {job.placement.objective} does not use weights; set objective: {weighing}, or remove the weights"
+        )
     if job.data.scale == "per_node" and not job.data.local:
         raise ConfigError("data.scale: per_node needs nodes that own their data (data.local: true); the parts of one data set have one scale")
     if isinstance(job.data.scale, GivenScale) and not (job.data.scale.shift and job.data.scale.divide):
@@ -61,12 +63,12 @@ def _check_adaptation(job: JobFile) -> None:
     if job.adaptation is None:
         return
     if job.evaluation.where != "federated":
-        raise ConfigError("adaptation: each node rates the adapted model on rows of its own; say `evaluation: {where: federated}`")
+        raise ConfigError("adaptation: each node evaluates the adapted model on its own data; set `evaluation: {where: federated}`")
     if (nodes := job.nodes.count or len(job.nodes.select.names)) and job.held_out >= nodes:
         raise ConfigError(f"adaptation.held_out: {job.held_out} of {nodes} nodes leave none that trains; lower it")
     if job.held_out and job.data.moves:
         raise ConfigError(
-            "adaptation.held_out: rows move between the nodes of this job, so others would train on those of held-out nodes; remove the key"
+            "adaptation.held_out: examples move between the nodes of this job, so others would train on those of held-out nodes; remove the key"
         )
 
 
@@ -91,7 +93,7 @@ def _check_aggregation(job: JobFile) -> None:
     if nodes and nodes < say.least:
         raise ConfigError(f"aggregation.byzantine: {say.rule} with {say.byzantine} needs {say.least} nodes, the job has {nodes}; lower one of them")
     if not say.streams and job.stragglers.late == "accept":
-        raise ConfigError(f"stragglers.late: {say.rule} compares updates of one round; say late: drop, or aggregation: mean")
+        raise ConfigError(f"stragglers.late: {say.rule} compares updates of one round; set late: drop, or aggregation: mean")
 
 
 def _check_participation(job: JobFile) -> None:
@@ -101,7 +103,7 @@ def _check_participation(job: JobFile) -> None:
     if nodes and part.count is not None and part.count > nodes:
         raise ConfigError(f"participation.count: {part.count} nodes in a round, but the job has {nodes}; lower it")
     if part.rule.weighs and not say.streams:
-        raise ConfigError(f"participation.by: {part.by} scales updates, which {say.rule} compares; say another rule, or aggregation: mean")
+        raise ConfigError(f"participation.by: {part.by} scales updates, which {say.rule} compares; choose another rule, or aggregation: mean")
     if (chosen := part.count or part.among(nodes)) and chosen < say.least:
         raise ConfigError(f"participation: {say.rule} with byzantine: {say.byzantine} needs {say.least} nodes in a round, not {chosen}; choose more")
 
@@ -112,7 +114,7 @@ def refuse_rule(job: JobFile, who: str) -> None:
     if who and rule not in ("mean", "clipped"):
         raise ConfigError(f"aggregation: {who} never have all updates in one place, which {rule} compares; expected mean or clipped")
     if who and rule == "clipped" and clip is None:
-        raise ConfigError(f"aggregation.clip: {who} know no median distance of the round; say {{rule: clipped, clip: NUMBER}}")
+        raise ConfigError(f"aggregation.clip: {who} cannot compute the median distance of a round; set {{rule: clipped, clip: NUMBER}}")
 
 
 def _check_kept(evaluation: Evaluation, rounds: int) -> None:
@@ -121,13 +123,14 @@ def _check_kept(evaluation: Evaluation, rounds: int) -> None:
         return
     if step % evaluation.every:
         raise ConfigError(
-            f"evaluation.keep_every: only rated rounds are kept: expected a multiple of evaluation.every ({evaluation.every}), got {step}"
+            f"evaluation.keep_every: only evaluated rounds are kept: expected a multiple of evaluation.every ({evaluation.every}), got {step}"
         )
     if (rounds - 1) // step > MOST_KEPT:
         least = (rounds - 1) // (MOST_KEPT + 1) + 1
         least += -least % evaluation.every
         raise ConfigError(
-            f"evaluation.keep_every: {step} keeps {(rounds - 1) // step} models of {rounds} rounds, at most {MOST_KEPT}; say {least} or more"
+            f"evaluation.keep_every: {step} keeps {(rounds - 1) // step} models of {rounds} rounds, but the limit is {MOST_KEPT}; "
+            f"set it to {least} or more"
         )
 
 
@@ -154,7 +157,7 @@ def _check_idle(job: JobFile) -> None:
     elif partition.labels_per_node is UNSET:
         raise ConfigError("data.partition: kind: labels needs labels_per_node, the number of labels of each node")
     if job.train.optimizer == "adam":
-        refuse_idle(job.train, "train", ("momentum",), "adam has momentum of its own; only optimizer: sgd reads it")
+        refuse_idle(job.train, "train", ("momentum",), "adam has built-in momentum; only optimizer: sgd reads it")
     if evaluation.where != "federated":
         refuse_idle(evaluation, "evaluation", ("holdout",), f"only where: federated reads it, this is {evaluation.where}")
     if evaluation.where != "central":
@@ -162,7 +165,7 @@ def _check_idle(job: JobFile) -> None:
     if evaluation.by == "root":
         refuse_idle(evaluation, "evaluation", ("wait_s",), "only by: data_node reads it")
     elif job.data.local:
-        raise ConfigError("evaluation.by: with data.local a node would rate on its own rows alone; say `evaluation: {where: federated}`")
+        raise ConfigError("evaluation.by: with data.local a node would evaluate on its own data only; set `evaluation: {where: federated}`")
     if evaluation.where == "none":
         refuse_idle(evaluation, "evaluation", ("every", "keep_best", "keep_every"), "nothing is evaluated with where: none")
     if stragglers.late == "drop":
@@ -174,11 +177,11 @@ def _check_idle(job: JobFile) -> None:
 def _check_topology(topology: Topology) -> None:
     """ConfigError if `layers` and `parents` are both given, or `parents` has a circle."""
     if topology.parents and topology.layers is not None:
-        raise ConfigError("topology: `parents` names every inner node, `layers` has them chosen; give one of the two")
+        raise ConfigError("topology: `parents` names every inner node, while `layers` chooses them automatically; give one of the two")
     for node in topology.parents:
         above, seen = topology.parents[node], [node]
         while above in topology.parents and above not in seen:
             seen.append(above)
             above = topology.parents[above]
         if above in seen:
-            raise ConfigError(f"topology.parents: {' -> '.join([*seen, above])} is a circle; one of them must be without a parent")
+            raise ConfigError(f"topology.parents: {' -> '.join([*seen, above])} is a cycle; one of these nodes must have no parent")

@@ -32,7 +32,7 @@ class CodecChoice(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
 
     def __post_init__(self) -> None:
         if sum(getattr(self, name) is not None for name in WITH_AMOUNT) != 1:
-            raise ValueError(f"say one of {', '.join(WITH_AMOUNT)}, e.g. {{ternary: 0.01}}")
+            raise ValueError(f"choose one of {', '.join(WITH_AMOUNT)}, e.g. {{ternary: 0.01}}")
         if self.rounding != "nearest" and self.quantize is None:
             raise ValueError("rounding: only quantize reads it; remove the key")
 

@@ -46,9 +46,9 @@ def check_groups(job: JobFile) -> None:
     for name, group in job.models.items():
         _check_selector(job, f"models.{name}.select", group.select)
         if key := next((key for key in group.model if key in COMMON), ""):
-            raise ConfigError(f"models.{name}.model.{key}: all models have the same inputs and outputs; say it in the job's `model`")
+            raise ConfigError(f"models.{name}.model.{key}: all models have the same inputs and outputs; set it in the job's `model`")
         if key := next((key for key in ("weights", "exits", "registry") if key in group.model), ""):
-            raise ConfigError(f"models.{name}.model.{key}: the model of a group begins with weights drawn by the seed, without side heads; remove it")
+            raise ConfigError(f"models.{name}.model.{key}: a group's model starts from random weights and has no side heads; remove it")
         check_section(f"models.{name}", group.model)
 
 
@@ -71,7 +71,7 @@ def check_section(where: str, model: dict[str, Any]) -> None:
 def _check_selector(job: JobFile, where: str, select: GroupSelect) -> None:
     named = job.nodes.select.names
     if select == GroupSelect():
-        raise ConfigError(f"{where}: it selects all nodes; say names, tier, site, labels or slots")
+        raise ConfigError(f"{where}: it selects all nodes; set names, tier, site, labels or slots")
     if (slots := job.nodes.count or len(named)) and max(select.slots, default=0) >= slots:
         raise ConfigError(f"{where}.slots: {max(select.slots)}, but the job's {slots} nodes have the slots 0 to {slots - 1}")
     if named and (strangers := sorted(set(select.names) - set(named))):

@@ -34,7 +34,7 @@ def check_learner(job: JobFile) -> None:
     method, plan = plan_of(job)
     if not method.learners:
         able = ", ".join(name for name in METHODS if METHODS[name].learners)
-        raise ConfigError(f"method.name: {method.name} reaches into the built-in training loop, so it cannot run a Learner; choose one of {able}")
+        raise ConfigError(f"method.name: {method.name} depends on the built-in training loop, so it cannot run a Learner; choose one of {able}")
     plain = JobFile(job.name, job.method)
     for section, why in _SECTIONS.items():
         if getattr(job, section) != getattr(plain, section):

@@ -37,7 +37,9 @@ def check_metrics(job: JobFile, method: Method) -> None:
         _check_named(job, name, named)
     first = next(iter(named), "")
     if job.evaluation.keep_best and (not first or first.startswith(TRAIN)):
-        raise ConfigError("evaluation.keep_best: name the metric of evaluate that it goes by first in learner.metrics, such as `metrics: {f1: max}`")
+        raise ConfigError(
+            "evaluation.keep_best: list the metric of evaluate that decides the best round first in learner.metrics, such as `metrics: {f1: max}`"
+        )
 
 
 def _check_named(job: JobFile, name: str, named: dict[str, Metric]) -> None:
@@ -70,7 +72,7 @@ def _check_built_in(job: JobFile, names: tuple[str, ...], method: Method) -> Non
     classes = classes if isinstance(classes, int) else MOST_CLASSES
     beyond = [name for name in names if (found := OF_CLASS.fullmatch(name)) and int(found[2]) >= classes]
     reasons = (
-        (job.loss != "cross_entropy", f"these are metrics of classes, and the job has `loss: {job.loss}`"),
+        (job.loss != "cross_entropy", f"these are classification metrics, and the job has `loss: {job.loss}`"),
         (job.evaluation.where == "none", "nothing is evaluated with where: none"),
         (not method.rates_model or method.rates_at_slots, f"method {method.name} has no common classifier to evaluate"),
         (job.adaptation is not None, "adaptation is measured by accuracy alone; remove one of the two"),

@@ -64,7 +64,7 @@ class Participation(Struct, frozen=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         if (self.fraction is None) == (self.count is None):
-            raise ValueError("say either fraction or count, e.g. {fraction: 0.25}")
+            raise ValueError("set either fraction or count, e.g. {fraction: 0.25}")
         if self.by not in SAMPLING_RULES:
             raise ValueError(f"by: expected one of {', '.join(SAMPLING_RULES)}, got {self.by!r}")
 

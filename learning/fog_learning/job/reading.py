@@ -54,7 +54,7 @@ def shape_unsaid(job: JobFile) -> str:
     """Lack of a model shape, for a person; '' unless each node has files of its own and neither their name nor the job gives the shape."""
     if job.data.local and known_shape(job.data.name) is None and not job.shape_said and "registry" not in job.model:
         keys = "model.input_shape" if job.regression else "model.input_shape and model.classes"
-        return f"each node has its own {job.data.name}, so its files cannot tell the shape of the model; say {keys}"
+        return f"each node has its own {job.data.name}, so the model's shape cannot be read from the data; set {keys}"
     return ""
 
 
@@ -67,12 +67,14 @@ def check_fit(job: JobFile) -> None:
         return
     shape, classes = known
     if not classes:
-        raise ConfigError(f"loss: {job.data.name} holds numbers to be learned, not classes; say `loss: mse`")
+        raise ConfigError(f"loss: {job.data.name} has numeric targets, not classes; set `loss: mse`")
     said, wanted = job.model.get("input_shape"), job.model.get("classes")
     if said is not None and tuple(said) != shape:
         raise ConfigError(f"model.input_shape: {list(said)}, but examples of {job.data.name} have shape {list(shape)}; remove the key")
     if wanted is not None and wanted < classes:
-        raise ConfigError(f"model.classes: {wanted} outputs, but {job.data.name} has {classes} classes; say {classes} or more, or remove the key")
+        raise ConfigError(
+            f"model.classes: {wanted} outputs, but {job.data.name} has {classes} classes; set it to {classes} or more, or remove the key"
+        )
     for group in ("", *(job.models or ())):
         try:
             resolve_model(job_of(job, group).model, shape, classes)
@@ -108,7 +110,7 @@ def _with_slots(job: JobFile) -> JobFile:
     nodes, views, named = job.nodes, len(job.data.views), [view.node for view in job.data.seen.values() if view.node]
     if named and job.data.local:
         if len(set(named)) < views:
-            raise ConfigError("data.views: name one node of its own for each source, or none for all")
+            raise ConfigError("data.views: name a different node for each source, or no nodes at all")
         if nodes.count is not None or nodes.select not in (Nodes().select, Select(names=named)):
             raise ConfigError("nodes: data.views names the nodes of the sources; remove the section")
         return replace(job, nodes=replace(nodes, select=Select(names=named)))
@@ -123,7 +125,7 @@ def _with_shape(job: JobFile, method: Method, plan: Struct) -> JobFile:
         return job
     shape = method.shape(job, plan)
     if shape is None and not {"input_shape", "classes"} <= set(job.model):
-        raise ConfigError(f"model: method {method.name} cannot tell the sizes of the model of this job; say model.input_shape and model.classes")
+        raise ConfigError(f"model: method {method.name} cannot work out the sizes of this job's model; set model.input_shape and model.classes")
     sizes = {} if shape is None else {"input_shape": list(shape[0]), "classes": shape[1]}
     for key, needed in sizes.items():
         said = job.model.get(key, needed)
@@ -159,7 +161,7 @@ def _check_views(job: JobFile, method: Method) -> None:
     if slots != len(data.views):
         raise ConfigError(f"nodes.count: {slots} nodes wanted, but data.views has {len(data.views)} views, one for each; remove the key")
     if not data.local:
-        refuse_idle(job.evaluation, "evaluation", ("holdout",), "with data.views the nodes rate the model on the data set's test part")
+        refuse_idle(job.evaluation, "evaluation", ("holdout",), "with data.views the nodes evaluate the model on the data set's test part")
     known = known_shape(data.name)
     for slot, (name, view) in enumerate(data.seen.items()):
         if len(set(view.channels)) < len(view.channels):
@@ -179,7 +181,7 @@ def _check_sources(job: JobFile, method: Method) -> None:
     for name, view in views.items():
         where = f"data.views.{name}"
         if not data.local and (key := next((key for key in ("node", "data") if getattr(view, key)), "")):
-            raise ConfigError(f"{where}.{key}: only nodes that own their data differ in it; say data.local: true")
+            raise ConfigError(f"{where}.{key}: this key needs nodes that have their own data; set data.local: true")
         if view.data == data.name:
             raise ConfigError(f"{where}.data: all sources see {data.name} unless they name another data set; remove the key")
         if view.model and method.models_differ:
@@ -188,17 +190,18 @@ def _check_sources(job: JobFile, method: Method) -> None:
             raise ConfigError(f"{where}.model: method {method.name} trains one model for all nodes; remove the key")
         if given := next((key for key in ("weights", "import", "module", "classes", "exits") if key in view.model), ""):
             raise ConfigError(
-                f"{where}.model.{given}: a source has the first blocks of one of our models, with weights drawn by the seed; remove the key"
+                f"{where}.model.{given}: a source runs the first blocks of a built-in model, starting from random weights; remove the key"
             )
         if view.model:
             check_section(where, view.model)
         if view.data is not None and known_shape(view.data) is None and "input_shape" not in view.model:
             raise ConfigError(
-                f"{where}.model: each node has its own {view.data}, so its files cannot tell the shape of the model; say its input_shape"
+                f"{where}.model: each node has its own {view.data}, so the model's shape cannot be read from the data; set its input_shape"
             )
     if not any(view.plain for view in views.values()):
         raise ConfigError(
-            f"data.views: no source sees {data.name} with the job's model, whose last blocks all share; leave `data` and `model` out in one"
+            f"data.views: no source sees {data.name} with the job's model, whose last blocks all sources share; "
+            "leave `data` and `model` out of one view"
         )
     if any(view.data for view in views.values()) and isinstance(data.scale, GivenScale):
-        raise ConfigError("data.scale: numbers fit one data set, the sources see several; say shared, per_node or none")
+        raise ConfigError("data.scale: fixed numbers fit only one data set, but the sources see several; use shared, per_node or none")

@@ -210,7 +210,7 @@ class Nodes(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Stragglers(Struct, frozen=True, forbid_unknown_fields=True):
-    """Conditions under which a round closes, and the treatment of later updates (docs/how-to/train.md)."""
+    """Conditions under which a round closes, and the treatment of later updates."""
 
     quorum: Fraction = 1.0
     """The fraction of the live nodes with data that must answer before a round can close at the adaptive deadline. It is rounded down, to at least

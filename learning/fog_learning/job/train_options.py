@@ -23,13 +23,13 @@ LIMITS: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     MOVING: (("schedule", "local_epochs", "class_weights"), "trains once on the rows of each interval, whose number and classes vary (data.arrive)"),
     "ops.students": (
         ("schedule", "local_epochs", "class_weights", "label_smoothing"),
-        "also learns from the outputs of other nodes, in steps of their own",
+        "also learns from the outputs of other nodes, in separate steps",
     ),
     "ops.split": (OPTIONS, "cuts the model, so that no node has the whole training step"),
     "ops.joint": (OPTIONS, "cuts the model, so that no node has the whole training step"),
 }
 """Module of a training op, in this package -> (the options that it does not support, the reason after "method NAME")."""
-OTHERWISE: Final = (OPTIONS, "has a training step of its own")
+OTHERWISE: Final = (OPTIONS, "has its own training step")
 
 
 def check_train_options(job: JobFile, ops: tuple[Op, ...]) -> None:
@@ -43,13 +43,13 @@ def check_train_options(job: JobFile, ops: tuple[Op, ...]) -> None:
             raise ConfigError(f"train.{key}: method {job.method['name']} {reason}; remove the key")
     train = job.train
     if train.optimizer == "adamw":
-        refuse_idle(train, "train", ("momentum",), "adamw has momentum of its own; only optimizer: sgd reads it")
+        refuse_idle(train, "train", ("momentum",), "adamw has built-in momentum; only optimizer: sgd reads it")
     if train.local_epochs is not UNSET and "local_steps" in job.method:
         raise ConfigError("train.local_epochs: method.local_steps also sets the length of a round; remove one of the two")
     if train.dtype == "float64":
         refuse_idle(train, "train", ("precision",), "a model in float64 (train.dtype) computes in float64")
     if job.regression:
-        refuse_idle(train, "train", ("class_weights", "label_smoothing"), "`loss: mse` learns numbers, not classes")
+        refuse_idle(train, "train", ("class_weights", "label_smoothing"), "`loss: mse` is for regression, which has no classes")
     if job.evaluation.where == "none":
         refuse_idle(job.evaluation, "evaluation", ("batch_size",), "nothing is evaluated with where: none")
     if isinstance(train.class_weights, tuple):
@@ -62,7 +62,7 @@ def check_train_options(job: JobFile, ops: tuple[Op, ...]) -> None:
 def check_class_weights(weights: tuple[float, ...], classes: int) -> None:
     """Raise ConfigError unless there is one weight for each class."""
     if len(weights) != classes:
-        raise ConfigError(f"train.class_weights: {len(weights)} weights for {classes} classes; give one for each class, or say balanced")
+        raise ConfigError(f"train.class_weights: {len(weights)} weights for {classes} classes; give one for each class, or use balanced")
 
 
 def _unsupported(job: JobFile, ops: tuple[Op, ...], key: str) -> str:
@@ -78,15 +78,15 @@ def _check_schedule(job: JobFile) -> None:
     if schedule is None:
         return
     if job.rounds is not None:
-        raise ConfigError("train.schedule: in asynchronous rounds a node counts its own trainings, not the rounds of the job; remove the key")
+        raise ConfigError("train.schedule: in asynchronous rounds a node counts how often it has trained, not the rounds of the job; remove the key")
     if schedule.kind != "cosine":
         refuse_idle(schedule, "train.schedule", ("min_lr",), f"only kind: cosine reads it, this is {schedule.kind}")
     if schedule.kind != "step":
         refuse_idle(schedule, "train.schedule", ("every", "factor"), f"only kind: step reads it, this is {schedule.kind}")
     elif schedule.every >= train.rounds:
         raise ConfigError(
-            f"train.schedule: the rate would first fall after {schedule.every} rounds, and the job has {train.rounds}; "
-            "say `schedule: {kind: step, every: N}` with a smaller N"
+            f"train.schedule: the learning rate would first fall after {schedule.every} rounds, and the job has {train.rounds}; set `schedule: "
+            "{kind: step, every: N}` with a smaller N"
         )
     if schedule.warmup_rounds >= train.rounds:
         raise ConfigError(f"train.schedule.warmup_rounds: expected less than train.rounds ({train.rounds}), got {schedule.warmup_rounds:g}")

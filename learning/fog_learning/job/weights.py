@@ -29,7 +29,7 @@ def pinned_base(model: Mapping[str, Any]) -> dict[str, StoredFile]:
     try:
         return {str(model.get("weights")): msgspec.convert(model["weights_file"], StoredFile)} if "weights_file" in model else {}
     except msgspec.ValidationError:
-        raise ConfigError("model.weights_file is set by the coordinator; remove the key, and say `weights: NAME:N`") from None
+        raise ConfigError("model.weights_file is set by the coordinator; remove the key, and set `weights: NAME:N`") from None
 
 
 def with_local_weights(spec: Mapping[str, Any]) -> dict[str, Any]:

@@ -164,7 +164,7 @@ class JunctionTask(RollCall, kw_only=True):
         match self.phase:
             case "calling":
                 tasks = (*(self.sources[slot] for slot in active), *self.segments)
-                what = f"tasks ready to go on with step {self.done + 1}"
+                what = f"tasks ready to continue with step {self.done + 1}"
                 return self._for(what, tuple(task for task in tasks if task not in self.here), len(tasks))
             case "features":
                 silent = tuple(self.sources[slot] for slot in active if slot not in self.features)
@@ -181,7 +181,7 @@ class JunctionTask(RollCall, kw_only=True):
         """A wait for tasks. If only sources lack, and another one is there, it ends after wait_s. need: 0 tells no numbers."""
         others = len(self._active()) > len(lacking) or self.back
         until = self.since + self.wait_s if lacking and others and not set(lacking) & set(self.segments) else None
-        then = f"goes on without {'it' if len(lacking) == 1 else 'them'}"
+        then = f"continues without {'it' if len(lacking) == 1 else 'them'}"
         return Waiting(what, max(0, need - len(lacking)), need, lacking, self.since, until, then)
 
     def note(self) -> str:
@@ -190,7 +190,7 @@ class JunctionTask(RollCall, kw_only=True):
     def _away(self, slot: int) -> str:
         task = self.sources[slot]
         if slot in self.back:
-            return f"{task} is back and takes part from the next Save on"
+            return f"{task} is back and takes part again after the next checkpoint"
         last = self.learned.get(slot, 0)
         return f"{task} takes no part {f'from step {last + 1} on' if last else 'yet'}; its features count as 0 until it is back"
 

@@ -153,7 +153,7 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError(f"method.save_every: expected a multiple of method.round_steps ({plan.round_steps}), got {plan.save_every}")
     entry = MODELS.get(str(job.model.get("name")))
     if plan.start == AUTO and entry is None:
-        raise ConfigError(f"method.{plan.start_key}: auto needs a model of ours; say which block of your module is the first shared one")
+        raise ConfigError(f"method.{plan.start_key}: auto needs a built-in model; name the first shared block of your module")
     if entry is not None:  # a user's own module is cut on a node, by the preflight
         cut(plan if plan.start != AUTO else plan.starting(1), nominal_spec(job.model).block_names)
     names = [name_of(job, slot) for slot in range(len(job.data.views) or job.nodes.count or 0)]
@@ -163,14 +163,14 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError("method.sources.forget_after: the number of sources is fixed without a junction layer; remove the key")
     views = job.data.seen
     if plan.averages_every and (unequal(views, None) or not all(view.plain for view in views.values())):
-        raise ConfigError("method.share_branches_every: the sources have blocks of different shapes, which have no mean; remove the key")
+        raise ConfigError("method.share_branches_every: the sources have blocks of different shapes, which cannot be averaged; remove the key")
     where = job.evaluation.where
     if job.data.local and where == "central":
-        raise ConfigError("evaluation.where: no node has the examples of all sources (data.local: true); say federated or none")
+        raise ConfigError("evaluation.where: no node has the examples of all sources (data.local: true); use federated or none")
     if where == "federated" and not job.data.local:
-        raise ConfigError("evaluation.where: with data.views the junction's node has the test part of all sources; say central or none")
+        raise ConfigError("evaluation.where: with data.views the junction's node has the test part of all sources; use central or none")
     if where == "federated" and job.regression:
-        raise ConfigError("evaluation.where: federated rates classes only, not numbers; say none")
+        raise ConfigError("evaluation.where: federated evaluates only classifiers, not regressions; use none")
 
 
 def cut(plan: Struct, blocks: tuple[str, ...]) -> tuple[int, ...]:
@@ -181,12 +181,14 @@ def cut(plan: Struct, blocks: tuple[str, ...]) -> tuple[int, ...]:
         raise ConfigError(f"method.{key}: the model has no block {before!r}; it has {names}")
     first = blocks.index(before) if isinstance(before, str) else before + len(blocks) * (before == -1)
     if not 0 < first < len(blocks):
-        raise ConfigError(f"method.{key}: {before!r} leaves no block {'on the sources' if first < 1 else 'behind them'}; the model has {names}")
+        raise ConfigError(f"method.{key}: {before!r} leaves no block {'on the sources' if first < 1 else 'after them'}; the model has {names}")
     if unknown := [stage for stage in plan.stages if stage not in blocks]:
         raise ConfigError(f"method.stages: the model has no block {unknown[0]!r}; it has {names}")
     cuts = (first, *(blocks.index(stage) for stage in plan.stages))
     if list(cuts) != sorted(set(cuts)):
-        raise ConfigError(f"method.stages: {', '.join(plan.stages)} must follow each other behind {blocks[first]}; the model has {names}")
+        raise ConfigError(
+            f"method.stages: {', '.join(plan.stages)} must be in the model's order and come after {blocks[first]}; the model has {names}"
+        )
     return cuts
 
 

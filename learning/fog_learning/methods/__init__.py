@@ -121,7 +121,7 @@ def resolve_method(job: JobFile) -> tuple[Method, Struct]:
     _refuse_unread(job, method)
     _check_exits(job, method, plan)
     if job.own_models is not None and method.own(plan) == "none":
-        raise ConfigError(f"own_models: the nodes of this job have no models of their own (method {method.name}); remove the section")
+        raise ConfigError(f"own_models: the nodes of this job have no personalised models (method {method.name}); remove the section")
     check_train_options(job, method.ops)
     method.check(job, plan)
     _check_grants(job, method)
@@ -148,8 +148,8 @@ def _check_model_source(job: JobFile, method: Method) -> None:
     if (method.serves or method.registered) == ("registry" in job.model):
         return
     if "registry" in job.model:
-        raise ConfigError(f"model.registry: method {method.name} trains a model of its own; say `model: {{name: …}}`, see `fogctl models`")
-    raise ConfigError(f"model: method {method.name} takes a trained model; say `model: {{registry: NAME}}`, see `fogctl model list`")
+        raise ConfigError(f"model.registry: method {method.name} trains a new model; set `model: {{name: …}}`, see `fogctl models`")
+    raise ConfigError(f"model: method {method.name} takes a trained model; set `model: {{registry: NAME}}`, see `fogctl model list`")
 
 
 def _check_exits(job: JobFile, method: Method, plan: Struct) -> None:
@@ -158,9 +158,11 @@ def _check_exits(job: JobFile, method: Method, plan: Struct) -> None:
     if not method.side_heads:
         raise ConfigError(f"model.exits: method {method.name} trains no side heads; remove the key, or choose one that does not cut the model")
     if method.shared(plan):
-        raise ConfigError("model.exits: each node keeps blocks of its own in this job, so no model could be served; share all, or remove the key")
+        raise ConfigError(
+            "model.exits: each node keeps some blocks to itself in this job, so no model could be served; share all blocks, or remove the key"
+        )
     if job.regression:
-        raise ConfigError("model.exits: a row leaves by the probability of its class, and `loss: mse` learns numbers; remove the key")
+        raise ConfigError("model.exits: early exit needs class probabilities, but `loss: mse` is for regression; remove the key")
 
 
 def _check_grants(job: JobFile, method: Method) -> None:
@@ -169,7 +171,9 @@ def _check_grants(job: JobFile, method: Method) -> None:
     if not method.asks_link:
         raise ConfigError(f"participation.grants: method {method.name} does not ask its link; remove the key")
     if job.compression is not None and job.compression.up_scheme is None:
-        raise ConfigError("compression.up: a link that grants each round must know an update's size before, which auto leaves open; name a codec")
+        raise ConfigError(
+            "compression.up: a link that grants each round must know an update's size in advance, which auto does not allow; name a codec"
+        )
 
 
 def _refuse_unread(job: JobFile, method: Method) -> None:
@@ -182,7 +186,7 @@ def _refuse_unread(job: JobFile, method: Method) -> None:
     if method.serves and job.nodes.device == "cuda":
         raise ConfigError(f"nodes.device: method {method.name} computes on the CPU; remove the key")
     if job.evaluation.by != "root" and not any(role.rates for role in method.roles):
-        raise ConfigError(f"evaluation.by: method {method.name} rates at its root only; remove the key")
+        raise ConfigError(f"evaluation.by: method {method.name} evaluates only at its root; remove the key")
     for key in ("arrive", "shared", "public"):
         if getattr(job.data, key) and key not in method.rows:
             raise ConfigError(f"data.{key}: method {method.name} does not read this key; remove it")

@@ -89,7 +89,7 @@ def resolve_model(model: dict[str, Any], input_shape: Shape | None, classes: int
     entry, parameters, own_shape, own_classes = _parse(model)
     shape, outputs = own_shape or input_shape, own_classes or classes
     if shape is None or outputs is None:
-        raise ConfigError("the shape of the data is not known here; say model.input_shape and model.classes in the job file")
+        raise ConfigError("the shape of the data is not known here; set model.input_shape and model.classes in the job file")
     if "module" in model:  # whether it may run is asked when it is built
         name = model_name(model)
         return ModelSpec(name, shape, outputs, factory=name, arguments=dict(parameters), shipped=pinned_module(model) or name)
@@ -139,14 +139,16 @@ def _parse(model: dict[str, Any]) -> tuple[ModelEntry | None, Any, Shape | None,
     if isinstance(weights, str) and ":" in weights:
         config.convert(weights, Reference, key="model.weights")
     elif weights is not None and not (isinstance(weights, str) and is_id(weights)):
-        raise ConfigError(f"model.weights must be a name (letters, digits, - and _), got {weights!r}; agents' weights: say which file it is")
+        raise ConfigError(
+            f"model.weights must be a name (letters, digits, - and _), got {weights!r}; `weights:` in each agent's configuration maps it to a file"
+        )
     if classes is not None and (not isinstance(classes, int) or isinstance(classes, bool) or classes < 1):
         raise ConfigError(f"model.classes must be a whole number of at least 1, got {classes!r}")
     if input_shape is not None and not _is_shape(input_shape):
         raise ConfigError(f"model.input_shape must be 1 to 3 whole numbers of at least 1, such as [1, 28, 28], got {input_shape!r}")
     shape = tuple(input_shape) if input_shape is not None else None
     if exit_keys(model).exits and is_own(rest):
-        raise ConfigError("model.exits: only models of the zoo get side heads; remove the key, or choose one of `fogctl models`")
+        raise ConfigError("model.exits: only built-in models can have side heads; remove the key, or choose one of `fogctl models`")
     rest = {key: value for key, value in rest.items() if key not in EXIT_KEYS}
     if is_own(rest):
         kind = "import" if "import" in rest else "module"

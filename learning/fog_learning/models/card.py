@@ -31,7 +31,7 @@ from fog_learning.models.sources import JointSpec, branch, check_ours
 from fog_learning.models.spec import ModelSpec
 
 ON_NODES: Final = (
-    "if the models stayed on the nodes, as they do with fedavg unless the job says `own_models: {to: result}`, "
+    "if the models stayed on the nodes, as they do with fedavg unless the job sets `own_models: {to: result}`, "
     "each is the file models/JOB.safetensors in its agent's state folder"
 )
 OWN_HINT: Final = f"take JOB.nodes/NODE.safetensors of `fogctl job result` (--node NODE); {ON_NODES}; `fogctl model push` puts one into the registry"
@@ -187,7 +187,7 @@ def joint_spec(path: str, card: ModelCard, sources: Mapping[str, Inputs], weight
     model = {key: value for key, value in card.model.items() if key != "input_shape"}
     plain = next((name for name, source in card.sources.items() if not (source.data or source.model)), "")
     if not plain:
-        raise ConfigError(f"{path}: each of its sources has a model of its own, so the shared blocks are unknown")
+        raise ConfigError(f"{path}: each of its sources has a separate model, so the shared blocks are unknown")
     whole = resolve_model(model, sources[plain].shape, card.outputs)
     check_ours(whole)
     there = {name.partition(".")[0] for name in weights}
@@ -236,7 +236,9 @@ def node_inputs(path: str, card: ModelCard, inputs: Inputs, node: str) -> Inputs
     if card.scale == "per_node":
         if node not in card.scales:
             known = ", ".join(card.scales) or "none"
-            raise ConfigError(f"each node of {card.job} scaled its rows in its own way (data.scale: per_node): say whose they are; known: {known}")
+            raise ConfigError(
+                f"each node of {card.job} scaled its data separately (data.scale: per_node): name the node whose scale to use; known: {known}"
+            )
         inputs = replace(inputs, shift=card.scales[node].shift, divide=card.scales[node].divide)
     if not min(inputs.shape, default=0):
         raise ConfigError(f"{path}: its examples have shape {inputs.shape}, which holds no values")

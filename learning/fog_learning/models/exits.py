@@ -39,7 +39,7 @@ def exit_keys(model: Mapping[str, Any]) -> ExitKeys:
     given = {key: model[key] for key in EXIT_KEYS if key in model}
     keys = config.convert(given, ExitKeys, key="model") if given else ExitKeys()
     if not keys.exits and (idle := given.keys() - {"exits"}):
-        raise ConfigError(f"model.{min(idle)}: the model has no side heads; say model.exits, or remove the key")
+        raise ConfigError(f"model.{min(idle)}: the model has no side heads; set model.exits, or remove the key")
     if len(set(keys.exits)) < len(keys.exits):
         raise ConfigError("model.exits: a block is listed twice")
     if len(keys.exit_weights) not in (0, len(keys.exits)):

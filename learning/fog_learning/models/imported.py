@@ -138,7 +138,7 @@ def _splitter() -> tuple[Callable[..., Any], Any]:
         from torch.distributed.pipelining import SplitPoint, pipeline
     except ImportError:
         raise ConfigError(
-            f"a module of your own is cut by torch.distributed.pipelining, which torch {torch.__version__} on this node does not have; "
+            f"a custom module is cut by torch.distributed.pipelining, which torch {torch.__version__} on this node does not have; "
             "install torch 2.5 or newer, built with distributed"
         ) from None
     return pipeline, SplitPoint

@@ -75,7 +75,7 @@ class SourceScaling(nn.Module):
         """rows: what every source sees, each its channels of it; or by source. ValueError as of LoadedModel."""
         if isinstance(rows, Tensor):
             if not self.alike:
-                raise ValueError(f"the sources have data of different kinds, so say what each sees: {', '.join(self.names)}")
+                raise ValueError(f"the sources have different kinds of data, so give each its own input: {', '.join(self.names)}")
             if tuple(rows.shape[1:]) != self.shape:
                 raise ValueError(f"the model takes rows of shape {self.shape}, these have {tuple(rows.shape[1:])}")
             rows = {name: rows[:, channels] if channels else rows for name, channels in self.channels.items()}
@@ -83,7 +83,9 @@ class SourceScaling(nn.Module):
             raise ValueError(f"the model has no source {unknown[0]!r}; it has {', '.join(self.names)}")
         if len({len(part) for part in rows.values()}) != 1:
             told = ", ".join(f"{name}: {len(part)}" for name, part in rows.items())
-            raise ValueError(f"the sources need equally many rows ({told})" if rows else f"say what a source sees: {', '.join(self.names)}")
+            raise ValueError(
+                f"the sources need the same number of rows ({told})" if rows else f"give the input of at least one source: {', '.join(self.names)}"
+            )
         return {slot: self.each[slot](rows[name]) for slot, name in enumerate(self.names) if name in rows}
 
 
@@ -154,7 +156,7 @@ def load(
     if card.owner == "" and node:
         return load(_own(own, node), "", allow_models, supplied)
     if card.owner and node not in ("", card.owner):
-        raise ConfigError(f"{path} is the own model of {card.owner}, not of {node}")
+        raise ConfigError(f"{path} is the personalised model of {card.owner}, not of {node}")
     try:
         weights = decode(content)
     except WireError as error:
@@ -176,7 +178,7 @@ def _own(file: Path, node: str) -> Path:
     """ConfigError unless the file of that node's own model is there."""
     if not (node and file.is_file()):
         known = ", ".join(sorted(each.stem for each in file.parent.glob("*.safetensors"))[:20])
-        lack = f"{node} has no model in {file.parent}" if node else "each node of the job has a model of its own: say which node's"
+        lack = f"{node} has no model in {file.parent}" if node else "each node of the job has a personalised model: name the node"
         raise ConfigError(f"{lack}; there are: {known}" if known else f"{lack}; there are none, and {ON_NODES}")
     return file
 
@@ -244,8 +246,8 @@ def _built(path: str, spec: ModelSpec, dtype: torch.dtype, allow_models: Collect
     elif spec.factory and not is_allowed(spec.factory, allow_models):
         name = spec.factory.partition(":")[0]
         raise Refused(
-            f"{path} has a model of somebody's own, {spec.factory}, and opening it runs that code here; if you trust both, allow it: "
-            f"--allow-model {name}, in Python allow_models=[{name!r}]"
+            f"{path} has a custom model, {spec.factory}, and opening it runs that code here; if you trust both, allow it: --allow-model {name}, "
+            f"in Python allow_models=[{name!r}]"
         )
     try:
         return build(spec, seed=seed, dtype=dtype)
@@ -257,8 +259,8 @@ def _built(path: str, spec: ModelSpec, dtype: torch.dtype, allow_models: Collect
 def _consent(path: str, module: ShippedModule, allow_models: Collection[str]) -> None:
     """Refused unless the module was admitted in this process, or one of the allowed files is its source."""
     refusal = Refused(
-        f"{path} has a model of somebody's own, module {module.title}, and opening it runs that code here; get it by `fogctl model pull "
-        f"{module.reference}`, and if you trust both, allow it: --allow-model FILE.py, in Python allow_models=['FILE.py']"
+        f"{path} has a custom model, module {module.title}, and opening it runs that code here; get it by `fogctl model pull {module.reference}`, "
+        "and if you trust both, allow it: --allow-model FILE.py, in Python allow_models=['FILE.py']"
     )
     for file in (name for name in allow_models if name.endswith(".py")):
         try:

@@ -104,7 +104,7 @@ def assumptions(card: ModelCard) -> list[str]:
         return []
     return [
         f"{card.job} stored no scale, so it gets that of the usual files of {card.version1.name}, whose values are bytes (0 to 255); "
-        "if it was trained on other files, say --trained-on PATH, in Python trained_on=PATH"
+        "if it was trained on other files, pass --trained-on PATH, in Python trained_on=PATH"
     ]
 
 
@@ -155,7 +155,7 @@ def _completed(path: str, card: ModelCard, shapes: Mapping[str, Shape], supplied
         entry = known(data.name)
         shape = card.model.get("input_shape") or (entry.input_shape if entry else version1.flat_shape(card.model, shapes))
         if shape is None:
-            raise ConfigError(f"{path} does not store the shape of its examples; say it, as in --model '{{input_shape: [1, 28, 28]}}'")
+            raise ConfigError(f"{path} does not store the shape of its examples; pass it, as in --model '{{input_shape: [1, 28, 28]}}'")
         inputs = _given(supplied.scale, tuple(shape))
     elif card.inputs is not None:
         return card
@@ -180,7 +180,7 @@ def _trained_on(text: str, stored: str) -> tuple[str, Inputs, int]:
     if not name:
         raise ConfigError(
             f"--trained-on {text}: expected a known data set such as digits or mnist, or NAME=PATH with the job's data.name, "
-            "on which it depends which rows were held out"
+            "which determines the examples that were held out"
         )
     if stored and name != stored:
         raise ConfigError(f"--trained-on {text}: the job's data set was {stored}, not {name}")
@@ -204,6 +204,6 @@ def _given(scale: str | Mapping[str, Any], shape: Shape) -> Inputs:
     if {len(given.shift), len(given.divide)} - {1, shape[0]}:
         raise ConfigError(
             f"--scale: shift and divide need one number, or one for each of the {shape[0]} columns or channels of examples of shape {shape}; "
-            "say another shape as in --model '{input_shape: [3, 32, 32]}'"
+            "pass another shape, as in --model '{input_shape: [3, 32, 32]}'"
         )
     return Inputs(shape, tuple(given.shift), tuple(given.divide))

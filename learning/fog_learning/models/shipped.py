@@ -17,7 +17,7 @@ from blake3 import blake3
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.modules import MAX_MODULE_BYTES, ShippedModule
 
-NOT_SUBMITTED: Final = 'model.module: only a job that is submitted gets a module of the registry; here say `import: "FILE:Factory"` instead'
+NOT_SUBMITTED: Final = 'model.module: only a job that is submitted gets a module of the registry; here, use `import: "FILE:Factory"` instead'
 
 _admitted: dict[tuple[str, str], bytes] = {}
 """ShippedModule.code -> source."""

@@ -23,7 +23,7 @@ from fog_learning.models.spec import ModelSpec
 def check_ours(spec: ModelSpec) -> None:
     """ConfigError for a module of the user's own."""
     if spec.factory:
-        raise ConfigError(f"model {spec.factory} is a module of your own, which cannot be trained over several sources; choose one of ours")
+        raise ConfigError(f"model {spec.factory} is a custom module, which cannot be trained over several sources; choose a built-in model")
     if spec.exits:
         raise ConfigError(f"model {spec.name} has side heads, which cannot be trained over several sources; remove model.exits")
 
@@ -52,7 +52,7 @@ def branch(view: View, model: dict[str, Any], spec: ModelSpec, shape: Shape, fir
     check_ours(spec)
     blocks = spec.blocks[: -1 if view.model else first]
     if not blocks:
-        raise ConfigError(f"model {spec.name} has {', '.join(spec.block_names)}: none of them would stand on its source, which has all but the last")
+        raise ConfigError(f"model {spec.name} has {', '.join(spec.block_names)}: none of them would run on its source, which runs all but the last")
     return replace(spec, blocks=blocks)
 
 
@@ -79,9 +79,7 @@ class JointSpec(Struct, frozen=True):
         if not self.junction:
             if len({each[1:] for each in features}) > 1:
                 told = " and ".join(dict.fromkeys(map(str, features)))
-                raise ConfigError(
-                    f"the sources have features of shape {told}, which cannot stand side by side; join them behind the last convolution"
-                )
+                raise ConfigError(f"the sources have features of shape {told}, which cannot be concatenated; join them after the last convolution")
             shape = (sum(each[0] for each in features), *shape[1:])
         return replace(self.whole, input_shape=shape, blocks=self.whole.blocks[self.first :])
 

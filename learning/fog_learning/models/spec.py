@@ -69,7 +69,7 @@ class ModelSpec(Struct, frozen=True):
     def span(self, first: int = 0, last: int | None = None) -> tuple[Block, ...]:
         """Blocks first..last-1 (last None: to the end). ConfigError for an empty or impossible range, or a user's own module."""
         if self.factory:
-            raise ConfigError(f"model {self.factory} is not one of ours: its blocks are not known here")
+            raise ConfigError(f"model {self.factory} is not built in: its blocks are not known here")
         end = len(self.blocks) if last is None else last
         if not 0 <= first < end <= len(self.blocks):
             raise ConfigError(f"model {self.name} has blocks 0..{len(self.blocks) - 1} ({', '.join(self.block_names)}), not {first}..{end - 1}")

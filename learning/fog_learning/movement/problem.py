@@ -126,7 +126,7 @@ def movement_problem(
     if ends.size and not (ends.min() >= 0 and ends.max() < nodes):
         raise ConfigError(f"links: nodes are numbered 0 to {nodes - 1}, got {ends.min()} to {ends.max()}")
     if len(np.unique(ends, axis=0)) < len(ends):
-        raise ConfigError("links: a pair of nodes stands there twice")
+        raise ConfigError("links: a pair of nodes is listed twice")
     compute = _spread("compute_cost", compute_cost, intervals + 1, nodes, after=True)
     room = _spread("compute_capacity", compute_capacity, intervals + 1, nodes, after=True)
     transfer = _spread("transfer_cost", transfer_cost, intervals, len(ends))

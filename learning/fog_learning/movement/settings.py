@@ -54,13 +54,13 @@ class Movement(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 def check_movement(job: JobFile, plan: Movement) -> None:
     """ConfigError for a job whose rows cannot move."""
     if job.stragglers.late == "accept":
-        raise ConfigError("stragglers.late: rows that move count in the round in which they are processed; expected drop, got accept")
+        raise ConfigError("stragglers.late: moved examples count in the round in which they are processed; expected drop, got accept")
     if job.data.arrive is None:
-        raise ConfigError("data.arrive: say in how many intervals the rows arrive, e.g. {intervals: 100}")
+        raise ConfigError("data.arrive: set the number of intervals over which the examples arrive, e.g. {intervals: 100}")
     if job.data.arrive.rate == "live" and not (job.data.local and job.data.train_limit is None):
-        raise ConfigError("data.arrive.rate: live needs nodes with files of their own (data.local: true), without data.train_limit")
+        raise ConfigError("data.arrive.rate: live needs nodes with their own files (data.local: true), without data.train_limit")
     if plan.way != "none" and not job.privacy.share_samples:
-        raise ConfigError("privacy.share_samples: rows move only with consent; say true, or method.movement: none")
+        raise ConfigError("privacy.share_samples: examples move only with consent; set it to true, or set method.movement: none")
 
 
 def may_have(job: JobFile) -> Literal["all", "any"]:

@@ -51,7 +51,7 @@ class VectorForm:
         """(vector, buffers) of a value from another node. OpError unless it fits the model, is finite and has an `allowed` scheme."""
         code, buffers = coded.get(CODE), Arrays({name: tensor for name, tensor in coded.items() if name != CODE})
         if code is None or code.dtype != np.uint8 or code.ndim != 1:
-            raise OpError("it is not coded, as the job's section compression demands")
+            raise OpError("it is not compressed, as the job's section `compression` requires")
         if strange := sorted(buffers.keys() - set(self.buffers)):
             raise OpError(f"{strange[0][:80]!r} is not a buffer of the model")
         try:

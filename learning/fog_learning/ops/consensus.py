@@ -130,7 +130,7 @@ def spread(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Ar
     names = [f"sketch{i}" for i in range(len(inputs))]
     rows, masses = [widened(inputs[name]["sketch"]) for name in names], [float(numbers[f"m{i}"]) for i in range(len(inputs))]
     if len({len(row) for row in rows}) > 1:
-        raise OpError("the members' sketches have different lengths; another model of the same job?")
+        raise OpError("the members' sketches have different lengths; do the nodes have different models?")
     mean = np.stack(rows).sum(0) / sum(masses)
     error = max(sqrt(_square(row / m - mean)) for row, m in zip(rows, masses, strict=True))
     return {}, {"error": error if int(numbers.get("exact", 0)) else error * sqrt(2)}

@@ -57,7 +57,9 @@ def _decoded(coded: Tensor, shape: tuple[int, ...], wire: CutCodec) -> Tensor:
     size = prod(shape)
     bounded = coded.dim() == 2 and 0 < len(coded) * size <= MOST_CODED_VALUES
     if isinstance(wire, str) or not bounded or coded.dtype != torch.uint8 or coded.shape[1] != coded_row_bytes(wire.scheme, size):
-        raise OpError(f"coded rows {tuple(coded.shape)} came for the shape {tuple(shape)}, which do not fit method.wire: {cut_name(wire)}")
+        raise OpError(
+            f"compressed rows {tuple(coded.shape)} were received for the shape {tuple(shape)}, which do not fit method.wire: {cut_name(wire)}"
+        )
     return torch.from_numpy(decode_rows(coded.numpy(), size, wire.scheme)).reshape(len(coded), *shape)
 
 
@@ -80,7 +82,7 @@ def leaves(backend: TensorBackend, module: nn.Module, weights: Weights, grad: bo
             continue
         if name not in weights or weights[name].shape != parameter.shape:
             found = tuple(weights[name].shape) if name in weights else "nothing"
-            raise OpError(f"weights {name!r}: {found} came, the model needs {tuple(parameter.shape)}")
+            raise OpError(f"weights {name!r}: {found} was received, but the model needs {tuple(parameter.shape)}")
         leaves[name] = _aligned(weights[name].to(backend.device)).detach().requires_grad_(grad)
     return leaves
 

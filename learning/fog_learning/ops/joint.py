@@ -100,7 +100,7 @@ def _divided(backend: TensorBackend) -> tuple[JointPlan, tuple[int, ...], JointS
     size, widths = prod(joint.shared.input_shape), list(map(prod, joint.features))
     if plan.init in ("average", "first") and (other := next((slot for slot, width in enumerate(widths) if width != size), None)) is not None:
         raise ConfigError(
-            f"method.junction.init: {plan.init} needs features of {size} values from each source, slot {other} has {widths[other]}; say random"
+            f"method.junction.init: {plan.init} needs features of {size} values from each source, slot {other} has {widths[other]}; use random"
         )
     return plan, bounds, joint
 

@@ -68,7 +68,7 @@ def _sent_parts(backend: TensorBackend, inputs: dict[str, Any], slots: list[int]
     labels = inputs["rows"]["labels"].to(backend.device, torch.int64)
     held = {slot: unpacked("z", inputs[f"held{slot}"], backend, joint_of(backend).wire) for slot in slots}
     if wrong := [slot for slot, z in held.items() if len(z) != len(labels)]:
-        raise OpError(f"slot {wrong[0]} sent features of {len(held[wrong[0]])} examples, the model is rated by {len(labels)}")
+        raise OpError(f"slot {wrong[0]} sent features of {len(held[wrong[0]])} examples, the model is evaluated on {len(labels)}")
     size = evaluation_batch(backend)
     features = zip(*(z.split(size) for z in held.values()), strict=True)
     return _Parts(

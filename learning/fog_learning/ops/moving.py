@@ -39,7 +39,7 @@ def receive_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], numb
     slot, first, last = backend.slot_of(task, numbers), int(numbers["first"]), int(numbers["last"])
     arrive = backend.job.data.arrive
     if arrive is None:
-        raise OpError("no rows arrive during this job: it does not say data.arrive")
+        raise OpError("no rows arrive during this job: it does not set data.arrive")
     if arrive.rate == "live":
         backend.rows.of(slot).refresh()
     rows, known = backend.rows.train(slot), int(numbers.get("known", 0))
@@ -83,9 +83,9 @@ def check_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], number
     require_rows(backend, parcel)
     interval = parcel.get("interval")
     if interval is None or interval.dtype != torch.int64 or interval.shape != (len(parcel["x"]),):
-        raise OpError("rows came without their intervals")
+        raise OpError("rows were received without their intervals")
     if len(interval) and not (int(numbers["first"]) <= int(interval.min()) and int(interval.max()) <= int(numbers["last"])):
-        raise OpError("rows of other intervals came than the message says")
+        raise OpError("the rows received are from other intervals than the message declares")
     return {}, {"rows": float(len(interval))}
 
 

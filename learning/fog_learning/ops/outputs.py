@@ -83,7 +83,7 @@ def turn_of(consensus: Mapping[str, Array]) -> int:
     """OpError for a value that is not a consensus."""
     turn = consensus.get(TURN)
     if turn is None or turn.shape or turn.dtype != np.int64 or turn < 0:
-        raise OpError("the server sent something else than a consensus")
+        raise OpError("the server sent something other than a consensus")
     return int(turn)
 
 

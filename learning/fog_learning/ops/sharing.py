@@ -50,14 +50,14 @@ def check_samples(backend: TensorBackend, task: str, inputs: dict[str, Any], num
     from them; and `labels`, if they came, count its classes."""
     parts = _parts(inputs["rows"])
     if set(parts) != set(Slots.from_bits(bytes.fromhex(str(numbers["owners"])))):
-        raise OpError(f"rows of the slots {sorted(parts)} came, the message names others")
+        raise OpError(f"rows of the slots {sorted(parts)} were received, but the message names others")
     for slot, value in parts.items():
         x = value.get("x")
         if x is not None and x.dim() and len(x) > _most(backend, x):  # before anything is computed with them
-            raise OpError(f"{len(x)} rows of slot {slot} came, more than the job shares (data.shared.most_mb)")
+            raise OpError(f"{len(x)} rows of slot {slot} were received, more than the job shares (data.shared.most_mb)")
         require_rows(backend, value)
     if "labels" in inputs and getattr(inputs["labels"].get("counts"), "shape", None) != (backend.models.spec.classes,):
-        raise OpError("the numbers of rows by class came for another model")
+        raise OpError("the class counts received are for another model")
     return {}, {"rows": float(sum(len(value["y"]) for value in parts.values()))}
 
 
@@ -81,7 +81,7 @@ def share_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], number
 def _shared(backend: TensorBackend) -> Any:
     shared = backend.job.data.shared
     if shared is None:
-        raise OpError("the job shares no rows: it does not say data.shared")
+        raise OpError("the job shares no rows: it does not set data.shared")
     return shared
 
 

@@ -110,7 +110,7 @@ def try_front(backend: TensorBackend, slot: int) -> None:
     parts = [part for part in (split.front, split.tail) if part is not None]
     local = Weights({name: tensor.detach().to("cpu", copy=True) for part in parts for name, tensor in trained(backend, part).items()})
     if not split.frozen and not trained(backend, split.front):
-        raise OpError("the blocks on the nodes have no parameter that is trained; say method.backward: frozen_front, or cut the model later")
+        raise OpError("the blocks on the nodes have no parameter that is trained; set method.backward: frozen_front, or cut the model later")
     outputs = front_forward(backend, "", {"local": local}, {"slot": slot, "step": 1})[0]
     backend.encode(outputs["rows"])
     if not split.frozen:
@@ -271,7 +271,7 @@ def _labels(backend: TensorBackend, slot: int, rows: dict[str, Tensor], count: i
     """(B,) of the rows that a slot sent."""
     if "labels" not in rows:
         raise OpError(
-            f"slot {slot} sent activations without labels, which the trunk needs; if labels are to stay on the nodes, say method.u_shaped: true"
+            f"slot {slot} sent activations without labels, which the trunk needs; if labels are to stay on the nodes, set method.u_shaped: true"
         )
     y = rows["labels"].to(backend.device, backend.dtype if backend.job.regression else torch.int64)
     if len(y) != count:

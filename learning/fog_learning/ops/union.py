@@ -20,7 +20,7 @@ from fog_learning.training.supervised import rates_of, slope_of
 def samples(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """The slot's training rows as stored: x (rows, …), y (rows,) in a byte where that holds the classes, and shift, divide that scale x. Refused without the job's consent."""
     if backend.job.privacy.share_samples is not True:
-        raise Refused("samples stay on this node: the job does not say `privacy: {share_samples: true}`")
+        raise Refused("samples stay on this node: the job does not set `privacy: {share_samples: true}`")
     rows = backend.rows.train(backend.slot_of(task, numbers))
     y = as_sent(rows.y, backend.models.spec.classes)
     value = Weights({"x": rows.x, "y": y, "shift": rows.shift, "divide": rows.divide})

@@ -57,7 +57,7 @@ class RemoteRating(Struct):
             case Delivered(sender, ModelRated(ticket, part, why)):
                 answers = sender == RATER and asked and ticket == asked[0].ticket
                 events = (
-                    [self._end(asked[0], believed(part, ledger.metrics), printable(why, 200) or "its numbers are not credible")] if answers else []
+                    [self._end(asked[0], believed(part, ledger.metrics), printable(why, 200) or "its metrics are out of range")] if answers else []
                 )
         wait_s = ledger.evaluation.wait_s
         if asked and asked == self.requests[:1] and now >= self.since + wait_s:
@@ -66,7 +66,9 @@ class RemoteRating(Struct):
             commands += [command for command in step(each) if not self._takes(command)]
         while len(self.requests) > MOST_OPEN:
             oldest = min(self.requests[1:] if self.live else self.requests, key=lambda request: request.round)
-            commands += step(self._end(oldest, {}, "the rater does not keep up; raise evaluation.every" if self.live else "the rater is away"))
+            commands += step(
+                self._end(oldest, {}, "the evaluator cannot keep up; raise evaluation.every" if self.live else "the evaluator is offline")
+            )
         if asked != self.requests[:1]:
             self.since = now
             commands += self._ask()
@@ -80,7 +82,7 @@ class RemoteRating(Struct):
         """The wait for ratings once the last round is closed; None before it."""
         if ledger.over or not self.requests or ledger.record(ledger.rounds) is None:
             return None
-        return Waiting("the rating", 0, 1, (RATER,), self.since, self.since + ledger.evaluation.wait_s, "ends without it")
+        return Waiting("the evaluation", 0, 1, (RATER,), self.since, self.since + ledger.evaluation.wait_s, "ends without it")
 
     def _takes(self, command: Command) -> bool:
         """Make a request of a command that rates; False for any other."""
@@ -97,7 +99,7 @@ class RemoteRating(Struct):
         """The event by which the root learns the rating. why: counts if the part is empty."""
         self.requests.remove(request)
         if not part:
-            self.note = f"round {request.round} was not rated: {why}"
+            self.note = f"round {request.round} was not evaluated: {why}"
         return Ran(("rated", request.round), {}, part)
 
 

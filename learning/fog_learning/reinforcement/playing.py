@@ -47,8 +47,8 @@ def opened(backend: JobBackend, number: int = 1) -> Playing:
     if (spaces.observation, spaces.actions) != (tuple(model["input_shape"]), model["classes"]):
         raise ConfigError(
             f"{plan.environment.title} has observations of shape {list(spaces.observation)} and {spaces.actions} actions, the model takes "
-            f"{list(model['input_shape'])} and has {model['classes']} outputs; say model.input_shape: {list(spaces.observation)} and "
-            f"model.classes: {spaces.actions}"
+            f"{list(model['input_shape'])} and has {model['classes']} outputs; set model.input_shape: {list(spaces.observation)} and model.classes: "
+            f"{spaces.actions}"
         )
     return Playing(plan, settings, environment)
 

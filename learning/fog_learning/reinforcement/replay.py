@@ -83,7 +83,9 @@ class Replay:
         """OpError unless the entry has as many transitions as its cursors say."""
         rows, cursor = transitions_of(entry), _cursors(entry)[1]
         if self.end + len(rows.seen) != cursor[_END]:
-            raise OpError(f"the episodes of round {cursor[_ROUND]} have {len(rows.seen)} transitions, the world has told {cursor[_END] - self.end}")
+            raise OpError(
+                f"the episodes of round {cursor[_ROUND]} have {len(rows.seen)} transitions, the world has reported {cursor[_END] - self.end}"
+            )
         self._columns = self._columns or [np.empty((self.capacity, *column.shape[1:]), column.dtype) for column in rows]
         places = np.arange(self.end, cursor[_END])[-self.capacity :] % self.capacity
         for ring, column in zip(self._columns, rows, strict=True):

@@ -21,7 +21,7 @@ from fog_learning.job.sections import JobFile
 ROOT, TRAINER = "server", "trainer"
 INIT: Final = ("init",)
 """Tag of the root's op that makes its first weights."""
-MADE: Final = ("first weights",)
+MADE: Final = ("initial weights",)
 """Tag of the trainer's op."""
 PATIENCE_S: Final = 120.0
 """After so long without an answer, one more trainer is asked."""
@@ -92,7 +92,7 @@ class FirstWeightsRequest(Struct):
         return [*commands, *self._ask(step, now)]
 
     def waiting(self) -> Waiting | None:
-        return None if self.answers else Waiting("the first weights from a node with data", 0, 1, tuple(self.asked), self.since)
+        return None if self.answers else Waiting("the initial weights from a node with data", 0, 1, tuple(self.asked), self.since)
 
     def _track(self, event: Event, now: float) -> None:
         match event:

@@ -89,7 +89,7 @@ class RowKeeper(Machine):
         missing = tuple(task for slot, task in sorted(self.trainers.items()) if slot not in self.given)
         if not missing:
             return Waiting("more trainers")
-        return Waiting("rows to share", len(self.given), len(self.trainers), missing, until=self.due, then="hands on those that it has")
+        return Waiting("rows to share", len(self.given), len(self.trainers), missing, until=self.due, then="passes on those that it has")
 
     def _unite(self, now: float) -> list[Command]:
         """A new set, once all live trainers have given their rows, or some have not for too long."""

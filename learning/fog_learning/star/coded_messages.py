@@ -1,4 +1,4 @@
-"""Messages of a star whose job compresses (protocol: docs/how-to/compress.md). Their fields have short names on the wire."""
+"""Messages of a star whose job compresses (protocol: fog_learning.compression). Their fields have short names on the wire."""
 
 from __future__ import annotations
 

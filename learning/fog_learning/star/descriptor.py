@@ -109,7 +109,7 @@ def build(job: JobFile, plan: Struct, peer: Peer, ops: TrainerOps | UnsetType = 
 def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, StarSettings)
     if plan.layers and job.evaluation.where == "central":
-        raise ConfigError("method.layers leaves each node its own model: evaluation.where must be federated or none, got central")
+        raise ConfigError("method.layers gives each node a personalised model: evaluation.where must be federated or none, got central")
     if job.compression is not None and plan.server_optimizer != "none":
         _check_optimizer(job.compression)
     if plan.server_optimizer == "none":
@@ -122,7 +122,9 @@ def _check_optimizer(section: Compression) -> None:
     if section.up == "sign":
         raise ConfigError("method.server_optimizer: compression.up: sign moves each weight by compression.step; remove one of the two")
     if section.down == "union":
-        raise ConfigError("compression.down: a server_optimizer keeps moving weights that no update names, so union saves little; name another codec")
+        raise ConfigError(
+            "compression.down: a server_optimizer also changes weights that no update touches, so union saves little; name another codec"
+        )
 
 
 def preflight(model: ModelFacts, plan: Struct) -> list[str]:

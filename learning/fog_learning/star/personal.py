@@ -22,8 +22,8 @@ from fog_learning.star.trainer import Trainer
 def check(job: JobFile, plan: Struct) -> None:
     if job.evaluation.where == "central":
         raise ConfigError(
-            f"evaluation.where: with method {job.method['name']} each node has its own model, which only it can rate; "
-            "say `evaluation: {where: federated}`, or none"
+            f"evaluation.where: with method {job.method['name']} each node has a personalised model, which only it can evaluate; set `evaluation: "
+            "{where: federated}`, or none"
         )
     compression.check_compression(checked_auto(job))
     star.check(job, plan)

@@ -167,7 +167,7 @@ class ServerRounds(Machine):
         if complete and not have and (calls := self.trainers.widen(self._call())):
             return [*calls, *self._alarm()]
         if stuck:
-            return self.ledger.fail(f"no trainer can go on in round {self.round}: {self._first_trouble()}")
+            return self.ledger.fail(f"no trainer can continue in round {self.round}: {self._first_trouble()}")
         return self._alarm()
 
     def _close(self, now: float) -> list[Command]:

@@ -306,12 +306,12 @@ class Server(ServerRounds):
 
 
 _OPS = {
-    "init": "making the first weights",
+    "init": "creating the initial weights",
     "granted": "asking the link",
     "weights": "averaging",
     "mean": "averaging",
-    "coded": "coding the model",
-    "bound": "coding the model",
-    "rebuilt": "rebuilding the model from the copy of the Save",
+    "coded": "compressing the model",
+    "bound": "compressing the model",
+    "rebuilt": "rebuilding the model from the checkpoint's replica",
     "rated": "the evaluation",
 }

@@ -159,7 +159,7 @@ def _device(wanted: str) -> str:
     torch = sys.modules.get("torch")
     cuda = wanted != "cpu" and torch is not None and torch.cuda.is_available()
     if wanted == "cuda" and torch is not None and not cuda:
-        raise Mistake("nodes.device is cuda, but torch finds no CUDA device on this node; say auto or cpu")
+        raise Mistake("nodes.device is cuda, but torch finds no CUDA device on this node; use auto or cpu")
     return "cuda" if cuda or wanted == "cuda" else "cpu"
 
 

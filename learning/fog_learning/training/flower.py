@@ -57,7 +57,7 @@ class FlowerLearner(Learner):
             if found := parameters_to_ndarrays(legacy.recorddict_to_getparametersres(reply, keep_input=True).parameters):
                 return named_arrays(found)
         raise ConfigError(
-            "neither the client nor a ServerApp in pyproject.toml gives the first weights; "
+            "neither the client nor a ServerApp in pyproject.toml gives the initial weights; "
             'name a function or model class that does, as in `learner.arguments: {initial: "pkg.task:Net"}`'
         )
 

@@ -110,7 +110,7 @@ class Learner(ABC):
 
     def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
         """Return the number of held-out examples, and metrics of `weights` on them: means over the examples, or `Count`s."""
-        raise NotImplementedError(f"{type(self).__name__} has no method evaluate; write one, or say `evaluation: {{where: none}}`")
+        raise NotImplementedError(f"{type(self).__name__} has no method evaluate; write one, or set `evaluation: {{where: none}}`")
 
     def restore(self, state: Arrays) -> None:  # noqa: B027
         """Take this node's `round.state` before `evaluate`, if evaluation needs it, as it does with layers that stay on the node."""

@@ -114,7 +114,7 @@ def as_numbers(metrics: object, training: bool) -> dict[str, float]:
         if len(numbers) > MOST_PER_CALL:
             raise ValueError(f"more than {MOST_PER_CALL} metrics; return fewer (those of class_counts are not counted)")
     if not consistent(classes):
-        raise ValueError("counts of classes that no labels and predictions give; return those of class_counts as they are, or their sums")
+        raise ValueError("class counts that no labels and predictions could produce; return those of class_counts as they are, or their sums")
     return numbers | as_counts(in_one_form(classes))
 
 

@@ -198,15 +198,15 @@ def _job_of(sections: Mapping[str, Any], seed: int, allow_models: Sequence[str])
     job = job_from({**sections, "train": train, "name": "supervised", "seed": seed}, "learner.arguments")
     if (key := next((key for key in ("module", "import") if key in job.model), "")) and (key == "module" or not allow_models):
         raise ConfigError(
-            f"learner.arguments: model.{key}: arguments cannot name code; say model.import, and list it in `allow_models` of a subclass"
+            f"learner.arguments: model.{key}: arguments cannot name code; set model.import, and list it in `allow_models` of a subclass"
         )
     if key := next((key for key in sections["evaluation"] if key not in ("where", "holdout", "batch_size")), ""):
         raise ConfigError(f"learner.arguments: evaluation.{key}: only the job itself reads this key; move it out of the arguments")
     entry = known(job.data.name)
     if job.data.local and (job.regression or (job.data.scale == "shared" and not (entry and entry.scale))):
         raise ConfigError(
-            "learner.arguments: data.local: Learners do not pool the mean and deviation of their rows; "
-            + ("a regression on the nodes' own rows needs a job with `model:`" if job.regression else "say data.scale: per_node, none, or numbers")
+            "learner.arguments: data.local: Learners do not pool the mean and standard deviation of their data; "
+            + ("a regression on the nodes' own rows needs a job with `model:`" if job.regression else "set data.scale: per_node, none, or numbers")
         )
     return job
 

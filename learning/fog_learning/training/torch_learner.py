@@ -160,7 +160,7 @@ class TorchLearner(Learner):
 
     def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
         if self.test_loader is None:
-            raise NotImplementedError(f"{type(self).__name__} has no test_loader; pass one, or say `evaluation: {{where: none}}`")
+            raise NotImplementedError(f"{type(self).__name__} has no test_loader; pass one, or set `evaluation: {{where: none}}`")
         if not (examples := self.count_examples(self.test_loader)):
             return 0, {}
         self._write(weights)

@@ -295,7 +295,7 @@ def play(seed: int, schedule: Schedule, scenario: Scenario = STAR, reference: by
             violations += _lost(look.durable, verdict, schedule, began, world.kernel.now, status)
         settled = _over(schedule, began, world.kernel.now - BACK_S)
         if settled and (lost := {each["node"]: each["lack"] for each in status["own_models"] if each["lack"] not in (None, "untrained")}):
-            violations.append(f"the result lacks own models, though all faults were over {BACK_S:g} s before the end: {lost}")
+            violations.append(f"the result lacks personalised models, though all faults were over {BACK_S:g} s before the end: {lost}")
         if scenario.name == SHARED.name and settled:
             violations += books[-1].unshared(status, scenario.rows)
         if scenario.name == JOINED.name and status["history"][-1]["absent"] and settled:

@@ -93,7 +93,7 @@ class Inspector:
                 for wrong in host.validate():
                     self.too_much[wrong] = f"{node.name}: {wrong}"
                 if held > self.max_bytes or waiting > MAX_BACKLOG:
-                    self.too_much[node.name] = f"{node.name} holds {held} B of blobs, {waiting} letters and events"
+                    self.too_much[node.name] = f"{node.name} holds {held} B of blobs, {waiting} messages and events"
 
     def story(self) -> tuple[str, ...]:
         core = self.world.coordinator.core

@@ -57,11 +57,11 @@ class PersonalBook(StarBook):
         for shown in status["slots"]:
             slot = shown["slot"]
             if slot < self.job.held_out and (shown["rounds"]["missed"] or shown["rating"] is not None):
-                violations.append(f"slot {slot} is held out, and is shown with {shown['rounds']} and the rating {shown['rating']}")
+                violations.append(f"slot {slot} is held out, and is shown with {shown['rounds']} and the evaluation {shown['rating']}")
             for each in shown["adapted"]:
                 rated = self._rated[round(1 / each["rating"]) - 1]
                 if rated[:3] != (slot, each["steps"], self.decode(weights).numbers[0]):
-                    violations.append(f"the rating of slot {slot} after {each['steps']} steps is that of {rated[:3]}")
+                    violations.append(f"the evaluation of slot {slot} after {each['steps']} steps is that of {rated[:3]}")
                 due = {(made.round, made.base) for made in self.in_result if made.slot == slot and self._keeps}
                 if lacking := sorted(number for number, _ in due - set(rated.trainings)):
                     violations.append(f"the own state of slot {slot} lacks the trainings that count in the rounds {lacking}")
@@ -70,4 +70,4 @@ class PersonalBook(StarBook):
     def unadapted(self, status: Mapping[str, Any]) -> list[str]:
         """Violations of a job during which all tasks were live."""
         lacking = [shown["slot"] for shown in status["slots"] if not shown["adapted"]]
-        return [f"slots {lacking} have not rated the result"] if lacking and self.job.stragglers.quorum >= 1 else []
+        return [f"slots {lacking} have not evaluated the result"] if lacking and self.job.stragglers.quorum >= 1 else []

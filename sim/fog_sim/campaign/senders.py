@@ -112,7 +112,7 @@ class SenderBooks:
                 lost += [[once.left for once in life]] if age else []
                 overtaken += followed and bool(mine)
                 followed |= bool(mine)
-        violations += [f"{self._title(digest)} is counted, and no Save holds its residual" for digest in unclaimed]
+        violations += [f"{self._title(digest)} is counted, and no checkpoint holds its residual" for digest in unclaimed]
         return violations + ([] if named is None else _unnamed(named, lost, overtaken, dropped))
 
     def _lives(self, saves: Mapping[int, SavedResidual]) -> Iterator[list[CodedOnce]]:
@@ -138,7 +138,7 @@ class SenderBooks:
         computed = sum(once.computed for once in life) - sum(once.decoded for once in stranded)
         error = float(np.linalg.norm(computed - residual - sum(self.updates[digest].decoded for digest in counted)) / np.linalg.norm(computed))
         self.worst = max(self.worst, error)
-        violations = [f"{task}, rounds {life[0].round} to {life[-1].round}: the books are off by {error:.3g}"] if error > TOLERANCE else []
+        violations = [f"{task}, rounds {life[0].round} to {life[-1].round}: the test oracle is off by {error:.3g}"] if error > TOLERANCE else []
         if told:
             wrong = [digest for digest, number, _ in unheard if number < life[-1].round - self._late_rounds]
             violations += [f"{self._title(digest)} is {'counted and' if digest in counted else 'neither counted nor'} returned" for digest in wrong]

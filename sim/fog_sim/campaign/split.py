@@ -290,7 +290,7 @@ class SplitRun(ServingRun):
     def _look_at_hosts(self) -> None:
         for name, host, deployment in self._workers():
             if (letters := len(host.mail.sends())) > MOST_LETTERS:
-                self._book.violations.setdefault("letters", f"{name} keeps {letters} letters")
+                self._book.violations.setdefault("letters", f"{name} keeps {letters} messages")
             if (part := deployment.active.split) is not None and len(part.present) < len(part.blocks):
                 self._book.fetching_at[name] = self.world.kernel.now
 

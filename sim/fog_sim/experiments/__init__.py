@@ -27,7 +27,7 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
         ),
         Experiment("fcddt-fig7", "accuracy by batch size", f"{_FCDDT}, Fig. 7", "fcddt_fig7", (("cifar10", "cifar10-subset"),)),
         Experiment("fcddt-fig8", "accuracy by straggler rate and batch size", f"{_FCDDT}, Fig. 8", "fcddt_fig8", (("cifar10", "cifar10-subset"),)),
-        Experiment("fcddt-table4", "learning beside critical traffic: delay and bandwidth", f"{_FCDDT}, Table 4", "fcddt_table4", ()),
+        Experiment("fcddt-table4", "learning alongside critical traffic: delay and bandwidth", f"{_FCDDT}, Table 4", "fcddt_table4", ()),
         Experiment(
             "fog-vs-fl",
             "parameters sent and device energy: a star against a tree of D2D clusters",
@@ -37,7 +37,7 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
         ),
         Experiment(
             "fog-cache",
-            "accuracy gained per megabyte by rows that all nodes train on, with unequal data",
+            "accuracy gained per megabyte of shared examples, with unequal data",
             "fog learning, sections III-B 3 and IV 7",
             "fog_cache",
             (("mnist",),),
@@ -60,22 +60,26 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
                 ("fig6", "costs and accuracy by the aggregation period", "Fig. 6", True),
                 ("fig7", "costs and accuracy by connectivity", "Fig. 7", True),
                 ("fig8", "costs by topology, over LTE and WiFi", "Fig. 8", False),
-                ("theorems", "Theorems 2 to 6 beside simulation", "section IV", False),
-                ("scale", "seconds and memory of planning, beside other solvers", "section IV-A 2", False),
+                ("theorems", "Theorems 2 to 6 compared with simulation", "section IV", False),
+                ("scale", "time and memory of planning, compared with other solvers", "section IV-A 2", False),
             )
         ),
         Experiment("fmtl-har", "error of a model per person: MOCHA, global, local", "Smith et al. 2017, Table 1", "fmtl_har", (("uci-har",),)),
         Experiment("hostile-nodes", "accuracy with 4 hostile nodes of 20, by aggregation rule", "Yin et al. 2018; Blanchard et al. 2017", "hostile"),
         Experiment(
             "compression-auto",
-            "seconds to an accuracy on unequal links: a codec each, or one for all",
+            "time to an accuracy on unequal links: a codec per node, or one for all",
             "Chen et al. 2021",
             "compression_auto",
             (("mnist",),),
         ),
         Experiment("participation", "rounds and seconds to an accuracy, by the rule that chooses the nodes", "Chen et al. 2021", "participation"),
         Experiment(
-            "personal", "accuracy of each node by steps of adaptation, also if it never trained", "Fallah et al. 2020", "personal", (("mnist",),)
+            "personal",
+            "accuracy of each node by steps of adaptation, including nodes that never trained",
+            "Fallah et al. 2020",
+            "personal",
+            (("mnist",),),
         ),
         Experiment(
             "wireless-scheduling",
@@ -88,7 +92,7 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
         Experiment("fedbuff", "time to an accuracy on unequal nodes: asynchronous and synchronous", "Nguyen et al. 2022", "fedbuff", (("mnist",),)),
         Experiment(
             "early-exit",
-            "accuracy and bytes if requests end early",
+            "accuracy and bytes with early exit",
             "BranchyNet",
             "early_exit",
             (("mnist",), ("emnist-byclass-subset",)),
@@ -102,11 +106,11 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
         ),
         Experiment("aircomp", "updates that add up over the air: error, accuracy, channel uses", "Zhu et al. 2020", "aircomp", (("mnist",),)),
         Experiment(
-            "wireless-factors", "seven factors of a cell, and the figures that they move", "Chen et al. 2021", "wireless_factors", (("mnist",),)
+            "wireless-factors", "seven factors of a cell, and the metrics that they affect", "Chen et al. 2021", "wireless_factors", (("mnist",),)
         ),
         Experiment(
             "distill",
-            "accuracy and bytes per epoch: distillation beside plain and compressed averaging",
+            "accuracy and bytes per epoch: distillation against plain and compressed averaging",
             "distributed learning over wireless; Jeong et al. 2018; Itahara et al. 2021",
             "distill",
             (("mnist",),),

@@ -178,7 +178,7 @@ def find_data(names: Sequence[str], env: Mapping[str, str]) -> str:
     files = {
         "mnist": "train-images-idx3-ubyte.gz, train-labels-idx1-ubyte.gz, t10k-images-idx3-ubyte.gz, t10k-labels-idx1-ubyte.gz",
         "emnist-byclass-subset": "idx files of images and labels, train and test; or those of emnist-byclass, renamed",
-        "uci-har": "uci-har-windows.npz (docs/methods/multi-task.md)",
+        "uci-har": "uci-har-windows.npz (see `fogctl docs federated-methods`)",
         "cifar10": "one *train*.npz and one *test*.npz, each with x (uint8, N x 3 x 32 x 32) and y",
     }
     where = env.get("FOGLEARN_DATA")

@@ -20,8 +20,8 @@ SURVEY: Final = 2000
 POINT: Final = 0.01
 SIMULATED: Final = [
     "Training, codecs, state machines, transfer and messages are those of a fleet; the network is simulated, and loses nothing.",
-    "The wire has all frames with their topics and MQTT headers, and the copies of the root's Saves on one trainer's node. "
-    "It lacks TCP, TLS, seals, heartbeats and the result.",
+    "Bytes on the wire include all frames with their topics and MQTT headers, and the replicas of the root's checkpoints on one trainer's node (the "
+    "column `copies of Saves`). They exclude TCP, TLS, sealing, heartbeats and the result.",
 ]
 
 
@@ -131,7 +131,7 @@ def _to_target(outcome: Outcome, race: CodecRace, courses: Mapping[CodecPair, Se
         name, (rounds, saving) = f"{race.name}, {codecs}", race.prototype[codecs]
         arrived = [number for course in runs if (number := course.rounds_to(race.target))]
         mean, std = mean_std(arrived) if arrived else (None, None)
-        note = "" if len(arrived) == len(runs) else f"{len(arrived)} of {len(runs)} seeds arrive"
+        note = "" if len(arrived) == len(runs) else f"{len(arrived)} of {len(runs)} seeds reach the target"
         outcome.rows.append(TableRow(row=name, column="rounds", paper=rounds, ours=mean, std=std, note=note, more={"values": arrived}))
         if note or not all(course.rounds_to(race.target) for course in dense):
             continue
@@ -146,7 +146,11 @@ def _to_target(outcome: Outcome, race: CodecRace, courses: Mapping[CodecPair, Se
     outcome.tables.append(ResultTable(f"{title}: bytes through a trainer's link", columns, cells))
     outcome.tables.append(ResultTable(f"{title}: kB that all nodes publish, by use", ("codecs", *_USES.values()), uses))
     best = max(savings, key=savings.__getitem__, default=None)
-    how = "dense does not arrive" if best is None else f"{best}: {savings[best][0]:.0f} times, on the wire {savings[best][1]:.0f} times"
+    how = (
+        "the uncompressed run does not reach the target"
+        if best is None
+        else f"{best}: {savings[best][0]:.0f} times, on the wire {savings[best][1]:.0f} times"
+    )
     outcome.findings.append(held(f"{title}: at least {race.goal:g} times less payload", best is not None and savings[best][0] >= race.goal, how))
 
 
@@ -171,7 +175,7 @@ def _at_the_end(outcome: Outcome, name: str, fleet: LeanStar, courses: Mapping[C
     outcome.tables.append(ResultTable(title, columns, cells))
     best = max((codecs for codecs in courses if lost[codecs] <= POINT), key=lambda codecs: saving[codecs]["payload"])
     how = f"{saving[best]['payload']:,.0f} times less payload, {saving[best]['wire']:,.0f} times on the wire, {-100 * lost[best]:+z.2f} points"
-    outcome.findings.append(f"{title}: the leanest within one point of dense is {best} ({how})")
+    outcome.findings.append(f"{title}: the codec with the fewest bytes within one point of the uncompressed accuracy is {best} ({how})")
     for codecs in (codecs for codecs in surveyed if codecs in courses):
         a_round = saving[codecs]["up"]
         for unit, ratio in (("round", a_round), (f"local step, of {fleet.steps} a round", a_round * fleet.steps)):
@@ -205,11 +209,12 @@ def _setting(fleet: LeanStar) -> dict[str, object]:
 
 def _assumptions(images: LeanStar | None) -> list[str]:
     return [
-        "The column `paper` has the figures of a prototype in plain scripts. Rate, momentum and batch were chosen on seeds 100 to 102, so that "
-        "dense needs about the prototype's rounds; all codecs have the same ones, and error feedback.",
+        "`dense` is the uncompressed run. The column `paper` has the figures of a prototype in plain scripts. Learning rate, momentum and batch size "
+        "were chosen on seeds 100 to 102, so that dense needs about as many rounds as the prototype. All codecs use the same settings, "
+        "and error feedback.",
         "Inputs are standardised. In `shards-unshifted` they are only divided, which sparse codecs need on shards; its savings are against dense "
         "with standardised inputs, which is the steadier one. This variant and ternary 1/200 were chosen on seeds 100 and 101.",
-        "Bytes are counted until the root has the model that reaches the target. Dense includes the cast of the first model.",
+        "Bytes are counted until the root has the model that reaches the target. Dense includes the broadcast of the initial model.",
         "A saving per local step compares with a dense update after every step, as Ozfatura et al. do; dense rounds have that factor too.",
         f"CIFAR-10: {_setting(images)}." if images else "CIFAR-10 was not run.",
     ]

@@ -67,7 +67,7 @@ def run(
     outcome = Outcome(
         setting={"data": setting.data, "model": setting.model, "steps": setting.steps, "target": target, "seeds": list(seeds)},
         assumptions=["The job is that of the experiment `compression`, with IID rows. A run that misses the target counts with its last round."],
-        simulated=["Training, codecs and messages are real; links and speeds are modelled. No node keeps a copy of the root's Saves."],
+        simulated=["Training, codecs and messages are real; links and speeds are modelled. No node holds a replica of the root's checkpoints."],
     )
     for (name, up), runs in results.items():
         missed = sum(not each.arrived for each in runs)
@@ -81,5 +81,5 @@ def run(
         for up in ("auto", UNTOLD):
             holds = seconds[up] <= seconds[best] and all(each.arrived for each in results[name, up])
             how = f"{seconds[up]:.2f} s against {seconds[best]:.2f} s with {best}"
-            outcome.findings += [held(f"{name}: {up} is at the target no later than the best single codec", holds, how), results[name, up][0].note]
+            outcome.findings += [held(f"{name}: {up} reaches the target no later than the best single codec", holds, how), results[name, up][0].note]
     return outcome

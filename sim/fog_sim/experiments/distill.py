@@ -59,7 +59,8 @@ def run(settings: ExperimentSettings, room: Classroom | None = None) -> Outcome:
         ],
         assumptions=[
             "The slides show curves without numbers, so the column of the paper is empty.",
-            "Accuracy is the mean over the nodes, each with its own model on the same test rows. An epoch is a round: one pass over a node's rows.",
+            "Accuracy is the mean over the nodes, each evaluating its own model on the same test examples. An epoch is a round: "
+            "one pass over a node's data.",
             "All labels are held by equally many nodes. All methods train on the same rows with the same learning rate.",
             "FedMD averages probabilities, where the paper averages class scores. Local training is FD with gamma 0, whose bytes are not counted.",
             "The public rows are on the nodes before the job begins. The table says what it would cost to bring them there.",

@@ -36,10 +36,11 @@ def run(settings: ExperimentSettings, setups: Sequence[ExitSetup] = ()) -> Outco
     outcome = Outcome(
         setting={name: getattr(first, name) for name in first.__struct_fields__} | {"data": list(runs), "seeds": list(seeds)},
         assumptions=[
-            f"The device has block {first.exits[0]}, the edge {first.exits[1]}, the cloud the others. A request is one picture.",
+            f"The device has block {first.exits[0]}, the edge {first.exits[1]}, the cloud the others. A request is one image.",
             "Thresholds come from held-out training rows, before any test row is read. The keys of the side heads have their defaults.",
-            "Points are lost against the main head of the same model. The model without side heads has also trained on the held-out rows.",
-            "A tier that gets the picture computes the earlier blocks again. int8: a byte a value, and 8 B for a row's lowest value and step.",
+            "Accuracy points lost are measured against the main head of the same model. "
+            "The model without side heads has also trained on the held-out rows.",
+            "A tier that receives the image computes the earlier blocks again. int8: a byte a value, and 8 B for a row's lowest value and step.",
         ],
         simulated=[
             "Training (federated averaging), export and choice of thresholds are the product's, on a simulated fleet.",
@@ -103,7 +104,7 @@ def _verdicts(setup: ExitSetup, runs: Sequence[ExitRun]) -> list[str]:
             f"worst of {len(runs)} seeds: {100 * share:.1f} %, {100 * lost:.2f} points",
         ),
         held(
-            f"{setup.data}: exit, then int8 activations, sends less than the picture's {picture:g} B, even with its envelopes",
+            f"{setup.data}: exit, then int8 activations, sends less than the image's {picture:g} B, even with its envelopes",
             enveloped < picture,
             f"worst of {len(runs)} seeds: {payload:.0f} B, with envelopes {enveloped:.0f} B",
         ),

@@ -33,7 +33,7 @@ def run(settings: ExperimentSettings, steps: int | None = None) -> Outcome:
         "seeds": list(seeds),
     }
     outcome.assumptions.append(
-        "FL: a node's optimiser starts anew each round, so momentum is the server's, on the mean of the nodes' steps (`server_optimizer: momentum`)."
+        "FL: a node's optimiser is reset each round, so momentum is the server's, on the mean of the nodes' steps (`server_optimizer: momentum`)."
     )
     if rows < 50_000:
         outcome.assumptions.append(f"{rows:,} training images, the paper has 50,000: accuracies are lower for all columns.")

@@ -70,7 +70,7 @@ def run(settings: ExperimentSettings) -> Outcome:
             "h": learning.hidden,
             "dtype": "float32",
             "samples per seed": f"{samples(settings, 18)} (18 FNs) to {samples(settings, 4)} (4 FNs)",
-            "sync_every": f"{learning.sync_every} (and {', '.join(map(str, RARER))} in columns of their own)",
+            "sync_every": f"{learning.sync_every} (and {', '.join(map(str, RARER))} in separate columns)",
             "access": "1 Gbit/s",
             "trunk": "10 Gbit/s",
             "at the paper's base load": _rates(BASE_LOAD),
@@ -80,16 +80,16 @@ def run(settings: ExperimentSettings) -> Outcome:
             "Link rates, batch size, widths and topology are not given in the paper. Ours: each FN has a 1 Gbit/s full-duplex link to one switch, the "
             "switch a 10 Gbit/s link to the cloud; store and forward, 10 us in the switch, frames of 1500 B (learning: 9000 B) + 38 B, queues first in first out, "
             "no priorities.",
-            "Two-layer MLP on MNIST, cut behind the hidden layer: B = 200, h = 64, float32, sync_every = 2 (`cut_gradient`). FCDDT sends B·h values up "
-            "and down in each step, and |w_local| up and down in each second one (sync_every 5 and 10: each fifth and tenth, counted over all "
-            "hyperperiods); FL |w| up and down; CC B·d up.",
+            "Two-layer MLP on MNIST, cut after the hidden layer: B = 200, h = 64, float32, sync_every = 2 (`cut_gradient`). FCDDT sends B·h values "
+            "up and down in each step, and |w_local| up and down in each second one (sync_every 5 and 10: each fifth and tenth, "
+            "counted over all hyperperiods); FL |w| up and down; CC B·d up.",
             "A learning step each 1000 ms: the cloud asks all FNs at once (1200 B), each answers, then the cloud sends to all at once.",
             "Critical: each FN asks the cloud (1400 B, answer 5000 B) each 400 ms and both its neighbours in a ring (1400 B, answer 4000 B) each 200, 300 or "
             "400 ms, drawn by the seed; phases are drawn by the seed, the same for all methods. Answers are sent at once.",
             f"Means over {samples(settings, 18)} to {samples(settings, 4)} hyperperiods of {HYPERPERIOD_S:g} s with other phases (the paper: one hyperperiod), then over the seeds; std is over the "
             "seeds.",
-            "Bandwidth: the paper does not say of what its percentages are, and no single link rate gives both its delays and its percentages (5000 B in about "
-            "50 us need about 1 Gbit/s, where this traffic is below 1 %). Ours is bytes carried over what all links could carry.",
+            "Bandwidth: the paper does not say what its percentages refer to, and no single link rate gives both its delays and its percentages "
+            "(5000 B in about 50 us need about 1 Gbit/s, where this traffic is below 1 %). Ours is bytes carried over what all links could carry.",
             f"At the paper's base load: the same network with {_rates(BASE_LOAD)}, fitted to {PAPER_NONE[1]:g} % without learning traffic as a mean over "
             f"the sizes. Scaled tensors have {AT_BASE_LOAD['scaled tensors'].scale:g} times the size, fitted to the paper's mean bandwidth of CC. Means over "
             f"{hyperperiods} hyperperiods, each from empty queues.",

@@ -43,9 +43,9 @@ def run(settings: ExperimentSettings, fleet: RaceFleet | None = None, targets: M
         findings=[_verdict(part, targets[part], races[part, BUFFERED], races[part, SYNC]) for part in targets],
         assumptions=[
             "A synchronous round closes as soon as 80 % of the nodes have answered, and drops the other updates.",
-            "All jobs have the same learning rate of the nodes, and are rated after about as many updates.",
+            "The nodes use the same learning rate in all jobs, and the jobs are evaluated after about the same numbers of updates.",
             "Buffer and server step were chosen on the seeds 100 and 101.",
-            f"A run ends after {RATINGS} ratings, one without a target after {lasting}.",
+            f"A run ends after {RATINGS} evaluations, one without a target after {lasting}.",
         ],
         simulated=[
             "Training is real (torch, CPU), by the same state machines, transfer and messages as on a fleet.",

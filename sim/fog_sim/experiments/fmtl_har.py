@@ -47,11 +47,14 @@ def run(settings: ExperimentSettings) -> Outcome:
             RECIPE,
             "A split is named by its test part, which is cut from the windows of each person and activity in the order of time; one window between "
             "two parts is dropped. 10 windows: only the first 10 of each activity train.",
-            "Each model's weight is the best of three on a validation slice: the nearest sixth of the windows on the longer side of the test part. Quick: the middle one.",
+            "Each model's weight is the best of three on a validation slice: the nearest sixth of the windows on the longer side of the test part. "
+            "Quick: the middle one.",
             "Each quarter in turn: each person's mean over the four splits.",
             "Errors are means over persons, ± the standard error over persons; MOCHA's are means over the seeds of its batches.",
         ],
-        simulated=["MOCHA runs the real machines and ops on modelled links. The other models, and all for the validation, are found by L-BFGS."],
+        simulated=[
+            "MOCHA runs the real state machines and ops on modelled links. The other models, and all for the validation, are found by L-BFGS."
+        ],
     )
     errors: dict[str, dict[str, Array]] = {name: {} for name in runs}
     """split -> model -> (seeds, persons)."""
@@ -94,7 +97,7 @@ def _verdict(name: str, saved: Array) -> str:
         f"{mean:+.2f} ± {error:.2f} points; better for {(saved > 1e-9).sum()} persons, worse for {(saved < -1e-9).sum()}, by up to {-saved.min():.1f}"
     )
     if name not in BARRED:
-        return f"{name}, without a bar: MOCHA against the global model {how}"
+        return f"{name}, for information only: MOCHA against the global model {how}"
     return held(f"{name}: MOCHA is better than the global model by 2 paired standard errors", mean > 2 * error, how)
 
 

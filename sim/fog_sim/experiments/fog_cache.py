@@ -59,11 +59,13 @@ def run(settings: ExperimentSettings, case: CacheCase | None = None) -> Outcome:
             "seeds": list(seeds),
         },
         assumptions=[
-            f"The model is rated in every {RATED}th round; an accuracy is the mean of the last three ratings.",
-            "The paper gives no figure for caching (sections III-B 3 and IV 7). Our bar: 5 % close half of the gap to equal data.",
+            f"The model is evaluated in every {RATED}th round; an accuracy is the mean of the last three evaluations.",
+            "The paper gives no figure for caching (sections III-B 3 and IV 7). Our criterion is that sharing 5 % closes half of the gap to IID "
+            "data.",
         ],
         simulated=[
-            "Training is real (torch), with the state machines and messages that run on a fleet; the network is simulated, bytes are those of real frames.",
+            "Training is real (torch), with the state machines and messages that run on a fleet; the network is simulated, "
+            "bytes are those of real frames.",
         ],
     )
     found: dict[str, list[float]] = {}

@@ -29,14 +29,14 @@ def live(outcome: Outcome, say: Callable[[str], None], on_a_fleet: Callable[[dic
     ours = {row.column: row.ours for row in outcome.rows if row.row == name and row.ours is not None}
     more = {"live": True, "cluster_size": SIZE, "devices": devices}
     saving, gap = 1 - ours["fog between layers"] / ours["fedavg between layers"], ours["fedavg accuracy"] - ours["fog accuracy"]
-    outcome.rows.append(TableRow(row=name, column="between_layers_saved", ours=saving, unit="fraction", more=more, note="a cast counted once"))
+    outcome.rows.append(TableRow(row=name, column="between_layers_saved", ours=saving, unit="fraction", more=more, note="a broadcast counted once"))
     outcome.rows.append(TableRow(row=name, column="accuracy_gap", ours=gap, unit="fraction", more=more))
     strays = sum(status["stray_bytes"] for status in statuses.values())
     outcome.findings.append(held("live: no byte of a site's own traffic at another broker", strays == 0, f"{strays} B"))
     outcome.findings.append(held("live: fog sends less between layers than fedavg", saving > 0, f"{saving:.0%} less, gap in accuracy {gap:+.3f}"))
     outcome.simulated.append(
-        f"{name}: not simulated: agents, workers and brokers of this machine, real torch; after {ROUNDS} rounds. between layers: payloads of the planes up, down "
-        "and cast, as published (fedavg's cast to all counts once, so its figure is a lower bound); d2d: inside the sites."
+        f"{name}: not simulated: agents, workers and brokers of this machine, real torch; after {ROUNDS} rounds. between layers: payloads of the "
+        "planes up, down and cast, as published (fedavg's broadcast counts once, so its figure is a lower bound); d2d: inside the sites."
     )
 
 

@@ -186,17 +186,19 @@ def _assumptions() -> list[str]:
     return [
         "Savings count against the baseline, fedavg over LTE with period 1 on as many devices, until the first round whose test accuracy reaches the "
         "target; -100 % is twice the cost. They are means over the seeds; `goal, seeds` also counts the seeds that meet the goal on their own.",
-        "Traffic is whole frames, up and down; a cast counts at each receiver. cloud: to and from the cloud. above device: also device - edge node and "
-        "edge node - edge node. all: also device - device.",
+        "Traffic is whole frames, up and down; a broadcast counts at each receiver. cloud: to and from the cloud. above device: "
+        "also device - edge node and edge node - edge node. all: also device - device.",
         f"Energy is that of the devices. per byte: ops at {board.core_w:g} W, and the radios while bytes move. radio states: also promotions and tails, with "
         "each round right after the last; the goal is judged by this model. apart: radio states if each round of the cloud finds the radios asleep and "
         f"pays a whole tail. with idle: radio states, and the board's {board.idle_w:g} W at rest while the job runs.",
         "Heartbeats are not simulated. At their default interval they keep an LTE radio awake, as consecutive rounds do anyway; `apart` needs devices that "
         "are silent between rounds.",
-        f"Links, with sources in fog_common.energy.hardware: {radios}. Each device has its link for itself: neither a cell nor a WiFi channel is shared.",
+        f"Links (see `fogctl docs energy` for the sources): {radios}. Each device has its link for itself: "
+        "neither a cell nor a WiFi channel is shared.",
         "edge behind LTE: the named link joins the devices of a cluster, LTE leads to their edge node, and the edge nodes average by consensus. edge on "
         "site: the named link also leads to the edge node, so that devices use no LTE, and each edge node sends to the cloud.",
         "Consensus: a small-world graph with four neighbours on average, which is the full graph of five; one member, drawn at random, sends the result up; "
         "the weights come down to one member, which passes them on. period: rounds of a cluster per round of the cloud; in a star, local steps.",
-        "Non-IID: two shards per device (McMahan et al. 2017). All devices take part in each round, with the same batches and first weights at all points.",
+        "Non-IID: two shards per device (McMahan et al. 2017). All devices take part in each round, "
+        "with the same batches and initial weights at all points.",
     ]

@@ -24,9 +24,9 @@ READINGS: Final[dict[str, Callable[[LearningCurve], float]]] = {
 """Accuracy of a method whose sources answer for themselves."""
 SEPARATE: Final = ("transfer images", *AVERAGED)
 NETWORK: Final = (
-    "Bytes, seconds and joules are those of epochs in the simulator: five sources in an LTE cell with a radius of 500 m (docs/how-to/simulate.md), the junction and all "
-    "that follows it at the eNB; sources of 4 GFLOP/s, the eNB's server 50 GFLOP/s. Places differ by seed. Ops give their first results again there, because only "
-    "sizes count; ratings are left out."
+    "Bytes, seconds and joules are those of epochs in the simulator: five sources in an LTE cell with a radius of 500 m (see `fogctl docs "
+    "simulate`), the junction and all that follows it at the eNB; sources of 4 GFLOP/s, the eNB's server 50 GFLOP/s. Places differ by seed. There, "
+    "ops repeat their first results, because only sizes matter, and evaluations are left out."
 )
 
 
@@ -80,7 +80,9 @@ def _accuracy(outcome: Outcome, found: FiveSourceRuns) -> None:
         for arm in SEPARATE
     }
     said = "; ".join(f"{arm}: {' and '.join(readings) or 'neither'}" for arm, readings in fits.items())
-    outcome.findings.append(f"Reading of the accuracy whose mean is where the paper has it (transfer images above FPL J→F2, gFL below SL): {said}.")
+    outcome.findings.append(
+        f"Interpretation of the accuracy whose mean agrees with the paper (transfer images above FPL J→F2, gFL below SL): {said}."
+    )
 
 
 def _alone(slot: int) -> Callable[[LearningCurve], float]:
@@ -154,7 +156,7 @@ def _break_even(outcome: Outcome, setup: FiveSources) -> None:
             f"FPL sends less per epoch than gFL, as in the paper, only with few examples per source and epoch: {shown}; {_width(each)}."
         )
     columns = ("width", "against", *JOINT)
-    outcome.tables.append(ResultTable("Break-even: examples per source and epoch from which on FPL sends more than gFL, by formula", columns, rows))
+    outcome.tables.append(ResultTable("Break-even: examples per source and epoch above which FPL sends more than gFL, by formula", columns, rows))
 
 
 def _published_width(outcome: Outcome, settings: ExperimentSettings, setup: FiveSources) -> None:

@@ -21,9 +21,9 @@ BANDS: Final = (1, 4, 8, 16, 32)
 GAP: Final = 1
 """Windows left out between two parts: a window shares half of its samples with each neighbour, and none with any other."""
 RECIPE: Final = (
-    "129 features of a window: for each of the 9 channels and the magnitudes of the 3 sensors its mean, deviation, minimum, maximum, skewness and "
-    "the logarithm of its power in 5 bands (from 0.4, 1.6, 3.1, 6.3, 12.5 Hz); for each sensor the 3 correlations of its axes. All are scaled to "
-    "mean 0 and deviation 1 by the training windows of all persons."
+    "129 features of a window: for each of the 9 channels and the magnitudes of the 3 sensors its mean, standard deviation, minimum, maximum, "
+    "skewness and the logarithm of its power in 5 bands (from 0.4, 1.6, 3.1, 6.3, 12.5 Hz); for each sensor the 3 correlations of its axes. "
+    "All are scaled to mean 0 and standard deviation 1 by the training windows of all persons."
 )
 
 
@@ -50,7 +50,7 @@ def har_file(env: Mapping[str, str]) -> str:
     """ConfigError if the data set's folder lacks the file."""
     files = [place / FILE for place in places("uci-har", {}, env) if (place / FILE).is_file()]
     if not files:
-        raise ConfigError(f"the folder uci-har in FOGLEARN_DATA has no {FILE}; docs/methods/multi-task.md says what it holds")
+        raise ConfigError(f"the folder uci-har in FOGLEARN_DATA has no {FILE}; see `fogctl docs federated-methods` for what it holds")
     return str(files[0])
 
 

@@ -24,7 +24,7 @@ from fog_sim.experiments.base import ExperimentSettings, Outcome, TableRow, held
 
 Attack = Literal["none", "sign", "labels", "nan"]
 ATTACKS: Final[dict[Attack, str]] = {
-    "sign": "the way from the round's weights, reversed and ten times as long",
+    "sign": "the honest update, reversed and multiplied by ten",
     "labels": "trained honestly on false labels: class k of K is K - 1 - k",
     "nan": "every value is NaN",
 }
@@ -115,7 +115,8 @@ def run(settings: ExperimentSettings, fleet: HostileFleet | None = None, rules: 
         setting={name: getattr(fleet, name) for name in fleet.__struct_fields__} | {"seeds": list(seeds)},
         assumptions=[
             *(f"{name}: {what}." for name, what in ATTACKS.items()),
-            "The hostile nodes are the same in every run, and know nothing of the rule. Rules have their defaults: a fifth of the updates may be hostile.",
+            "The hostile nodes are the same in every run, and know nothing of the rule. Rules have their defaults: "
+            "a fifth of the updates may be hostile.",
         ],
         simulated=["Training, checks and aggregation are real: the ops of federated averaging, one after the other; no message is sent."],
     )

@@ -43,8 +43,8 @@ TUNED: Final = {"discount": 0.9, "replay": 4000, "explore": {"last": 0.1, "over"
 SMOOTHED: Final = 10
 """Rounds of which a point of a curve is the mean."""
 RATED: Final = (
-    "Served fraction and return are those of the last networks, without exploration, in episodes that were neither learned from nor rated before. "
-    "Intervals are 95 % by Student's t over the seeds."
+    "Served fraction and return are those of the last networks, without exploration, "
+    "in episodes that were neither learned from nor evaluated before. Intervals are 95 % by Student's t over the seeds."
 )
 LOCAL: Final = "Learning is real (torch, CPU), by the state machines and ops of the method in the local mode. The UAVs and their users are a model."
 

@@ -77,7 +77,7 @@ def run(settings: ExperimentSettings, trial: StartsTrial | None = None) -> Outco
     return Outcome(
         rows=[_row(start, column, values[start]) for start in curves for column, values in columns.items()],
         tables=[_gains(columns)],
-        plots=[Plot(name="served", title="Layouts that no start has seen", x="updates", y="served fraction", lines=lines)],
+        plots=[Plot(name="served", title="Unseen layouts", x="updates", y="served fraction", lines=lines)],
         setting={name: getattr(trial, name) for name in trial.__struct_fields__} | {"learning rates": RATES, "seeds": list(seeds)},
         findings=[
             above(f"the {META} start serves more than the {other} one, in the {span}", means[META], means[other]) for other in (RANDOM, POOLED)
@@ -87,8 +87,9 @@ def run(settings: ExperimentSettings, trial: StartsTrial | None = None) -> Outco
             "Its figure, up to 53.8 % faster convergence, does not compare.",
             f"Both trained starts have had {trial.layouts * updates[-1]} updates on the same {trial.layouts} layouts. "
             "Simply trained: the next layout in each round, one replay for all, and one optimiser.",
-            "A seed has its own first weights, layouts and episodes, the same for all starts; ± is the deviation over seeds.",
-            "Learning rates, target copies, discount and step were chosen of a few on the seeds 100 and 101, with a plain loop of the same algorithm.",
+            "A seed has its own initial weights, layouts and episodes, the same for all starts; ± is the standard deviation over seeds.",
+            "Learning rates, target network updates, discount and step were chosen from a few values on the seeds 100 and 101, "
+            "with a plain loop of the same algorithm.",
         ],
         simulated=["Training is real (torch, CPU), by the same state machines as on a fleet, in one process without links. The field is a model."],
     )

@@ -40,13 +40,13 @@ def run(settings: ExperimentSettings, team: UavTeam | None = None) -> Outcome:
         assumptions=[
             "The survey gives neither its field nor the reward of its independent agents. Ours is `uav` with its defaults, and three rewards.",
             RATED,
-            f"Updates to a share of the end: until the served fraction of the rated episodes, as the mean of the last {SMOOTHED} rounds, first "
-            "reaches that share of its own last value. A mix that ends low gets there early.",
-            "Tuned on other seeds: the scale of the observations, discount, replay and exploration, with vdn and team side by side. Of the rates "
-            "0.001, 0.002 and 0.004, the second was within 0.02 of the best for each mix; own requests were not tuned.",
+            f"Updates to a share of the end: until the served fraction of the evaluation episodes, as the mean of the last {SMOOTHED} rounds, "
+            "first reaches that share of its own last value. A mix that ends low gets there early.",
+            "Tuned on other seeds: the scale of the observations, discount, replay and exploration, with vdn and team side by side. "
+            "Of the learning rates 0.001, 0.002 and 0.004, the second was within 0.02 of the best for each mix; own requests were not tuned.",
             "CPU is that of the whole job with its episodes, in one process; it varies with the machine and its load.",
         ],
-        simulated=[LOCAL, "Measured bytes are the real frames of one round between simulated nodes, without copies of Saves."],
+        simulated=[LOCAL, "Measured bytes are the real frames of one round between simulated nodes, without checkpoint replicas."],
     )
 
 
@@ -102,4 +102,4 @@ def _plot(runs: _Runs) -> Plot:
         Line(name, [(points[0][0], fmean(served for _, served in points)) for points in zip(*(run.curve for run in each), strict=True)])
         for name, each in runs.items()
     ]
-    return Plot(name="served", title="Rated episodes, mean over the seeds", x="updates", y="served fraction", lines=lines)
+    return Plot(name="served", title="Evaluation episodes, mean over the seeds", x="updates", y="served fraction", lines=lines)

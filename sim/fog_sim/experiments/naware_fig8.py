@@ -40,11 +40,13 @@ def run(settings: ExperimentSettings, fleet: MovingFleet | None = None) -> Outco
         "seeds": len(cost_seeds(settings)),
     }
     outcome.assumptions = [
-        "The paper's traces are not public. Links: an example's bytes up from the sender and down to the receiver, at the rates of the simulator's presets, whose sources "
-        "docs/how-to/simulate.md names; each node's rates vary as there. Latency is left out, because a node sends many points at once.",
+        "The paper's traces are not public. Links: an example's bytes up from the sender and down to the receiver, at the rates of the simulator's "
+        "presets, and each node's rates vary as they do there (see `fogctl docs simulate`). Latency is left out, "
+        "because a node sends many points at once.",
         f"Processing: the CNN's FLOPs on the simulator's node, a board of the Raspberry Pi's kind. A node's mean is U(0, 2) times that, and varies by half "
         f"of itself from interval to interval. A discarded point costs {DISCARD} times the mean, as in table III.",
-        f"{fleet.nodes} nodes. Social: Watts and Strogatz, n/5 neighbours, {REWIRED:.0%} of the links rewired. Hierarchical: the cheapest third, each with two others.",
+        f"{fleet.nodes} nodes. Social: Watts and Strogatz, n/5 neighbours, {REWIRED:.0%} of the links rewired. Hierarchical: the cheapest third, "
+        "each with two others.",
     ]
     costs = {
         medium: sweep(

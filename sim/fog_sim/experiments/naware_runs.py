@@ -16,8 +16,11 @@ Plans = partial[tuple[MovementProblem, MovementPlan]]
 """Lacks only the seed."""
 PARTS: Final = ("process", "transfer", "discard", "unit", "offloaded", "discarded")
 """Of PointCosts."""
-TRAINED: Final = "Training is real: the ops of `network_aware`, one after another in one process, with the rows and the whole numbers of the plan. No message is sent."
-SYNTHETIC: Final = "Costs are synthetic, as in the paper; plans are those of the product's optimiser (docs/methods/network-aware.md)."
+TRAINED: Final = (
+    "Training is real: the ops of `network_aware`, one after another in one process, with the rows and the whole numbers of the plan. "
+    "No message is sent."
+)
+SYNTHETIC: Final = "Costs are synthetic, as in the paper; plans are those of the product's optimiser (see `fogctl docs network-aware`)."
 
 
 def cost_seeds(settings: ExperimentSettings) -> range:
@@ -42,7 +45,8 @@ def opened(fleet: MovingFleet, settings: ExperimentSettings, seeds: Sequence[int
             "seeds of trainings": list(seeds),
         },
         assumptions=[
-            "The paper gives neither f nor the batch; its costs of table III do not follow from the stated ones. Ours are above. A discarded point costs f.",
+            "The paper gives neither f nor the batch; its costs of table III do not follow from the stated ones. Ours are above. "
+            "A discarded point costs f.",
             "|D_i(t)| ~ U(0, |D|/(nT)) without replacement, so that half of the training examples arrive.",
             "What is sent in the last interval is processed before the last aggregation.",
         ],

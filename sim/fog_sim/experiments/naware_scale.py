@@ -29,7 +29,7 @@ def run(settings: ExperimentSettings, nodes: Sequence[int] = (), intervals: Sequ
         assumptions=[
             "The costs and capacities are drawn as in the paper, with more points than its 6 per node and interval, which would leave most links of a large fleet "
             "without capacity.",
-            "After a plan that takes longer than the limit, or fails, the solver is not asked for greater ones.",
+            "After a plan that takes longer than the limit, or fails, the solver is not given larger problems.",
         ],
         simulated=[
             "Costs are synthetic. Each plan is made in a process of its own with one thread; times are CPU seconds without drawing the problem."

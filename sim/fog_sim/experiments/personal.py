@@ -48,12 +48,12 @@ def run(settings: ExperimentSettings, fleet: UnlikeNodes | None = None) -> Outco
         | {"seeds": list(seeds), "lr": [f"{part} {name} {recipe.lr:g}" for (part, name), recipe in cases.items()]},
         findings=list(_findings(runs)),
         assumptions=[
-            "A figure is the mean over nodes of the accuracy on each node's own held-out rows; ± is the deviation over seeds.",
+            "A figure is the mean over nodes of the accuracy on each node's own held-out rows; ± is the standard deviation over seeds.",
             f"fixed: adaptation has the step size {FIXED}, for which per_fedavg is trained.",
             f"tuned: the size among {', '.join(map(str, SIZES))} that is best on the other seeds, for each method, kind of nodes and number of steps."
             + (" With one seed it is chosen on that seed." if len(seeds) < 2 else ""),
-            f"The rates of training, the pull of ditto, delta and the size {FIXED} were each chosen of a few on the seeds 100 and 101; "
-            f"with {PAIRS} the Hessian-free form has the rate of the first-order one.",
+            f"The learning rates, the pull of ditto, delta and the step size {FIXED} were each chosen from a few values on the seeds 100 and 101; "
+            f"with {PAIRS} the Hessian-free form has the learning rate of the first-order one.",
             f"Parity: the paired 95 % interval lies above -{PARITY:g} point. The prototype had another setting, so only its gap compares.",
             "local is ditto with pull 0; it has no model for held-out nodes.",
         ],

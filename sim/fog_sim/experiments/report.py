@@ -48,7 +48,7 @@ def as_markdown(experiment: Experiment, outcome: Outcome, data: dict[str, Any]) 
     parts = [f"# {experiment.name}: {experiment.title}", f"{experiment.source}. `{data['command']}`, {data['date']}, {data['took_s']} s."]
     if data.get("resumed_runs"):
         parts.append(f"Resumed: an earlier command made {data['resumed_runs']} of the runs, which took another {data['resumed_s']} s.")
-    parts += ["Quick run: fewer steps, seeds and points; the bars are meant for the full run."] if data["quick"] else []
+    parts += ["Quick run: fewer steps, seeds and points; the checks are meant for the full run."] if data["quick"] else []
     parts += ["## Setting", ", ".join(f"{key}: {_shown(value)}" for key, value in outcome.setting.items()) + "."] if outcome.setting else []
     parts += ["## Ours beside the paper's", _grid(("row", "column", "paper", "ours", "unit", "note"), row_cells(outcome.rows))]
     for table in outcome.tables:

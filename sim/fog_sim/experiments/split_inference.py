@@ -64,9 +64,10 @@ def run(settings: ExperimentSettings, grid: SplitGrid | None = None) -> Outcome:
     grid = grid or (SplitGrid(activations=("int8",), requests=15, turns=7) if settings.quick else SplitGrid())
     outcome = Outcome(setting={name: getattr(grid, name) for name in grid.__struct_fields__}, assumptions=_assumptions())
     outcome.simulated = [
-        "Jobs, choice of the cut, messages and outputs are the product's. In the simulator, times follow from FLOPs and bytes, and each way has a "
-        f"fleet of its own, with a request every {PERIOD_S:g} s.",
-        "Joules are modelled: ops and transfers, with probes and heartbeats, and without the power at rest. The tail of the device's radio stands apart.",
+        "Jobs, choice of the cut, messages and outputs are the product's. In the simulator, times follow from FLOPs and bytes, "
+        f"and each way has its own fleet, with a request every {PERIOD_S:g} s.",
+        "Joules are modelled: ops and transfers, with probes and heartbeats, and without the power at rest. "
+        "The tail energy of the device's radio is listed separately.",
     ]
     cells = [(model, link, way) for model in grid.models for link in grid.links for way in _simulated_ways(model, grid)]
     runs = settings.gather({(model, link, way.title): partial(simulated, model, link, way, grid.requests) for model, link, way in cells}, "simulated")
@@ -151,7 +152,7 @@ def _report(outcome: Outcome, place: str, groups: Sequence[tuple[str, str, list[
         )
     every = [each for _, _, figures in groups for each in figures]
     wrong, requests = sum(each.wrong for each in every), sum(each.requests for each in every)
-    outcome.findings.append(held(f"{place}: each request has the whole model's answer", not wrong, f"{wrong} of {requests} have not"))
+    outcome.findings.append(held(f"{place}: each request has the whole model's answer", not wrong, f"{wrong} of {requests} do not"))
     if follow is not None:
         outcome.rows += [
             TableRow(row=f"{place}: the link becomes {move.link}", column="followed after", ours=move.after_s, unit="s", note=move.taken)
@@ -199,7 +200,8 @@ def _assumptions() -> list[str]:
     return [
         f"Nodes: {speeds}; the simulator's usual node, fog node and cloud.",
         f"The broker runs on the edge node. Links to it, one way: {links}. Those of the device are the simulator's presets.",
-        f"The models are untrained: {', '.join(f'{model} {shape}' for model, shape in SHAPES.items())}. A request is one picture of bytes, alone on its way.",
-        "A private device lets its activations go, but not its inputs. Fixed ways have at most one cut; auto may make two.",
+        f"The models are untrained: {', '.join(f'{model} {shape}' for model, shape in SHAPES.items())}. "
+        "A request is one image with one byte per value, and only one request is in flight at a time.",
+        "A private device may send its activations, but not its inputs. Fixed ways have at most one cut; auto may make two.",
         f"An answer is right within {TOLERANCE['float32']:g} of the largest score, with int8 activations within {TOLERANCE['int8']:g}.",
     ]

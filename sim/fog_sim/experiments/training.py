@@ -192,7 +192,7 @@ class ByteLedger:
 COMMON: Final = [
     "The paper gives neither the number of fog nodes, nor batch size, learning rate or number of steps of its accuracy tables; ours are above.",
     "All columns start from the same weights, and at step t take the same rows: batch t of each node's part of the training set (IID).",
-    "FCDDT is `backward: cut_gradient`: the paper's Algorithm 3 cannot be computed as written (docs/results/survey.md).",
+    "FCDDT is `backward: cut_gradient`: the paper's Algorithm 3 cannot be computed as written (see `fogctl docs decomposed-training`).",
     "CC sends every sample once, as stored (one byte a pixel); the paper's p·B·d counts a new batch from each node in each step.",
     "The paper counts values; the last column of the table of bytes takes four bytes a value.",
 ]

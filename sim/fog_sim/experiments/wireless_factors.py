@@ -170,11 +170,12 @@ def run(settings: ExperimentSettings, cells: Sequence[FactorCell] = ()) -> Outco
             "and were fixed before the first run.",
             f"A figure moves if its whole paired 95 % interval is beyond {LEAST:.0%} of the base (reliability: {100 * LEAST_RELIABILITY:g} point), "
             "is flat if the interval is within that, and is open otherwise. The intervals are not widened for their number.",
-            "Divided are: the width of a block; FLOP/s; the power; the path's gain, by a larger cell; the nodes, each with as many rows; "
-            "the hidden units; the bits of a value that is sent.",
+            "The quantities that are divided are the width of a block; FLOP/s; the power; the path's gain, by a larger cell; the nodes, "
+            "each with as many rows; the hidden units; the bits of a value that is sent.",
             "loss: on held-out rows, after all rounds. T_T, T_C: seconds of a round's slowest node to send and to train; E_T, E_C: joules of all its nodes, "
             "radiated and to train. N_T, time, energy: until the target. reliability: counted of granted updates.",
-            "Nodes and blocks are drawn by lot. A node that would miss the budget gets no grant. The chance of an error does not depend on an update's size.",
+            "Nodes and blocks are drawn at random. A node that would miss the budget gets no grant. "
+            "The chance of an error does not depend on an update's size.",
         ],
         simulated=["Training and messages are real; the cell, its errors, and the nodes' speed and power are modelled."],
     )

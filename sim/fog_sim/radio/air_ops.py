@@ -92,7 +92,7 @@ class AirOps:
         report = self._arrays(value)
         slot, serial, length = report[REPORT]
         if (signal := self._signals[int(slot)].get(int(serial))) is None:
-            raise OpError(f"the node has trained {KEPT} times since this report, and has its update no more")
+            raise OpError(f"the node has trained {KEPT} times since this report, and no longer has its update")
         if not np.isfinite(length):
             raise OpError("the length of its update is not finite")
         return n, signal, report

@@ -41,11 +41,14 @@ def _not_over_air(job: JobFile, method: Method) -> str:
     if job.rounds is not None:
         return "rounds: over the air all nodes of a round send at the same time; remove the section"
     if not method.summed:
-        return f"method.name: the root of {method.name} needs more than the sum of its nodes' updates, the only thing that the air gives; choose another method"
+        return (
+            f"method.name: the root of {method.name} needs more than the sum of its nodes' updates, the only thing that the air gives; "
+            "choose another method"
+        )
     if job.compression is not None:
-        return "compression: values add up over the air, codes do not; remove the section"
+        return "compression: raw values add up over the air, but compressed ones do not; remove the section"
     if not job.averaging.streams:
-        return f"aggregation: {job.averaging.rule} looks at each update, and the air gives only their sum; say aggregation: mean"
+        return f"aggregation: {job.averaging.rule} looks at each update, and the air gives only their sum; set aggregation: mean"
     if job.stragglers.late == "accept":
-        return "stragglers.late: a late update has missed the transmission of its round; say late: drop"
+        return "stragglers.late: a late update has missed the transmission of its round; set late: drop"
     return ""

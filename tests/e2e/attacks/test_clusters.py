@@ -127,7 +127,7 @@ def test_what_a_member_hands_in_for_its_cluster_is_a_model(clusters: Siege):
     """The head asks one member for the result of all; it may be this one, whose own trainer mostly answers later."""
     update = clusters.letter(MEMBER, "Update").body
     with clusters.attacker() as attacker:
-        for _ in refused(clusters, HEAD, "3 numbers came"):
+        for _ in refused(clusters, HEAD, "3 numbers were received, but"):
             epoch = clusters.letter(HEAD, "Pull", later=True).body["epoch"]
             tell(clusters, attacker, "aggregator-1-1", update | {"epoch": epoch, "number": epoch[-1]}, weights=model(1, 3))
     assert clusters.harm() == ""

@@ -75,7 +75,7 @@ def test_a_replay_of_the_rated_episode_gives_the_jobs_return(
 
 FAULTS = [
     (signals(fault="nan"), (2, 2), "step 2: Observed.observations has nan for agent 1"),
-    (signals(), (3, 2), "say model.input_shape: [2] and model.classes: 2"),
+    (signals(), (3, 2), "set model.input_shape: [2] and model.classes: 2"),
     (signals(fault="ends"), (2, 2), "ended before its 4 steps"),
     (signals(fault="exits"), (2, 2), "step 2: it raised SystemExit: 3"),
     (signals(fault="raises"), (2, 2), "step 2: it raised ValueError: the radio is off"),

@@ -58,7 +58,7 @@ def test_rounds_go_on_without_a_source_that_is_lost_and_the_status_says_so():
     world.inject(Schedule([Fault(13.3, "cut", "node-2", FOR_GOOD)]))
     world.kernel.run(world.kernel.now + 20.0)
     waits, offline = (
-        "3 of 4 features of step 13, waiting for node-2, goes on without it in 5 s at the latest",
+        "3 of 4 features of step 13, waiting for node-2, continues without it in 5 s at the latest",
         "source-1 waits for node-2: its connection ended; offline",
     )
     assert world.status(name)["line"] == f"round 4: {waits}; {offline} for 7 s"

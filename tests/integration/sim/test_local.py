@@ -59,10 +59,10 @@ def test_models_of_past_rounds_are_dropped(monkeypatch: pytest.MonkeyPatch):
 @pytest.mark.parametrize(
     ("answer", "why"),
     [
-        ([], r"in round 1: no task can go on; server waits for .*\(trainer-0, trainer-1\)"),
-        ([Run("none", {}, ("lost",))], "no task can go on; .*the last op that failed was none: method fedavg names no op 'none'"),
-        ([Run("none", {}, ("lost",)), Cancel(("lost",))], r"no task can go on; [^;]*$"),
-        ([Rewind(0, "lost")], r"trainer-0 goes back to its Save 0 \(lost\), and a local run keeps none"),
+        ([], r"in round 1: no task can continue; server waits for .*\(trainer-0, trainer-1\)"),
+        ([Run("none", {}, ("lost",))], "no task can continue; .*the last op that failed was none: method fedavg names no op 'none'"),
+        ([Run("none", {}, ("lost",)), Cancel(("lost",))], r"no task can continue; [^;]*$"),
+        ([Rewind(0, "lost")], r"trainer-0 goes back to its checkpoint 0 \(lost\), and a local run keeps none"),
     ],
 )
 def test_a_job_that_cannot_go_on_says_who_waits_for_what(answer: list[Command], why: str, monkeypatch: pytest.MonkeyPatch):
@@ -81,7 +81,7 @@ def test_a_task_that_only_wakes_does_not_keep_the_run_going(monkeypatch: pytest.
     monkeypatch.setattr(direct, "IDLE_ALARMS", 10)
     kind = method_of(job).role("trainer").machine
     monkeypatch.setattr(kind, "step", lambda machine, event, now: [WakeAt(now + 1.0)] if isinstance(event, Started | Woke) else [])
-    with pytest.raises(JobFailed, match="no task can go on"):
+    with pytest.raises(JobFailed, match="no task can continue"):
         run_local(job, 2)
 
 

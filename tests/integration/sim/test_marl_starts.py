@@ -142,7 +142,7 @@ def test_a_job_that_is_stopped_within_a_trial_gives_the_start(share: bool):
 
     tasks = DirectTasks(stopped, backend, [seat.peer() for seat in peers], "mixer", MayMove(stopped.privacy.share_samples, {}), closed)
     tasks.run()
-    assert "no trial has moved the start" in str(results[2])
+    assert "no trial has finished" in str(results[2])
     assert results[3] == results[5] != results[6]
 
 
@@ -168,15 +168,15 @@ def test_each_agent_of_a_further_job_begins_with_its_own_start(tmp_path: Path, m
     [
         ({"environment": {"name": "blocks"}}, "method.meta: environment blocks has no layouts"),
         ({"environment": {"name": "blocks"}, "meta": None}, "method.layouts: environment blocks has no layouts"),
-        ({"layouts": 1}, "say how many in method.layouts"),
+        ({"layouts": 1}, "set their number in method.layouts"),
         ({"layouts": 4}, "9 rounds reach only 3 of 4 layouts"),
         ({"layouts": 10, "meta": None}, "9 rounds reach only 9 of 10 layouts"),
-        ({"rounds": 10}, "the last 1 of 10 rounds would not finish a trial of 3 .* say 12"),
+        ({"rounds": 10}, "the last 1 of 10 rounds would not finish a trial of 3 .* set it to 12"),
         ({"episodes": 1}, "method.meta.rounds: the rounds before the last play at most 6 transitions"),
         ({"meta": {"rounds": 3, "step": 0}}, "step"),
         ({"starts": ["a"]}, "1 names for 2 agents"),
         ({"starts": ["a", "../b"]}, "starts"),
-        ({"starts": ["a", "b"], "share": True}, "one network; name its first weights in model.weights"),
+        ({"starts": ["a", "b"], "share": True}, "one network; name its initial weights in model.weights"),
     ],
 )
 def test_keys_that_cannot_work_are_refused(keys: dict[str, Any], text: str):

@@ -72,7 +72,7 @@ def test_each_file_is_the_model_that_its_node_has_trained(tmp_path: Path, kind: 
         for number in range(1, rounds + 1):
             weights = backend.run("train", "", {"weights": weights}, {**numbers, "round": number})[0]["weights"]
         torch.testing.assert_close(dict(fog_learning.load(tmp_path / "alone.safetensors", node).model.state_dict()), dict(weights), rtol=0, atol=0)
-    with pytest.raises(ConfigError, match="say which node's; there are: node-1, node-2, node-3"):
+    with pytest.raises(ConfigError, match="name the node; there are: node-1, node-2, node-3"):
         fog_learning.load(tmp_path / "alone.safetensors")
 
 
@@ -90,7 +90,7 @@ def test_own_blocks_over_the_shared_ones_have_the_rating_that_their_node_told(tm
     assert rows["accuracy by node"] == f"worst {rated[worst]:.4f} ({worst}), median {rated[middle]:.4f}, best {rated[best]:.4f} ({best})"
     with pytest.raises(ConfigError, match=r"lacks blocks of model mlp: head; each node has its own; take JOB\.nodes"):
         fog_learning.load(written["weights"])
-    with pytest.raises(ConfigError, match="is the own model of node-1, not of node-2"):
+    with pytest.raises(ConfigError, match="is the personalised model of node-1, not of node-2"):
         fog_learning.load(written["own_models"]["node-1"], "node-2")
 
 
@@ -193,5 +193,5 @@ def test_the_files_outlive_the_coordinator_and_go_with_the_job(tmp_path: Path):
 
 
 def test_a_job_without_own_models_refuses_the_section():
-    with pytest.raises(ConfigError, match="own_models: the nodes of this job have no models of their own"):
+    with pytest.raises(ConfigError, match="own_models: the nodes of this job have no personalised models"):
         job_from(spec(method={"name": "fedavg"}, own_models={"to": "nodes"}))

@@ -90,8 +90,8 @@ def test_a_hostile_rater_costs_only_the_ratings(answer: dict[str, Any], monkeypa
 @pytest.mark.parametrize(
     ("changes", "why"),
     [
-        ({"method": {"name": "fcddt", "cut": 1}}, "rates at its root only"),
-        ({"data": {"name": "digits", "local": True}}, "its own rows alone"),
+        ({"method": {"name": "fcddt", "cut": 1}}, "evaluates only at its root"),
+        ({"data": {"name": "digits", "local": True}}, "its own data only"),
         ({"evaluation": {"where": "none", **ELSEWHERE}}, "only where: central"),
     ],
 )

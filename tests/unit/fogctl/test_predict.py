@@ -57,7 +57,7 @@ def test_columns_are_found_by_name_and_labels_are_not_needed(tmp_path: Path, cap
     assert found["answers"][0]["scores"]["warm"] == pytest.approx(1 / (1 + np.exp(-2)))
     assert found["accuracy"] is None
     table.write_text("noise,when\n0,1\n")
-    assert "has no column at, from which the model has learned (found: noise, when)" in refused(capsys, result(tmp_path), table)
+    assert "has no column at, on which the model was trained (found: noise, when)" in refused(capsys, result(tmp_path), table)
 
 
 def test_with_labels_the_answer_ends_with_the_accuracy(tmp_path: Path, capsys: pytest.CaptureFixture[str]):

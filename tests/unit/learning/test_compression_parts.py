@@ -76,7 +76,7 @@ def test_the_root_names_the_last_norm_of_a_residual_whose_sender_has_begun_anew(
     receipts = Receipts()
     for stamp in (Stamp(1, 1, 0.5), Stamp(2, 1, 0.75), Stamp(3, 3, 0.1), Stamp(3, 3, 0.1)):
         receipts.hear(0, stamp)
-    assert receipts.note() == "1 residual was lost with a disk or a node, of norm 0.75 in all"
+    assert receipts.note() == "1 residual was lost with a disk or a node (total norm 0.75)"
 
 
 def test_a_difference_to_a_copy_is_read_only_with_its_base_and_within_bounds():

@@ -45,7 +45,7 @@ def check(job: JobFile, plan: Struct) -> None:
     if job.privacy.share_samples is not True:
         raise ConfigError("privacy.share_samples: centralized sends the nodes' samples away; that needs `privacy: {share_samples: true}`")
     if job.evaluation.where == "federated":
-        raise ConfigError("evaluation.where: centralized evaluates where it trains; say central or none, got federated")
+        raise ConfigError("evaluation.where: centralized evaluates where it trains; use central or none, got federated")
 
 
 METHOD = Method(

@@ -76,16 +76,16 @@ def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, DistillPlan)
     _check_variant(job, plan)
     if job.regression:
-        raise ConfigError("loss: distill exchanges the probabilities of classes, and mse learns numbers; choose another method")
+        raise ConfigError("loss: distill exchanges class probabilities, but mse is for regression; choose another method")
     if not job.averaging.streams:
-        raise ConfigError(f"aggregation: distill takes the mean of outputs, each between 0 and 1; {job.averaging.rule} compares models, so say mean")
+        raise ConfigError(f"aggregation: distill takes the mean of outputs, each between 0 and 1; {job.averaging.rule} compares models, so use mean")
     if job.stragglers.late == "accept":
-        raise ConfigError("stragglers.late: outputs belong to their round; say late: drop, and a late node still keeps what it has learned")
+        raise ConfigError("stragglers.late: outputs belong to their round; set late: drop, and a late node still keeps what it has learned")
     if job.participation is not None and job.participation.rule.weighs:
-        raise ConfigError(f"participation.by: {job.participation.by} scales changes of weights, and distill sends none; say another rule")
+        raise ConfigError(f"participation.by: {job.participation.by} scales changes of weights, and distill sends none; choose another rule")
     refuse_idle(job.evaluation, "evaluation", ("keep_best", "keep_every"), "distill has no common model to keep")
     if job.data.local and job.evaluation.where == "central":
-        raise ConfigError("evaluation.where: nodes that own their data (data.local: true) have no common test part; say federated or none")
+        raise ConfigError("evaluation.where: nodes that own their data (data.local: true) have no common test part; use federated or none")
 
 
 def _check_variant(job: JobFile, plan: DistillPlan) -> None:
@@ -98,7 +98,7 @@ def _check_variant(job: JobFile, plan: DistillPlan) -> None:
     refuse_idle(plan, "method", ("gamma",), f"only variant: fd reads it, this is {plan.variant}")
     if job.data.public is UNSET:
         example = "{name: DATA_SET, rows: 1000}" if job.data.local else "{rows: 1000}"
-        raise ConfigError(f"data.public: variant {plan.variant} needs rows that all nodes have; say `data: {{public: {example}}}`, or variant: fd")
+        raise ConfigError(f"data.public: variant {plan.variant} needs rows that all nodes have; set `data: {{public: {example}}}`, or variant: fd")
 
 
 def own(plan: Struct) -> OwnKind:

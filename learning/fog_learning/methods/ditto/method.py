@@ -58,7 +58,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
 
 
 def check(job: JobFile, plan: Struct) -> None:
-    refuse_idle(plan, "method", ("layers",), "each node has a whole model of its own in this method")
+    refuse_idle(plan, "method", ("layers",), "each node has a whole personalised model in this method")
     personal.check(job, plan)
 
 

@@ -12,7 +12,7 @@ from fog_learning.exits.choice import LEAST_ROWS
 from fog_learning.export.limits import EXIT_ROWS, judged_metric, loss_refusal
 from fog_learning.rounds.rating import EXAMPLES
 
-_WITHHOLDS: Final = "withholds ratings (policy in its agent's configuration)"
+_WITHHOLDS: Final = "withholds evaluation results (policy in its agent's configuration)"
 
 
 class Converter(Machine, kw_only=True):
@@ -55,12 +55,12 @@ class Converter(Machine, kw_only=True):
         if rows is None:
             return f"thresholds need the accuracy of the side heads, but {self.node} {_WITHHOLDS}; choose another node"
         return (
-            f"thresholds need {LEAST_ROWS} held-out training rows, and no fewer than data.min_rows, but {self.node} lacks them; "
+            f"thresholds need {LEAST_ROWS} held-out training examples, and no fewer than data.min_rows, but {self.node} lacks them; "
             "choose another node, or train with a larger model.exit_holdout"
         )
 
     def _refusal(self) -> str:
         if not judged_metric(self.lost) and self.precision == "int8":
             why = "has held-out targets that do not vary" if self.lost else _WITHHOLDS
-            return f"int8 needs the accuracy that it loses, but {self.node} {why}; choose another node"
+            return f"int8 needs a measurement of the accuracy that it loses, but {self.node} {why}; choose another node"
         return loss_refusal(self.precision, self.lost, int(self.examples), self.node)

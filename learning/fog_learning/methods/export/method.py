@@ -38,7 +38,7 @@ def check(job: JobFile, plan: Struct) -> None:
     if (wanted := registered_model(job)) is not None and wanted.precision == "int8" and card_learner(wanted.card) is not None:
         raise ConfigError(f"model.precision: {NO_INT8}")
     if (job.nodes.count or len(job.nodes.select.names)) != 1:
-        raise ConfigError("nodes: one node exports a model; say `nodes: {count: 1}`")
+        raise ConfigError("nodes: one node exports a model; set `nodes: {count: 1}`")
 
 
 METHOD = Method(

@@ -86,7 +86,7 @@ def cut_at(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, int]:
         )
     if first >= end:
         raise ConfigError(
-            f"method.tail: {plan.tail} blocks behind the cut at {plan.cut!r} leave the trunk none; the model has {len(blocks)} ({names})"
+            f"method.tail: {plan.tail} blocks after the cut at {plan.cut!r} leave the trunk none; the model has {len(blocks)} ({names})"
         )
     return first, end
 

@@ -84,12 +84,12 @@ def check(job: JobFile, plan: Struct) -> None:
     if plan.frozen and plan.sync_every > 1:
         raise ConfigError("method.sync_every: a frozen front has nothing to sync; remove the key")
     if plan.frozen and plan.u_shaped:
-        raise ConfigError("method.u_shaped: the last blocks learn on the nodes, which frozen_front does not allow; say backward: cut_gradient")
+        raise ConfigError("method.u_shaped: the last blocks learn on the nodes, which frozen_front does not allow; set backward: cut_gradient")
     if job.evaluation.where == "federated":
-        raise ConfigError("evaluation.where: no node of fcddt has the whole model; say central or none, got federated")
+        raise ConfigError("evaluation.where: no node of fcddt has the whole model; use central or none, got federated")
     entry = MODELS.get(str(job.model.get("name")))
     if plan.cut == AUTO and entry is None:
-        raise ConfigError("method.cut: auto needs a model of ours; say which block of your module is the last on the nodes (`fogctl models show`)")
+        raise ConfigError("method.cut: auto needs a built-in model; name the last block of your module that runs on the nodes (`fogctl models show`)")
     if entry is not None:  # a user's own module is cut on a node, by the preflight
         cut_at(plan if plan.cut != AUTO else replace(plan, cut=1), nominal_spec(job.model).block_names)
 
@@ -109,7 +109,9 @@ def preflight(model: ModelFacts, plan: Struct) -> list[str]:
 METHOD = Method(
     name="fcddt",
     title="Decomposed training: front on the nodes, trunk in the cloud",
-    source="Qian and Barzegaran 2021, A Decomposed Deep Training Solution for Fog Computing Platforms, Algorithms 1 to 3, with an exact backward pass",
+    source=(
+        "Qian and Barzegaran 2021, A Decomposed Deep Training Solution for Fog Computing Platforms, Algorithms 1 to 3, with an exact backward pass"
+    ),
     plan=Plan,
     roles=(
         Role("front", Front, bound="slot", talks_to=("trunk",)),

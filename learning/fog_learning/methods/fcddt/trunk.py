@@ -158,7 +158,7 @@ class Trunk(TrunkState):
         self._clear(now)
         if len(self.troubled) and all(slot in self.troubled for slot in self.fronts.values()) and self.fronts:
             slot = min(self.troubled)
-            return self.ledger.fail(f"no front can go on in step {self.number}: slot {slot}: {self.troubled[slot]}")
+            return self.ledger.fail(f"no front can continue in step {self.number}: slot {slot}: {self.troubled[slot]}")
         self.active = {slot: task for task, slot in self.fronts.items() if slot not in self.troubled}
         if not self.active:
             self.phase = "idle"

@@ -25,14 +25,14 @@ class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     def __post_init__(self) -> None:
         layers = [BUT + name for name in self.head or ("",)]
         if self.layers not in ([], layers):
-            raise ValueError("layers: this method names the blocks that are not averaged; say head: [BLOCK, …]")
+            raise ValueError("layers: this method names the blocks that are not averaged; set head: [BLOCK, …]")
         force_setattr(self, "layers", layers)
 
 
 def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, Plan)
     if is_own(job.model) and not plan.head:
-        raise ConfigError("method.head: the order of the blocks of your own module is not known here; name its last one, e.g. head: [classifier]")
+        raise ConfigError("method.head: the order of the blocks of a custom module is not known here; name its last one, e.g. head: [classifier]")
     personal.check(job, plan)
 
 

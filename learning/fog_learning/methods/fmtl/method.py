@@ -41,7 +41,7 @@ from fog_learning.star.messages import NoUpdate, RoundCall, Update
 from fog_learning.star.settings import StarSettings
 from fog_learning.star.trainer_ops import TrainerOps
 
-GAP: Final = Headline("gap", "duality gap of a row", better="less")
+GAP: Final = Headline("gap", "duality gap per example", better="less")
 ON_ROWS: Final = "fog_learning.ops.dual_rows:"
 PLAIN: Final = "fog_learning.ops.relation:"
 
@@ -72,15 +72,15 @@ def check(job: JobFile, plan: Struct) -> None:
     if is_own(job.model):
         raise ConfigError("model: method fmtl learns the last layer of a model of `fogctl models`; a linear one is {name: mlp, hidden: []}")
     if job.evaluation.where == "central":
-        raise ConfigError("evaluation.where: method fmtl leaves each node its own model; say federated or none")
+        raise ConfigError("evaluation.where: method fmtl gives each node a personalised model; use federated or none")
     if (nodes := job.nodes.count or len(job.nodes.select.names)) > MOST_PAIRED:
         raise ConfigError(f"nodes: method fmtl relates each pair of nodes, and takes at most {MOST_PAIRED}, not {nodes}; make several jobs")
     if job.train.rounds < 2 * plan.relate_every:
         raise ConfigError(f"method.relate_every: Ω is never learned in fewer than {2 * plan.relate_every} rounds; lower it, or raise train.rounds")
     if job.averaging.rule not in ("mean", "clipped"):
-        raise ConfigError(f"aggregation: method fmtl keeps each node's update, and {job.averaging.rule} drops some; say clipped, or remove the key")
+        raise ConfigError(f"aggregation: method fmtl keeps each node's update, and {job.averaging.rule} drops some; use clipped, or remove the key")
     if job.participation is not None and job.participation.rule.weighs:
-        raise ConfigError(f"participation.by: {job.participation.by} scales updates, which method fmtl cannot; say another rule")
+        raise ConfigError(f"participation.by: {job.participation.by} scales updates, which method fmtl cannot; choose another rule")
     refuse_idle(job.stragglers, "stragglers", ("late",), "in method fmtl the work of a late node counts with its next update")
     refuse_idle(job.evaluation, "evaluation", ("keep_best", "keep_every"), "method fmtl keeps no models of earlier rounds")
     refuse_idle(job.train, "train", ("optimizer", "lr", "momentum", "weight_decay"), "dual ascent finds its own step sizes")

@@ -108,7 +108,7 @@ class Aggregator(Alarm, kw_only=True):
             case Ran(("encoded", opening), refs, numbers) if opening == self.head.opening and self.coding and self.doing:
                 return self._encoded(self.coding, self.doing, refs, numbers, now)
             case Failed(("encoded", opening), why) if opening == self.head.opening:
-                self.head.failed = f"coding its aggregate failed: {why}"
+                self.head.failed = f"compressing its aggregate failed: {why}"
                 return self._after([], now)
             case Ran():
                 return self._after([*self.head.ran(event), *self.member.ran(event, now)], now)
@@ -131,7 +131,7 @@ class Aggregator(Alarm, kw_only=True):
         return self.head.note()
 
     def waiting(self, now: float) -> Waiting | None:
-        round_ = Waiting("the whole model, to begin with" if self.lacks else "the next round", since=self.since)
+        round_ = Waiting("the initial full model" if self.lacks else "the next round", since=self.since)
         return self.head.waiting() or self.member.waiting(now) or round_
 
     def progress(self) -> int:
@@ -196,7 +196,7 @@ class Aggregator(Alarm, kw_only=True):
         if self.head.deserted() != self.deserted:
             self.deserted = not self.deserted
             if self.deserted:
-                return [*commands, Send(call.head, NoContribution(call.number, call.line, "nobody is in its cluster", empty=True), latest=True)]
+                return [*commands, Send(call.head, NoContribution(call.number, call.line, "its cluster is empty", empty=True), latest=True)]
         if agreed is None:
             return commands
         self.head.agreed = None

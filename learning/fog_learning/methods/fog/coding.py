@@ -162,14 +162,16 @@ def check_coding(job: JobFile, plan: Plan) -> None:
         return
     for key in ("up", "down"):
         if (said := getattr(section, key)) in ("auto", "sign"):
-            why = "a vote of votes is not the majority" if said == "sign" else "fog does not choose by link"
+            why = (
+                "a majority of the clusters' votes is not the majority of the nodes" if said == "sign" else "fog cannot choose a codec for each link"
+            )
             raise ConfigError(f"compression.{key}: {why}; name a codec, e.g. {{ternary: 0.01}}")
     check_compression(job)
-    refuse_idle(plan, "method", ("deep",), "compression codes the change of the whole model")
-    refuse_idle(plan, "method", ("movement",), "rows that move count in one update only, but compression returns a late update")
+    refuse_idle(plan, "method", ("deep",), "compression encodes the change of the whole model")
+    refuse_idle(plan, "method", ("movement",), "moved examples count in one update only, but compression carries a late update over to the next")
     if plan.mode == "d2d" and plan.compressed == "all":
-        raise ConfigError("method.compressed: all leaves no cluster for mode: d2d, whose exchanges are not compressed; say compressed: upper or root")
+        raise ConfigError("method.compressed: all leaves no cluster for mode: d2d, whose exchanges are not compressed; set compressed: upper or root")
     periods = [plan.period] * 2 if isinstance(plan.period, int) else plan.period
     if layers := [layer for layer, period in enumerate(periods, 1) if period > 1 and layer > plan.plain_layers]:
         fix = f"compressed: upper with period: [{periods[0]}]" if layers == [1] or isinstance(plan.period, int) else ""
-        raise ConfigError(f"method.period: in-block rounds are not compressed; say {fix and f'{fix}, or '}compressed: root")
+        raise ConfigError(f"method.period: rounds within a cluster are not compressed; set {fix and f'{fix}, or '}compressed: root")

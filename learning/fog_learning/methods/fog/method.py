@@ -146,20 +146,22 @@ def check(job: JobFile, plan: Struct) -> None:
     check_coding(job, plan)
     if plan.rows is not None:
         check_movement(job, plan.rows)
-        refuse_idle(plan, "method", ("deep", "prox_mu"), "rows that move train the whole model")
+        refuse_idle(plan, "method", ("deep", "prox_mu"), "moved examples train the whole model")
     elif job.data.arrive is not None:
-        raise ConfigError("data.arrive: say with method.movement where the rows are processed: none, theorem3 or optimal")
+        raise ConfigError(
+            "data.arrive: this needs method.movement, which decides where the examples are processed; set it to none, theorem3 or optimal"
+        )
     if job.evaluation.where == "federated":
         raise ConfigError("evaluation.where: fog evaluates at the root; expected central or none, got federated")
     if plan.clusters < 1.0 and job.topology.layers == []:
         raise ConfigError("method.clusters: a star (topology.layers: []) has no clusters to choose from; remove one of the two")
     if job.participation is not None:
         refuse_idle(plan, "method", ("clusters",), "participation chooses the nodes of a round, and with them its clusters")
-        refuse_idle(plan, "method", ("movement",), "rows that move need all nodes in every round, but participation chooses some")
+        refuse_idle(plan, "method", ("movement",), "moving examples needs all nodes in every round, but participation chooses only some")
         if job.participation.rule.weighs and (plan.has_blocks or plan.deep):
             key = "period" if plan.has_blocks else "deep"
             raise ConfigError(
-                f"method.{key}: by: {job.participation.by} scales one update from the root's weights; remove the key, or say another rule"
+                f"method.{key}: by: {job.participation.by} scales one update from the root's weights; remove the key, or choose another rule"
             )
     if plan.has_blocks:
         refuse_idle(job.train, "train", ("schedule",), "with method.period a node counts the rounds of its cluster, not those of the job")
@@ -169,13 +171,13 @@ def check(job: JobFile, plan: Struct) -> None:
             f"method.period names {len(plan.period)} layers of inner nodes, topology.layers {len(layers)}; remove the last of method.period"
         )
     if plan.deep_every > 1 and not plan.deep:
-        raise ConfigError("method.deep_every: say which blocks are averaged less often (method.deep), or remove the key")
+        raise ConfigError("method.deep_every: name the blocks that are averaged less often in method.deep, or remove the key")
     if plan.deep and MODELS.get(str(job.model.get("name"))) is not None:  # a user's own module is checked on a node, by the preflight
         _check_deep(job, plan)
     sideways = plan.mode != "vertical" and (job.compression is None or plan.compressed != "all")
     refuse_rule(job, "clusters that average among themselves (method.mode: d2d or auto)" if sideways else "")
     if plan.deep and job.averaging.rule == "clipped":
-        raise ConfigError("aggregation: clipped measures updates of all blocks, which method.deep leaves out at times; say another rule")
+        raise ConfigError("aggregation: clipped measures updates of all blocks, which method.deep leaves out at times; choose another rule")
     if job.stragglers.late == "accept":
         raise ConfigError("stragglers.late: fog drops what comes after its round; expected drop, got accept")
 

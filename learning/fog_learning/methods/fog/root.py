@@ -112,11 +112,11 @@ class Root(Alarm, kw_only=True):
             case Ran(("coded",), refs, numbers) if self.coding and (agreed := self.head.agreed) is not None:
                 return self._close(replace(agreed, weights=self.coding.advanced(agreed.weights, refs, numbers)), now)
             case Failed(("coded" | "bound" | "rebuilt",), why):
-                return self.ledger.fail(f"coding the model of round {self.ledger.round} failed: {why}")
+                return self.ledger.fail(f"compressing the model of round {self.ledger.round} failed: {why}")
             case Ran():
                 return self._after(self.head.ran(event), now)
             case Failed(("init" | "rated" as what, *_), why):
-                return self.ledger.fail(f"{'making the first weights' if what == 'init' else 'the evaluation'} failed: {why}")
+                return self.ledger.fail(f"{'creating the initial weights' if what == 'init' else 'the evaluation'} failed: {why}")
             case Failed():
                 return self._after(self.head.op_failed(event, now), now)
             case Woke():
@@ -181,7 +181,7 @@ class Root(Alarm, kw_only=True):
             self.head.born = (view, incarnation, draws + 1)
             return [*commands, *self._call(now)]
         if self.head.failed:
-            return [*commands, *self.ledger.fail(f"no node can go on in round {self.ledger.round}: {self.head.failed}")]
+            return [*commands, *self.ledger.fail(f"no node can continue in round {self.ledger.round}: {self.head.failed}")]
         if agreed is None or self.phase != "running":
             return commands
         if self.coding and not self.ledger.last:

@@ -113,7 +113,7 @@ class Leaf(Alarm, kw_only=True):
     def waiting(self, now: float) -> Waiting | None:
         if self.doing is not None:
             return None
-        return self.member.waiting(now) or Waiting("the whole model, to begin with" if self.lacks else "the next round", since=self.since)
+        return self.member.waiting(now) or Waiting("the initial full model" if self.lacks else "the next round", since=self.since)
 
     def progress(self) -> int:
         return self.newest

@@ -28,17 +28,21 @@ def check_copies(job: JobFile, plan: Plan) -> None:
     if job.compression is not None:
         if job.compression.up in ("auto", "sign"):
             raise ConfigError(f"compression.up: gossip has no root, which {job.compression.up} needs; name a codec, e.g. {{ternary: 0.05}}")
-        refuse_idle(job.compression, "compression", ("down", "step"), "the peers of gossip code all that they exchange by `up`")
-        refuse_idle(job.compression, "compression", ("feedback",), "a peer of gossip always sends later what its codec has left out")
+        refuse_idle(job.compression, "compression", ("down", "step"), "the peers of gossip use `up` for everything that they exchange")
+        refuse_idle(job.compression, "compression", ("feedback",), "gossip always uses error feedback")
     if (scheme := _scheme(job)) is None:
-        refuse_idle(plan, "method", ("consensus_step",), "only compressed exchanges take a part of the step")
+        refuse_idle(plan, "method", ("consensus_step",), "only compressed exchanges use it")
         return
     if scheme.codec == "tcs":
-        raise ConfigError("compression.up: tcs needs a change that all nodes know, and gossip has none; say {ternary: FRACTION}")
+        raise ConfigError("compression.up: tcs needs a change that all nodes know, and gossip has none; use {ternary: FRACTION}")
     if scheme.stochastic and scheme.amount < 4:
-        raise ConfigError("compression.up: stochastic rounding below 4 bits drives a public copy away from its model; say rounding: nearest")
+        raise ConfigError(
+            "compression.up: stochastic rounding below 4 bits makes the neighbours' copies of a model drift away from it; set rounding: nearest"
+        )
     if plan.consensus_step is None and usual_step(scheme) is None:
-        raise ConfigError(f"method.consensus_step is missing: with {scheme.codec} say about the part of the values that travel, e.g. 0.05")
+        raise ConfigError(
+            f"method.consensus_step is missing: with {scheme.codec} set it to about the fraction of the values that are sent, e.g. 0.05"
+        )
     refuse_idle(plan, "method", ("tracking",), "the corrections need exact exchanges, but this job has compression")
     if job.averaging.rule == "clipped":
         raise ConfigError("aggregation: clipped measures a neighbour's whole model, which compression does not send; remove one of the two")

@@ -72,7 +72,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
 def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, Plan)
     if job.evaluation.where == "federated":
-        raise ConfigError("evaluation.where: gossip rates the model of one peer; expected central or none, got federated")
+        raise ConfigError("evaluation.where: gossip evaluates the model of one peer; expected central or none, got federated")
     refuse_rule(job, "the peers of gossip")
     if plan.tracking and (job.train.optimizer != "sgd" or job.train.momentum):
         optimiser = job.train.optimizer if job.train.optimizer != "sgd" else f"momentum {job.train.momentum:g}"
@@ -83,7 +83,7 @@ def check(job: JobFile, plan: Struct) -> None:
         )
     usual, say = Consensus(), plan.consensus
     if unused := [key for key in ("shrink", "max_error", "max_turns") if getattr(say, key) != getattr(usual, key)]:
-        raise ConfigError(f"method.consensus.{unused[0]}: gossip exchanges for a fixed number of turns; say turns, and remove the key")
+        raise ConfigError(f"method.consensus.{unused[0]}: gossip exchanges for a fixed number of turns; set turns, and remove the key")
     check_copies(job, plan)
 
 

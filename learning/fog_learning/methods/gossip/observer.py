@@ -119,7 +119,7 @@ class Observer(Machine):
                     return [Run("evaluate", {"weights": weights}, ("rated", number), {"round": number})]
                 return self._rated(number, {})
             case Delivered(sender, Halted(why)) if sender in self.peers:  # otherwise its neighbours wait for ever
-                return self.ledger.fail(f"{sender} cannot go on: {why}")
+                return self.ledger.fail(f"{sender} cannot continue: {why}")
             case Ran(("spread", number), _, numbers):
                 return self._measured(int(number), numbers["error"])
             case Ran(("rated", number), _, numbers):

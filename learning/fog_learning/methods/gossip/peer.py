@@ -39,7 +39,7 @@ from fog_learning.rounds.learner_state import LearnerState
 from fog_learning.rounds.train_metrics import measure_loss, train_metrics
 
 _OPS = {
-    "init": "making the first weights",
+    "init": "creating the initial weights",
     "trained": "training",
     "paired": "averaging",
     "mixed": "averaging",
@@ -171,7 +171,7 @@ class GossipPeer(Alarm, kw_only=True):
         match self.phase:
             case "meeting":
                 who = tuple(name for name in self.peers if name not in self.here)
-                return Waiting("peers to say where they are", len(self.here), len(self.peers), who, self.since)
+                return Waiting("peers to report their progress", len(self.here), len(self.peers), who, self.since)
             case "fetching":
                 return Waiting("a neighbour's model", since=self.since)
             case "mixing" if missing := self.mixing.missing():

@@ -56,7 +56,7 @@ def check(job: JobFile, plan: Struct) -> None:
     if plan.share and plan.slots == 1:
         raise ConfigError("method.share: there is one network, and none to average it with; remove the key")
     if plan.replay < job.train.batch_size:
-        raise ConfigError(f"method.replay: {plan.replay} transitions never fill a batch of {job.train.batch_size} (train.batch_size); say more")
+        raise ConfigError(f"method.replay: {plan.replay} transitions never fill a batch of {job.train.batch_size} (train.batch_size); raise it")
     _check_layouts(job, plan)
     _check_starts(job, plan)
     key, rounds = ("method.meta.rounds", plan.meta.rounds) if plan.meta else ("train.rounds", job.train.rounds)
@@ -64,14 +64,14 @@ def check(job: JobFile, plan: Struct) -> None:
     if before_last < job.train.batch_size:
         raise ConfigError(
             f"{key}: the rounds before the last play at most {before_last} transitions, too few for a batch of {job.train.batch_size}, "
-            "so that nothing would be learned; say more rounds, or more method.episodes"
+            "so that nothing would be learned; raise train.rounds or method.episodes"
         )
     if job.nodes.device == "cuda":
-        raise ConfigError("nodes.device: the agents' networks compute on the CPU; say auto or cpu")
+        raise ConfigError("nodes.device: the agents' networks compute on the CPU; use auto or cpu")
     if (spaces := plan.spaces()) is not None:
         states = spaces.state * plan.episodes * (spaces.steps + 1) if plan.mix == "qmix" else 0
         if (size := 4 * max(prod(spaces.observation) * plan.copies, states)) > MOST_BYTES // 2:
-            raise ConfigError(f"method.episodes: one message would have {size >> 20} MB, at most {MOST_BYTES >> 21} are possible; say fewer")
+            raise ConfigError(f"method.episodes: one message would have {size >> 20} MB, at most {MOST_BYTES >> 21} are possible; lower it")
 
 
 def _check_layouts(job: JobFile, plan: TeamPlan) -> None:
@@ -79,22 +79,22 @@ def _check_layouts(job: JobFile, plan: TeamPlan) -> None:
     if (plan.meta or plan.layouts > 1) and not isinstance(plan.environment, UavSettings):
         raise ConfigError(f"method.{key}: environment {plan.environment.title} has no layouts, only uav has; remove the key")
     if plan.meta and plan.layouts == 1:
-        raise ConfigError("method.meta: a start is learned over several layouts; say how many in method.layouts")
+        raise ConfigError("method.meta: meta-learning needs several layouts; set their number in method.layouts")
     turns, rest = divmod(job.train.rounds, plan.trial_rounds or 1)
     if rest:
         raise ConfigError(
             f"train.rounds: the last {rest} of {job.train.rounds} rounds would not finish a trial of {plan.trial_rounds} (method.meta.rounds), "
-            f"and so not move the start; say {(turns + 1) * plan.trial_rounds}"
+            f"and so would not change the initial weights; set it to {(turns + 1) * plan.trial_rounds}"
         )
     if plan.layouts > turns:
-        raise ConfigError(f"method.layouts: {job.train.rounds} rounds reach only {turns} of {plan.layouts} layouts; say fewer, or more train.rounds")
+        raise ConfigError(f"method.layouts: {job.train.rounds} rounds reach only {turns} of {plan.layouts} layouts; lower it, or raise train.rounds")
 
 
 def _check_starts(job: JobFile, plan: TeamPlan) -> None:
     if not plan.starts:
         return
     if plan.share or plan.slots == 1:
-        raise ConfigError("method.starts: this job has one network; name its first weights in model.weights")
+        raise ConfigError("method.starts: this job has one network; name its initial weights in model.weights")
     if len(plan.starts) != plan.slots:
         raise ConfigError(f"method.starts has {len(plan.starts)} names for {plan.slots} agents; give one for each")
 

@@ -131,7 +131,7 @@ class MixerTask(Machine, kw_only=True):
             return None
         what = {"mustering": "agents ready", "updating": f"answers in update {self.index + 1}", "practising": "agents done with their updates"}
         missing = tuple(task for task, slot in self.agents.items() if slot not in self.answers)
-        return Waiting(what.get(self.phase, "Saves"), len(self.answers), self.plan.slots, missing, self.since)
+        return Waiting(what.get(self.phase, "checkpoints"), len(self.answers), self.plan.slots, missing, self.since)
 
     def note(self) -> str:
         return self.remark
@@ -144,7 +144,7 @@ class MixerTask(Machine, kw_only=True):
 
     def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         if self.plan.meta and not self.earlier[1]:
-            return self.ledger.fail(f"{why}; no trial has moved the start yet")
+            return self.ledger.fail(f"{why}; no trial has finished yet")
         return self._finish() if self.done else self.ledger.fail(f"{why}; there was no update yet")
 
     def _react(self, event: Event, now: float) -> list[Command]:
@@ -207,7 +207,7 @@ class MixerTask(Machine, kw_only=True):
 
     def _finish(self) -> list[Command]:
         if not self.done:
-            return self.ledger.fail(f"no round had {self.batch_size} transitions for a batch; say more method.episodes or train.rounds")
+            return self.ledger.fail(f"no round had {self.batch_size} transitions for a batch; raise method.episodes or train.rounds")
         self.ledger.over = True
         return [Finish({} if self.weights is None else {"weights": self.start or self.weights}, self.ledger.numbers)]
 

@@ -54,7 +54,7 @@ def planners(job: JobFile, plan: Struct) -> int:
 def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, Plan)
     star.check(job, plan)
-    refuse_idle(plan, "method", ("layers", "prox_mu"), "rows that move train the whole model")
+    refuse_idle(plan, "method", ("layers", "prox_mu"), "moved examples train the whole model")
     check_movement(job, plan.rows)
 
 

@@ -91,7 +91,9 @@ class EntryTask(Machine, kw_only=True):
                 self.versions.deploy(deployment)
                 return self._versions_changed(now)
             case Dismissed():
-                commands = [self._give_up(each, "not_ready", "the node stops serving; ask another one") for each in list(self._open())]
+                commands = [
+                    self._give_up(each, "not_ready", "the node is shutting down this service; try another node") for each in list(self._open())
+                ]
                 self.queue.remove(lambda each: True)
                 return commands
         return []
@@ -122,7 +124,7 @@ class EntryTask(Machine, kw_only=True):
         plan, queue, size = self.plan, self.queue, tensor_bytes(request.inputs)
         caller = Caller(to, request.id, request.digest() if request.id else "", device)
         if size > plan.request_bytes:
-            return [self._refuse(caller, "too_large", f"the inputs have {size} bytes, at most {plan.request_bytes} are taken; send fewer rows")]
+            return [self._refuse(caller, "too_large", f"the inputs have {size} bytes, but the limit is {plan.request_bytes}; send fewer rows")]
         if (held := self.versions.loaded.get(request.version or self.versions.answering)) is None:
             return [self._refuse(caller, *self._absent(request.version))]
         release, runner = held

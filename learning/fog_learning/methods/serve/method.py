@@ -43,7 +43,9 @@ def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, Plan)
     plan.check()
     if job.placement is not None and not plan.is_cut:
-        raise ConfigError("placement: it chooses the nodes behind a cut, and the job has none; say `method.cut: auto`, or remove the section")
+        raise ConfigError(
+            "placement: it chooses the helpers of a split model, but this job has no cut; set `method.cut: auto`, or remove the section"
+        )
 
 
 METHOD = Method(

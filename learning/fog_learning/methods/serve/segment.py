@@ -78,7 +78,7 @@ class HelperTask(Machine, kw_only=True):
                 return [self._pass_on(arrival, advance) for arrival, advance in zip(batch, event.result, strict=True)]
             case Failed(("advance",)):
                 batch, self.batch = self.batch, []
-                return [_decline(each.leg.entry, each.onward, "has failed at its blocks") for each in batch]
+                return [_decline(each.leg.entry, each.onward, "has failed to compute its blocks") for each in batch]
             case Ran() | Failed() if event.tag[0] == TAG:
                 return self._changed() if self.parts.end(event) else [*self.parts.begin(self.plan)]
             case Delivered(sender, LinkPing(number)):
@@ -104,14 +104,14 @@ class HelperTask(Machine, kw_only=True):
 
     def _admit(self, sender: str, onward: Onward) -> list[Command]:
         if (leg := self.legs.get(onward.chain)) is None or leg.before != sender:
-            return [_decline(sender, onward, "is not told this chain")]
+            return [_decline(sender, onward, "is not assigned to this chain")]
         if (loaded := self.parts.loaded.get(leg.part)) is None:
             return [_decline(leg.entry, onward, "has not loaded its blocks")]
         export, rows, ended = self.parts.releases[leg.part.version].export, onward.rows, onward.ended
         score_bytes = row_bytes(export.signature.outputs[0])
         counted = not ended.ends if sender == leg.entry else ended.open == rows.count
         if not (counted and rows.fits(tensor_before(export, leg.part.first), self.plan.activations) and ended.fits(score_bytes)):
-            return [_decline(leg.entry, onward, f"has got rows from {sender} that do not fit")]
+            return [_decline(leg.entry, onward, f"has received rows from {sender} that do not fit")]
         if max(rows.count * row_bytes(tensor_before(export, leg.part.end)), max(rows.count, len(ended.ends)) * score_bytes) > MAX_TENSOR_BYTES:
             return [_decline(leg.entry, onward, "cannot send the outputs of so many rows")]
         sizes = [(each.leg.entry, len(each.onward.rows.data) + len(each.onward.ended.scores)) for each in self.queue]

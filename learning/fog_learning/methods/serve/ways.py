@@ -141,5 +141,5 @@ class Ways(Struct):
     def _unready(self, chain: SegmentChain) -> str:
         for hop in chain.hops:
             if not self._is_ready_at(hop.task, chain):
-                return f"{hop.task} {'has not said that it is ready' if hop.task in self.live else 'does not run'}"
+                return f"{hop.task} {'has not reported that it is ready' if hop.task in self.live else 'does not run'}"
         return ""

@@ -53,10 +53,10 @@ def fleet(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Fleet:
         ({"model": MLP | {"exit_weights": [1]}}, "one number for each of the 2 exits"),
         ({"model": MLP | {"exit_holdout": 0}}, "model.exit_holdout"),
         ({"model": {"name": "mlp", "exit_weights": [1]}}, "has no side heads"),
-        ({"model": {"import": "a.b:C", "exits": ["a"]}}, "only models of the zoo"),
+        ({"model": {"import": "a.b:C", "exits": ["a"]}}, "only built-in models can have"),
         ({"method": {"name": "fcddt"}}, "method fcddt trains no side heads"),
-        ({"method": {"name": "fedavg", "layers": ["fc1"]}, "evaluation": {"where": "none"}}, "keeps blocks of its own"),
-        ({"loss": "mse", "data": {"name": "diabetes"}}, "learns numbers"),
+        ({"method": {"name": "fedavg", "layers": ["fc1"]}, "evaluation": {"where": "none"}}, "keeps some blocks to itself"),
+        ({"loss": "mse", "data": {"name": "diabetes"}}, "is for regression"),
     ],
 )
 def test_a_job_that_cannot_train_side_heads_is_refused(sections: dict[str, Any], said: str):
@@ -125,7 +125,7 @@ def test_no_table_comes_of_few_rows_or_from_a_node_that_withholds_ratings(fleet:
     fleet.train(model=MLP)
     assert "data.min_rows" in fleet.type("model export m --set data.local=true --set data.min_rows=500", 1)
     monkeypatch.setattr(worker, "WorkerSetup", partial(worker.WorkerSetup, withhold=("rating",)))
-    assert "node-1 withholds ratings" in fleet.type("model export m", 1)
+    assert "node-1 withholds evaluation results" in fleet.type("model export m", 1)
     fleet.type("model export m --precision float16")
     assert [(len(each.exits), each.exit_table) for each in fleet.version.exports.values()] == [(2, None)] * 2
 

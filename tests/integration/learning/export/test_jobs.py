@@ -83,7 +83,7 @@ def test_int8_that_loses_more_than_a_point_is_refused_with_the_figure(fleet: Fle
     table(Path("rows"), spread=1e4)  # a is rounded to 0 beside b
     fleet.push(sign_of_a())
     lost = 100 * load_dataset("rows", {"rows": "rows"}, {}).test_y.mean()
-    assert f"int8 loses {lost:.2f} points of accuracy on 100 held-out rows of node-1" in fleet.type("model export m --set data.name=rows", 1)
+    assert f"int8 loses {lost:.2f} points of accuracy on 100 held-out examples of node-1" in fleet.type("model export m --set data.name=rows", 1)
     assert fleet.version.exports.keys() == {"float32", "float16"}
 
 
@@ -96,7 +96,7 @@ def test_a_version_keeps_the_data_keys_of_its_removed_job(fleet: Fleet):
     assert "points on 70 rows" in fleet.type("model export m --precision float16")
     spec = fleet.world.status("m-v1-float16")["spec"]
     assert (spec["data"]["local"], spec["data"]["min_rows"], spec["seed"]) == (True, 300, 7)
-    assert "at least 100 held-out rows, but node-1 has used 70" in fleet.type("model export m", 1)
+    assert "at least 100 held-out examples, but node-1 has used 70" in fleet.type("model export m", 1)
 
 
 def test_the_ranges_of_int8_are_not_values_of_rows(fleet: Fleet):
@@ -120,7 +120,7 @@ def test_a_node_that_withholds_ratings_tells_none(fleet: Fleet, monkeypatch: pyt
     table(Path("rows"))
     fleet.push(sign_of_a())
     monkeypatch.setattr(worker, "WorkerSetup", partial(worker.WorkerSetup, withhold=("rating",)))
-    assert "node-1 withholds ratings" in fleet.type("model export m --set data.name=rows", 1)
+    assert "node-1 withholds evaluation results" in fleet.type("model export m --set data.name=rows", 1)
     assert fleet.version.exports["float16"].lost == fleet.world.status("m-v1-float16")["metrics"] == {}
 
 
@@ -146,7 +146,7 @@ def test_wrong_options_and_wrong_data_change_nothing(fleet: Fleet):
         ("--set data.name=rows", 1, "has the columns ('a', 'b')"),
         ("--set data.name=rows --set data.local=true --set data.min_rows=999 --precision int8", 1, "data.min_rows"),
         ("--set data.name=rows --set method.calibration_rows=99 --precision int8", 2, "calibration_rows"),
-        ("--set data.name=rows --set data.train_limit=99 --precision int8", 1, "fewer than 100 training rows"),
+        ("--set data.name=rows --set data.train_limit=99 --precision int8", 1, "fewer than 100 training examples"),
     ):
         assert said in fleet.type(f"model export m {options}", code)
     assert fleet.version.exports.keys() == {"float32"}

@@ -133,8 +133,8 @@ def test_a_pulled_file_keeps_its_names_when_it_is_pushed():
         ({"inputs": Inputs((4,), (0.0,), (1e-300,))}, "not finite on a trial input"),
         ({"inputs": Inputs((4,), (0.0, 1.0), (1.0,))}, "its scale or its columns"),
         ({"inputs": Inputs((4,), (0.0,), (1.0,), (1.0,), ())}, "scale of the model's targets"),
-        ({"scale": "per_node"}, "none has told its numbers"),
-        ({"sources": {"\x1b[2J": SourceInputs()}}, "names of small letters"),
+        ({"scale": "per_node"}, "none has shared its scale"),
+        ({"sources": {"\x1b[2J": SourceInputs()}}, "names of lower-case letters"),
     ],
 )
 def test_a_card_that_does_not_fit_is_refused_with_the_reason(changes: dict[str, Any], said: str):

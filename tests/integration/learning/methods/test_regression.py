@@ -118,13 +118,13 @@ def test_several_targets_are_learned_in_units_of_their_own(tmp_path: Path, dtype
 
 def test_a_model_needs_as_many_outputs_as_there_are_targets(tmp_path: Path):
     backend = with_two_targets(tmp_path, "float32", model={"name": "mlp", "classes": 1})
-    assert backend.preflight() == ["data set two has 2 numbers to learn per row, the model gives 1; say model.classes: 2"]
+    assert backend.preflight() == ["data set two has 2 numbers to learn per row, the model gives 1; set model.classes: 2"]
 
 
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"loss": "cross_entropy"}, "loss: diabetes holds numbers to be learned, not classes; say `loss: mse`"),
+        ({"loss": "cross_entropy"}, "loss: diabetes has numeric targets, not classes; set `loss: mse`"),
         ({"loss": "cross_entropy", "model": {"name": "mlp", "classes": 1}}, "model.classes: expected at least 2"),
     ],
 )
@@ -137,4 +137,4 @@ def test_classes_and_numbers_are_told_apart(tmp_path: Path, changes: dict[str, A
 def test_numbers_are_not_divided_by_class():
     job = load_job(EXAMPLE)
     (problem,) = backend_for(replace(job, data=replace(job.data, partition=replace(job.data.partition, kind="dirichlet")))).preflight()
-    assert "dirichlet divides classes" in problem
+    assert "dirichlet needs classes" in problem

@@ -101,7 +101,7 @@ def test_it_reads_the_nodes_own_files(tmp_path: Path):
         ({"train": {"rounds": 3}}, "train.rounds: the job's own section"),
         ({"train": {"optimiser": "adam"}}, "train.optimiser"),
         ({"model": {"import": "support.own_models:Gait"}}, "model.import: arguments cannot name code"),
-        ({"data": {"name": "gait", "local": True}}, "say data.scale: per_node"),
+        ({"data": {"name": "gait", "local": True}}, "set data.scale: per_node"),
         ({"evaluation": {"every": 2}}, "evaluation.every: only the job itself"),
         ({}, "this node holds no rows out"),
     ],

@@ -44,7 +44,7 @@ def test_an_update_that_is_marked_as_returned_and_is_not_added_is_found(monkeypa
         return replace(run, refs={name: ref for name, ref in run.refs.items() if not name.startswith("back")})
 
     monkeypatch.setattr(Residual, "encode", forgetful)
-    assert "the books are off" in violations()
+    assert "the test oracle is off" in violations()
 
 
 def test_an_update_that_never_returns_is_found(monkeypatch: pytest.MonkeyPatch):

@@ -29,4 +29,4 @@ def test_a_goal_holds_only_with_codecs_that_arrive():
     race = compression.CodecRace("iid", 0.6, 20, {DENSE: (None, None), BITS: (None, None), thin: (None, None)})
     outcome = compression.run(ExperimentSettings(seeds=1), TINY, [race], [thin])
     assert outcome.findings[0].startswith("DOES NOT HOLD: iid, to 0.6: at least 20 times less payload (4 bits: ")
-    assert [row.note for row in outcome.rows if row.row == "iid, ternary 1/1000"] == ["0 of 1 seeds arrive"]
+    assert [row.note for row in outcome.rows if row.row == "iid, ternary 1/1000"] == ["0 of 1 seeds reach the target"]

@@ -103,7 +103,11 @@ def test_fogctl_runs_table_4(capsys: pytest.CaptureFixture[str], tmp_path: Path)
     assert fogctl(["paper", "run", "fcddt-table4", "--quick", "--seeds", "1", "--json", "--out", str(tmp_path)]) == 0
     data = json.loads(capsys.readouterr().out)["data"]
     failed = [finding for finding in data["findings"] if finding.startswith("DOES NOT HOLD")]
-    known = ("the order in delay is the order in bytes", "delays grow", "whole tensors: every link")  # docs/results/survey.md gives the reasons
+    known = (
+        "the order in delay is the order in bytes",
+        "delays grow",
+        "whole tensors: every link",
+    )  # docs/results/decomposed-training.md gives the reasons
     assert all(any(claim in finding for claim in known) for finding in failed)
     assert any(finding.startswith("holds") and "the paper's base load" in finding for finding in data["findings"])
     assert sum(finding.startswith("holds: order") for finding in data["findings"]) == 6

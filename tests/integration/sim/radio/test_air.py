@@ -191,7 +191,7 @@ def test_a_report_without_a_finite_signal_is_refused():
     ops, first = AirOps(backend, "train", channel), backend.first_arrays()
     reports = [ops.run("train", "", {"weights": first}, {"slot": 0, "round": number})[0]["weights"] for number in range(KEPT + 1)]
     assert len(ops.run("accumulate", "", {"add": reports[1], "like": first}, {"n": 1})[0]["sum"].parts) == 1
-    with pytest.raises(OpError, match="no more"):
+    with pytest.raises(OpError, match="no longer has its update"):
         ops.run("accumulate", "", {"add": reports[0], "like": first}, {"n": 1})
     broken = ops.run("train", "", {"weights": Arrays({name: each * np.nan for name, each in first.items()})}, {"slot": 0, "round": 9})[0]["weights"]
     with pytest.raises(OpError, match="not finite"):
@@ -219,7 +219,7 @@ def test_a_scheduler_and_nodes_outside_the_cell_are_refused():
         CellModel(air=AirModel(), scheduler=SchedulerModel())
     world = Simulation(2, Fleet(cell=CELL, tiers={"edge": Station(link=LAN)}), formulas)
     status = world.run(world.submit(JOB), 60.0)
-    assert status["state"] == "failed" and "cell.air: this node has a link of its own" in status["line"]
+    assert status["state"] == "failed" and "cell.air: this node has its own link" in status["line"]
 
 
 def test_fogctl_sim_shows_the_air(tmp_path: Path, capsys: pytest.CaptureFixture[str]):

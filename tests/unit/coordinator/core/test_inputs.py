@@ -119,7 +119,7 @@ def test_a_late_joiner_with_other_columns_takes_no_part_and_is_told_why():
 
 def test_without_a_node_that_may_tell_its_means_the_job_says_what_to_do():
     world = begun(Owner("pi-1", examples=ExampleSet((2,), ("a", "b"))), min_rows=50)
-    assert "no node has the 50 training rows (data.min_rows)" in world.status()["line"]
+    assert "no node has the 50 training examples (data.min_rows)" in world.status()["line"]
 
 
 def test_one_node_with_bytes_and_one_with_other_values_of_a_known_set_are_refused():

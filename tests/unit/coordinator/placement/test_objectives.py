@@ -48,7 +48,7 @@ def test_a_row_is_all_that_a_new_objective_needs() -> None:
 
 @pytest.mark.usefixtures("calm")
 def test_an_objective_that_does_not_weigh_refuses_weights() -> None:
-    with pytest.raises(ConfigError, match=r"placement\.weights: objective calm does not weigh; say objective: weighted, or remove the weights"):
+    with pytest.raises(ConfigError, match=r"placement\.weights: objective calm does not use weights; set objective: weighted, or remove the weights"):
         job_from(job(objective="calm", weights={"energy": 1.0}))
 
 

@@ -146,8 +146,8 @@ def test_fedavg_has_a_prediction_too():
     ("changes", "text"),
     [
         ({"placement": {"objective": "speed"}}, "objective"),
-        ({"placement": {"weights": {"latency": 2}}}, "does not weigh"),
-        ({"method": {"name": "fcddt", "cut": "auto"}, "model": {"import": "m:F"}, "placement": {}}, "method.cut: auto needs a model of ours"),
+        ({"placement": {"weights": {"latency": 2}}}, "does not use weights"),
+        ({"method": {"name": "fcddt", "cut": "auto"}, "model": {"import": "m:F"}, "placement": {}}, "method.cut: auto needs a built-in model"),
         ({"method": {"name": "fcddt", "cut": "auto"}, "model": {"name": "mlp", "hidden": []}}, "method.cut"),
     ],
 )
@@ -159,6 +159,6 @@ def test_what_cannot_be_chosen_is_refused(changes: dict[str, Any], text: str):
 
 def test_an_unknown_shape_cannot_be_cut_automatically():
 
-    with pytest.raises(ConfigError, match=r"say model\.input_shape and model\.classes"):
+    with pytest.raises(ConfigError, match=r"set model\.input_shape and model\.classes"):
         planner.check(job(data={"name": "machines"}), METHODS["fcddt"])
     planner.check(job(data={"name": "machines"}, model={"name": "cnn", "input_shape": [1, 8, 8], "classes": 3}), METHODS["fcddt"])

@@ -127,7 +127,7 @@ def test_a_data_node_that_is_a_parent_is_in_its_own_cluster():
 @pytest.mark.parametrize(
     ("topology", "said"),
     [
-        ({"parents": {"a": "b", "b": "c", "c": "a"}}, "topology.parents: a -> b -> c -> a is a circle"),
+        ({"parents": {"a": "b", "b": "c", "c": "a"}}, "topology.parents: a -> b -> c -> a is a cycle"),
         ({"parents": {"a": "b"}, "layers": []}, "topology: `parents` names every inner node"),
         ({"layers": [{"on": "moon"}]}, "topology.layers[0].on"),
         ({"layers": [{"size": 1}]}, "topology.layers[0].size"),

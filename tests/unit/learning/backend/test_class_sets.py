@@ -123,7 +123,7 @@ def test_what_was_read_otherwise_than_it_seems_is_in_the_jobs_log_once(tmp_path:
 def test_models_of_two_sizes_are_refused(tmp_path: Path):
     state, line = outcome(reported(tmp_path / "a", "0 2", classes=3), reported(tmp_path / "b", "0 1", classes=2))
     assert state == "failed"
-    assert "3 on pi-1; 2 on pi-2; say model.classes: 3 or more" in line
+    assert "3 on pi-1; 2 on pi-2; set model.classes: 3 or more" in line
 
 
 def test_of_many_classes_the_first_are_named(tmp_path: Path):

@@ -33,11 +33,11 @@ def test_a_node_tells_the_rows_of_its_slots_which_bound_what_its_updates_may_cla
     [
         ({"data": Data(name="maps"), "model": {"name": "mlp", "classes": 3, "input_shape": [4]}}, 2, "data set maps not found"),
         ({"data": Data(name="maps")}, 2, r"data set maps not found.*\(digits, diabetes\)$"),
-        ({"model": {"name": "mlp", "classes": 5}}, 2, r"labels up to 9, the model has 5 outputs; say model\.classes: 10 or more"),
+        ({"model": {"name": "mlp", "classes": 5}}, 2, r"labels up to 9, the model has 5 outputs; set model\.classes: 10 or more"),
         ({"model": {"name": "mlp", "input_shape": [1, 28, 28]}}, 2, r"examples of shape \(1, 8, 8\), the model expects \(1, 28, 28\)"),
         ({"data": Data(train_limit=3)}, 4, "4 nodes share 3 training examples"),
         ({"method": {"name": "fedavg", "layers": ["fc1", "conv9"]}}, 2, "method.layers names conv9; model mlp has fc1, head"),
-        ({"data": Data(name="ours", local=True)}, 1, r"say model\.input_shape and model\.classes"),
+        ({"data": Data(name="ours", local=True)}, 1, r"set model\.input_shape and model\.classes"),
         ({"model": {"import": "pkg.mod:Factory"}}, 2, "may not be imported on this node"),
     ],
 )
@@ -56,7 +56,8 @@ def test_preflight_needs_the_device_that_the_job_names():
 
 def test_a_users_module_whose_output_does_not_fit_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "narrow.py").write_text(
-        "import torch\ndef Net(input_shape, classes):\n    return torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Dropout(0.5), torch.nn.Linear(64, 7))\n"
+        "import torch\ndef Net(input_shape, classes):\n    return torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Dropout(0.5), torch.nn.Linear(64, "
+        "7))\n"
     )
     monkeypatch.syspath_prepend(str(tmp_path))
     job = msgspec.structs.replace(JOB, model={"import": "narrow:Net"})
@@ -74,7 +75,7 @@ def test_a_node_without_data_tasks_needs_no_data_unless_it_evaluates():
     assert TorchBackend(job, {}, 2, env={}).preflight()[0].startswith("data set maps not found")
     unsaid = msgspec.structs.replace(job, model={"name": "mlp"})
     said = {
-        evaluates: "or say model.input_shape" in TorchBackend(unsaid, {}, 2, env={}, evaluates=evaluates).preflight()[0]
+        evaluates: "or set model.input_shape" in TorchBackend(unsaid, {}, 2, env={}, evaluates=evaluates).preflight()[0]
         for evaluates in (False, True)
     }
     assert said == {False: True, True: False}, "it helps only a node that does not need the data for anything else"

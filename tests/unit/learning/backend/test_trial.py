@@ -132,7 +132,7 @@ def test_batches_of_one_row_and_batchnorm_do_not_go_together():
 def test_a_front_without_trained_parameters_needs_a_frozen_front():
     job = job_for("FrozenFront", "fcddt")
     (problem,) = backend_for(job).preflight()
-    assert "say method.backward: frozen_front" in problem
+    assert "set method.backward: frozen_front" in problem
     first, last = trained(replace(job, method={**job.method, "backward": "frozen_front"}))
     assert torch.equal(first["first.weight"], last["first.weight"]) and not torch.equal(first["last.weight"], last["last.weight"])
 

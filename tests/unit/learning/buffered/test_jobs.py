@@ -45,7 +45,7 @@ def job(**sections: Any) -> JobFile:
         ({"aggregation": "median"}, "rounds.buffer: median compares at least 3"),
         ({"method": {"name": "fedavg", "layers": ["head"]}}, "method.layers: with `rounds"),
         ({"method": {"name": "fedavg", "server_optimizer": "adam"}}, "method.server_optimizer: with `rounds"),
-        ({"method": {"name": "fedavg", "server_lr": 0.5}}, "method.server_lr: .* by rounds.server_lr"),
+        ({"method": {"name": "fedavg", "server_lr": 0.5}}, "method.server_lr: .* depends only on rounds.server_lr"),
         ({"stragglers": {"late": "accept"}}, "stragglers.late: with `rounds"),
         ({"compression": {"up": "sign"}}, "compression.up: with `rounds"),
         ({"compression": {"up": {"topk": 0.1}}, "aggregation": "krum"}, "compression.up: krum compares"),

@@ -171,7 +171,7 @@ def test_a_failed_training_is_tried_again_in_the_next_round_and_the_job_fails_if
     desk.answer(1, 2, 3)
     assert desk.closed[1].updates == 3 and (desk.invited[0].turn, desk.invited[0].bases[-1].version) == (1, 1)
     said = [command for slot in range(4) for command in desk.give(Delivered(f"trainer-{slot}", TurnTrouble(desk.invited[slot].turn, "diverged")))]
-    assert said[-1] == Finish(why="no trainer can go on in round 2: slot 0: diverged")
+    assert said[-1] == Finish(why="no trainer can continue in round 2: slot 0: diverged")
 
 
 def test_a_save_holds_the_buffer_in_its_order_and_counts_no_update_twice():

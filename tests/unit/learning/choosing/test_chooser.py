@@ -193,4 +193,4 @@ def test_a_loss_that_rises_under_compression_leads_to_richer_schemes():
     for number in range(1, 40):
         played.chooser.close(number, 1.1**number, played.live, ())
     assert (before, played.ups) == (["ternary 0.01"] * 3, ["ternary 0.05"] * 3)
-    assert "by the job's loss more than the table says" in played.chooser.lines(played.live)[-1]
+    assert "and the job's loss suggests more than usual" in played.chooser.lines(played.live)[-1]

@@ -48,7 +48,7 @@ def test_a_member_speaks_for_its_own_slot_and_examples_and_the_others_still_coun
     head.open(1, 1, (), Handle("w0"), 0.0)
     for lie in (given(head, Slots.of(0, 1, 2)), given(head, Slots.of(1))):
         head.hear("leaf-0", lie, 1.0)
-    assert head.answers == {} and "pi-0 is out of the job: it speaks for slots of other nodes (2 refused updates)" in head.note()
+    assert head.answers == {} and "pi-0 is out of the job: it includes slots of other nodes (2 refused updates)" in head.note()
     head.hear("leaf-1", given(head, Slots.of(1), examples=2**32 - 1), 1.0)
     assert "leaf-1" in head.troubled, "it told 10 rows"
     (take, merge) = head.hear("leaf-2", given(head, Slots.of(2)), 2.0)

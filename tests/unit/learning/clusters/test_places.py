@@ -52,7 +52,7 @@ def test_a_head_that_claims_slots_of_other_clusters_is_left_out_and_the_round_cl
     merge = says(head, "a2", 4, 5)[-1]
     assert counted(head) == {"a1": (2, 3), "a2": (4, 5)}
     assert isinstance(merge, Run) and merge.op == "mean"
-    assert "a0 was left out of a round: it speaks for slots of other clusters" in head.note()
+    assert "a0 was left out of a round: it includes slots of other clusters" in head.note()
 
 
 def test_a_head_has_no_more_examples_than_its_nodes() -> None:
@@ -71,7 +71,7 @@ def test_a_slot_that_moved_in_a_round_counts_where_its_node_gave_its_part() -> N
     says(head, "a1", 2, 3)
     assert counted(head) == {"a0": (0, 1), "a1": (2, 3)}
     assert says(head, "a2", 4, 5)
-    assert head.phase == "averaging" and head.note().endswith("as the job says")
+    assert head.phase == "averaging" and head.note().endswith("as set in the job file")
 
 
 def test_of_two_heads_with_one_slot_that_counts_which_has_it_by_the_table() -> None:

@@ -156,7 +156,7 @@ def test_tcs_sends_the_global_mask_and_the_largest_outside_it() -> None:
     assert norm((came - values)[came != 0]) < 0.15 * norm(came)
     assert len(content) < len(encode(values, SHAPES, scheme)) - 100, "the mask's positions cost nothing"
     for other in (None, drawn(2)):
-        with pytest.raises(WireError, match="another global mask"):
+        with pytest.raises(WireError, match="a different global mask"):
             decode(content, SHAPES, known=other)
 
 

@@ -129,8 +129,8 @@ def test_few_bytes_cannot_announce_a_huge_tensor() -> None:
 @pytest.mark.parametrize(
     ("codec", "why"),
     [
-        ({"lowrank": 4}, ": lowrank codes the updates"),
-        ({"tcs": 0.1}, ": tcs codes the updates"),
+        ({"lowrank": 4}, ": lowrank compresses model updates"),
+        ({"tcs": 0.1}, ": tcs compresses model updates"),
         ({"quantize": 4, "rounding": "stochastic"}, ".rounding: "),
         ("sign", ".*'sign'"),
     ],

@@ -173,7 +173,7 @@ def test_nothing_is_unpacked_beyond_the_memory(kind: str, files: dict[str, bytes
     monkeypatch.setattr(arrays, "memory_bytes", lambda: ROOM)
     tracemalloc.start()
     try:
-        with pytest.raises(DataError, match=r"unpacks to .* GB, this machine has|says shape .* but holds|is 9000 x 9000, the others 5 x 4"):
+        with pytest.raises(DataError, match=r"unpacks to .* GB, this machine has|declares shape .* but holds|is 9000 x 9000, the others 5 x 4"):
             read(files)
         assert tracemalloc.get_traced_memory()[1] < 2 * ROOM
     finally:

@@ -148,7 +148,7 @@ def test_broken_idx_files_are_named(tmp_path: Path):
     write_idx(folder / "train-images-idx3-ubyte", np.zeros((9, 3, 4)))
     whole = (folder / "train-images-idx3-ubyte").read_bytes()
     (folder / "train-images-idx3-ubyte").write_bytes(whole[:-5])
-    with pytest.raises(DataError, match=r"says shape \(9, 3, 4\) = 108 B but holds 103 B"):
+    with pytest.raises(DataError, match=r"declares shape \(9, 3, 4\) = 108 B but holds 103 B"):
         load_dataset("things", {"things": str(folder)}, {})
     (folder / "train-images-idx3-ubyte").write_bytes(whole)
     (folder / "train-labels-idx1-ubyte").rename(folder / "hidden")
@@ -200,7 +200,7 @@ def test_csv_labels_by_word_and_by_number(tmp_path: Path):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("a,b\n1,2\n", r"has no label column; say data.label in the job file, or name one of its columns label, class, target, y \(found: a, b\)"),
+        ("a,b\n1,2\n", r"has no label column; set data.label in the job file, or name one of its columns label, class, target, y \(found: a, b\)"),
         ("a,label\n1,0\n1\n", "line 3: 1 fields, the header has 2"),
         ("a,label\nx,0\n", "line 2, column a: 'x' is not a number"),
         ("a,label\n", "has no rows"),

@@ -43,9 +43,9 @@ def test_whole_numbers_stay_and_texts_are_the_same_everywhere():
 @pytest.mark.parametrize(
     ("values", "said"),
     [
-        (["4", "a", "b", "a"], "mine: id a stands twice; each row needs an id of its own"),
-        (["07", "1", "7"], "mine: id 07 stands twice, once as 7"),
-        (["scan-a", "7978230623541855081"], "mine: id scan-a stands twice, once as 7978230623541855081"),
+        (["4", "a", "b", "a"], "mine: id a appears twice; each row needs a unique id"),
+        (["07", "1", "7"], "mine: id 07 appears twice, once as 7"),
+        (["scan-a", "7978230623541855081"], "mine: id scan-a appears twice, once as 7978230623541855081"),
         (["a", " "], "mine: the id of row 1 is missing"),
         (np.zeros((2, 2)), r"mine has dtype float64 and shape \(2, 2\)"),
     ],
@@ -59,7 +59,7 @@ def test_a_column_with_ids_goes_with_its_rows_and_is_no_feature(tmp_path: Path):
     dataset = read(table(tmp_path, range(100, 140)))
     assert dataset.features == ("number", "rest") and dataset.ids is not None and dataset.test_ids is not None
     assert np.array_equal(dataset.ids, dataset.train_x[:, 0] + 100) and np.array_equal(dataset.test_ids, dataset.test_x[:, 0] + 100)
-    assert "nothing is learned from column id" in dataset.notes[0]
+    assert "column id is taken as the ids of the rows" in dataset.notes[0]
     some = dataset.limited(10, 3, seed=1)
     assert some.ids is not None and np.array_equal(some.ids, some.train_x[:, 0] + 100)
     assert some.test_ids is not None and np.array_equal(some.test_ids, some.test_x[:, 0] + 100) and len(some.test_ids) == 3
@@ -67,7 +67,7 @@ def test_a_column_with_ids_goes_with_its_rows_and_is_no_feature(tmp_path: Path):
 
 def test_the_job_names_the_column(tmp_path: Path):
     place = table(tmp_path, range(100, 140), name="scan")
-    assert read(place).ids is None and "has no column id; say data.id" in read(place).no_ids and len(read(place).features) == 3
+    assert read(place).ids is None and "has no column id; set data.id" in read(place).no_ids and len(read(place).features) == 3
     named = read(place, Columns(id="scan"))
     assert named.features == ("number", "rest") and named.ids is not None and named.ids.min() >= 100 and not named.notes
     for columns, said in (
@@ -86,9 +86,9 @@ def test_a_column_that_the_job_learns_from_is_no_id(tmp_path: Path):
 
 def test_a_column_id_with_other_contents_stops_only_those_who_need_ids(tmp_path: Path):
     place = table(tmp_path, [row // 2 for row in range(40)])
-    assert read(place).ids is None and "id 0 stands twice" in read(place).no_ids
+    assert read(place).ids is None and "id 0 appears twice" in read(place).no_ids
     assert read(place).numbered().ids is not None, "a set that all nodes have needs none"
-    with pytest.raises(DataError, match="id 0 stands twice"):
+    with pytest.raises(DataError, match="id 0 appears twice"):
         read(place, Columns(id="id"))
 
 
@@ -107,9 +107,9 @@ def test_arrays_have_an_array_of_ids(tmp_path: Path):
     ("more", "said"),
     [
         ({}, r"has no array id beside x; name it with data.id \(found: x, y\)"),
-        ({"id": np.arange(7)}, "x has 40 rows and id 7; they need equally many rows"),
+        ({"id": np.arange(7)}, "x has 40 rows and id 7; they need the same number of rows"),
         ({"id": np.array([{}] * 40)}, "array id holds Python objects"),
-        ({"id": np.zeros(40, int)}, "array id: id 0 stands twice"),
+        ({"id": np.zeros(40, int)}, "array id: id 0 appears twice"),
     ],
 )
 def test_arrays_without_usable_ids_stop_only_those_who_need_ids(tmp_path: Path, more: dict[str, Any], said: str):
@@ -129,7 +129,7 @@ def test_the_name_of_an_image_is_its_id(tmp_path: Path):
     assert np.array_equal(dataset.ids, dataset.train_x[:, 0, 0, 0]) and np.array_equal(dataset.test_ids, dataset.test_x[:, 0, 0, 0])
     Image.new("L", (6, 4)).save(tmp_path / "cameras" / "b" / "0.png")
     again = read(tmp_path / "cameras")
-    assert again.ids is None and "names of the images: id 0000 stands twice, once as 0" in again.no_ids
+    assert again.ids is None and "names of the images: id 0000 appears twice, once as 0" in again.no_ids
     with pytest.raises(DataError, match=r"no named columns; remove data\.id"):
         read(tmp_path / "cameras", Columns(id="name"))
 

@@ -47,7 +47,7 @@ def test_sixteen_bits_keep_their_range(tmp_path: Path):
     dataset = read(tmp_path)
     assert {*dataset.train_x.ravel().tolist(), *dataset.test_x.ravel().tolist()} == {6000 * number for number in range(10)}
     picture(tmp_path / "a" / "8bit.png")
-    with pytest.raises(DataError, match=r"8bit\.png has .* of (uint8|int32), the others .* of (uint8|int32).*need one kind"):
+    with pytest.raises(DataError, match=r"8bit\.png has .* of (uint8|int32), the others .* of (uint8|int32).*must have the same shape and type"):
         read(tmp_path)
 
 

@@ -61,7 +61,7 @@ def test_a_node_that_tells_nothing_takes_the_scale_of_the_others():
 
 
 def test_if_no_node_may_tell_its_means_the_job_says_what_it_needs():
-    with pytest.raises(ConfigError, match=r"no node has the 20 training rows \(data\.min_rows\).*lower data\.min_rows, or say scale: none"):
+    with pytest.raises(ConfigError, match=r"no node has the 20 training examples \(data\.min_rows\).*lower data\.min_rows, or set scale: none"):
         inputs_of(Data(local=True), [ExampleSet((2,)), ExampleSet((2,))])
 
 

@@ -43,10 +43,10 @@ def test_other_columns_in_the_test_part_are_refused_by_name(tmp_path: Path):
 @pytest.mark.parametrize(
     ("header", "said"),
     [
-        ("x,y,z,activity", r"y may be the label, or a coordinate beside x; say data.label \(columns: x, y, z, activity\)"),
+        ("x,y,z,activity", r"y may be the label, or a coordinate beside x; set data.label \(columns: x, y, z, activity\)"),
         ("X,Y,speed", "Y may be the label, or a coordinate beside x"),
-        ("a,label,target,b", "the label may be label or target; say data.label"),
-        ("a,b,c,d", r"has no label column; say data.label.*found: a, b, c, d"),
+        ("a,label,target,b", "the label may be label or target; set data.label"),
+        ("a,b,c,d", r"has no label column; set data.label.*found: a, b, c, d"),
         ("a,a,b,label", "several columns 'a'"),
         ("a;b;c;label", "must be separated by commas"),
     ],
@@ -112,7 +112,7 @@ def test_an_empty_label_is_refused_with_its_line(tmp_path: Path, missing: str):
 
 def test_measured_labels_are_learned_as_numbers_or_refused(tmp_path: Path):
     text = "a,target\n" + "".join(f"{row},{row / 4}\n" for row in range(40))
-    with pytest.raises(DataError, match=r"labels such as 0\.25 are measurements, not classes; say `loss: mse`"):
+    with pytest.raises(DataError, match=r"labels such as 0\.25 are measurements, not classes; set `loss: mse`"):
         read(tmp_path, data=text)
     dataset = read(tmp_path, Columns(numbers=True), data=text)
     assert (dataset.train_y.dtype, dataset.classes, len(dataset.test_y)) == (np.float64, 1, 8)

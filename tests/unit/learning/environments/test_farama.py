@@ -67,7 +67,7 @@ def test_a_parallel_environment_is_flattened_summed_and_cut_off() -> None:
     [
         ({"agents": 3}, ConfigError, "has 2 agents, method.agents is 3"),
         ({"fault": "unequal"}, ConfigError, r"\(\(3,\), 3\) for left and \(\(4,\), 3\) for right"),
-        ({"fault": "leaves"}, OpError, "corridor, step 2: agent left has ended while others go on"),
+        ({"fault": "leaves"}, OpError, "corridor, step 2: agent left has ended while others continue"),
         ({"fault": "vanishes"}, OpError, "corridor, step 1: agent right has no observation"),
     ],
 )

@@ -85,7 +85,7 @@ def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         ("nan", 0, "reset: Observed.observations has nan for agent 1 in the episode of seed 8; give finite"),
         ("nan", 3, "step 3: Observed.observations has nan for agent 1"),
         ("infinity", 2, "step 2: Stepped.own has inf for agent 1"),
-        ("ends", 2, "step 2: the episode of seed 8 ended before its 4 steps; if it may, say ends_early"),
+        ("ends", 2, "step 2: the episode of seed 8 ended before its 4 steps; if it may, set ends_early"),
         ("loses an agent", 2, r"step 2: Stepped.own has shape \(2, 1\); its spaces demand \(2, 2\)"),
         ("list", 1, "step 1: Stepped.team is a list; give a numpy array"),
         ("flags of numbers", 1, "step 1: Stepped.truncated is an array of float64; give a numpy array of bool"),

@@ -81,7 +81,9 @@ BAD = [
     ("no quorum", {"stragglers": "stragglers: {quorum: 0}"}, 4, "stragglers.quorum: expected a number > 0 and ≤ 1, got 0"),
     ("deadline", {"stragglers": "stragglers: {deadline_s: -1}"}, 4, "stragglers.deadline_s: expected a number > 0 or null, got -1"),
     ("alpha", {"data": "data: {partition: {kind: dirichlet, alpha: 0}}"}, 4, "data.partition.alpha: expected a number > 0, got 0"),
-    ("partition", {"data": "data: {partition: {kind: halves}}"}, 4, "data.partition.kind: expected one of dirichlet, iid, labels, shards, got 'halves'"),
+    ("partition", {"data": "data: {partition: {kind: halves}}"}, 4, (
+"data.partition.kind: expected one of dirichlet, iid, labels, shards, got 'halves'"
+)),
     ("data set's name", {"data": "data: {name: ../etc}"}, 4, "data.name: expected 1 to 32 of a-z, 0-9 and '-'"),
     ("tier", {"nodes": "nodes: {select: {tier: [edge, moon]}}"}, 4, "nodes.select.tier[1]: expected one of cloud, edge, fog, thing, got 'moon'"),
     ("node's name", {"nodes": "nodes: {select: {names: [pi.3]}}"}, 4, "nodes.select.names[0]: expected 1 to 32 of a-z, 0-9 and '-'"),
@@ -103,7 +105,9 @@ BAD = [
     ("a scale without numbers", {"data": "data: {scale: {shift: [], divide: [1.0]}}"}, 4, "data.scale: shift and divide each need one number"),
     ("few rows of a common data set", {"data": "data: {min_rows: 3}"}, 4, "data.min_rows: all nodes have all rows of this data set"),
     ("views of what nodes own", {"data": "data: {local: true, views: {a: none}}"}, 4, "data.views: nodes that own their data"),
-    ("a node of a common data set", {"data": "data: {views: {a: {node: pi-1}}}"}, 4, "data.views.a.node: only nodes that own their data differ in it; say data.local: true"),
+    ("a node of a common data set", {"data": "data: {views: {a: {node: pi-1}}}"}, 4, (
+"data.views.a.node: this key needs nodes that have their own data; set data.local: true"
+)),
     ("a model for one node", {"data": "data: {views: {a: {model: {name: mlp}}}}"}, 4, "data.views.a.model: method fedavg trains one model for all nodes"),
     ("a partition beside views", {"data": "data: {views: {a: none}, partition: {kind: shards}}"}, 4, "data.partition: with data.views every node has all examples"),
     ("fewer nodes than views", {"data": "data: {views: {a: none, b: none}}", "nodes": "nodes: {count: 3}"}, 5, "nodes.count: 3 nodes wanted, but data.views has 2"),
@@ -112,16 +116,26 @@ BAD = [
     ("a channel too many", {"data": "data: {name: uci-har, views: {a: {channels: [8, 9]}}}"}, 4, "data.views.a: uci-har has no view with channel 9"),
     ("a channel twice", {"data": "data: {views: {a: {channels: [0, 0]}}}"}, 4, "data.views.a.channels: one is listed twice"),
     ("a transform of what is no image", {"data": "data: {name: uci-har, views: {a: random_crop}}"}, 4, "data.views.a: uci-har has no view with random_crop, which needs images"),
-    ("views of several shapes", {"data": "data: {name: uci-har, views: {a: none, b: {channels: [0]}}}"}, 4, "data.views: method fedavg trains one model for all nodes, so their examples need one shape (a: 9, b: 1 channels or columns)"),
+    ("views of several shapes", {"data": "data: {name: uci-har, views: {a: none, b: {channels: [0]}}}"}, 4, (
+"data.views: method fedavg trains one model for all nodes, so their examples need one shape (a: 9, b: 1 channels or columns)"
+)),
     ("held out beside views", {"data": "data: {views: {a: none}}", "evaluation": "evaluation: {where: federated, holdout: 0.1}"}, 5, "evaluation.holdout: with data.views"),
-    ("alpha of a partition without", {"data": "data: {partition: {kind: iid, alpha: 0.1}}"}, 4, "data.partition.alpha: only kind: dirichlet reads it, this is iid; remove the key"),
-    ("columns to ignore beside features", {"data": "data: {features: [a], ignore: [b]}"}, 4, "data.ignore: data.features names all columns that are used; remove the key"),
+    ("alpha of a partition without", {"data": "data: {partition: {kind: iid, alpha: 0.1}}"}, 4, (
+"data.partition.alpha: only kind: dirichlet reads it, this is iid; remove the key"
+)),
+    ("columns to ignore beside features", {"data": "data: {features: [a], ignore: [b]}"}, 4, (
+"data.ignore: data.features names all columns that are used; remove the key"
+)),
     ("shards of a partition without", {"data": "data:\n  partition: {kind: dirichlet, shards_per_node: 3}"}, 5, "data.partition.shards_per_node: only kind: shards reads it"),
-    ("momentum with adam", {"train": "train: {optimizer: adam, momentum: 0.9}"}, 4, "train.momentum: adam has momentum of its own"),
+    ("momentum with adam", {"train": "train: {optimizer: adam, momentum: 0.9}"}, 4, "train.momentum: adam has built-in momentum"),
     ("held out for nothing", {"evaluation": "evaluation: {holdout: 0.3}"}, 4, "evaluation.holdout: only where: federated reads it, this is central"),
     ("how often of nothing", {"evaluation": "evaluation: {where: none, every: 3}"}, 4, "evaluation.every: nothing is evaluated with where: none"),
-    ("kept without a rating", {"evaluation": "evaluation: {every: 4, keep_every: 6}"}, 4, "evaluation.keep_every: only rated rounds are kept: expected a multiple of evaluation.every (4), got 6"),
-    ("too many kept", {"evaluation": "evaluation: {every: 2, keep_every: 2}"}, 4, "evaluation.keep_every: 2 keeps 14 models of 30 rounds, at most 10; say 4 or more"),
+    ("kept without a rating", {"evaluation": "evaluation: {every: 4, keep_every: 6}"}, 4, (
+"evaluation.keep_every: only evaluated rounds are kept: expected a multiple of evaluation.every (4), got 6"
+)),
+    ("too many kept", {"evaluation": "evaluation: {every: 2, keep_every: 2}"}, 4, (
+"evaluation.keep_every: 2 keeps 14 models of 30 rounds, but the limit is 10; set it to 4 or more"
+)),
     ("staleness of what is dropped", {"stragglers": "stragglers: {staleness: 0.7}"}, 4, "stragglers.staleness: late updates are dropped"),
     ("rounds of what is dropped", {"stragglers": "stragglers: {late_rounds: 7}"}, 4, "stragglers.late_rounds: late updates are dropped"),
     ("grace without a quorum", {"stragglers": "stragglers: {deadline_s: 9, grace_s: 3}"}, 4, "stragglers.grace_s: the adaptive deadline needs a quorum below 1"),
@@ -168,7 +182,11 @@ def test_a_bad_job_from_the_wire_is_told_the_same_way(tmp_path: Path, change: di
 @pytest.mark.parametrize(
     ("sections", "line", "said"),
     [
-        ({"model": "model: {name: mlp, classes: 3}"}, 3, "model.classes: 3 outputs, but digits has 10 classes; say 10 or more, or remove the key"),
+        (
+            {"model": "model: {name: mlp, classes: 3}"},
+            3,
+            "model.classes: 3 outputs, but digits has 10 classes; set it to 10 or more, or remove the key",
+        ),
         ({"model": "model: {name: mlp, input_shape: [64], classes: 10}"}, 3, "model.input_shape: [64], but examples of digits have shape [1, 8, 8]"),
         ({"model": "model: {name: lenet5}"}, 3, "model: model lenet5, block c2: a 5x5 convolution does not fit"),
         ({"model": "model: {name: cnn}", "data": "data: {name: uci-har}"}, 3, "model: model cnn, block c1: a 3x3 convolution needs images"),
@@ -190,7 +208,7 @@ def test_the_models_of_all_examples_fit(path: Path) -> None:
 
 
 def test_a_shape_that_no_node_can_tell_is_asked_for_before_the_job_is_submitted(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"job.yaml:\d+: model: .*say model.input_shape and model.classes"):
+    with pytest.raises(ConfigError, match=r"job.yaml:\d+: model: .*set model.input_shape and model.classes"):
         load_job(job_file(tmp_path, data="data: {name: machines, local: true}"))
 
 
@@ -218,7 +236,7 @@ def test_the_types_name_a_range_for_every_number() -> None:
 def test_files_of_the_nodes_cannot_tell_the_shape_and_validate_says_so(tmp_path: Path):
     path = tmp_path / "gait.yaml"
     path.write_text("name: gait\nmethod: {name: fedavg}\nmodel: {name: mlp}\ndata: {name: gait, local: true}\n")
-    with pytest.raises(ConfigError, match=r"say model\.input_shape and model\.classes"):
+    with pytest.raises(ConfigError, match=r"set model\.input_shape and model\.classes"):
         load_job(path, fit=True)
     path.write_text(path.read_text().replace("{name: mlp}", "{name: mlp, input_shape: [6], classes: 3}"))
     assert load_job(path, fit=True).data.local

@@ -48,7 +48,7 @@ def test_a_key_that_cannot_work_is_refused(train: dict[str, Any], sections: dict
 
 
 def test_an_op_from_another_package_supports_no_option():
-    with pytest.raises(ConfigError, match=r"train\.clip_norm: method fedavg has a training step of its own"):
+    with pytest.raises(ConfigError, match=r"train\.clip_norm: method fedavg has its own training step"):
         check_train_options(job({"clip_norm": 1}), (replace(OPS["train"], function="theirs.ops:train"),))
 
 

@@ -34,7 +34,7 @@ def test_named_nodes_are_the_slots_or_a_choice_for_them():
         ({"model": {"name": "mlp", "input_shape": [8]}}, "model.input_shape: [8], but the section `method` needs [7]"),
         ({"model": {"name": "mlp", "classes": 4}}, "model.classes: 4, but the section `method` needs 5"),
         ({"model": {"name": "cnn"}}, "model: "),
-        ({"method": UNKNOWN_SIZES}, "say model.input_shape and model.classes"),
+        ({"method": UNKNOWN_SIZES}, "set model.input_shape and model.classes"),
         ({"nodes": {"count": 2}}, "nodes.count: 2 nodes wanted, but the section `method` needs 3"),
         ({"nodes": {"select": {"names": ["a", "b"]}}}, "2 nodes are listed, but the section `method` needs 3"),
         ({"data": {"name": "mnist"}}, "data: method marl does not read"),

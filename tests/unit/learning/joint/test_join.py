@@ -113,7 +113,7 @@ def spec(**method: Any) -> dict[str, Any]:
         ({"junction": {"before": "f7"}}, "method.junction.before: the model has no block 'f7'; it has c1, c2, f1, head"),
         ({"junction": {"before": 4}}, "method.junction.before: 4 leaves no block behind them; the model has c1, c2, f1, head"),
         ({"junction": {"before": "c1"}}, "method.junction.before: 'c1' leaves no block on the sources"),
-        ({"junction": {"before": "f1"}, "stages": ["c2"]}, "method.stages: c2 must follow each other behind f1"),
+        ({"junction": {"before": "f1"}, "stages": ["c2"]}, "method.stages: c2 must be in the model's order and come after f1"),
         ({"labels": "side"}, "method.labels: 'side': unknown source; allowed: back, front, junction"),
         ({"stages": ["f7"]}, "method.stages: the model has no block 'f7'"),
         ({"round_steps": 20, "save_every": 30}, "method.save_every: expected a multiple of method.round_steps (20), got 30"),

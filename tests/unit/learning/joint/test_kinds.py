@@ -90,21 +90,21 @@ FLOOR = {"data": "readings", "model": kinds.FLOOR}
     [
         (
             {"views": {"a": "none", "b": {"data": "readings"}}},
-            "data.views.b.model: each node has its own readings, so its files cannot tell the shape",
+            "data.views.b.model: each node has its own readings, so the model's shape cannot be read from the data",
         ),
         ({"views": {"a": "none", "b": {"model": {"name": "mpl"}}}}, "data.views.b.model.name 'mpl' is unknown"),
         (
             {"views": {"a": "none", "b": {"model": {"name": "mlp", "weights": "w"}}}},
-            "data.views.b.model.weights: a source has the first blocks of one of our",
+            "data.views.b.model.weights: a source runs the first blocks of a built-in model",
         ),
         ({"views": {"a": {"data": "pictures"}, "b": FLOOR}}, "data.views.a.data: all sources see pictures unless they name another"),
-        ({"views": {"b": FLOOR}}, "data.views: no source sees pictures with the job's model, whose last blocks all share"),
+        ({"views": {"b": FLOOR}}, "data.views: no source sees pictures with the job's model, whose last blocks all sources share"),
         (
             {"views": {"a": "none", "b": FLOOR}, "scale": {"shift": [1.0], "divide": [2.0]}},
-            "data.scale: numbers fit one data set, the sources see several",
+            "data.scale: fixed numbers fit only one data set, but the sources see several",
         ),
-        ({"views": {"a": {"node": "pi-1"}, "b": FLOOR}}, "data.views: name one node of its own for each source, or none for all"),
-        ({"views": {"a": {"node": "pi-1"}, "b": {**FLOOR, "node": "pi-1"}}}, "data.views: name one node of its own for each source"),
+        ({"views": {"a": {"node": "pi-1"}, "b": FLOOR}}, "data.views: name a different node for each source, or no nodes at all"),
+        ({"views": {"a": {"node": "pi-1"}, "b": {**FLOOR, "node": "pi-1"}}}, "data.views: name a different node for each source"),
     ],
 )
 def test_a_source_that_cannot_be_is_refused_in_the_job_file(data: dict[str, Any], said: str) -> None:
@@ -117,7 +117,7 @@ def test_what_needs_equal_blocks_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="share_branches_every: the sources have blocks of different shapes"):
         job_from(kinds.spec(method={"name": "fpl", "share_branches_every": 5}))
     job = job_from(kinds.spec(method={"name": "split", "before": "c2"}))
-    assert "which cannot stand side by side; join them behind the last convolution" in backend_of(job, tmp_path).preflight()[0]
+    assert "which cannot be concatenated; join them after the last convolution" in backend_of(job, tmp_path).preflight()[0]
     bare = {"a": "none", "b": "none", "c": {"data": "readings", "model": {**kinds.FLOOR, "hidden": []}}}
     backend = backend_of(job_from(kinds.spec(data={"name": "pictures", "local": True, "views": bare})), tmp_path)
-    assert "none of them would stand on its source" in backend.preflight()[0]
+    assert "none of them would run on its source" in backend.preflight()[0]

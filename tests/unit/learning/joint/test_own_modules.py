@@ -17,5 +17,5 @@ def test_a_module_of_ones_own_is_refused_in_a_sentence(tmp_path: Path, method: d
     job = replace(job_for("mlp", "sgd", 2, steps=10), model={"import": "support.modules:Residual"}, method=method)
     backend = TorchBackend(job, {"source-0": 0}, 2, {"toy": str(uncut.toy(tmp_path))}, env={}, allow_models=["support.modules"])
     assert backend.preflight() == [
-        "model support.modules:Residual is a module of your own, which cannot be trained over several sources; choose one of ours"
+        "model support.modules:Residual is a custom module, which cannot be trained over several sources; choose a built-in model"
     ]

@@ -276,7 +276,7 @@ CNN = ("c1", "c2", "f1", "head")
         ({"cut": -1}, "method.cut"),
         ({"cut": "head"}, "method.cut: 'head' puts every block on the nodes"),
         ({"cut": "conv9"}, "no block 'conv9'; it has c1, c2, f1, head"),
-        ({"cut": 3, "u_shaped": True}, "method.tail: 1 blocks behind the cut at 3 leave the trunk none"),
+        ({"cut": 3, "u_shaped": True}, "method.tail: 1 blocks after the cut at 3 leave the trunk none"),
         ({"straggler_rate": 1.0}, "method.straggler_rate"),
         ({"sync_every": 3}, "method.sync_every must divide method.round_steps"),
         ({"sync_every": 2, "backward": "frozen_front"}, "method.sync_every"),

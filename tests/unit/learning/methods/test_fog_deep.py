@@ -340,7 +340,7 @@ def test_a_job_that_is_stopped_between_whole_rounds_hands_out_a_whole_model():
 def test_what_cannot_be_is_refused():
     with pytest.raises(ConfigError, match=r"method\.deep: model mlp has no block fc9; its blocks are fc1"):
         resolve_method(job(deep=["fc9"]))
-    with pytest.raises(ConfigError, match=r"method\.deep_every: say which blocks"):
+    with pytest.raises(ConfigError, match=r"method\.deep_every: name the blocks"):
         resolve_method(job(deep=[]))
     with pytest.raises(ConfigError, match="nothing would be averaged in between"):
         resolve_method(job(deep=["fc1", "head"]))

@@ -160,7 +160,7 @@ def test_a_peer_that_cannot_go_on_ends_the_job_with_its_reason():
         return OPS["train"](task, inputs, numbers)
 
     finish = Schedule(job(), 3, {**OPS, "train": train}, 0).run()
-    assert finish.why == "peer-1 cannot go on: training failed in round 2: training diverged"
+    assert finish.why == "peer-1 cannot continue: training failed in round 2: training diverged"
 
 
 def test_what_gossip_cannot_do_is_refused():

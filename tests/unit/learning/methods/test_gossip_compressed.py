@@ -72,7 +72,7 @@ def test_the_models_are_those_of_choco_sgd_with_masses(up: Any, scheme: str, ste
             models, buffers = models + step * (mixing @ copies - copies), mixing @ buffers
     assert book.matrix() == pytest.approx(models, abs=1e-12)
     assert np.stack([book.newest[task][BUFFER] for task in sorted(book.newest)]) == pytest.approx(buffers, abs=1e-12)
-    assert set(book.schemes) == {scheme}, "equal first weights need no uncompressed turn"
+    assert set(book.schemes) == {scheme}, "equal initial weights need no uncompressed turn"
 
 
 class TrainedOnce(Models):

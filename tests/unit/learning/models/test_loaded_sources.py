@@ -46,9 +46,9 @@ def test_a_source_that_is_left_out_has_features_of_0(tmp_path: Path, junction: b
 @pytest.mark.parametrize(
     ("rows", "said"),
     [
-        ({}, "say what a source sees: front, type, back"),
+        ({}, "give the input of at least one source: front, type, back"),
         ({"left": torch.ones(2, 3)}, "no source 'left'; it has front, type, back"),
-        ({"type": torch.ones(2, 3), "back": torch.ones(3, 1)}, r"equally many rows \(type: 2, back: 3\)"),
+        ({"type": torch.ones(2, 3), "back": torch.ones(3, 1)}, r"the same number of rows \(type: 2, back: 3\)"),
         ({"front": torch.ones(2, 3)}, r"takes rows of shape \(2,\), these have \(3,\)"),
         (torch.ones(2, 2), r"takes rows of shape \(3,\), these have \(2,\)"),
     ],
@@ -76,7 +76,7 @@ def test_each_source_has_the_scale_of_its_node(tmp_path: Path):
         ({"without": "junction"}, "do not fit model mlp here"),
         ({"without": "head"}, "lacks blocks of model mlp: head"),
         ({"without": ("fc2", "head")}, "lacks blocks of model mlp: fc2, head"),
-        ({"model": {"import": "nowhere.at_all:Net"}}, "a module of your own, which cannot be trained over several sources"),
+        ({"model": {"import": "nowhere.at_all:Net"}}, "a custom module, which cannot be trained over several sources"),
         ({"inputs": Inputs((3,), (1.0, 2.0), (1.0,))}, r"its scale or its columns are not those of examples of shape \(3,\)"),
     ],
 )
@@ -93,7 +93,7 @@ def test_a_source_of_another_kind_has_inputs_and_blocks_of_its_own(tmp_path: Pat
     model, floor, rows = fog_learning.load(file), torch.rand(5, 2), torch.rand(5, 3)
     assert torch.allclose(model({"floor": floor, "type": rows}), module({0: (floor - 5) / 2, 1: (rows - SHIFT) / DIVIDE}), atol=1e-6)
     assert [each.features for each in model.sources.values()] == [("x", "y"), ("a", "b", "c")]
-    with pytest.raises(ValueError, match="data of different kinds, so say what each sees: floor, type"):
+    with pytest.raises(ValueError, match="different kinds of data, so give each its own input: floor, type"):
         model(rows)
     file, _ = written(tmp_path, INPUTS, {"floor": SourceInputs(data="steps"), "type": SourceInputs()})
     with pytest.raises(ConfigError, match="its source floor sees steps, which the file does not describe"):
@@ -102,7 +102,7 @@ def test_a_source_of_another_kind_has_inputs_and_blocks_of_its_own(tmp_path: Pat
 
 def test_a_result_whose_sources_all_have_a_model_of_their_own_is_refused(tmp_path: Path):
     file, _ = written(tmp_path, INPUTS, {"type": SourceInputs()}, sources_told={"type": SourceInputs(model={"name": "mlp", "hidden": [6]})})
-    with pytest.raises(ConfigError, match="each of its sources has a model of its own"):
+    with pytest.raises(ConfigError, match="each of its sources has a separate model"):
         fog_learning.load(file)
 
 

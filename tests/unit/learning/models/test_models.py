@@ -116,7 +116,7 @@ def test_a_span_outside_the_model_is_refused():
 def test_job_file_may_say_shape_and_classes():
     spec = resolve_model({"name": "mlp", "hidden": [], "classes": 62, "input_shape": [1, 28, 28]}, None, None)
     assert (spec.classes, spec.parameters) == (62, 62 * 785)
-    with pytest.raises(ConfigError, match=r"say model\.input_shape and model\.classes"):
+    with pytest.raises(ConfigError, match=r"set model\.input_shape and model\.classes"):
         resolve_model({"name": "mlp"}, None, None)
 
 

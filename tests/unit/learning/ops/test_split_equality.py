@@ -304,7 +304,7 @@ def rows_of(backend: TorchBackend, **changed: Any) -> tuple[dict[str, Any], dict
 @pytest.mark.parametrize(
     ("labels", "text"),
     [
-        (None, "slot 1 sent activations without labels.* say method.u_shaped: true"),
+        (None, "slot 1 sent activations without labels.* set method.u_shaped: true"),
         (torch.zeros(3, dtype=torch.uint8), "slot 1 sent 3 labels for 9 rows"),
         (torch.full((9,), 7, dtype=torch.uint8), "slot 1 sent label 7, the model has 4 outputs"),
         (torch.full((9,), -1, dtype=torch.int32), "slot 1 sent label -1, the model has 4 outputs"),

@@ -85,7 +85,7 @@ def test_a_round_that_the_disk_refused_is_held_in_memory_and_is_a_gap_after_a_cr
     [
         ({"rewards": np.full((3, 2), np.nan, np.float32)}, "`rewards` .* not a finite float32"),
         ({"rewards": np.zeros((2, 2), np.float32)}, r"`rewards` .* \(3, 2\)"),
-        ({"lengths": np.array([9, 2])}, "have 5 transitions, the world has told 11"),
+        ({"lengths": np.array([9, 2])}, "have 5 transitions, the world has reported 11"),
         ({"more": np.zeros(1)}, "other arrays"),
     ],
 )

@@ -52,7 +52,7 @@ def root(keys: dict[str, Any]) -> Machine:
 
 def test_the_answer_is_checked_and_the_first_checkpoint_has_no_trace_of_it(root: Any):
     waiting = root.waiting(1.0)
-    assert (waiting.what, waiting.who) == ("the first weights from a node with data", ("trainer-0",))
+    assert (waiting.what, waiting.who) == ("the initial weights from a node with data", ("trainer-0",))
     assert root.step(Delivered("trainer-1", FirstWeights(OTHERS)), 1.0) == [], "it was not asked"
     assert runs(root.step(Delivered("trainer-0", FirstWeights(WEIGHTS)), 1.0)) == [{"first": WEIGHTS}]
     assert root.step(Delivered("trainer-0", FirstWeights(WEIGHTS)), 1.0) == []
@@ -84,7 +84,7 @@ def test_three_unusable_answers_fail_the_job_with_the_first_reason(root: Machine
     assert asked(root.step(Delivered("trainer-1", FirstWeights(why="no")), 1.0)) == ["trainer-2"]
     (end,) = root.step(Delivered("trainer-2", FirstWeights(why="no")), 1.0)
     assert isinstance(end, Finish)
-    assert end.why.startswith("making the first weights failed")
+    assert end.why.startswith("creating the initial weights failed")
     assert end.why.endswith("trainer-0: its weights were refused: 'w' holds NaN")
 
 

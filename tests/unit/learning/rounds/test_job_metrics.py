@@ -165,8 +165,8 @@ def test_the_named_metrics_are_the_headline():
         ({"a": {"goal": "max", "formula": "train_a"}}, {}, "is a metric of train"),
         ({"train_a": {"goal": "max", "formula": "a"}}, {}, "formulas read those of evaluate"),
         ({"f1": "max"}, {"where": "none"}, "is named train_f1"),
-        ({}, {"keep_best": True}, "evaluation.keep_best: name the metric"),
-        ({"train_acc": "max"}, {"keep_best": True}, "evaluation.keep_best: name the metric"),
+        ({}, {"keep_best": True}, "evaluation.keep_best: list the metric"),
+        ({"train_acc": "max"}, {"keep_best": True}, "evaluation.keep_best: list the metric"),
         ({}, {"metrics": ["macro_f1"]}, "learner.metrics"),
     ],
 )
@@ -178,7 +178,7 @@ def test_validate_refuses_metrics_of_a_learner_that_cannot_work(metrics, evaluat
 @pytest.mark.parametrize(
     ("metrics", "changes", "text"),
     [
-        (["macro_f1"], {"loss": "mse"}, "metrics of classes"),
+        (["macro_f1"], {"loss": "mse"}, "classification metrics"),
         (["macro_f1"], {"evaluation": {"where": "none"}}, "nothing is evaluated"),
         (["macro_f1"], {"evaluation": {"where": "federated"}, "adaptation": {}}, "adaptation is measured by accuracy"),
         (["loss", "loss"], {}, "listed twice"),

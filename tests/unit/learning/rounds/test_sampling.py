@@ -56,7 +56,7 @@ def read(participation: dict[str, Any], **sections: Any) -> JobFile:
         ({"count": 5}, {"nodes": {"count": 4}}, "5 nodes in a round, but the job has 4"),
         ({"count": 4}, {"aggregation": {"rule": "krum", "byzantine": 1}}, "needs 5 nodes in a round, not 4"),
         ({"count": 2}, {"method": {"name": "fog", "clusters": 0.5}}, "method.clusters: participation"),
-        ({"count": 2}, {"method": {"name": "fog", "movement": "none"}, "data": {"arrive": {"intervals": 300}}}, "method.movement: rows that move"),
+        ({"count": 2}, {"method": {"name": "fog", "movement": "none"}, "data": {"arrive": {"intervals": 300}}}, "method.movement: moving examples"),
         ({"count": 2, "by": "importance"}, {"aggregation": "median"}, "participation.by: importance scales updates, which median compares"),
         ({"count": 2, "by": "importance"}, {"method": {"name": "fog", "period": 2}}, "method.period: by: importance"),
         ({"count": 2}, {"method": {"name": "gossip"}}, "participation: method gossip does not read"),

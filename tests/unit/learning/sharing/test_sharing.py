@@ -222,7 +222,7 @@ def test_only_the_keeper_is_believed():
 @pytest.mark.parametrize(
     ("keys", "why"),
     [
-        ({}, r"data\.shared: rows leave their nodes only with consent"),
+        ({}, r"data\.shared: examples leave their nodes only with consent"),
         ({"privacy": {"share_samples": True}, "method": {"name": "network_aware"}}, r"data\.shared: method network_aware does not read this key"),
     ],
 )

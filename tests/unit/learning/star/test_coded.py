@@ -100,9 +100,9 @@ ONES, ALLOWED = np.ones(36, np.float32), Scheme("ternary", 0.25)
 @pytest.mark.parametrize(
     ("update", "why"),
     [
-        (BACKEND.first_arrays(), "it is not coded"),
+        (BACKEND.first_arrays(), "it is not compressed"),
         (code(ONES, Scheme("none")), "the job allows ternary 0.25"),
-        (Arrays({"#": code(ONES, ALLOWED)["#"][:-1]}), "coded values"),
+        (Arrays({"#": code(ONES, ALLOWED)["#"][:-1]}), "compressed values"),
         (Arrays({**code(ONES, ALLOWED), "a.bias": np.ones(6, np.float32)}), "'a.bias' is not a buffer"),
         (Arrays({**code(ONES, ALLOWED), "a.mean": np.ones(3, np.float32)}), "the model has float32 (2,)"),
         (Arrays({**code(ONES, ALLOWED), "a.mean": np.full(2, np.nan, np.float32)}), "holds NaN"),

@@ -83,4 +83,4 @@ def test_the_job_fails_if_no_node_that_may_send_can_train():
     server = asking()
     answer(server, silent=(1, 2))
     assert asked(server.step(Delivered("ada", NoUpdate(1, Slots.of(0), "no rows")), 1.0)) == [1, 2]
-    assert answer(server, silent=(1, 2)) == [Finish(why="no trainer can go on in round 1: slot 0: no rows")]
+    assert answer(server, silent=(1, 2)) == [Finish(why="no trainer can continue in round 1: slot 0: no rows")]

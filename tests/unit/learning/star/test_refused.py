@@ -99,7 +99,7 @@ def test_the_job_file_takes_a_rule_alone_or_with_its_numbers() -> None:
         ({"aggregation": {"rule": "median", "clip": 1.0}}, "only clipped reads it"),
         ({"aggregation": "krum", "method": {"name": "gossip"}}, "the peers of gossip never have all updates in one place, which krum compares"),
         ({"aggregation": "median", "method": {"name": "fog"}}, "clusters that average among themselves .* never have all updates in one place"),
-        ({"aggregation": "clipped", "method": {"name": "gossip"}}, "say {rule: clipped, clip: NUMBER}"),
+        ({"aggregation": "clipped", "method": {"name": "gossip"}}, "set {rule: clipped, clip: NUMBER}"),
         ({"aggregation": "medain"}, "aggregation.*median"),
     ],
 )

@@ -89,7 +89,7 @@ def test_metrics_are_named_for_the_protocols():
         ({"tp": Count(1)}, True, "only evaluate can return counts"),
         ({"loss": Count(1)}, False, "return the mean"),
         (class_counts([0], [0]), True, "only evaluate"),
-        ({"confusion/0/0": 0.5}, False, "no labels and predictions give"),
+        ({"confusion/0/0": 0.5}, False, "no labels and predictions could produce"),
         ({f"m{k}": 0.5 for k in range(65)}, False, "more than 64 metrics"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",

@@ -190,13 +190,13 @@ def test_a_member_with_other_first_weights_gets_the_whole_model():
     [
         (None, {"compressed": "root"}, "method.compressed: this job has no section"),
         ({"up": "sign"}, {}, "compression.up: a vote"),
-        ({"up": "auto"}, {}, "compression.up: fog does not choose"),
+        ({"up": "auto"}, {}, "compression.up: fog cannot choose"),
         ({"up": "float16", "down": "union"}, {}, "compression.down: union"),
         (SPARSE, {"mode": "d2d"}, "method.compressed: all leaves no cluster"),
-        (SPARSE, {"period": 2}, r"method.period: .* say compressed: upper with period: \[2\], or compressed: root"),
-        (SPARSE, {"period": [1, 2], "compressed": "upper"}, "method.period: .* say compressed: root"),
+        (SPARSE, {"period": 2}, r"method.period: .* set compressed: upper with period: \[2\], or compressed: root"),
+        (SPARSE, {"period": [1, 2], "compressed": "upper"}, "method.period: .* set compressed: root"),
         (SPARSE, {"deep": ["fc1"]}, "method.deep: compression"),
-        (SPARSE, {"movement": "optimal"}, "method.movement: rows that move"),
+        (SPARSE, {"movement": "optimal"}, "method.movement: moved examples"),
     ],
 )
 def test_keys_that_do_not_work_with_compression_are_refused_by_name(compression: Any, method: dict[str, Any], said: str):

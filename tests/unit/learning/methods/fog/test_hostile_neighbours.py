@@ -112,4 +112,4 @@ def test_a_member_that_hands_in_no_model_as_the_result_is_named_and_left_out(upl
             if letter.sender == "t1" and isinstance(letter.message, Contribution):
                 letter.message = replace(letter.message, weights=Blob("e" * 64, 4))
     assert weights_of(schedule, final)[1:] == pytest.approx(shares([0, 2, 3]), abs=1e-6)
-    assert "is out of the job: 2 numbers came" in schedule.seats["root"].machine.note()  # type: ignore[union-attr]
+    assert "is out of the job: 2 numbers were received, but" in schedule.seats["root"].machine.note()  # type: ignore[union-attr]
