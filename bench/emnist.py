@@ -1,0 +1,98 @@
+"""Compression, server momentum and distillation on EMNIST ByClass, in the set-ups that `fogctl paper run` uses for MNIST.
+
+FOGLEARN_DATA=DIR python -m bench.emnist [--data NAME] [--only CASE ...] [--seeds K]
+
+DIR/NAME holds the idx files. Each run prints one line of JSON.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from fog_sim.experiments.compression_runs import DENSE, CodecPair, LeanStar
+from fog_sim.experiments.distill_runs import Classroom
+
+MODEL: Final = {"name": "mlp", "hidden": [128], "input_shape": [1, 28, 28], "classes": 62}
+SPLITS: Final[dict[str, dict[str, Any]]] = {"iid": {"kind": "iid"}, "dirichlet": {"kind": "dirichlet", "alpha": 0.3}}
+TARGETS: Final = (0.65, 0.70, 0.74)
+TERNARY: Final = CodecPair("ternary 0.01")
+PUBLIC_ROWS: Final = 5000
+LESSONS: Final[dict[str, dict[str, Any]]] = {
+    "alone": {"method": {"name": "distill", "gamma": 0.0}},
+    "fd": {"method": {"name": "distill"}},
+    "dsfl": {"method": {"name": "distill", "variant": "dsfl"}, "public_rows": PUBLIC_ROWS},
+    "fedavg": {"method": {"name": "fedavg"}},
+    "ternary": {"method": {"name": "fedavg"}, "compression": TERNARY.section()},
+}
+
+
+class SplitStar(LeanStar, frozen=True, kw_only=True):
+    """The job of the experiment `compression`, with one of SPLITS and a server optimiser."""
+
+    split: str = "iid"
+    server_optimizer: str = "none"
+
+    def spec(self, codecs: CodecPair, seed: int) -> dict[str, Any]:
+        job = super().spec(codecs, seed)
+        job["data"]["partition"] = SPLITS[self.split]
+        job["method"]["server_optimizer"] = self.server_optimizer
+        return job
+
+
+class SplitClassroom(Classroom, frozen=True, kw_only=True):
+    """The job of the experiment `distill`, with one of SPLITS."""
+
+    def spec(self, method: dict[str, Any], partition: str, seed: int, public_rows: int = 0, **sections: Any) -> dict[str, Any]:
+        job = super().spec(method, "IID", seed, public_rows, **sections)
+        job["data"]["partition"] = SPLITS[partition]
+        return job
+
+
+def race(codecs: CodecPair, keys: dict[str, Any], data: str, seed: int) -> dict[str, Any]:
+    """Train until the last of TARGETS; return the rounds and the payload through a trainer's link up to each target that was reached."""
+    course = SplitStar(data=data, model=MODEL, rounds=100, **keys).course(codecs, TARGETS[-1], seed)
+    rounds = {target: number for target in TARGETS if (number := course.rounds_to(target))}
+    payload = {target: round(course.link_bytes[number - 1].payload / 1e3, 1) for target, number in rounds.items()}
+    return {"rounds": rounds, "payload_kb": payload, "last_accuracy": course.accuracies[-1]}
+
+
+def lesson(keys: dict[str, Any], split: str, data: str, seed: int) -> dict[str, Any]:
+    """Train for all rounds; return the last accuracy and the payload of all nodes in a round."""
+    room = SplitClassroom(data=data, model=MODEL, every=40)
+    result = room.lesson(keys, split, seed)
+    return {"accuracy": round(result.accuracy, 4), "payload_kb_per_round": round(result.payload[-1] / room.rounds / 1e3, 1)}
+
+
+_PLAIN_SGD: Final = {"split": "dirichlet", "lr": 0.1, "momentum": 0.0}
+CASES: Final[dict[str, Callable[[str, int], dict[str, Any]]]] = {
+    **{
+        f"compression-{split}-{name}": partial(race, codecs, {"split": split})
+        for split in SPLITS
+        for name, codecs in (("none", DENSE), ("ternary", TERNARY))
+    },
+    "momentum-none": partial(race, DENSE, _PLAIN_SGD),
+    "momentum-server": partial(race, DENSE, {**_PLAIN_SGD, "server_optimizer": "momentum"}),
+    **{f"distill-{split}-{name}": partial(lesson, keys, split) for split in SPLITS for name, keys in LESSONS.items()},
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--data", default="emnist-byclass-subset", metavar="NAME", help="folder in $FOGLEARN_DATA")
+    parser.add_argument("--only", nargs="+", default=[""], metavar="CASE", help=f"cases whose names begin so: {', '.join(CASES)}")
+    parser.add_argument("--seeds", type=int, default=3, metavar="K", help="run seeds 0 to K - 1")
+    arguments = parser.parse_args()
+    names = [name for name in CASES if name.startswith(tuple(arguments.only))]
+    if not names:
+        parser.error("--only matches no case")
+    for name in names:
+        for seed in range(arguments.seeds):
+            print(json.dumps({"case": name, "seed": seed, **CASES[name](arguments.data, seed)}), flush=True)
+
+
+if __name__ == "__main__":
+    main()
