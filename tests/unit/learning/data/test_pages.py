@@ -31,9 +31,9 @@ def backend(job: JobFile, **more: object) -> TorchBackend:
 
 def test_the_table_is_read_as_its_job_says(tmp_path: Path):
     table = tmp_path / "machines.csv"
-    table.write_text(block("csv", "t10") + "1700000002000,9.5,21,busy\n")
+    table.write_text(block("text", "t10") + "1700000002000,9.5,21,busy\n")
     assert "has no label column; say data.label" in contents("machines", str(table)).text
-    trains = backend(job_from(yaml.safe_load(block("yaml", "machines"))), paths={"machines": str(table)})
+    trains = backend(job_from(yaml.safe_load(block("yaml", "machines"))), paths={"plant": str(table)})
     assert trains.preflight() == []
     dataset = trains.rows.main.dataset()
     assert (dataset.features, dataset.class_names) == (("t2", "t10"), ("busy", "idle"))
@@ -49,7 +49,7 @@ def test_the_arrays_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 def test_the_views_are_those_of_the_page():
     job = job_from(yaml.safe_load(block("yaml", "views:")))
     assert job.nodes.count == 3
-    table = PAGE.split("| view |")[1].split("\n\n")[0]
+    table = PAGE.split("| View |")[1].split("\n\n")[0]
     assert set(re.findall(r"`(\w+)`", table)) == set(get_args(Transform))
 
 
