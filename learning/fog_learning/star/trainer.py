@@ -291,4 +291,10 @@ class Trainer(OwnState):
         return [Save(number), told, *measure_loss(sent.numbers), *after]
 
 
-_OPS = {"adapted": "adaptation", "scored": "evaluation", "trained": "training", "followed": "making the model", "encoded": "compressing the update"}
+_OPS = {
+    "adapted": "adaptation",
+    "scored": "evaluation",
+    "trained": "training",
+    "followed": "rebuilding the model",
+    "encoded": "compressing the update",
+}

@@ -21,21 +21,21 @@ class Context:
     """Where a Learner runs. `Context()` is enough to try a Learner by hand."""
 
     slot: int = 0
-    """Number of this node among the job's nodes with data, from 0."""
+    """This node's number among the job's nodes with data, counted from 0."""
     slots: int = 1
-    """Number of those nodes."""
+    """The number of nodes with data in the job."""
     seed: int = 0
-    """The job's seed, the same on all nodes."""
+    """The job's seed, which is the same on all nodes."""
     device: str = "cpu"
-    """`cpu` or `cuda`."""
+    """The device to compute on, `cpu` or `cuda`."""
     central: bool = False
-    """This instance evaluates for the whole job (`evaluation.where: central`) and does not train. Its `slot` is 0."""
+    """True if this instance evaluates for the whole job (`evaluation.where: central`) and does not train. Its `slot` is then 0."""
     datasets: Mapping[str, str] = field(default_factory=dict)
-    """The agent's `datasets:`."""
+    """The paths of data sets by name, from `datasets` in the agent's configuration."""
     weight_files: Mapping[str, str] = field(default_factory=dict)
-    """The agent's `weights:`, and the files of the job's `learner.weights`."""
+    """The paths of weights by name, from `weights` in the agent's configuration and from the job's `learner.weights`."""
     data_folder: str = ""
-    """$FOGLEARN_DATA."""
+    """The value of `$FOGLEARN_DATA` on this node."""
 
     def data(self, name: str) -> Path:
         """Find a data set on this node: in the agent's `datasets:`, else in $FOGLEARN_DATA/NAME.
@@ -71,19 +71,21 @@ class Round:
     """One call of `Learner.train`."""
 
     number: int = 1
-    """From 1. With asynchronous rounds, and in a tree with `period`, it counts this node's own trainings, and may exceed `total`."""
+    """The round's number, counted from 1. With asynchronous rounds, and in a tree with `period`, it counts how often this node has trained, and may
+    exceed `total`."""
     total: int = 1
-    """The job's `train.rounds`."""
+    """The number of rounds in the job, `train.rounds`."""
     config: Mapping[str, Any] = field(default_factory=dict)
-    """The job's `learner.config`."""
+    """The values in the job's `learner.config`."""
     state: Arrays = field(default_factory=dict)
-    """Arrays that stay on this node and are checkpointed, such as optimiser state. Change the dict; the next round gets it."""
+    """Arrays that stay on this node and are checkpointed, such as optimiser state. Change the dict in place, and the next round receives it."""
     seed: int = 0
-    """Differs by job seed, slot and round. `random`, numpy and torch are seeded with it; use it for generators of your own."""
+    """A seed that depends on the job's seed, the slot and the round. `random`, numpy and torch are already seeded with it. Use it for your own
+    generators."""
     trial: bool = False
-    """This is the preflight, whose result is thrown away. Train as little as you like, and set `fraction`."""
+    """True during the preflight, whose result is discarded. Train as little as you like then, and set `fraction`."""
     fraction: float = 1.0
-    """In a trial: the share of a whole round that was done, from which the time of a round is estimated."""
+    """Set this in a trial to the fraction of a whole round that you ran. The job estimates the time of a round from it."""
 
 
 class Learner(ABC):

@@ -37,7 +37,7 @@ class Count(float):
 
 
 def class_counts(labels: Any, predictions: Any) -> dict[str, float]:
-    """Count a classifier's results, from which the job derives `accuracy`, `macro_f1` and each class's recall over the rows of all nodes.
+    """Count a classifier's results, from which the job derives `accuracy`, `macro_f1` and each class's recall over the data of all nodes.
 
     Args:
         labels: The true class of each example, a whole number from 0 to 299, in a list, array or tensor of any shape.

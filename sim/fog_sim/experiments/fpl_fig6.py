@@ -24,9 +24,9 @@ READINGS: Final[dict[str, Callable[[LearningCurve], float]]] = {
 """Accuracy of a method whose sources answer for themselves."""
 SEPARATE: Final = ("transfer images", *AVERAGED)
 NETWORK: Final = (
-    "Bytes, seconds and joules are those of epochs in the simulator: five sources in an LTE cell with a radius of 500 m (see `fogctl docs "
-    "simulate`), the junction and all that follows it at the eNB; sources of 4 GFLOP/s, the eNB's server 50 GFLOP/s. Places differ by seed. There, "
-    "ops repeat their first results, because only sizes matter, and evaluations are left out."
+    "Bytes, seconds and joules are those of epochs in the simulator: five sources in an LTE cell with a radius of 500 m "
+    "(see `fogctl docs wireless`), the junction and all that follows it at the eNB; sources of 4 GFLOP/s, the eNB's server 50 GFLOP/s. "
+    "Places differ by seed. There, ops repeat their first results, because only sizes matter, and evaluations are left out."
 )
 
 
