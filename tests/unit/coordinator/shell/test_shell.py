@@ -206,7 +206,7 @@ class Desk:
 def test_a_coordinator_that_may_not_listen_says_so(tmp_path: Path, caplog: pytest.LogCaptureFixture):
     desk = Desk(tmp_path)
     desk.turn(Connected(0, ("fog/v1/main/ctl/+/+",)))
-    assert "the coordinator is deaf: the broker refuses fog/v1/main/ctl/+/+" in caplog.text
+    assert "the coordinator receives nothing: the broker refuses fog/v1/main/ctl/+/+" in caplog.text
     desk.ask("ping")
     reply = desk.wire.sent[-1][1]
     assert isinstance(reply, Reply)
