@@ -20,6 +20,7 @@ panels:
       "paper":
         x: [80]
         y: [50]
+        labels: [paper]
   - title: "LTE inside a cluster"
     kind: scatter
     x: {label: "traffic above the devices saved (%)"}
