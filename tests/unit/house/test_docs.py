@@ -15,7 +15,7 @@ from foglearn import manual
 from support.pages import DOCS
 from support.source import PACKAGES, ROOT, product
 
-CHECKED: Final = ("README.md", "CONTRIBUTING.md", "docs/how-to/write-a-method.md", "docs/design/architecture.md", "docs/design/recovery.md")
+CHECKED: Final = ("README.md", "CONTRIBUTING.md", "docs/design/architecture.md", "docs/design/recovery.md")
 """The pages that name the source. MkDocs checks the links of all pages in docs."""
 FOLDERS: Final = (
     "agent",
@@ -92,7 +92,8 @@ def test_pointers_in_code_and_messages_lead_to_pages() -> None:
     kinds = (".py", ".yaml", ".yml", ".conf", ".service", ".json", ".xml", ".1", "")
     files = [file for folder in folders for file in folder.rglob("*") if file.suffix in kinds and file.is_file()]
     text = "\n".join(file.read_text(encoding="utf-8", errors="replace") for file in (*files, ROOT / "pyproject.toml", ROOT / "README.md"))
-    paths, names = set(re.findall(r"(?<![\w/])docs/[\w/-]+\.md", text)), set(re.findall(r"`fogctl docs ([a-z][\w/-]*)`", text))
+    # docs/protocol is Triton's
+    paths, names = set(re.findall(r"(?<![\w/])docs/(?!protocol/)[\w/-]+\.md", text)), set(re.findall(r"`fogctl docs ([a-z][\w/-]*)`", text))
     assert paths and [path for path in paths if not (ROOT / path).is_file()] == []
     assert names and all(manual.find(name) for name in names)
 

@@ -37,7 +37,7 @@ EXAMPLES: Final = {
 def load(block: Block) -> object:
     if block.title in FOREIGN:
         return yaml.safe_load(block.text)
-    written = config.compose(block.text).value
+    written = config.compose(block.text).root
     if block.title in FILES:
         struct, required = FILES[block.title]
         return config.convert(required | written, struct)
