@@ -22,6 +22,7 @@ from bench.peers.table import table, with_table
 from bench.peers.trial import ROOT, Trial
 from fog_learning.data import DataError
 
+PAGE: Final = "docs/results/flower-and-flare.md"
 JOBS: Final = (("rounds", "kill"), ("mnist",))
 """The parts that share a deployment and its job."""
 
@@ -46,7 +47,7 @@ def parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--pip-args", type=shlex.split, default=[], help="further arguments for pip, e.g. PyTorch's CPU index")
     parser.add_argument("--stored", action="store_true", help="measure nothing; show the stored results")
-    parser.add_argument("--readme", action="store_true", help="also write the table into README.md")
+    parser.add_argument("--docs", "--readme", action="store_true", help=f"also write the table into {PAGE}")
     return parser
 
 
@@ -106,9 +107,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 1
     text = table(results)
     sys.stdout.write(f"{text}\n")
-    if options.readme:
-        readme = ROOT / "README.md"
-        readme.write_text(with_table(readme.read_text(encoding="utf-8"), text), encoding="utf-8")
+    if options.docs:
+        page = ROOT / PAGE
+        page.write_text(with_table(page.read_text(encoding="utf-8"), text), encoding="utf-8")
     return 0 if succeeded else 1
 
 

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import os
+import socket
+import ssl
 import subprocess
 import sys
+from pathlib import Path
 from typing import Final
 
 import psutil
 
 SERVER_ADDRESS: Final = "10.0.0.1"
+NODES_ADDRESS: Final = "10.0.0.2"
 ON_NODES: Final = ("nsenter", "--net=/run/netns/nodes")
 """The prefix of a command that runs in the nodes' network."""
 
@@ -19,7 +23,7 @@ mount -t tmpfs none /run
 ip netns add nodes
 ip link add name downlink mtu 65535 type veth peer name uplink mtu 65535 netns nodes
 ip address add {SERVER_ADDRESS}/24 dev downlink
-ip -n nodes address add 10.0.0.2/24 dev uplink
+ip -n nodes address add {NODES_ADDRESS}/24 dev uplink
 for device in lo downlink; do ip link set dev $device up; done
 for device in lo uplink; do ip -n nodes link set dev $device up; done
 exec "$@"
@@ -47,3 +51,16 @@ def link_bytes() -> int:
 def listens(port: int) -> bool:
     """Whether a process of the server side accepts connections on the port."""
     return any(each.status == psutil.CONN_LISTEN and each.laddr and each.laddr.port == port for each in psutil.net_connections("tcp"))
+
+
+def ports_of_nodes() -> set[int]:
+    """The server side's ports to which nodes are connected, or have been within the last minute."""
+    return {each.laddr.port for each in psutil.net_connections("tcp") if each.laddr and each.raddr and each.raddr.ip == NODES_ADDRESS}
+
+
+def handshake(address: tuple[str, int], ca: Path) -> str:
+    """The TLS version and cipher of a listener. OSError unless it has TLS with a certificate of that CA."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(ca)
+    with socket.create_connection(address, timeout=30) as plain, context.wrap_socket(plain, server_hostname=address[0]) as connection:
+        return f"{connection.version()} {(connection.cipher() or ('',))[0]}"

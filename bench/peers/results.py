@@ -17,6 +17,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     nodes: int
     repeat: int = 0
     part: str = ""
+    encryption: str = ""
+    """What the deployment was found to use after the measurement, such as the TLS version and cipher."""
     figures: dict[str, float] = {}
     note: str = ""
     """The words in place of a figure that the system did not achieve."""

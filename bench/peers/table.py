@@ -1,4 +1,4 @@
-"""The Markdown table of the results, and its place in the README."""
+"""The Markdown table of the results, and its place in the docs."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ ROWS: Final = (
     Row("rounds", "round_s", "FedAvg round without learning, 1 M float32: time", "s"),
     Row("rounds", "round_cpu_s", "… CPU time of all processes", "s"),
     Row("rounds", "round_mb", "… bytes between nodes and server side", "MB"),
-    Row("rounds", "first_round_s", "submit to the end of the first round", "s"),
-    Row("mnist", "mnist_s", f"MNIST to {MNIST_TARGET} in {MNIST_ROUNDS} rounds: time from the submit", "s"),
+    Row("rounds", "first_round_s", "from submitting to the end of the first round", "s"),
+    Row("mnist", "mnist_s", f"MNIST to {MNIST_TARGET} in {MNIST_ROUNDS} rounds: time from submitting", "s"),
     Row("mnist", "mnist_cpu_s", "… CPU time of all processes", "s"),
     Row("mnist", "accuracy", "… test accuracy", "", more_is_better=True),
     Row("rounds", "idle_node_mb", "memory of a node: idle", "MB"),
@@ -46,15 +46,15 @@ class Cell(NamedTuple):
 
 
 def table(results: Sequence[Result]) -> str:
-    """The results with their dates, commands and versions. The last column names each peer whose printed figure is better than ours."""
+    """The results with their commands and versions. The last column names each peer whose printed figure is better than ours."""
     heads = [f"{system.title} {_distinct(each.version for each in results if each.system == name)}".strip() for name, system in SYSTEMS.items()]
     lines = [["", *heads, f"ahead of {OURS}"], ["---"] * (len(SYSTEMS) + 2)]
     for row in ROWS:
         cells = {name: _cell(row, [each for each in results if (each.system, each.part) == (name, row.part)]) for name in SYSTEMS}
         lines.append([row.title, *(cell.text for cell in cells.values()), _ahead(cells)])
-    repeats = "Repeated figures are medians, with lowest and highest" if any(each.repeat for each in results) else "One run each"
+    repeats = "Figures are medians, with the minimum and maximum in brackets" if any(each.repeat for each in results) else "One run each"
     caption = (
-        f"Measured on {_distinct(each.began[:10] for each in results)} by {_distinct(f'`{each.command}`' for each in results)}: "
+        f"Measured by {_distinct(f'`{each.command}`' for each in results)}: "
         f"the nodes ({_distinct(each.nodes for each in results)}) and the server side share {_distinct(each.cores for each in results)} cores. {repeats}."
     )
     return "\n".join([caption, "", *(f"| {' | '.join(line)} |" for line in lines)])

@@ -88,7 +88,7 @@ def _measure(trial: Trial, folder: Path) -> None:
         system.deployment.wait("round 1", lambda: system.closed_rounds() > 0)
     for part in trial.parts:
         figures, note = PARTS[part](system)
-        replace(trial.blank, part=part, figures=figures, note=note).store(Path(trial.results))
+        replace(trial.blank, part=part, encryption=system.encryption(), figures=figures, note=note).store(Path(trial.results))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The local training of a peer's node, and the rating of every system's model."""
+"""The local training of a peer's node, and the evaluation of every system's model."""
 
 from __future__ import annotations
 

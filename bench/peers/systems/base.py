@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import ClassVar, Final
 
 from bench.peers.apps.workload import SLOT_VARIABLE, Arrays, Workload
-from bench.peers.deployment import Deployment
-from bench.peers.network import ON_NODES
+from bench.peers.deployment import Deployment, Failed
+from bench.peers.network import ON_NODES, SERVER_ADDRESS, handshake, ports_of_nodes
 
 PORT: Final = 8000
 """The port to which the nodes connect; every deployment has its own network."""
@@ -17,6 +17,7 @@ PORT: Final = 8000
 class System(ABC):
     title: ClassVar[str]
     package: ClassVar[str]
+    enrolment_ports: ClassVar[tuple[int, ...]] = ()
 
     def __init__(self, deployment: Deployment, workload: Workload) -> None:
         self.deployment, self.workload, self.folder = deployment, workload, deployment.folder
@@ -26,9 +27,26 @@ class System(ABC):
         """Start all daemons, and wait until every node has joined."""
         self.configure()
         self.start_server()
+        self.enrol()
         for slot, node in enumerate(self.nodes):
             self.deployment.start(node, node, *ON_NODES, *self.node_command(slot), **{SLOT_VARIABLE: str(slot), "HOME": str(self.folder / node)})
         self.deployment.wait("the nodes to join", self.joined)
+
+    def encryption(self) -> str:
+        """The TLS version and cipher of the port that the nodes use. Failed if it has no TLS, or if a node uses another port."""
+        if others := ports_of_nodes() - {PORT, *self.enrolment_ports}:
+            raise Failed(f"nodes are connected to ports that are not checked for TLS: {sorted(others)}")
+        try:
+            return handshake((SERVER_ADDRESS, PORT), self.ca_file())
+        except OSError as error:
+            raise Failed(f"no TLS on port {PORT}: {error}") from None
+
+    def enrol(self) -> None:  # noqa: B027
+        """Give the nodes their credentials, if that takes a running server side."""
+
+    @abstractmethod
+    def ca_file(self) -> Path:
+        """The certificate of the CA that the nodes trust."""
 
     @abstractmethod
     def configure(self) -> None:

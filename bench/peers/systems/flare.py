@@ -1,4 +1,4 @@
-"""NVIDIA FLARE as it is provisioned for production: a startup kit for the server, each client and the operator."""
+"""NVIDIA FLARE as it is provisioned for production, with mutual TLS: a startup kit for the server, each client and the operator."""
 
 from __future__ import annotations
 
@@ -27,7 +27,6 @@ class Flare(System):
             "api_version": 3,
             "name": "bench",
             "description": "bench",
-            "connection_security": "clear",
             "participants": [participant | {"org": "bench"} for participant in participants],
             "builders": [{"path": f"nvflare.lighter.impl.{builder}"} for builder in BUILDERS],
         }
@@ -37,6 +36,9 @@ class Flare(System):
         local = self._kit(SERVER) / "local"
         (local / "resources.json").write_text((local / "resources.json.default").read_text().replace("/tmp/nvflare", str(self.folder)))
         self.deployment.run("export", "python", "-m", "bench.peers.apps.flare_job")
+
+    def ca_file(self) -> Path:
+        return self._kit(SERVER) / "startup/rootCA.pem"
 
     def start_server(self) -> None:
         self.deployment.start(SERVER, SERVER, *self._daemon(SERVER))

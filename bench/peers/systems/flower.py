@@ -1,4 +1,4 @@
-"""Flower's deployment runtime: a SuperLink with its database, and a SuperNode on each node."""
+"""Flower's deployment runtime: a SuperLink with TLS and its database, and a SuperNode on each node."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Final
 from bench.peers.deployment import SERVER, Failed
 from bench.peers.network import SERVER_ADDRESS, listens
 from bench.peers.systems.base import PORT, System
+from foglearn.fleet.identities import Identities
 
 APP: Final = """
 [project]
@@ -30,7 +31,7 @@ default = "bench"
 
 [superlink.bench]
 address = "{SERVER_ADDRESS}:{PORT}"
-insecure = true
+root-certificates = "{{ca}}"
 """
 
 
@@ -38,19 +39,26 @@ class Flower(System):
     title, package = "Flower", "flwr"
 
     def configure(self) -> None:
-        for file, text in ((self.folder / "app/pyproject.toml", APP), (self.folder / ".flwr/config.toml", CONNECTION)):
+        # Flower leaves it to the operator to make a CA and the SuperLink's certificate.
+        self._tls = Identities(self.folder, "bench").of("superlink", "broker", [SERVER_ADDRESS])
+        connection = CONNECTION.format(ca=self.ca_file())
+        for file, text in ((self.folder / "app/pyproject.toml", APP), (self.folder / ".flwr/config.toml", connection)):
             file.parent.mkdir()
             file.write_text(text)
         for module in Path(__file__).parents[1].glob("apps/flower_*.py"):
             shutil.copy(module, self.folder / "app")
 
+    def ca_file(self) -> Path:
+        return Path(self._tls.ca)
+
     def start_server(self) -> None:
-        options = ["--insecure", f"--host={SERVER_ADDRESS}", f"--port={PORT}", "--disable-runtime-dependency-installation"]
+        tls = [f"--ssl-ca-certfile={self._tls.ca}", f"--ssl-certfile={self._tls.certificate}", f"--ssl-keyfile={self._tls.key}"]
+        options = [*tls, f"--host={SERVER_ADDRESS}", f"--port={PORT}", "--disable-runtime-dependency-installation"]
         self.deployment.start(SERVER, "superlink", "flower-superlink", *options, "--database", self.folder / "state.db")
         self.deployment.wait("the SuperLink to listen", lambda: listens(PORT))
 
     def node_command(self, slot: int) -> list[str | Path]:
-        return ["flower-supernode", "--insecure", f"--superlink={SERVER_ADDRESS}:{PORT}", f"--port={PORT + 1 + slot}"]
+        return ["flower-supernode", f"--root-certificates={self.ca_file()}", f"--superlink={SERVER_ADDRESS}:{PORT}", f"--port={PORT + 1 + slot}"]
 
     def joined(self) -> bool:
         return all(self.deployment.logged(node, text) for node in self.nodes for text in ("SuperNode ID", "Starting Flower SuperExec"))

@@ -1,4 +1,4 @@
-"""foglearn as on real machines, but in plain text like its peers: `fogctl broker init --insecure`, and the defaults of all daemons."""
+"""foglearn as on real machines, with its defaults: TLS, enrolled nodes and sealed jobs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from safetensors.numpy import load_file
 
 from bench.peers.apps.workload import Arrays, Workload
 from bench.peers.deployment import SERVER, Failed
-from bench.peers.network import SERVER_ADDRESS, listens
+from bench.peers.network import ON_NODES, SERVER_ADDRESS, listens
 from bench.peers.systems.base import PORT, System
 from bench.peers.workloads import SEED
 from fog_common.errors import Unreachable
@@ -43,18 +43,29 @@ def job_file(workload: Workload) -> dict[str, Any]:
 
 class Foglearn(System):
     title = package = "foglearn"
+    enrolment_ports = (PORT + 1,)
     _closed = 0
     _last_round = 0
 
     def configure(self) -> None:
-        nodes = [f"--node={node}" for node in self.nodes]
-        self.deployment.run(
-            "init", *AS_USER, "fogctl", "broker", "init", "--insecure", f"--listen={SERVER_ADDRESS}:{PORT}", "--out", self.folder, *nodes
-        )
-        for slot, node in enumerate(self.nodes):
-            with (self.folder / f"agent-{node}.yaml").open("a") as file:
-                file.write(f"datasets: {json.dumps({'rows': str(self.workload.rows_file(slot))})}\n")
+        self.deployment.run("init", *AS_USER, "fogctl", "broker", "init", f"--listen={SERVER_ADDRESS}:{PORT}", "--out", self.folder)
         (self.folder / "job.yaml").write_text(json.dumps(job_file(self.workload)))
+
+    def enrol(self) -> None:
+        answer = self.deployment.run("enroll", "fogctl", "enroll", *self.nodes, "--json", "--timeout=60", "--config", OPERATOR)
+        for slot, (node, each) in enumerate(zip(self.nodes, json.loads(answer)["data"]["lines"], strict=True)):
+            config = self.folder / f"agent-{node}.yaml"
+            self.deployment.run(f"join-{node}", *ON_NODES, "fog-agent", "join", each["line"], "--config", config)
+            with config.open("a") as file:
+                file.write(f"datasets: {json.dumps({'rows': str(self.workload.rows_file(slot))})}\n")
+
+    def ca_file(self) -> Path:
+        return self.folder / "ca.crt"
+
+    def encryption(self) -> str:
+        if not self._client.ask(ReadJob(JOB, self._last_round)).sealed:
+            raise Failed("the job is not sealed")
+        return f"{super().encryption()}, sealed"
 
     def start_server(self) -> None:
         if (mosquitto := find_mosquitto()) is None:

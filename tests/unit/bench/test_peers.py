@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import socket
+import ssl
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +17,8 @@ import numpy as np
 import psutil
 import pytest
 import torch
-from bench.peers import environments, workloads
-from bench.peers.__main__ import command, main, measure, parser, turns
+from bench.peers import environments, network, workloads
+from bench.peers.__main__ import PAGE, command, main, measure, parser, turns
 from bench.peers.apps.training import Trainer
 from bench.peers.deployment import SERVER, Deployment, Failed
 from bench.peers.results import Result, latest
@@ -23,9 +27,11 @@ from bench.peers.systems.foglearn import job_file
 from bench.peers.table import table, with_table
 from bench.peers.trial import Trial
 
+from fog_common.program.ports import HOST
 from fog_learning.job.sections import JobFile
 from fog_learning.models.build import build
 from fog_learning.models.zoo import MlpParameters, mlp
+from foglearn.fleet.identities import Identities
 from support.source import ROOT
 
 
@@ -65,14 +71,33 @@ def test_repeats_show_median_range_and_missing_runs() -> None:
     assert cells(results, "FedAvg round")[0] == "2.00 s (1.00 – 9.00) in 3 of 4 runs"
 
 
-def test_the_readme_takes_the_table_with_date_versions_and_command() -> None:
-    page, text = (ROOT / "README.md").read_text(), table([result("flower")])
+def test_the_results_page_takes_the_table_with_versions_and_command() -> None:
+    page, text = (ROOT / PAGE).read_text(), table([result("flower")])
     written = with_table(page, text)
-    assert all(word in written for word in ("2026-01-02 by `make bench-peers`", "Flower 1.2 ", "## Licence"))
+    assert all(word in written for word in ("Measured by `make bench-peers`", "Flower 1.2 ", "## Deployments")) and "2026" not in written
     assert with_table(with_table(page, "older"), text) == written
     with pytest.raises(ValueError, match="add the lines"):
         with_table("", text)
-    assert command(parser().parse_args(["--envs", "/here", "--readme", "--repeats", "3"])) == 'make bench-peers ARGS="--repeats 3"'
+    assert command(parser().parse_args(["--envs", "/here", "--docs", "--repeats", "3"])) == 'make bench-peers ARGS="--repeats 3"'
+    assert parser().parse_args(["--readme"]).docs
+
+
+@pytest.mark.parametrize("listener", ["trusted", "other CA", "plain"])
+def test_only_a_listener_with_a_certificate_of_the_ca_passes_for_tls(tmp_path: Path, listener: str) -> None:
+    ours, other = (Identities(tmp_path / name, name).of("broker", "broker", [HOST]) for name in ("ours", "other"))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(ours.certificate, ours.key)
+
+    def answer(server: socket.socket) -> None:
+        with contextlib.suppress(OSError), server.accept()[0] as connection:
+            with connection if listener == "plain" else context.wrap_socket(connection, server_side=True) as peer:
+                peer.recv(1)
+
+    with ThreadPoolExecutor(1) as pool, socket.create_server((HOST, 0)) as server:
+        server.settimeout(30)
+        pool.submit(answer, server)
+        with contextlib.nullcontext() if listener == "trusted" else pytest.raises(OSError):
+            assert network.handshake(server.getsockname(), Path((other if listener == "other CA" else ours).ca)).startswith("TLSv1.")
 
 
 def test_a_newer_result_replaces_only_its_own_part_and_a_failure_loses_nothing(tmp_path: Path) -> None:
