@@ -23,10 +23,10 @@ RESULTS: Final = Path(__file__).parent / "results" / "latest.json"
 BARS: Final[dict[str, tuple[str, float, str]]] = {
     "round_ratio": ("at most", 1.4, "FedAvg round / bare paho loop, 4 nodes x 1 M, wall"),
     "round_cpu_ratio": ("at most", 1.4, "the same by the CPU of all processes"),
-    "round_late_ratio": ("", 0.0, "by wall with late: accept, where an update waits for its Save"),
+    "round_late_ratio": ("", 0.0, "wall time with late: accept, where an update waits for its checkpoint"),
     "small_ratio": ("at most", 3.0, "FedAvg round / bare paho loop, 2 nodes x 0.1 M, wall"),
     "small_cpu_ratio": ("", 0.0, "the same by the CPU of all processes"),
-    "small_late_ratio": ("", 0.0, "by wall with late: accept, where an update waits for its Save"),
+    "small_late_ratio": ("", 0.0, "wall time with late: accept, where an update waits for its checkpoint"),
     "wire_ratio": ("at most", 1.05, "bytes that the broker received / ideal payload"),
     "daemon_rss_mb": ("at most", 40.0, "memory of an idle daemon, MB"),
     "daemon_tls_rss_mb": ("at most", 40.0, "the same with TLS and a certificate"),
@@ -71,7 +71,7 @@ def main() -> int:
             "learner",
         ),
         default=None,
-        help="a part: round time, the same with TLS and sealing, bytes and memory, workers, the op, the codecs, split training, the simulator, what it costs to be seen, planning of data movement, serving, serving with a cut, a team in one process, a Learner beside its plain script",
+        help="a part: round time, the same with TLS and sealing, bytes and memory, workers, the op, the codecs, split training, the simulator, the cost of metrics, planning of data movement, serving, serving with a cut, a team in one process, a Learner beside its plain script",
     )
     options = parser.parse_args()
     results: dict[str, Any] = {}

@@ -131,7 +131,7 @@ def running(nodes: int, spec: dict[str, Any], warmup: int = WARMUP, kind: Callab
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
         mounts = [part for part in psutil.disk_partitions(all=True) if Path(folder).resolve().is_relative_to(part.mountpoint)]
         if max(mounts, key=lambda part: len(part.mountpoint)).fstype in ("tmpfs", "ramfs"):
-            raise SystemExit(f"bench: {folder} is in memory, where a Save costs too little; set TMPDIR to a folder on a disk")
+            raise SystemExit(f"bench: {folder} is in memory, where a checkpoint costs too little; set TMPDIR to a folder on a disk")
         with kind(Path(folder), nodes, broker="mosquitto") as fleet, fleet.client() as client:
             fleet.wait_for_nodes(client, nodes + 1)
             yield Running(fleet, client, spec, warmup)

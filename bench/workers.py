@@ -18,7 +18,7 @@ from bench.rounds import JOB, NODES
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 
 BARS: Final[dict[str, tuple[str, float, str]]] = {
-    "server_rss_mb": ("at most", 90.0, "peak memory of FedAvg's server worker without central rating, MB"),
+    "server_rss_mb": ("at most", 90.0, "peak memory of FedAvg's server worker without central evaluation, MB"),
     "torch_start_s": ("at most", 2.5, "CPU seconds from start to ready of a worker that needs torch"),
     "light_start_s": ("at most", 0.5, "CPU seconds from start to ready of a worker that does not"),
     "first_round_s": ("", 0.0, "seconds from submit to the first closed round, 5 workers on this machine"),

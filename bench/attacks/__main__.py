@@ -46,7 +46,7 @@ def simulated(first: int, seconds: float) -> Iterator[str]:
     seed, until = first, time.monotonic() + seconds
     while time.monotonic() < until:
         yield from (f"simulated, seed {seed}: {text}" for text in attacked(seed, clean(seed)))
-        yield from (f"coded updates, seed {seed}: {text}" for text in forged(seed))
+        yield from (f"compressed updates, seed {seed}: {text}" for text in forged(seed))
         seed += 1
     sys.stdout.write(f"simulated: seeds {first} to {seed - 1}\n")
 

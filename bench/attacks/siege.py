@@ -102,7 +102,7 @@ class Siege:
         for heard in () if later else reversed(self.watcher.heard.copy()):
             if frame := self._letter(heard, sender, about):
                 return frame
-        heard = self.watcher.first(f"a letter of {sender}", lambda heard: self._letter(heard, sender, about) is not None, after)
+        heard = self.watcher.first(f"a message of {sender}", lambda heard: self._letter(heard, sender, about) is not None, after)
         return Frame.of(heard.payload)
 
     def own(self, node: str) -> Frame:

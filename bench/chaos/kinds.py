@@ -1,4 +1,4 @@
-"""The single faults that are measured, as schedules. Names are those of the table in docs/design/recovery.md."""
+"""The single faults that are measured, as schedules."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ def line(outcome: Outcome, at_s: float) -> str:
 
 
 def table(outcomes: Sequence[Outcome], real_s: float, small_disks: bool) -> str:
-    """Markdown, for docs/design/recovery.md."""
+    """Markdown, the source of docs/results/fault-tolerance.md."""
     names = list(dict.fromkeys(outcome.name for outcome in outcomes))
     lines = [
         "",

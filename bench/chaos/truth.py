@@ -85,7 +85,7 @@ def violations_of_team(status: Mapping[str, Any], rounds: int) -> list[str]:
     for record in history:
         updates, transitions = updates + record["updates"], transitions + record["examples"]
         if (told := (record["updates_so_far"], record["transitions_so_far"])) != (updates, transitions):
-            found.append(f"round {record['round']} tells {told} updates and transitions so far, the rounds have {(updates, transitions)}")
+            found.append(f"round {record['round']} reports {told} updates and transitions so far, the rounds have {(updates, transitions)}")
     return found or ([] if history[-1]["updates"] else ["the last round has no update"])
 
 

@@ -1,6 +1,11 @@
 """Seeded jobs of every training method, and the digests of the weights that they end with: what a change of the code may not change by accident.
 
 python -m bench.digests [--base COMMIT] [--live] [--json] [--only NAME ...]
+
+`make digests BASE=COMMIT` runs the jobs of `jobs.py` with this tree, uncommitted changes included, and with that commit, and compares their shared
+and personalised models bit for bit. Metrics, bytes, energy, faults and wireless links are not compared. The exit code is 1 if a job is DIFFERENT or
+has FAILED in this tree, or if none is equal. A job that the base cannot run is `not compared`. `--live` leaves out the jobs whose weights depend on
+the speed of the nodes. Digests may differ between machines, so none are stored.
 """
 
 from __future__ import annotations

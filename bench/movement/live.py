@@ -79,11 +79,11 @@ def figures(costs: RowCosts) -> tuple[str, ...]:
 def main() -> int:
     say = sys.stdout.write
     say(f"{NODES} nodes; {WORDS}\n")
-    say("unit of all costs: seconds = processing (for which a node was busy with rows, as its trainer measured)\n")
-    say("  + transfer (bytes of the rows sent / measured rate of the slower link) + discarded rows x f\n")
-    say(f"  f = {DISCARD:g} times the mean time to process a row, measured in the round before\n")
+    say("unit of all costs: seconds = processing (for which a node was busy with examples, as its trainer measured)\n")
+    say("  + transfer (bytes of the examples sent / measured rate of the slower link) + discarded examples x f\n")
+    say(f"  f = {DISCARD:g} times the mean time to process an example, measured in the round before\n")
     trials: dict[str, list[Trial]] = {arm: [] for arm in ARMS}
-    columns = ("arm", "cost", "processing", "transfer", "discards", "rows sent", "discarded", "accuracy", "wall")
+    columns = ("arm", "cost", "processing", "transfer", "discards", "examples sent", "discarded", "accuracy", "wall")
     with tempfile.TemporaryDirectory() as folder, UnequalFleet(Path(folder), NODES, broker="mosquitto") as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, NODES + 1)
         say(f"measured by the agents: {links(fleet, client)}\n")

@@ -36,7 +36,7 @@ def costs(nodes: int, method: str) -> dict[str, float]:
 
     return {
         "heartbeat without a job, µs": heartbeat_us(),
-        "submit, place and tell, s": cpu_s(lambda: fleet.submit(method)),
+        "submit, place and notify, s": cpu_s(lambda: fleet.submit(method)),
         "from then until all train, s": cpu_s(fleet.until_training),
         "heartbeat in the job, µs": heartbeat_us(),
         "re-announcement with its presence and heartbeat, ms": 1e3 * cpu_s(reconnect) / len(fleet.agents),

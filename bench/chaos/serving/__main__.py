@@ -2,7 +2,7 @@
 
     python -m bench.chaos.serving [--plays whole,fallback,no-fallback,auto] [--turns 4] [--only "worker killed,rollout"] [--keep FOLDER]
 
-Prints a table for each play: `whole` for docs/how-to/serve.md, those with a cut for docs/results/split-inference-costs.md.
+Prints a table for each play; docs/results/serving.md has them in short form.
 Ends with 1 if a request ended as it must not (`verdict.py`), or the fleet did not come back.
 """
 

@@ -87,7 +87,7 @@ class Episode(Struct, frozen=True):
 
 
 def table(episodes: Sequence[Episode]) -> str:
-    """Markdown, for docs/how-to/serve.md: median / worst seconds."""
+    """Markdown, for docs/results/serving.md: median / worst seconds."""
     lines = [f"| fault | times | until it is over | {' | '.join(WAYS)} | errors | closed |", "|---" * (5 + len(WAYS)) + "|"]
     for fault in dict.fromkeys(episode.fault for episode in episodes):
         some = [episode for episode in episodes if episode.fault == fault]
