@@ -90,13 +90,13 @@ def test_only_a_listener_with_a_certificate_of_the_ca_passes_for_tls(tmp_path: P
 
     def answer(server: socket.socket) -> None:
         with contextlib.suppress(OSError), server.accept()[0] as connection:
-            with connection if listener == "plain" else context.wrap_socket(connection, server_side=True) as peer:
-                peer.recv(1)
+            if listener != "plain":
+                context.wrap_socket(connection, server_side=True).close()
 
     with ThreadPoolExecutor(1) as pool, socket.create_server((HOST, 0)) as server:
         server.settimeout(30)
         pool.submit(answer, server)
-        with contextlib.nullcontext() if listener == "trusted" else pytest.raises(OSError):
+        with contextlib.nullcontext() if listener == "trusted" else pytest.raises((ssl.SSLError, ConnectionError)):
             assert network.handshake(server.getsockname(), Path((other if listener == "other CA" else ours).ca)).startswith("TLSv1.")
 
 
