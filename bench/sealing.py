@@ -1,4 +1,4 @@
-"""The costs of TLS and sealing: the round of `roundtime` on four fleets that take turns, and the memory and latency of a worker that serves.
+"""The costs of TLS and sealing: the round of `roundtime` on four fleets that take turns, and the memory of a worker that serves.
 
 `secure_ratio` holds both rounds against one bare loop in plain text, so that all of TLS counts. `secure_raw_ratio` holds the round with TLS
 against a bare loop with TLS, so that only what foglearn adds counts.
@@ -32,7 +32,6 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
     "tls_ratio": ("", 0.0, "as secure_ratio, with TLS alone"),
     "sealed_ratio": ("", 0.0, "as secure_ratio, with sealing alone"),
     "secure_rss_mb": ("", 0.0, "as serve_rss_mb, with TLS and sealing"),
-    "secure_http_ms": ("", 0.0, "median latency of one image over HTTP in a fleet with TLS and sealing, ms"),
 }
 TURNS: Final = 9
 REQUESTS: Final = 1500
@@ -59,7 +58,7 @@ FLEETS: Final[dict[str, Callable[..., LocalFleet]]] = {
 
 
 def measure() -> dict[str, dict[str, Any]]:
-    return rounds() | memory() | latency()
+    return rounds() | memory()
 
 
 def rounds() -> dict[str, dict[str, Any]]:
@@ -134,20 +133,3 @@ def _serving_mb(kind: Callable[..., LocalFleet]) -> float:
         for _ in range(REQUESTS):
             asker.infer((InferTensor("input", "FP32", (1, *SHAPE), IMAGES[:1].tobytes()),))
         return memory_mb(served.pid)["value"]
-
-
-def latency() -> dict[str, dict[str, Any]]:
-    """The request of `serve_latency`, to a node with the default security settings."""
-    from bench.serving.clients import http_loop, posted
-    from bench.serving.served import IMAGES, TURN_S, Served, memory_mb
-
-    with (
-        tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
-        TlsFleet(Path(folder), 1, start_agents=False) as fleet,
-        fleet.client(60.0) as client,
-    ):
-        fleet.start_agent(fleet.agents[0])
-        fleet.wait_for_nodes(client, 1)
-        served = Served(fleet, client, "cnn", fleet.agents[0])
-        ms = [1e3 * median(http_loop(served.url, posted(served.name, IMAGES[:1]), 1, TURN_S)[0]) for _ in range(TURNS)]
-        return {"secure_http_ms": {"value": median(ms), "least": min(ms), "most": max(ms), "rss_mb": memory_mb(served.pid)["value"]}}
