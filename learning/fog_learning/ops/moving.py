@@ -85,7 +85,7 @@ def check_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], number
     if interval is None or interval.dtype != torch.int64 or interval.shape != (len(parcel["x"]),):
         raise OpError("rows were received without their intervals")
     if len(interval) and not (int(numbers["first"]) <= int(interval.min()) and int(interval.max()) <= int(numbers["last"])):
-        raise OpError("the rows received are from other intervals than the message declares")
+        raise OpError("rows were received from other intervals than the message declares")
     return {}, {"rows": float(len(interval))}
 
 

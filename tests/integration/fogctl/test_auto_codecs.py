@@ -34,7 +34,7 @@ def test_plan_status_and_metrics_name_the_slow_node_and_its_codec(
     assert len(world.run(world.submit(JOB), 12.0)["history"]) > 5  # a round is shown once its Save has a copy
     for text in (planned, " ".join(run(capsys, "job", "status", "a")[1].split())):
         assert "none for node-1, node-2: costs no time" in text
-        assert re.search(r"ternary 0.05 for far \((9|10) kB/s\): more would lengthen the round", text)
+        assert re.search(r"ternary 0.05 for far \((9|10) kB/s\): sending more would lengthen the round", text)
     assert world.coordinator.core is not None
     samples = Exporter(world.coordinator.core).collect(world.kernel.now, connected=True, rejected={})
     assert dict(samples["fog_job_codec_nodes"]) == {("a", "none", "free"): 2.0, ("a", "ternary 0.05", "time"): 1.0}

@@ -142,8 +142,8 @@ def test_a_label_beyond_the_model_is_named_by_the_worker(tmp_path: Path):
 @pytest.mark.parametrize(
     ("labels", "classes", "said"),
     [
-        ("ant dog", 3, "its labels mean ant, dog, those of the job cat, dog"),
-        ("0 1", 3, "its labels mean the numbers 0 to 1, those of the job cat, dog"),
+        ("ant dog", 3, "its labels mean ant, dog, but those of the job mean cat, dog"),
+        ("0 1", 3, "its labels mean the numbers 0 to 1, but those of the job mean cat, dog"),
         ("cat dog", 4, "its data has 4 classes, but the job's model has 3"),
     ],
 )

@@ -150,7 +150,7 @@ def test_a_worker_that_comes_later_with_another_file_waits_outside_and_is_named(
     world.run(20.0)
     assert sorted(world.live()) == ["server", "trainer-0"]
     shown = [wait["what"] for wait in world.status()["waits"]]
-    assert any("trainer-1" in what and "pi-2" in what and "is bb, the job began with aa" in what for what in shown), shown
+    assert any("trainer-1" in what and "pi-2" in what and "is bb, but the job began with aa" in what for what in shown), shown
     node.weights = "aa"
     node.restart_worker(world.now, "digits")
     world.run(20.0)

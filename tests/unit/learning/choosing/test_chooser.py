@@ -99,7 +99,7 @@ def test_faster_nodes_send_the_richest_scheme_that_costs_no_time():
     assert played.changes == []
     assert played.chooser.lines(played.live)[:3:2] == [
         "none for n2: costs no time",
-        "ternary 0.05 for n0 (100 kB/s): more would lengthen the round",
+        "ternary 0.05 for n0 (100 kB/s): sending more would lengthen the round",
     ]
 
 

@@ -64,7 +64,7 @@ def test_each_refusal_names_its_remedy():
     export = two_heads()
     for changed, blocks, most_lost, said in (
         (replace(export, exits={}), None, 0.01, r"train it with `model: \{exits"),
-        (export, ["c"], 0.01, "behind 'c'; name some of a, b"),
+        (export, ["c"], 0.01, "after 'c'; name some of a, b"),
         (replace(export, exit_table=None), None, 0.01, "`fogctl model export MODEL --precision float32`"),
         (export, None, 0.002, "1000 held-out examples cannot guarantee .* allow 0.28 or more"),
         (export, None, float("nan"), "from 0 to 100 points"),

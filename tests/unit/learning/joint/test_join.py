@@ -111,7 +111,7 @@ def spec(**method: Any) -> dict[str, Any]:
     ("method", "said"),
     [
         ({"junction": {"before": "f7"}}, "method.junction.before: the model has no block 'f7'; it has c1, c2, f1, head"),
-        ({"junction": {"before": 4}}, "method.junction.before: 4 leaves no block behind them; the model has c1, c2, f1, head"),
+        ({"junction": {"before": 4}}, "method.junction.before: 4 leaves no block after them; the model has c1, c2, f1, head"),
         ({"junction": {"before": "c1"}}, "method.junction.before: 'c1' leaves no block on the sources"),
         ({"junction": {"before": "f1"}, "stages": ["c2"]}, "method.stages: c2 must be in the model's order and come after f1"),
         ({"labels": "side"}, "method.labels: 'side': unknown source; allowed: back, front, junction"),

@@ -189,7 +189,7 @@ def test_a_member_with_other_first_weights_gets_the_whole_model():
     ("compression", "method", "said"),
     [
         (None, {"compressed": "root"}, "method.compressed: this job has no section"),
-        ({"up": "sign"}, {}, "compression.up: a vote"),
+        ({"up": "sign"}, {}, "compression.up: a majority"),
         ({"up": "auto"}, {}, "compression.up: fog cannot choose"),
         ({"up": "float16", "down": "union"}, {}, "compression.down: union"),
         (SPARSE, {"mode": "d2d"}, "method.compressed: all leaves no cluster"),
