@@ -139,7 +139,7 @@ class _Walk:
             before = _Walk(self.demands, self.where, self.links)
             whole = max(arrived, whole - sum(map(before.phase, self.demands.head_start)))
         self._part(f"{phase.role} {'evaluates' if phase.rates else 'computes'}", share * computing)
-        self._part(f"{phase.role} checkpoints", share * (ready - computing))
+        self._part(f"{phase.role} saves", share * (ready - computing))
         if phase.to:
             self._part(f"{phase.role} to {phase.to}", share * (arrived - ready))
         if beside:

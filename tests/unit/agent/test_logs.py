@@ -94,4 +94,4 @@ def test_a_worker_logs_its_tasks_and_problems_sparingly():
     reports = [(TaskState("server", 1, round=now, finished=now > 12),) for now in range(15)] + [()]
     states = [WorkerState("digits", 1, "ready", tasks=tasks, problems=("disk full",)) for tasks in reports]
     texts = [note.text for now, state in enumerate(states) for note in diary.notes(now, state)]
-    assert texts == ["server begins", "disk full", "server is in round 10", "server has finished", "server no longer runs here"]
+    assert texts == ["server starts", "disk full", "server is in round 10", "server has finished", "server no longer runs here"]

@@ -84,7 +84,7 @@ def test_what_the_policy_allows_runs(policy: Policy):
         ("pi-1", Policy(rows_to=Circle(sites=("cloud",))), job(share=True), ""),
         ("pi-1", Policy(rows_to=Circle(sites=("cloud",))), job("pi-9", share=True), "may not go to pi-9"),
         ("pi-1", Policy(rows_to=Circle(sites=("cloud", "hall"))), job("pi-9", share=True), ""),
-        ("cloud-1", Policy(rows_from=Circle(sites=("home",))), job(share=True), "rows of pi-2 may not go to cloud-1: the receiver"),
+        ("cloud-1", Policy(rows_from=Circle(sites=("home",))), job(share=True), "samples of pi-2 may not go to cloud-1: the receiver"),
         ("cloud-1", Policy(rows_from=Circle(sites=("home",), nodes=("pi-2",))), job(share=True), ""),
         ("cloud-1", Policy(rows_to=Circle()), job(share=True), ""),
         ("pi-2", Policy(rows_from=Circle()), job(share=True), ""),

@@ -93,7 +93,7 @@ def test_a_version_keeps_the_data_keys_of_its_removed_job(fleet: Fleet):
         data={"name": "rows", "local": True, "min_rows": 300, "test_limit": 70}, model={"name": "mlp", "input_shape": [2], "classes": 2}, seed=7
     )
     fleet.type("job rm m --yes")
-    assert "points on 70 rows" in fleet.type("model export m --precision float16")
+    assert "points on 70 samples" in fleet.type("model export m --precision float16")
     spec = fleet.world.status("m-v1-float16")["spec"]
     assert (spec["data"]["local"], spec["data"]["min_rows"], spec["seed"]) == (True, 300, 7)
     assert "at least 100 held-out examples, but node-1 has used 70" in fleet.type("model export m", 1)

@@ -113,7 +113,7 @@ def test_a_revoked_device_does_not_get_the_answer_that_it_waits_for():
         (as_json(outputs=[{"name": "z"}]), "a", 400, "no output 'z'"),
         (as_json(parameters={"binary_data_output": True}), "a", 400, "binary form"),
         (as_json().ljust(MESSAGE_BYTES + 1), "a", 413, "at most 1000000"),
-        (b"\x01\x00", 0, 400, "head of 8"),
+        (b"\x01\x00", 0, 400, "header of 8"),
         (as_binary(b""), 77, 400, "whole samples"),
         (as_binary(bytes(13)), 77, 400, "whole samples"),
         (as_binary(coding=2), 77, 400, "second byte"),

@@ -29,5 +29,5 @@ def test_the_caller_gets_an_operators_files_and_keeps_them_against_another_fleet
     assert "is set up" in equip_caller(operator_file(tmp_path / "ours"))
     identity = settings().identity
     assert identity is not None and Path(identity.key).parent == tmp_path / "home/foglearn" and not Path(identity.key).stat().st_mode & 0o077
-    assert "stays" in equip_caller(operator_file(tmp_path / "other"))
+    assert "was kept" in equip_caller(operator_file(tmp_path / "other"))
     assert Path(identity.ca).read_text() == (tmp_path / "ours/ca.crt").read_text()

@@ -124,7 +124,7 @@ def test_without_a_node_that_may_tell_its_means_the_job_says_what_to_do():
 
 def test_one_node_with_bytes_and_one_with_other_values_of_a_known_set_are_refused():
     usual, other = ExampleSet((2,), shift=(33.0,), divide=(78.0,)), ExampleSet((2,), moments=Moments(30, 30, (0.1, 0.1), (1.0, 1.0)))
-    assert "pi-1 has it so; pi-2 has other values" in begun(Owner("pi-1", examples=usual), Owner("pi-2", examples=other)).status()["line"]
+    assert "pi-1 has bytes; pi-2 has other values" in begun(Owner("pi-1", examples=usual), Owner("pi-2", examples=other)).status()["line"]
 
 
 def test_per_node_the_job_notes_each_nodes_numbers_also_of_late_joiners():
