@@ -33,7 +33,7 @@ FOLDERS: Final = (
     "tests",
     "tools",
 )
-MADE: Final = ("bench/results/",)
+MADE: Final = ("bench/results/", "build/")
 """Written by a run, not part of the repository."""
 PUBLIC: Final = {f"foglearn.{name}" for name in (*foglearn.__all__, "methods")}
 """Names of the public package, and the group of entry points."""
