@@ -58,7 +58,7 @@ def spec(method: str | dict[str, Any], **sections: Any) -> dict[str, Any]:
         (spec("fedavg", nodes={"count": 1}), "adaptation.held_out: 1 of 1 nodes"),
         (spec("fedavg", nodes={"count": 3}, participation={"count": 3}), "participation.count"),
         (spec("fedavg", data={"shared": {"part": 0.1}}, privacy={"share_samples": True}), "adaptation.held_out: examples move"),
-        (spec("fedavg", adaptation={"steps": [5, 1]}), "rising"),
+        (spec("fedavg", adaptation={"steps": [5, 1]}), "ascending"),
         (spec({"name": "ditto", "layers": ["fc1"]}), "method.layers"),
         (spec({"name": "per_fedavg", "layers": ["fc1"]}), "method.layers"),
         (spec({"name": "fedper", "layers": ["fc1"]}), "set head"),
