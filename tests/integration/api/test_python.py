@@ -79,7 +79,7 @@ def test_a_job_outlasts_a_wait_and_is_paused_resumed_and_cancelled() -> None:
     fleet = connected(world := Operated())
     job = fleet.submit(spec(rounds=1000), token="once")
     assert fleet.submit(spec(rounds=1000), token="once").name == job.name
-    with pytest.raises(foglearn.TimedOut, match="goes on"):
+    with pytest.raises(foglearn.TimedOut, match="keeps running"):
         job.wait(timeout=0)
     with pytest.raises(TypeError, match="timeout="):
         job.wait(60)
