@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -91,7 +92,8 @@ def main() -> None:
         parser.error("--only matches no case")
     for name in names:
         for seed in range(arguments.seeds):
-            print(json.dumps({"case": name, "seed": seed, **CASES[name](arguments.data, seed)}), flush=True)
+            sys.stdout.write(json.dumps({"case": name, "seed": seed, **CASES[name](arguments.data, seed)}) + "\n")
+            sys.stdout.flush()
 
 
 if __name__ == "__main__":

@@ -32,7 +32,7 @@ def backend(job: JobFile, **more: object) -> TorchBackend:
 def test_the_table_is_read_as_its_job_says(tmp_path: Path):
     table = tmp_path / "machines.csv"
     table.write_text(block("text", "t10") + "1700000002000,9.5,21,busy\n")
-    assert "has no label column; say data.label" in contents("machines", str(table)).text
+    assert "has no label column; set data.label" in contents("machines", str(table)).text
     trains = backend(job_from(yaml.safe_load(block("yaml", "machines"))), paths={"plant": str(table)})
     assert trains.preflight() == []
     dataset = trains.rows.main.dataset()
@@ -43,7 +43,7 @@ def test_the_arrays_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
     exec(compile(block("python", "savez"), "docs/how-to/data.md", "exec"), {})
     text = contents("machines", str(tmp_path / "machines.npz")).text
-    assert text == "machines: 32 rows to train and 8 to test, shape [9, 128], 2 classes (busy: 20, idle: 20)"
+    assert text == "machines: 32 training and 8 test samples, shape [9, 128], 2 classes (busy: 20, idle: 20)"
 
 
 def test_the_views_are_those_of_the_page():
