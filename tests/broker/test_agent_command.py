@@ -72,5 +72,5 @@ def test_install_writes_a_unit_that_systemd_accepts(tmp_path, address):
     assert (root / "etc/foglearn/agent.yaml").read_text() == agent.config.read_text()
     program = next(line for line in unit.read_text().splitlines() if line.startswith("ExecStart="))
     assert Path(program.removeprefix("ExecStart=").split()[0]).exists()
-    verified = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
+    verified = subprocess.run(["systemd-analyze", "verify", "--man=no", unit], capture_output=True, text=True, check=False)
     assert verified.returncode == 0, verified.stderr

@@ -50,7 +50,9 @@ def unit(folder: Path, name: str, *drop_ins: str) -> Path:
 )
 def test_systemd_accepts_the_unit_and_finds_it_closed_enough(tmp_path, name, drop_ins):
     path = unit(tmp_path, name, *drop_ins)
-    verify = subprocess.run(["systemd-analyze", "verify", path], capture_output=True, text=True, check=False)
+    verify = subprocess.run(
+        ["systemd-analyze", "verify", "--man=no", path], capture_output=True, text=True, check=False
+    )  # the packages have the pages
     assert verify.returncode == 0 and not verify.stderr, verify.stderr
     command = ["systemd-analyze", "security", "--offline=true", f"--threshold={EXPOSURE}", path]
     security = subprocess.run(command, capture_output=True, text=True, check=False)

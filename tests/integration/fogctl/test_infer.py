@@ -177,7 +177,7 @@ def test_only_operators_are_in_the_table_after_a_restart(monkeypatch, stays):
     if stays:
         model.infer(REQUEST.inputs)
     else:
-        with pytest.raises(Refused, match="no operator"):
+        with pytest.raises(Refused, match="not an operator"):
             model.infer(REQUEST.inputs)
 
 

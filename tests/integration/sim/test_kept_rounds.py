@@ -64,7 +64,7 @@ def test_the_best_rated_model_is_kept_alone():
 def test_a_model_that_was_not_kept_is_refused_with_the_key_that_keeps_it():
     world, _ = ended("fedavg", ROUNDS, standin_backend, keep_every=3)
     refused = world.coordinator.request("job.result", job="kept", round="2")
-    assert (refused.exit_code, refused.error) == (4, "the model of round 2 was not kept, only of 3, 5; say evaluation.keep_every in the job file")
+    assert (refused.exit_code, refused.error) == (4, "the model of round 2 was not kept, only of 3, 5; set evaluation.keep_every in the job file")
     assert world.coordinator.request("job.result", job="kept", round="5").body["round"] == 0
     assert world.coordinator.request("job.result", job="kept", round="last").exit_code == 2
 

@@ -63,7 +63,7 @@ def test_forward_and_back_without_losing_a_request():
         (b"standin:slow", "p95 2.000 ms, needed at most 1.2 x 1.000 ms", "--max-slowdown"),
         (b"standin:failing", "errors 100%, needed at most 0% + 0.1%", "--max-more-errors"),
         (b"standin:broken", "it is not a model", ""),
-        (b"damaged", "node-1: cannot get file", ""),
+        (b"damaged", "node-1: cannot fetch file", ""),
     ],
 )
 def test_a_bad_version_never_answers(content: bytes, why: str, advice: str):

@@ -156,7 +156,7 @@ def test_a_model_with_a_scale_per_node_runs_only_where_that_is_known():
     world = ServingWorld()
     model = per_node(world, "node-1", "node-2")
     world.wait(3.0)
-    assert "numbers of node-1, node-2 only" in world.refused("job.submit", spec=serving_job(model, nodes={"select": {"names": ["node-3"]}}))
+    assert "input scaling of node-1, node-2 only" in world.refused("job.submit", spec=serving_job(model, nodes={"select": {"names": ["node-3"]}}))
     assert "has no input scaling for this node" in world.serve(model).servers()["node-3"].note
     assert {node: world.nodes[node].core.slots["s"].desired.deployment.active.scale.shift for node in world.answering()} == {
         "node-1": (1.0,),

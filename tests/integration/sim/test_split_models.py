@@ -50,7 +50,7 @@ def test_rows_end_early_on_the_device_or_at_the_edge(cut: str):
     assert isinstance(answer, InferAnswer) and np.allclose(np.frombuffer(answer.outputs[0].data, np.float32), expected.ravel(), atol=1e-5)
     world.until(lambda: world.cut().rows)
     lines = "\n".join(server_lines(world.shown()))
-    assert "exit behind c1: from a confidence of" in lines and "50% of 40 samples exited early" in lines
+    assert "exit after c1: from a confidence of" in lines and "50% of 40 samples exited early" in lines
     assert rows_counted(world) == {"exit": 20, "last": 20, "fallback": 0}
 
 

@@ -77,7 +77,7 @@ def test_disks_that_are_full_everywhere():
     for number in range(1, NODES + 1):
         world.nodes[f"node-{number}"].disk.full = True
     world.wait(10.0)
-    assert status_text(world).count("cannot save") == 1
+    assert status_text(world).count("cannot write a checkpoint") == 1
 
 
 def test_different_mistakes_stay_apart():

@@ -22,7 +22,7 @@ def test_a_full_disk_in_virtual_time():
     name = world.submit(chaos.JOB)
     world.inject(Schedule([Fault(3.0, "disk_full", "cloud-1", 9.0)]))
     world.kernel.run(world.kernel.now + 9.0)
-    found = wait(world.status(name), "cloud-1: cannot save")
+    found = wait(world.status(name), "cloud-1: cannot write a checkpoint")
     assert found["since_s"] > 2.0
     assert found["until_s"] is not None
     assert found["until_s"] <= 2.0

@@ -20,7 +20,7 @@ def test_a_small_model_is_best_left_whole_and_auto_finds_that() -> None:
     assert {row.note for row in outcome.rows} == {"all blocks on device", "device only"}
     assert len(outcome.tables[0].rows) == 3 + 2 * 4 + 4
     assert outcome.findings[0].startswith("holds: simulated, lenet5, latency: auto is within 10 %")
-    assert outcome.findings[-1] == "holds: simulated: each request has the whole model's answer (0 of 120 have not)"
+    assert outcome.findings[-1] == "holds: simulated: each request has the whole model's answer (0 of 120 do not)"
 
 
 def test_the_deep_model_moves_with_the_link_and_its_time_is_foreseen() -> None:
