@@ -46,7 +46,8 @@ def keys(struct: type[Struct], prefix: str = "", defaults: Struct | None = None,
             raise ValueError(f"{struct.__module__}.{struct.__qualname__}.{field.name} needs a docstring, which describes the key {path}")
         if description.startswith(INTERNAL):
             continue
-        yield Key(path, describe(field.type), _default(default), description)
+        values = describe(field.type).replace("a mapping (key: value)", "a section" if below and not below[0][0] else "a mapping")
+        yield Key(path, values, _default(default), description)
         for step, kind in below:
             tag = "" if kind.tag_field is None else f"[{kind.tag}]"
             if tag:
