@@ -175,7 +175,7 @@ def modules(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
 def catalogue(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Commands that describe the program."""
     terminal.type("--help", "job --help", "methods list", "methods show fedavg", "models list", "models show lenet5", "paper list")
-    terminal.type("docs no-such-page")
+    terminal.type("docs no-such-page", code=2)
 
 
 def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:

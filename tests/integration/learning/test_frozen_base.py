@@ -157,7 +157,7 @@ def test_a_worker_that_comes_back_with_another_base_takes_no_part(monkeypatch: p
     world.kernel.run(60.0, lambda: entry.job.state == "running")
     world.nodes["node-1"].kill_worker()
     status = world.run(job, 5.0)
-    assert status["round"] == 1 and f"its frozen base is 0123, the job began with {entry.job.inputs.frozen}" in status["line"]
+    assert status["round"] == 1 and f"its frozen base is 0123, but the job began with {entry.job.inputs.frozen}" in status["line"]
 
 
 def test_a_change_that_the_preflight_missed_ends_the_job_with_a_way_on():
