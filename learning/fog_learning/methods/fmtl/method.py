@@ -41,7 +41,7 @@ from fog_learning.star.messages import NoUpdate, RoundCall, Update
 from fog_learning.star.settings import StarSettings
 from fog_learning.star.trainer_ops import TrainerOps
 
-GAP: Final = Headline("gap", "duality gap per example", better="less")
+GAP: Final = Headline("gap", "duality gap of a row", better="less")
 ON_ROWS: Final = "fog_learning.ops.dual_rows:"
 PLAIN: Final = "fog_learning.ops.relation:"
 
