@@ -24,12 +24,14 @@ _FROM: Final = re.compile(rf"\bfrom ({_DOTTED}) import (\([^)]*\)|[\w, ]+)")
 _NAMED: Final = re.compile(rf"(?<![\w/.-]){_DOTTED}")
 _RUN: Final = re.compile(rf"-m,? ({_DOTTED})")
 _REFERENCED: Final = re.compile(r"^::: (\S+)$", re.MULTILINE)
+_NOT_PROMISED: Final = ("compatibility.md", "write-a-method.md")
+"""Pages that also name deprecated or internal modules, and say so."""
 _BY_POSITION: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 
 
 def imports(root: Path = ROOT) -> Iterator[str]:
     """The lines for a source tree, which must be the one that is imported."""
-    pages = [page for page in (root / "docs").rglob("*.md") if page.parent.name != "adr" and page.name != "compatibility.md"]
+    pages = [page for page in (root / "docs").rglob("*.md") if page.parent.name != "adr" and page.name not in _NOT_PROMISED]
     examples = [file for file in (root / "examples").rglob("*") if file.suffix in (".py", ".yaml", ".md")]
     with warnings.catch_warnings(action="ignore"):
         for file in (root / "README.md", *pages, *examples, *(root / "tests").rglob("test_new_method.py")):
