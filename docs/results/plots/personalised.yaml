@@ -1,8 +1,8 @@
 panels:
   - title: Nodes that trained
     kind: line
-    x: {label: adaptation steps}
-    y: {label: accuracy}
+    x: {label: Adaptation steps}
+    y: {label: Accuracy}
     series:
       fedavg: {x: [0, 1, 5, 20], y: [0.926, 0.934, 0.944, 0.948]}
       per_fedavg, first order: {x: [0, 1, 5, 20], y: [0.921, 0.933, 0.944, 0.946]}
@@ -11,8 +11,8 @@ panels:
       training alone: {x: [0, 1, 5, 20], y: [0.903, 0.903, 0.903, 0.903]}
   - title: Nodes that never trained
     kind: line
-    x: {label: adaptation steps}
-    y: {label: accuracy}
+    x: {label: Adaptation steps}
+    y: {label: Accuracy}
     series:
       fedavg: {x: [0, 1, 5, 20], y: [0.891, 0.917, 0.934, 0.940]}
       per_fedavg, first order: {x: [0, 1, 5, 20], y: [0.890, 0.917, 0.928, 0.937]}
