@@ -266,7 +266,7 @@ class Client:
         return None
 
     def _unreachable(self) -> Unreachable:
-        return Unreachable(f"the broker {self.where} cannot be reached ({self._why}); is it running, and is --broker right?")
+        return Unreachable(f"the broker {self.where} cannot be reached ({self._why}); is it running, and is --broker or $FOGLEARN_BROKER right?")
 
 
 def _body(reply: Reply) -> Any:

@@ -30,7 +30,8 @@ def read_key(given: Path | str | None) -> Ed25519PrivateKey:
     try:
         return signing.private_key(path.read_bytes(), passphrase)
     except OSError as error:
-        raise ConfigError(f"key {path}: {error.strerror}; `fogctl model key --new` makes one, --key FILE names another") from None
+        hint = "`fogctl model key --new` makes one, and --key FILE or $FOGLEARN_SIGNING_KEY names another (on the demo, use the one that it printed)"
+        raise ConfigError(f"key {path}: {error.strerror}; {hint}") from None
     except ValueError as error:
         raise ConfigError(f"key {path}: {error}") from None
 

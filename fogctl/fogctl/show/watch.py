@@ -177,7 +177,7 @@ def summary(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
     rows += moved_rows(status.rows_moved)
     if details:
         rows += predicted_lines(status.plan)
-    by_plane = {"up": sent.up, "down": sent.down, "d2d": sent.d2d, "cast": sent.cast}
+    by_plane = {"up": sent.up, "down": sent.down, "d2d": sent.d2d, "broadcast": sent.cast}
     rows += [(f"bytes {plane}", size(count)) for plane, count in by_plane.items() if count]
     ratio = f" ({sent.total / sent.ideal:.3f} times the tensors alone)" if sent.ideal and details else ""
     rows.append(("bytes in all", size(sent.total) + ratio))
@@ -207,13 +207,13 @@ def predicted_lines(plan: PlanReport | None) -> list[tuple[str, str]]:
 
 
 def _step_bytes(step: StepBytes, wall_s: float) -> list[tuple[str, str]]:
-    """('bytes a step', '81.0 kB measured, 74.5 kB by formula, +8.7 % (tensors alone +2.2 %); the paper counts 41.2 kB'), and the comparisons."""
+    """('bytes per step', '81.0 kB measured, 74.5 kB by formula, +8.7 % (tensors alone +2.2 %)'), and the comparisons."""
     formula = f"{size(step.formula)} by formula"
     if step.measured is not None:
         formula = f"{size(step.measured)} measured, {formula}"
     if step.error is not None and step.tensors is not None:
         formula += f", {100 * step.error:+.1f} % (tensors alone {100 * (step.tensors / step.formula - 1):+.1f} %)"
-    formula += "" if step.paper is None else f"; the paper counts {size(step.paper)}"
+    formula += "" if step.paper is None else f"; the source paper's formula gives {size(step.paper)}"
     pace = [(f"{step.step}s", f"{step.steps:.0f}, {step.steps / wall_s:.1f} per second")] if step.compared and wall_s else []
     compared = [(f"  {title}", f"{size(sent)} by formula") for title, sent in step.compared.items()]
     return [*pace, (f"bytes per {step.step}", formula), *compared]

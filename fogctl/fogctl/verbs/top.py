@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from foglearn.client import Client
 
 PLANES: Final = ("up", "down", "d2d", "cast")
+_LABELS: Final = {"cast": "broadcast"}
 Rates = dict[str, float | None]
 """plane -> payload bytes/s; None: unknown."""
 BARS: Final = "▁▂▃▄▅▆▇█"
@@ -145,7 +146,7 @@ def head(screen: Screen) -> list[str]:
         f"{running} {'job' if running == 1 else 'jobs'} running",
         f"power {sum(watts):.1f} W" if watts else "power unknown",
     ]
-    return ["   ".join(parts), "traffic: " + "   ".join(f"{plane} {_rate(screen.rates[plane])}" for plane in PLANES)]
+    return ["   ".join(parts), "traffic: " + "   ".join(f"{_LABELS.get(plane, plane)} {_rate(screen.rates[plane])}" for plane in PLANES)]
 
 
 def node_row(node: TopNode) -> tuple[str, ...]:

@@ -35,7 +35,7 @@ def validate(
     subject = f"{where} {job.data.name}" if method_of(job).reads_data else sizes
     line = f"{file}: ok: {job.name}, {job.method['name']} over {model_name(job.model)}, {subject}, {rounds_of(job)} rounds"
     if job.learner is not UNSET:
-        code = f"in {job.learner.project}" if job.learner.project else "installed on the nodes"
+        code = f"in {job.learner.project}" if job.learner.project else "not beside the job file, so the nodes must have it installed"
         line = f"{file}: ok: {job.name}, {job.method['name']} over {job.learner.reference} ({code}), {rounds_of(job)} rounds"
     if "registry" in job.model:
         line = f"{file}: ok: {job.name}, {job.method['name']} {job.model['registry']}; `fogctl plan` also asks the registry and the nodes"

@@ -57,6 +57,8 @@ def with_project(job: JobFile, folder: Path) -> JobFile:
     module = job.learner.reference.partition(":")[0].partition(".")[0]
     if job.learner.project and not project.is_dir():
         raise ConfigError(f"learner.project: {project} is not a folder")
+    if (written := job.learner.reference.partition(":")[0]).endswith(".py") and (project / written).is_file():
+        raise ConfigError(f"learner: name the module without .py, as in {job.learner.reference.replace('.py:', ':')!r}")
     if not (job.learner.project or (project / f"{module}.py").is_file() or any((project / module).glob("*.py"))):
         return job
     return replace(job, learner=replace(job.learner, project=str(project)))

@@ -63,7 +63,8 @@ class Context:
         if found := next((place for place in map(Path.expanduser, places) if place.exists()), None):
             return found
         where = f" in {', '.join(map(str, places))}" if places else ""
-        raise ConfigError(f"{what} {name} not found{where}; name the place under `{key}:` in the agent's configuration, or set $FOGLEARN_DATA")
+        hint = f"name the place under `{key}:` in the agent's configuration, or set $FOGLEARN_DATA before you start the agent, demo or simulation"
+        raise ConfigError(f"{what} {name} not found{where}; {hint}")
 
 
 @dataclass

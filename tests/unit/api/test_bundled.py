@@ -14,7 +14,7 @@ from support.paths import ROOT
 
 def test_the_wheel_and_the_image_take_the_bundled_files() -> None:
     wheel = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
-    assert tuple(path for path in wheel["only-include"] if wheel["sources"][path.split("/")[0]]) == PARTS
+    assert tuple(path for path in wheel["only-include"] if wheel["sources"][path.split("/")[0]]) == (*PARTS, "docs")
     allowed = tuple(line[1:] for line in (ROOT / "deploy/coordinator.Dockerfile.dockerignore").read_text().split() if line[0] == "!")
     assert [path for path in wheel["only-include"] if not path.startswith(allowed)] == []
 

@@ -76,7 +76,10 @@ def test_bad_input_is_one_line_and_exit_2(capsys: pytest.CaptureFixture[str], ar
 def test_no_broker_is_exit_3(capsys: pytest.CaptureFixture[str], closed_port: int) -> None:
     code, out, err = run(capsys, "job", "list", "--broker", f"127.0.0.1:{closed_port}", "--timeout", "0.3")
     assert (code, out) == (3, "")
-    assert re.fullmatch(rf"error: the broker 127\.0\.0\.1:{closed_port} cannot be reached \([^\n]*\); is it running, and is --broker right\?\n", err)
+    assert re.fullmatch(
+        rf"error: the broker 127\.0\.0\.1:{closed_port} cannot be reached \([^\n]*\); is it running, and is --broker or \$FOGLEARN_BROKER right\?\n",
+        err,
+    )
 
 
 def test_methods_and_models_are_listed(capsys: pytest.CaptureFixture[str]) -> None:

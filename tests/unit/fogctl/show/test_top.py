@@ -38,7 +38,7 @@ def test_the_screen_shows_nodes_jobs_and_bytes_per_second():
     body = with_rates(fleet.look(ReadTop()), before)
     text = lines(body)
     assert text[0] == "3 of 3 nodes online   1 job running   power 12.8 W"
-    assert text[1] == "traffic: up 29.3 KiB/s   down 58.6 KiB/s   d2d 87.9 KiB/s   cast 117.2 KiB/s"
+    assert text[1] == "traffic: up 29.3 KiB/s   down 58.6 KiB/s   d2d 87.9 KiB/s   broadcast 117.2 KiB/s"
     (pi,) = [line for line in text if line.startswith("pi-1")]
     assert pi.split() == [
         "pi-1",

@@ -178,7 +178,7 @@ def test_the_closing_table_names_its_numbers_and_keeps_predictions_for_who_asks(
     short, whole = "\n".join(summary_lines(status, details=False)), "\n".join(summary_lines(status))
     assert "accuracy on held-out data" in short and "training loss" in short
     assert "predicted" not in short and "formula" not in short and "paper" not in short and "tensors alone" not in short
-    assert "12.0 ms predicted" in whole and "the paper counts 500 B" in whole and "tensors alone" in whole
+    assert "12.0 ms predicted" in whole and "paper's formula gives 500 B" in whole and "tensors alone" in whole
 
 
 def test_a_headline_number_that_is_no_accuracy_is_shown_with_its_unit() -> None:

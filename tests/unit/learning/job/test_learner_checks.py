@@ -55,6 +55,13 @@ def test_the_project_is_the_job_files_folder_if_the_module_is_there(tmp_path, fi
     assert load_job(tmp_path / "job.yaml").learner.project == (project and str((tmp_path / project).resolve()))
 
 
+def test_a_module_that_is_named_by_its_file_is_refused(tmp_path):
+    (tmp_path / "mine.py").touch()
+    (tmp_path / "job.yaml").write_text("name: a\nmethod: {name: fedavg}\nlearner: {import: 'mine.py:Mine'}\n")
+    with pytest.raises(ConfigError, match=r"job.yaml:3: learner: name the module without .py, as in 'mine:Mine'"):
+        load_job(tmp_path / "job.yaml")
+
+
 def test_a_project_that_is_no_folder_is_refused_with_its_line(tmp_path):
     (tmp_path / "job.yaml").write_text("name: a\nmethod: {name: fedavg}\nlearner:\n  import: 'mine:Mine'\n  project: nowhere\n")
     with pytest.raises(ConfigError, match=r"job.yaml:5: learner.project: .*nowhere is not a folder"):
