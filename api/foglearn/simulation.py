@@ -115,7 +115,8 @@ def simulate(
         faults: A file with a fault schedule.
         level: "chunk" sends frames as a live fleet does; "message" is faster for large models on many nodes.
         seed: The seed for the differences between nodes, jitter and packet loss. The job has its own seed.
-        local: Only train, without simulating links, times, bytes and energy. This is faster and learns the same.
+        local: Only train, without simulating links, times, bytes and energy. This is faster, and learns the same unless timing matters,
+            as with deadlines or asynchronous rounds.
         limit_s: Give up after this many simulated seconds.
         allow_models: Installed modules of your own that the job may run.
         progress: As for `Job.wait`. With `local=True` the rounds are reported at the end.

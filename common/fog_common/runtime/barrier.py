@@ -106,7 +106,7 @@ class Barrier:
             if isinstance(command, Rewind) and command.label >= label:
                 break  # it leads to this Save
             if isinstance(command, RunOn):
-                raise OpError(f"the RunOn of {command.op} stands behind Save {label}, which cannot keep it; return it from a later step")
+                raise OpError(f"the RunOn of {command.op} follows checkpoint {label}, which cannot keep it; return it from a later step")
             if not isinstance(command, Run):
                 refuse_transient(refs_in(command), name)
             fixed = map_refs(command, if_known)

@@ -90,7 +90,10 @@ def register(app: typer.Typer) -> None:
             Path | None, typer.Option("--out", metavar="DIR", help="Write the result to this folder, as `fogctl job result` does.")
         ] = None,
         local: Annotated[
-            bool, typer.Option("--local", help="Only train, without simulating links, times, bytes and energy. This is faster and learns the same.")
+            bool,
+            typer.Option(
+                "--local", help="Only train, without links, times, bytes and energy. It is faster, and learns the same unless timing matters."
+            ),
         ] = False,
         seed: Annotated[
             int, typer.Option("--seed", help="Seed for the differences between nodes, jitter and packet loss. The job has its own seed.")

@@ -97,7 +97,7 @@ class Data(Struct, frozen=True, forbid_unknown_fields=True):
     """If `true`, each node trains on its own files, which its agent finds under `name`, and nothing is partitioned. If `false`, all nodes have the
     same data set and each uses one part of it."""
     views: dict[Id, Transform | View] = {}
-    """For methods with several sources (`fpl` and `split`): instead of a part of the examples, each slot has its own view of all of them. This maps
+    """Gives each slot its own view of all examples, instead of a part of them. `fpl` and `split` need this, and `fedavg` accepts it. It maps
     each source's name to a transform or to a section that describes the view, in slot order."""
     arrive: Arrivals | None = None
     """Makes the training examples arrive gradually while the job runs, as network-aware learning needs. If the section is left out, all examples are
