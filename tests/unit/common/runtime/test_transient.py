@@ -121,4 +121,4 @@ def test_a_run_on_works_between_the_saves_of_a_lockstep_task_and_is_refused_behi
     net.compute()
     assert net.heard("root") == ["Started", "Ran fill", "Rewound 1"]
     net = begun(Save(1), RunOn("on", {}, ("on",), argument=b"raw"), tolerant=True)
-    assert "the RunOn of on stands behind Save 1" in net.hosts["n"].task_states(0.0)[0].why
+    assert "the RunOn of on follows checkpoint 1" in net.hosts["n"].task_states(0.0)[0].why
