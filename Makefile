@@ -83,6 +83,7 @@ docs: $(READY)
 	@$(MAKE) --no-print-directory site
 
 site: $(READY)
+	$(BIN)/python -m tools.reference --check
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
 # lint and the site take one core, so they run beside the tests

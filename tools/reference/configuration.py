@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from msgspec import Struct
+
 from fog_agent.config import AgentConfig
 from fog_coordinator.shell.config import CoordinatorConfig
 from fog_sim.faults import Schedule
@@ -17,7 +19,7 @@ INTRODUCTION: Final = """# Configuration
 
 Every key of the programs' and the simulator's YAML files. They are as strict as [the job file](job-file.md), and the tables read the same way."""
 
-FILES: Final = {
+FILES: Final[dict[str, tuple[type[Struct], str]]] = {
     "agent": (AgentConfig, "`/etc/foglearn/agent.yaml`, or the file of `fog-agent --config`. See [the guide](../how-to/agent.md)."),
     "coordinator": (
         CoordinatorConfig,

@@ -14,5 +14,10 @@ def text(words: str) -> str:
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Return a table, or '' without rows."""
-    lines = ["| " + " | ".join(cell.replace("|", "\\|") for cell in row) + " |" for row in rows]
+    lines = ["| " + " | ".join(map(_cell, row)) + " |" for row in rows]
     return "\n".join([f"| {' | '.join(columns)} |", "|---" * len(columns) + "|", *lines]) if lines else ""
+
+
+def _cell(cell: str) -> str:
+    """Escape the bars. MkDocs would show the backslash inside a code span, so the span is closed around each bar."""
+    return "`".join(part.replace("|", "`\\|`" if number % 2 else "\\|") for number, part in enumerate(cell.split("`")))

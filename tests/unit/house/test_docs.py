@@ -1,4 +1,4 @@
-"""The docs name files and modules that exist, the code points to pages that exist, and the generated reference is current."""
+"""The docs name files and modules that exist, and the code points to pages that exist. `make site` checks the rest."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from tools import reference
 
 import foglearn
 from fog_learning.job.sections import JobFile
@@ -72,11 +71,6 @@ def missing(text: str, folder: Path) -> list[str]:
 def test_what_the_documentation_names_exists(path: str) -> None:
     file = ROOT / path
     assert missing(file.read_text(encoding="utf-8"), file.parent) == []
-
-
-def test_the_generated_reference_is_current() -> None:
-    stale = [name for name, text in reference.pages().items() if (DOCS / "reference" / name).read_text(encoding="utf-8") != text]
-    assert not stale, "run `make docs`"
 
 
 def test_the_reference_has_every_section_of_a_job_and_every_public_name() -> None:

@@ -119,7 +119,7 @@ def test_tensors_alone_are_the_formula_and_what_else_was_sent_is_shown(method: d
     text = dict(summary(status))["bytes per step"]
     assert "measured" in text
     assert "by formula, +" in text
-    assert "the paper counts" in text
+    assert "the source paper's formula gives" in text
 
 
 def test_a_job_without_a_formula_says_nothing_of_it() -> None:

@@ -142,7 +142,7 @@ def test_a_status_says_what_is_waited_for_and_labels_its_figures() -> None:
     assert lines[1] == "  3 of 4 updates, waiting for pi-3, closes in 12 s at the latest (for 8 s so far)"
     assert any(line.endswith("12.0 J (modelled)") for line in lines)
     unknown = summary_lines(status_of("finished", 3, energy_j=Energy(), metrics={}))
-    assert "energy        unknown" in unknown
+    assert ["energy", "unknown"] in [line.split() for line in unknown]
     assert not any("accuracy" in line for line in unknown)
 
 
