@@ -41,6 +41,10 @@ class Reader:
             elif block.title:
                 (self.commands.home / block.title).write_text(block.text)
 
+    def open_a_new_terminal(self) -> None:
+        for name in self._exports:
+            del self.commands.environment[name]
+
     def _type(self, line: str) -> None:
         if line == DEMO:
             self.demo = self.commands.start("fogctl demo --stay", stdout=subprocess.PIPE)
@@ -103,5 +107,6 @@ def test_the_tutorials_lead_from_a_first_job_to_own_code_that_answers(reader: Re
     assert "digits:1 answers on 4 nodes" in reader.output("fogctl rollout digits --rollback")
 
     reader.follow(*(block for block in blocks(ROOT / "README.md") if block.text.startswith("fogctl new")))
+    reader.open_a_new_terminal()
     reader.follow(*(block for block in blocks(DOCS / "tutorials/real-machines.md") if block.text.startswith("fogctl model key")))
     assert "ssh-ed25519" in reader.output("fogctl model key")
