@@ -26,6 +26,8 @@ from fog_common.wire.devices import DeviceTable
 from fog_common.wire.enrolment import Renewal
 from fog_common.wire.logs import LogPiece, LogQuery
 from fog_common.wire.messages import (
+    MOST_WARNINGS,
+    WARNING_LENGTH,
     Announce,
     Control,
     Desired,
@@ -93,6 +95,7 @@ class AgentCore:
         self._superseded: tuple[str, ...] = ()
         self._asked_for: set[str] = set()
         """Jobs whose tables the next announcement carries."""
+        self._warnings: dict[str, str] = {}
 
     # -- out ---------------------------------------------------------------------------------
 
@@ -211,7 +214,25 @@ class AgentCore:
             bandwidth_bytes_s=profile.bandwidth_bytes_s or old.bandwidth_bytes_s,
             contents=profile.contents or old.contents,
             payload_bytes=old.payload_bytes,
+            warnings=old.warnings,
         )
+
+    def on_warning(self, subject: str, text: str, now: float) -> None:
+        """Say what is wrong with this node in the log, in `fogctl node show` and in `fogctl doctor`.
+
+        The text replaces the last one on this subject, and '' withdraws it. Each change costs an announcement, so leave out figures that drift.
+        """
+        text = printable(text, WARNING_LENGTH)
+        if text == self._warnings.get(subject, ""):
+            return
+        if text:
+            self._warnings[subject] = text
+            self._effects.append(Say(text, warning=True))
+        else:
+            self._effects.append(Say(f"this warning has ended: {self._warnings.pop(subject)}"))
+        self.profile = replace(self.profile, warnings=tuple(self._warnings.values())[:MOST_WARNINGS])
+        if self.connected:
+            self._herald.announce_by(now + COALESCE_S)
 
     def on_renewed(self, profile: Profile, now: float) -> None:
         """Announce a profile with a new certificate."""

@@ -52,6 +52,9 @@ from fog_common.wire.usage import Usage
 
 MAX_CONTROL_BYTES: Final = 1_000_000
 """Of a payload; a longer message travels in parts (fog_common.wire.parts)."""
+MOST_WARNINGS: Final = 16
+WARNING_LENGTH: Final = 500
+"""Characters of one of a node's warnings."""
 
 _NAMES: Final = re.compile(r"([a-z0-9][a-z0-9_-]{0,95}\n|\n)*([a-z0-9][a-z0-9_-]{0,95})?")
 """Names of a table, one a line: a pattern for each string would cost ten times as long as the rest of the decoding."""
@@ -80,6 +83,8 @@ class Profile(NodeFacts, frozen=True):
     """With whom the node shares rows, by its agent's configuration."""
     certificate: CertificateBytes = b""
     insecure: bool = False
+    warnings: Annotated[tuple[Annotated[str, Meta(max_length=WARNING_LENGTH)], ...], Meta(max_length=MOST_WARNINGS)] = ()
+    """What the agent finds wrong with its node, each as a sentence with the remedy. They are shown to people, and decide nothing."""
 
 
 class Presence(Struct, frozen=True, tag="Presence"):

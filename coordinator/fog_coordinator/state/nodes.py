@@ -21,6 +21,7 @@ from fog_common.wire.api.states import ONLINE, UNKNOWN
 from fog_common.wire.api.trust import NodeRecord, Right
 from fog_common.wire.messages import Profile, WorkerState
 from fog_common.wire.parts import dropping
+from fog_common.wire.text import printable
 from fog_common.wire.types import FEW, Amount, Finite
 from fog_common.wire.versions import mismatch
 from fog_coordinator.state.counts import Totals
@@ -170,7 +171,7 @@ class Node(Struct):
         return self.gauges if bandwidth is None else {**self.gauges, "bandwidth_bytes_per_second": bandwidth}
 
     def troubles(self, now: float) -> list[str]:
-        """What is wrong with the node's configuration or its broker, each as a sentence for a person."""
+        """What is wrong with the node, its configuration or its broker, each as a sentence for a person."""
         if self.revoked:
             return []
         doubled = self.doubled_at is not None and now - self.doubled_at < DOUBLED_S
@@ -189,7 +190,8 @@ class Node(Struct):
             if record is not None and tier not in ("", record.tier)
             else []
         )
-        return [*shut, *other, *twins, *([dropping(self.profile.payload_bytes)] if self.profile.payload_bytes else [])]
+        drops = [dropping(self.profile.payload_bytes)] if self.profile.payload_bytes else []
+        return [*shut, *other, *twins, *drops, *(f"its agent warns: {printable(text)}" for text in self.profile.warnings if text)]
 
     def lacks(self, rights: Iterable[Right]) -> list[Right]:
         """Those of the rights that the node's record does not give it; a node without a record in an open fleet has all."""

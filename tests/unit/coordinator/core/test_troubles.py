@@ -67,3 +67,16 @@ def test_all_nodes_of_a_job_send_pieces_that_every_broker_on_the_way_takes():
         assert set(told) >= {"pi-1", "pi-2", "pi-3"} and set(told.values()) == {limit}
         assert note(world, "pi-2") == (dropping(limit) if limit else "")
     assert world.status()["view"] == view
+
+
+def test_the_warnings_of_agents_are_shown_as_their_words_until_they_end():
+    world = fleet()
+    for name in ("pi-1", "pi-2"):
+        node = world.nodes[name]
+        world.fly("", Announce(name, node.nonce, replace(node.profile, warnings=("[red]a {0} %s\x1b[2J\nok",))))
+    world.run(0.5)
+    shown = "its agent warns: [red]a {0} %s\ufffd[2J ok"
+    assert note(world, "pi-2") == shown and world.look(Ping()).troubles == (f"pi-1, pi-2: {shown}",)
+    world.fly("", Announce("pi-2", node.nonce, node.profile))
+    world.run(0.5)
+    assert note(world, "pi-2") == "" and world.look(Ping()).troubles == (f"pi-1: {shown}",)
