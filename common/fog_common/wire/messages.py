@@ -23,6 +23,7 @@ from fog_common.wire.devices import DeviceTable
 from fog_common.wire.enrolment import Enrolling
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.grant import KeyGrant
+from fog_common.wire.held import MOST_ENDS, HeldJob, JobEnd, Pause
 from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_common.wire.logs import LogPiece, LogQuery
 from fog_common.wire.planes import Planes
@@ -107,6 +108,8 @@ class Announce(Struct, frozen=True, tag="Announce"):
     profile: Profile
     jobs: Annotated[tuple[DesiredJob, ...], Meta(max_length=FEW)] = ()
     """What the agent was told of the jobs that an Identify names."""
+    ended: Annotated[tuple[JobEnd, ...], Meta(max_length=MOST_ENDS)] = ()
+    """The last ends of jobs that the agent was told."""
 
 
 class TaskState(Struct, frozen=True):
@@ -213,6 +216,8 @@ class Heartbeat(Struct, frozen=True, tag="Heartbeat"):
     """Joules since the agent began, by source (measured, fitted, modelled). Absent if unknown."""
     site: IdOrNone = ""
     """As in Presence."""
+    held: Annotated[tuple[HeldJob, ...], Meta(max_length=FEW)] = ()
+    """Tables on the node's disk whose jobs are not among `workers`."""
 
 
 class Goodbye(Struct, frozen=True, tag="Goodbye"):
@@ -300,6 +305,8 @@ class DesiredJob(Struct, frozen=True):
     """Set by the agent for a job that serves."""
     grant: KeyGrant | None = None
     """None: the job is not sealed."""
+    pause: Pause | UnsetType = UNSET
+    """Set in the table of a paused job, for which no worker starts."""
 
     @property
     def all_files(self) -> tuple[StoredFile, ...]:
@@ -325,6 +332,10 @@ class Desired(Struct, frozen=True, tag="Desired"):
     """Job -> its `submitted_at`: the node deletes its Saves and logs, but not those of a later job of this name."""
     devices: DeviceTable | None = None
     """For a node that serves; None: the node keeps the table that it has."""
+    held: Annotated[tuple[DesiredJob, ...], Meta(max_length=FEW)] = ()
+    """Tables of jobs in `paused` that the node does not hold yet. It stores them, and starts no worker."""
+    ended: Annotated[tuple[JobEnd, ...], Meta(max_length=MOST_ENDS)] = ()
+    """Ends of jobs of which the node has a worker or a table. It stores them."""
 
 
 class Probe(Struct, frozen=True, tag="Probe"):
