@@ -12,6 +12,8 @@ from typing import Any
 import msgspec.inspect as kinds
 from msgspec.structs import replace
 
+from fog_common.urls import without_password
+
 Path = tuple[str | int, ...]
 """Place of a value: mapping keys and list indices from the root."""
 _SECRET = re.compile("password|secret")
@@ -215,6 +217,8 @@ def _words(kind: kinds.Type) -> str:
 def _got(path: Path, value: Any) -> str:
     """A wrong value as an error shows it: never one that is a secret, because errors end in logs."""
     name = next((part for part in reversed(path) if isinstance(part, str)), "")
+    if isinstance(value, str) and (name == "broker" or "://" in value):
+        value = without_password(value)
     return "a value that is not shown; a password of digits needs quotes" if _SECRET.search(name) and value is not None else shown(value)
 
 

@@ -6,6 +6,7 @@ import re
 from typing import Final
 
 from fog_common.errors import ConfigError
+from fog_common.urls import without_password
 
 PLAIN: Final = ("", "mqtt", "tcp")
 TLS: Final = ("mqtts", "ssl", "tls")
@@ -22,7 +23,7 @@ def address(text: str, tls: bool = False) -> tuple[str, int]:
     if found is not None and found[0] in TLS:
         raise ConfigError(f"--broker {text!r}: TLS needs the broker's CA file; {_keys(*found)} belong under `broker:` in a configuration file")
     if found is None or found[0] not in PLAIN:
-        raise ConfigError(f"--broker {text!r} is not an address; expected HOST or HOST:PORT, such as 192.168.1.10:1883")
+        raise ConfigError(f"--broker {without_password(text)!r} is not an address; expected HOST or HOST:PORT, such as 192.168.1.10:1883")
     return found[1], found[2] or (8883 if tls else 1883)
 
 
@@ -30,7 +31,7 @@ def misplaced(host: str) -> str:
     """Why `broker.host` is not a name or an address alone, with what to write instead; '' if it is."""
     found = _parts(host)
     if found is None or found[0] not in (*PLAIN, *TLS):
-        return f"expected a name or an address, such as 192.168.1.10, got {host!r}"
+        return f"expected a name or an address, such as 192.168.1.10, got {without_password(host)!r}"
     return "" if found[1] == host else f"expected a name or an address alone, got {host!r}; write {_keys(*found)}"
 
 

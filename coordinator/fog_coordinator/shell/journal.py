@@ -13,6 +13,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from fog_common.errors import ConfigError, FogError
 from fog_common.formats import FORMAT, check_format
+from fog_common.urls import redacted, without_password
 from fog_coordinator.models.records import VERSION_COPIES, VERSION_ROWS
 from fog_coordinator.shell.version_copies import VersionCopies
 from fog_coordinator.state import migrations
@@ -59,7 +60,7 @@ class Journal:
 
     def __init__(self, url: str, copies: VersionCopies | None = None) -> None:
         """url: of SQLAlchemy. An older journal is converted in one transaction. ConfigError if it cannot be opened, FormatError if it is newer."""
-        self._copies = copies
+        self._copies, self._url, shown = copies, url, without_password(url)
         try:
             self._engine: Engine = sql.create_engine(url)
             if self._engine.dialect.name == "sqlite":
@@ -68,7 +69,7 @@ class Journal:
                 begun = sql.inspect(connection).has_table(_META.name)
                 meta = {row.name: row.value for row in connection.execute(sql.select(_META))} if begun else {}
                 mark = meta.get("format", str(FORMAT))
-                version = check_format(f"the journal {self._engine.url}", int(mark) if mark.isdecimal() else mark)
+                version = check_format(f"the journal {shown}", int(mark) if mark.isdecimal() else mark)
                 _metadata.create_all(connection)
                 if version < FORMAT:  # versions 1 and 2 both wrote the mark 1
                     _write(connection, migrations.converted(_load(connection)))
@@ -76,8 +77,8 @@ class Journal:
                 self.clock = float(meta.get("clock", "0"))
                 _set(connection, "format", str(FORMAT))
                 _set(connection, "boots", str(self.boots))
-        except (SQLAlchemyError, ImportError, ValueError) as error:
-            raise ConfigError(f"journal {url}: {_reason(error)}; check state_dir (or `journal`) of the coordinator's configuration") from None
+        except (SQLAlchemyError, ImportError, ValueError, TypeError) as error:
+            raise ConfigError(f"journal {shown}: {_reason(error, url)}; check state_dir (or `journal`) of the coordinator's configuration") from None
 
     @classmethod
     def in_folder(cls, folder: Path) -> Journal:
@@ -97,7 +98,7 @@ class Journal:
                 _write(connection, rows)
                 _set(connection, "clock", repr(max(clock, self.clock)))
         except SQLAlchemyError as error:
-            raise JournalError(f"the journal cannot be written: {_reason(error)}") from None
+            raise JournalError(f"the journal cannot be written: {_reason(error, self._url)}") from None
         self.clock = max(clock, self.clock)
         if self._copies is not None:
             self._copies.write(rows)
@@ -139,5 +140,5 @@ def _durable(connection: Any, _: Any) -> None:
     cursor.close()
 
 
-def _reason(error: Exception) -> str:
-    return str(getattr(error, "orig", None) or error).split("\n", maxsplit=1)[0]
+def _reason(error: Exception, url: str) -> str:
+    return redacted(str(getattr(error, "orig", None) or error), url).split("\n", maxsplit=1)[0]
