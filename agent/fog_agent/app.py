@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from fog_agent.config import AgentConfig, datasets, load_config, state_dir
+from fog_agent.config import AgentConfig, datasets, read_config, state_dir
 from fog_agent.core import AgentCore
 from fog_agent.daemon import Daemon, Item
 from fog_agent.exchange import AgentExchange
@@ -34,10 +34,13 @@ from fog_common.wire.messages import Profile
 log = logging.getLogger(__name__)
 
 
-def run(config: AgentConfig, deprecated: Sequence[str] = ()) -> int:
-    """Run the daemon until SIGTERM; returns its exit code. deprecated: warnings about the configuration's file, for the log."""
+def run(config: AgentConfig, doubts: Sequence[str] = (), blank: Sequence[str] = ()) -> int:
+    """Run the daemon until SIGTERM; returns its exit code.
+
+    doubts: warnings about the configuration's file, for the log. blank: its keys that open access because they have no value.
+    """
     log_to_stderr(config.log_level, f"agent {config.node}")
-    for text in deprecated:
+    for text in doubts:
         log.warning("%s", text)
     from fog_common.bus.mqtt import MqttBus
 
@@ -74,6 +77,9 @@ def run(config: AgentConfig, deprecated: Sequence[str] = ()) -> int:
         submitted=state.submitted,
         files=state.files,
     )
+    if blank:
+        text = "keys without a value in its configuration restrict nothing, and `fog-agent check` on the node says what to write"
+        core.on_warning("configuration", f"{text}: {', '.join(blank)}", time.monotonic())
     exchange = AgentExchange(config.fleet, core)
     if config.metrics_port:
         from fog_agent.scrape import serve
@@ -103,12 +109,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         arguments = _parser().parse_args(given)
         if arguments.command == "run":
             with warnings.catch_warnings(record=True) as caught:  # the log begins only once the file is read
-                config = load_config(arguments.config)
-            return run(config, [str(warning.message) for warning in caught])
+                config, blank = read_config(arguments.config)
+            return run(config, [*(str(warning.message) for warning in caught), *blank.values()], list(blank))
         if arguments.command == "check":
             from fog_agent.check import check
 
-            return check(load_config(arguments.config), as_json=arguments.json)
+            config, blank = read_config(arguments.config)
+            return check(config, as_json=arguments.json, questions=list(blank.values()))
         if arguments.command == "join":
             return _join(arguments)
         from fog_agent.install import install

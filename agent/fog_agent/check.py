@@ -7,6 +7,7 @@ import os
 import queue
 import stat
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -34,10 +35,13 @@ SERVICE_STATE: Final = Path("/var/lib/foglearn-agent")
 NO_INBOX: Final = "correct its access list, unless the node is revoked (`fogctl node list`)"
 
 
-def check(config: AgentConfig, as_json: bool = False) -> int:
-    """Print the results; returns 0, or the exit code of the first problem (2 configuration, 3 broker, 4 refused)."""
+def check(config: AgentConfig, as_json: bool = False, questions: Sequence[str] = ()) -> int:
+    """Print the results; returns 0, or the exit code of the first problem (2 configuration, 3 broker, 4 refused).
+
+    questions: what the configuration's file leaves open, each of which is a problem.
+    """
     results: dict[str, Any] = {"node": config.node, "tier": config.tier, "site": config.site}
-    problems: list[FogError] = []
+    problems: list[FogError] = [ConfigError(text) for text in questions]
     for name, look in (
         ("state_dir", _folder),
         ("datasets", lambda config: _datasets(config, problems)),

@@ -14,14 +14,14 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
 from fog_agent.http.config import HttpConfig
 from fog_agent.policy import Policy
 from fog_common.bus.base import BrokerConfig
-from fog_common.config import load
+from fog_common.config import read
 from fog_common.energy.model import EnergyConfig
 from fog_common.energy.sensors import check_reader
 from fog_common.errors import ConfigError
@@ -29,6 +29,7 @@ from fog_common.facts import Link
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.files import located
 from fog_common.ids import Id
+from fog_common.openings import openings
 
 Module = Annotated[
     str,
@@ -38,6 +39,15 @@ Module = Annotated[
     ),
 ]
 Seconds = Annotated[float, Meta(gt=0, le=86_400)]
+_LIST: Final = ("allows all", "List those that are allowed, write `[]` to allow none, or remove the key to allow all")
+_CIRCLE: Final = ("adds no restriction", "Name `sites` or `nodes`, write `{}` to allow nobody, or remove the key")
+OPENINGS: Final = {
+    **{f"policy.{key}": _LIST for key in ("operators", "jobs", "methods")},
+    **{f"policy.{key}": _CIRCLE for key in ("rows_to", "rows_from", "activations_to", "datasets.*.rows_to", "datasets.*.rows_from")},
+    **{f"policy.day.{key}": ("sets no limit", "Give a number, or remove the key") for key in ("bytes", "joules", "hours")},
+    "identity": ("accepts jobs that are not sealed", "Name `ca`, `certificate` and `key`, or remove the key"),
+}
+"""Keys that open access if they have no value; see fog_common.openings."""
 
 
 class DeclaredLink(Link, frozen=True, forbid_unknown_fields=True):
@@ -76,7 +86,8 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """
     policy: Policy = Policy()
     """Which jobs may run on this node, who may receive its samples, and how much it may use in a day. The agent enforces the policy whatever the
-    coordinator places here. A key that is left out allows everything, except `modules`.
+    coordinator places here. A key that is left out allows everything, except `modules`. So does a key without a value, but the agent warns of it,
+    and `fog-agent check` refuses it.
 
     The names of operators, nodes and sites come from the coordinator, so the policy protects against jobs but not against a dishonest
     coordinator. Only `modules` protects against both.
@@ -160,7 +171,13 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
 
 def load_config(path: str | Path) -> AgentConfig:
     """The configuration in a file. ConfigError names file, line, key, found value and allowed values."""
-    return located(load(path, AgentConfig), path)
+    return read_config(path)[0]
+
+
+def read_config(path: str | Path) -> tuple[AgentConfig, dict[str, str]]:
+    """As load_config, with a question for each key of OPENINGS that has no value."""
+    document = read(path)
+    return located(document.to(AgentConfig), path), openings(document, OPENINGS)
 
 
 def text_path(path: str | Path, what: str) -> Path:

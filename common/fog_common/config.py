@@ -49,6 +49,8 @@ class Document:
     lines: dict[Path, int] = field(default_factory=dict)
     options: dict[Path, str] = field(default_factory=dict)
     """Key -> the option of the command line that gave its value in place of the file."""
+    blank: tuple[Path, ...] = ()
+    """Keys behind which the file has nothing, or only empty quotes."""
 
     def overridden(self, option: str, key: str, value: Any) -> Document:
         """The document with another value at a key such as `model.hidden[0]`; missing sections are added. option: named in errors about the key.
@@ -70,7 +72,7 @@ class Document:
                 section[part] = {}
             section = section[part]
         added = next((path[:length] for length in range(1, len(path)) if path[:length] not in self.lines), path)
-        return Document(root, self.source, self.lines, {**self.options, added: option})
+        return Document(root, self.source, self.lines, {**self.options, added: option}, self.blank)
 
     def error(self, path: Path, text: str) -> ConfigError:
         """An error `file:line: key: text`, with the line of the nearest enclosing key that is in the file."""
@@ -170,6 +172,7 @@ class _Composer:
     def __init__(self, source: str) -> None:
         self.source = source
         self.lines: dict[Path, int] = {}
+        self.blank: list[Path] = []
 
     def compose(self, text: str) -> Document:
         import yaml  # a worker reads no file, and is smaller without it
@@ -185,7 +188,7 @@ class _Composer:
             raise ConfigError(f"{self.source}:{line}: not text: character {error.character!r} is not allowed") from None
         except (yaml.YAMLError, ValueError, OverflowError) as error:
             raise ConfigError(f"{self.source}: not YAML: {' '.join(str(error).split())[:200]}") from None
-        return Document(root, self.source, self.lines)
+        return Document(root, self.source, self.lines, blank=tuple(self.blank))
 
     def _document(self, events: Iterator[Any]) -> dict[str, Any]:
         import yaml
@@ -244,6 +247,8 @@ class _Composer:
 
     def _scalar(self, event: Any, path: Path) -> Any:
         text = event.value
+        if not text:
+            self.blank.append(path)
         if not event.implicit[0]:  # quoted: always text
             return text
         if text in _WORDS:

@@ -29,7 +29,7 @@ from fog_common.wire import topics
 from fog_common.wire.types import MANY
 from fog_coordinator.core import Core
 from fog_coordinator.shell.checker import Checker
-from fog_coordinator.shell.config import CoordinatorConfig, load_config, state_dir
+from fog_coordinator.shell.config import CoordinatorConfig, load_config, read_config, state_dir
 from fog_coordinator.shell.journal import Journal
 from fog_coordinator.shell.results import Results
 from fog_coordinator.shell.scrape import Scrapes
@@ -78,7 +78,7 @@ def run(config: File = None, broker: Broker = None, fleet: Fleet = None, state: 
 
     Running jobs continue while the coordinator is down, and it takes them over again when it starts.
     """
-    _guarded(lambda: serve(_settings(config, broker, fleet, state, debug)))
+    _guarded(lambda: serve(*_settings(config, broker, fleet, state, debug)))
 
 
 @app.command()
@@ -89,7 +89,9 @@ def check(config: File = None, broker: Broker = None, fleet: Fleet = None, state
     """
 
     def action() -> int:
-        settings = _settings(config, broker, fleet, state, debug)
+        settings, questions = _settings(config, broker, fleet, state, debug)
+        if questions:
+            raise ConfigError("; ".join(questions))
         METHODS.allow(settings.methods)
         _credentials(settings)
         check_plain_text(settings.broker)
@@ -124,9 +126,11 @@ def install(
     typer.echo(UNIT.install(files, prefix, not no_start, show))
 
 
-def serve(config: CoordinatorConfig) -> int:
-    """The service, until SIGTERM."""
+def serve(config: CoordinatorConfig, questions: Sequence[str] = ()) -> int:
+    """The service, until SIGTERM. questions: what the configuration's file leaves open, for the log."""
     log_to_stderr(config.log_level, "coordinator")
+    for text in questions:
+        log.warning("%s", text)
     inbox: Inbox[Item] = Inbox()
     stop_on_signals(inbox.put)
     METHODS.allow(config.methods)
@@ -178,9 +182,9 @@ def serve(config: CoordinatorConfig) -> int:
                 pages.close()
 
 
-def _settings(config: Path | None, broker: str | None, fleet: str | None, state: Path | None, debug: bool) -> CoordinatorConfig:
-    """Options over the file over the defaults."""
-    found = load_config(config) if config is not None else CoordinatorConfig()
+def _settings(config: Path | None, broker: str | None, fleet: str | None, state: Path | None, debug: bool) -> tuple[CoordinatorConfig, list[str]]:
+    """Options over the file over the defaults, and the questions that the file leaves open."""
+    found, questions = read_config(config) if config is not None else (CoordinatorConfig(), [])
     if broker is not None:
         host, port = address(broker, found.broker.has_tls)
         found = replace(found, broker=replace(found.broker, host=host, port=port))
@@ -192,7 +196,7 @@ def _settings(config: Path | None, broker: str | None, fleet: str | None, state:
         beside = config.parent / found.broker.password_file
         if beside.exists():
             found = replace(found, broker=replace(found.broker, password_file=str(beside)))
-    return replace(found, log_level="DEBUG") if debug else found
+    return replace(found, log_level="DEBUG") if debug else found, questions
 
 
 def _credentials(config: CoordinatorConfig) -> Credentials:

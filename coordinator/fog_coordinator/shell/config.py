@@ -11,22 +11,31 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from fog_common.bus.base import BrokerConfig
-from fog_common.config import load
+from fog_common.config import read
 from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.files import located
 from fog_common.ids import Id
+from fog_common.openings import openings
 from fog_common.program.credentials import beside
 from fog_common.wire.api.trust import NodeRecord, OperatorRole
 from fog_coordinator.state.rules import Rules
 
 Seconds = Annotated[float, Meta(gt=0, le=86_400)]
+OPENINGS: Final = {
+    "nodes": ("admits every node", "List the nodes, write `{}` to admit only those that you enrol or set, or remove the key to admit all"),
+    "operators": ("makes every operator an admin", "List them with their roles, or remove the key to let all do everything"),
+    "nodes.*.rights": ("gives the node the rights of its tier", "List its rights, write `[]` to give it none, or remove the key"),
+    "identity": ("leaves jobs unsealed", "Name `ca`, `certificate` and `key`, or remove the key"),
+    "metrics.host": ("opens the pages on all interfaces", "Write 127.0.0.1 for this machine alone, or 0.0.0.0 for all"),
+}
+"""Keys that open access if they have no value; see fog_common.openings."""
 
 
 class Metrics(Struct, frozen=True, forbid_unknown_fields=True):
@@ -120,12 +129,18 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
 
 def load_config(path: str | Path) -> CoordinatorConfig:
     """ConfigError names file, line, key, what was found and what is allowed."""
-    config = located(load(path, CoordinatorConfig), path)
+    return read_config(path)[0]
+
+
+def read_config(path: str | Path) -> tuple[CoordinatorConfig, list[str]]:
+    """As load_config, with a question for each key of OPENINGS that has no value."""
+    document = read(path)
+    config = located(document.to(CoordinatorConfig), path)
     if both := sorted((config.nodes or {}).keys() & (config.operators or {}).keys()):
         raise ConfigError(f"{path}: operators: {both[0]!r} is a node, too; give the operator a user of its own")
     if config.ca_key and config.identity is None:
         raise ConfigError(f"{path}: ca_key: it needs the section `identity`, which names the CA's certificate")
-    return replace(config, ca_key=beside(Path(path).parent, config.ca_key))
+    return replace(config, ca_key=beside(Path(path).parent, config.ca_key)), list(openings(document, OPENINGS).values())
 
 
 def state_dir(config: CoordinatorConfig, environ: Mapping[str, str] = os.environ) -> Path:
