@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.states import ENDED, FAILED, PAUSED, PLACED, PREPARING, RUNNING
-from fog_common.wire.messages import Heartbeat, WorkerState
+from fog_common.wire.messages import Heartbeat, TaskState, WorkerState
 from fog_coordinator.accounts.energy import forget_readings, share_energy
 from fog_coordinator.accounts.idle import judge, note_end, note_faults
 from fog_coordinator.accounts.ration import Ration
@@ -128,7 +128,18 @@ class Intake:
         root = entry.seats.get(entry.job.root)
         for state in worker.tasks:
             if root is not None and (root.task, root.since, root.last) == (state.task, state.since, (node.node, worker.incarnation)):
-                self.history(now, entry, state.history)
+                self._of_root(now, entry, state)
+
+    def _of_root(self, now: float, entry: Entry, state: TaskState) -> None:
+        """Take in the root's rounds. It reports none beyond its checkpoints, so any such round in the history is not in its model."""
+        newest, last = entry.history.newest, max([0, *state.labels])
+        if state.labels and last < newest:
+            self._docket.out.write(*entry.history.cut(last))
+            start = f"resumes after round {last}" if last else "restarts from scratch"
+            lost = f"round {newest}" if last + 1 == newest else f"rounds {last + 1} to {newest}"
+            self._docket.log(now, entry.job, f"{state.task} {start}: no later checkpoint is available, so it repeats {lost}")
+        if state.history:
+            self.history(now, entry, state.history)
 
     def _worker(self, now: float, entry: Entry, node: Node, old: WorkerState | None, new: WorkerState) -> None:
         job, docket = entry.job, self._docket
@@ -170,8 +181,8 @@ class Intake:
                         f"{seat.task} restarts from scratch on {node.node}: neither {seat.fetch} nor its replica holder has a checkpoint of it",
                     )
                 docket.index(now, job)
-            if state.task == job.root and state.history:
-                self.history(now, entry, state.history)
+            if state.task == job.root:
+                self._of_root(now, entry, state)
                 if len(state.history) > HISTORY_LAG:
                     docket.desk.changed(node.node, renew=True)
             if state.task == job.root and state.finished and not (state.busy or state.why) and job.state == RUNNING and new.view >= job.view:

@@ -14,7 +14,6 @@ from fog_coordinator.lifecycle.frozen import agree_on_base
 from fog_coordinator.lifecycle.pausing import go_on
 from fog_coordinator.lifecycle.preflight import deserted, missing, preflight
 from fog_coordinator.lifecycle.replan import replan
-from fog_coordinator.moves.recovery import newest_label
 from fog_coordinator.moves.view import settle
 from fog_coordinator.placement.eligible import occupied
 from fog_coordinator.serving.life import admit_services, begin_service
@@ -58,8 +57,8 @@ class Settling:
         if raised or events:
             docket.write(job)
         root = job.seat(job.root)
-        if raised and root is not None and root.since == job.view:  # the root repeats the records of the rounds that it repeats
-            entry.history.seen = min(entry.history.seen, max(0, newest_label(job, root)))
+        if raised and root is not None and root.since == job.view:
+            entry.history.seen = 0
         unsettled = [seat for seat in seats if not seat.at_rest or self._leaves(seat.node)]
         places = [
             (seat.task, seat.successor, seat.fetch, leaving)

@@ -240,14 +240,14 @@ class Desk:
     def _job(self, now: float, job: Job, node: str, base: Excerpt | None) -> DesiredJob:
         """base: the table of the job that the node is known to have."""
         tables = self._excerpts(job)
-        excerpt = tables.of(node)
+        excerpt, history, root = tables.of(node), self._book[job.id].history, job.seat(job.root)
         told = DesiredJob(
             job=job.id,
             spec=job.told_spec,
             placement=excerpt.placement,
             floor=min(job.tops.get(node, 0) + 1, LARGEST),
             stale=job.stale.get(node, 0),
-            history_seen=self._book[job.id].history.seen,
+            history_seen=history.seen if root is not None and root.node == node else history.newest,
             age_s=job.age_s(now),
             inputs=job.inputs,
             submitted_at=job.submitted_at,

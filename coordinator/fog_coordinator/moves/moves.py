@@ -182,7 +182,7 @@ def _other_source(now: float, job: Job, seat: Seat, registry: Registry, rules: R
     seat.fetch = name if name != seat.node else ""
     job.seating.note(seat)
     seat.last = ("", seat.last[1])  # a new instance: the host asks again
-    how = f"is restored from {name}" if name else "restarts from scratch"
+    how = f"asks {name} for its replica" if name else "restarts from scratch"
     return [f"{seat.task} {how}: the node with its latest checkpoint is gone"]
 
 

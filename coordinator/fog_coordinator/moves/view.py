@@ -98,4 +98,4 @@ def _after_lost_disk(job: Job, seat: Seat, registry: Registry) -> list[str]:
         return []
     seat.fetch, seat.fetched = newest(holders(job, seat.task, registry, but=seat.node)), False
     job.seating.note(seat)
-    return [f"{seat.task} is restored from {seat.fetch}: {seat.node} has none of its checkpoints"] if seat.fetch else []
+    return [f"{seat.task} asks {seat.fetch} for its checkpoint: {seat.node} has none"] if seat.fetch else []

@@ -66,10 +66,14 @@ class History:
 
     def __init__(self, job: str) -> None:
         self._job = job
+        self.seen = 0
+        """The last round that the root's present instance has reported to this process, which it need not report again. Any other round may
+        be one that the root has lost and closes anew."""
+        self._clear()
+
+    def _clear(self) -> None:
         self.rounds: dict[int, ClosedRound] = {}
         self.newest = 0
-        self.seen = 0
-        """Round up to which the root need not repeat its records; lower than `newest` after the root went back."""
         self.weighed: dict[int, int] = {}
         """slot -> the newest round that says what this source is worth."""
         self.rated: dict[int, int] = {}
@@ -80,9 +84,17 @@ class History:
         """Of the numbers of whole rounds that any round has."""
 
     def load(self, body: bytes) -> None:
-        item = decode_round(body)
-        self._put(item)
-        self.seen = self.newest
+        self._put(decode_round(body))
+
+    def cut(self, last: int) -> list[Row]:
+        """Forget the rounds after `last`, which the root has lost; returns the rows that delete them from the journal."""
+        rounds = self.rounds
+        self._clear()
+        for number in rounds:
+            if number <= last:
+                self._put(rounds[number])
+        self.seen = min(self.seen, self.newest)
+        return [Row("rounds", (self._job, number), None) for number in rounds if number > last]
 
     def add(self, now: float, records: tuple[RoundRecord, ...], *, most: int = MAX_ROUND) -> list[Row]:
         """Add records; returns the journal's rows of the new ones. most: rounds of the job."""

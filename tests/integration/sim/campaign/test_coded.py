@@ -36,6 +36,15 @@ def test_updates_that_cannot_return_after_the_loss_of_all_saves_of_the_root_are_
     assert not violations(schedule=Schedule([Fault(17.0, "lose_disk", "cloud-2", 10.0), Fault(25.0, "lose_disk", "cloud-1", 4.0)]), rounds=20)
 
 
+BOTH_DISKS = [Fault(4.48, "stop", "node-1", 23.4), Fault(18.226, "lose_disk", "node-2", 18.363), Fault(23.631, "lose_disk", "cloud-1", 4.764)]
+
+
+@pytest.mark.parametrize("more", few([[], [Fault(38.0, "kill_coordinator", "", 25.0)]], 1, 2), ids=len)
+def test_the_history_is_that_of_the_model_after_the_root_and_its_replica_holder_lost_their_disks(more: list[Fault]):
+    scenario = replace(chaos.CODED, job={**chaos.CODED.job, "train": {"rounds": 12}})
+    assert chaos.play(3000013, Schedule([*BOTH_DISKS, *more]), scenario)[0].violations == ()
+
+
 def test_an_update_that_is_marked_as_returned_and_is_not_added_is_found(monkeypatch: pytest.MonkeyPatch):
     encode = Residual.encode
 
