@@ -27,7 +27,7 @@ Ops are exact numbers (fog_sim.campaign.books), so that what is counted can be c
 Scenarios take turns: a star that drops late updates, one with a quorum that takes them and with a second cloud node, trees over sites with
 brokers of their own, once averaged upwards and once from neighbour to neighbour; peers on a ring without a server; sources of one model; rows that move; rows that are shared;
 a star and a tree that sample their clients; asynchronous rounds; stars that compress, whose nodes also lose disks; a Learner under each protocol.
-A job that serves gets as many schedules as each of these, on top (fog_sim.campaign.serving),
+A job that serves takes its turn too (fog_sim.campaign.serving),
 and so does one whose model is split (fog_sim.campaign.split).
 """
 
@@ -38,7 +38,10 @@ import json
 import sys
 import time
 import traceback
+import zlib
 from collections.abc import Callable, Mapping
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, Final
 
@@ -256,6 +259,9 @@ SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[..., serving
     split.NAME: (split.split_schedule, split.SplitRun),
 }
 """Name -> (the schedule of a seed, its run), of the jobs that serve."""
+REPEATABLE: Final = (STAR.name, SAMPLED.name, LEARNER.name, "learner-sampled", "learner-tree")
+"""Scenarios in which a run that counted every update ends with the weights of the undisturbed run."""
+BATCH: Final = 16
 
 
 def play(seed: int, schedule: Schedule, scenario: Scenario = STAR, reference: bytes | None = None) -> tuple[Played, bytes]:
@@ -324,7 +330,7 @@ def _may_differ(scenario: Scenario, book: Any, weights: bytes, reference: bytes)
     """Whether a run that counted every update may end with these weights in place of the undisturbed run's."""
     if scenario.name == "learner-tree":  # faults change the shape of the tree, and with it the rounding
         return bool(book.distance(weights, reference) <= 1e-5)
-    return scenario.name not in (STAR.name, SAMPLED.name, LEARNER.name, "learner-sampled")
+    return scenario.name not in REPEATABLE
 
 
 def _over(schedule: Schedule, began: float, by: float) -> bool:
@@ -351,19 +357,24 @@ def _lost(
     ]
 
 
+def schedule_of(scenario: Scenario, seed: int, kinds: tuple[Kind, ...] = ()) -> Schedule:
+    """One to four faults. They follow from the seed and this scenario alone, so a seed names the same schedule whatever other scenarios there are."""
+    nodes = ["cloud-1", *(place.name for place in scenario.nodes)]
+    drawn_by = seed + (zlib.crc32(scenario.name.encode()) << 32)
+    faults = 1 + seed // 4 % 4  # seed % 4 chooses the coordinator's rules
+    return random_schedule(drawn_by, nodes, horizon_s=30.0, faults=faults, longest_s=25.0, kinds=kinds or scenario.kinds, sites=scenario.sites)
+
+
 def campaign(first: int, count: int, *, kinds: tuple[Kind, ...] = (), scenarios: tuple[Scenario, ...] = SCENARIOS) -> list[Played]:
-    """`count` seeded schedules of 1 to 4 faults each; the scenarios take turns."""
-    played = (scenarios[seed % len(scenarios)] for seed in range(first, first + min(count, len(scenarios))))
-    references = {scenario.name: play(first, Schedule(), scenario)[1] for scenario in played}
-    outcomes = []
-    for seed in range(first, first + count):
-        scenario = scenarios[seed % len(scenarios)]
-        nodes = ["cloud-1", *(place.name for place in scenario.nodes)]
-        allowed = kinds or scenario.kinds
-        faults = 1 + seed // len(scenarios) % 4
-        schedule = random_schedule(seed, nodes, horizon_s=30.0, faults=faults, longest_s=25.0, kinds=allowed, sites=scenario.sites)
+    """`count` schedules: every scenario plays the seed `first`, then every one the next seed, and so on."""
+    outcomes, references = [], dict[str, bytes]()
+    for turn in range(count):
+        scenario, seed = scenarios[turn % len(scenarios)], first + turn // len(scenarios)
+        schedule = schedule_of(scenario, seed, kinds)
         try:
-            outcomes.append(play(seed, schedule, scenario, references[scenario.name])[0])
+            if scenario.name in REPEATABLE and scenario.name not in references:
+                references[scenario.name] = play(first, Schedule(), scenario)[1]
+            outcomes.append(play(seed, schedule, scenario, references.get(scenario.name))[0])
         except Exception as error:
             outcomes.append(_crashed(seed, scenario.name, schedule, error))
     return outcomes
@@ -371,9 +382,9 @@ def campaign(first: int, count: int, *, kinds: tuple[Kind, ...] = (), scenarios:
 
 def serving_campaign(first: int, count: int, name: str = serving.NAME, sealed: bool = False) -> list[Played]:
     """`count` seeded schedules against a job that serves."""
-    outcomes, (schedule_of, run) = [], SERVICES[name]
+    outcomes, (draw, run) = [], SERVICES[name]
     for seed in range(first, first + count):
-        schedule = schedule_of(seed)
+        schedule = draw(seed)
         try:
             outcomes.append(run(seed, schedule, sealed=sealed).play())
         except Exception as error:
@@ -388,46 +399,69 @@ def _crashed(seed: int, scenario: str, schedule: Schedule, error: Exception) -> 
     return Played(seed, scenario, tuple(schedule.faults), "crashed", "", 0.0, False, (found,))
 
 
-def main(arguments: list[str] | None = None) -> int:
-    """Print one JSON line per violation and a closing line; 1 if there was one."""
-    parser = argparse.ArgumentParser(prog="fog_sim.campaign.chaos", description=str(__doc__).splitlines()[0])
-    parser.add_argument("--schedules", type=int, default=5000)
-    parser.add_argument("--first", type=int, default=0, help="seed of the first schedule")
-    parser.add_argument(
-        "--only", choices=[*(scenario.name for scenario in SCENARIOS), "learners", *SERVICES], help="one kind of job, or all with a Learner"
+def _batch(name: str, first: int, count: int, sealed: bool) -> list[Played]:
+    """What one process plays at a time."""
+    if name in SERVICES:
+        return serving_campaign(first, count, name, sealed)
+    return campaign(first, count, scenarios=tuple(replace(scenario, sealed=sealed) for scenario in SCENARIOS if scenario.name == name))
+
+
+def _violation(outcome: Played, sealed: bool) -> str:
+    return json.dumps(
+        {
+            "seed": outcome.seed,
+            "scenario": outcome.scenario,
+            "replay": f"--only {outcome.scenario} --first {outcome.seed} --schedules 1{' --sealed' * sealed}",
+            "violations": outcome.violations,
+            "line": outcome.line,
+            "faults": [f"{fault.at:g} {fault.kind} {fault.node} {fault.seconds:g}" for fault in outcome.faults],
+            "story": outcome.story,
+        }
     )
+
+
+def _summary(name: str, outcomes: list[Played]) -> str:
+    faults, bad = sum(len(outcome.faults) for outcome in outcomes), sum(bool(outcome.violations) for outcome in outcomes)
+    start = f"{name}: {len(outcomes)} schedules, {faults} faults, {bad} with violations"
+    if name in SERVICES:
+        return f"{start}; {sum(outcome.requests[0] for outcome in outcomes)} requests, {sum(outcome.requests[1] for outcome in outcomes)} answered"
+    walls = sorted(outcome.wall_s for outcome in outcomes)
+    return (
+        f"{start}, {sum(outcome.whole for outcome in outcomes)} with every update in every round; "
+        f"job time median {walls[len(walls) // 2]:.1f} s, worst {walls[-1]:.1f} s (simulated)"
+    )
+
+
+def main(arguments: list[str] | None = None) -> int:
+    """Print one JSON line per violation as it is found, then a line per scenario; 1 if there was a violation."""
+    names = [*(scenario.name for scenario in SCENARIOS), *SERVICES]
+    parser = argparse.ArgumentParser(prog="fog_sim.campaign.chaos", description=str(__doc__).splitlines()[0])
+    parser.add_argument("--schedules", type=int, default=5000, help="number of schedules, shared equally by the scenarios")
+    parser.add_argument("--first", type=int, default=0, help="seed of each scenario's first schedule")
+    parser.add_argument("--only", choices=[*names, "learners"], help="one kind of job, or all with a Learner")
     parser.add_argument("--sealed", action="store_true", help="all jobs are sealed")
+    parser.add_argument("--processes", type=int, default=1, help="number of processes that play schedules at once")
     options = parser.parse_args(arguments)
     began = time.perf_counter()
-    chosen = LEARNERS if options.only == "learners" else [scenario for scenario in SCENARIOS if options.only in (None, scenario.name)]
-    played = tuple(replace(scenario, sealed=options.sealed) for scenario in chosen)
-    count = options.schedules if options.only else options.schedules // len(SCENARIOS)
-    services = {name: serving_campaign(options.first, count, name, options.sealed) for name in SERVICES if count and options.only in (None, name)}
-    outcomes = [
-        *(campaign(options.first, options.schedules, scenarios=played) if played else ()),
-        *(each for served in services.values() for each in served),
+    names = [scenario.name for scenario in LEARNERS] if options.only == "learners" else [options.only] if options.only else names
+    counts = {name: len(range(turn, options.schedules, len(names))) for turn, name in enumerate(names)}
+    batches = [
+        (name, options.first + done, min(BATCH, count - done), options.sealed)
+        for done in range(0, max(counts.values()), BATCH)
+        for name, count in counts.items()
+        if done < count
     ]
-    bad = [outcome for outcome in outcomes if outcome.violations]
-    for outcome in bad:
-        faults = [f"{fault.at:g} {fault.kind} {fault.node} {fault.seconds:g}" for fault in outcome.faults]
-        said = {"seed": outcome.seed, "scenario": outcome.scenario, "violations": outcome.violations, "line": outcome.line, "faults": faults}
-        said["story"] = outcome.story
-        print(json.dumps(said))  # noqa: T201
-    for scenario in played:
-        some = [outcome for outcome in outcomes if outcome.scenario == scenario.name]
-        walls = sorted(outcome.wall_s for outcome in some) or [0.0]
-        print(  # noqa: T201
-            f"{scenario.name}: {len(some)} schedules, {sum(len(outcome.faults) for outcome in some)} faults, "
-            f"{sum(bool(outcome.violations) for outcome in some)} with violations, {sum(outcome.whole for outcome in some)} with every update in every "
-            f"round; job time median {walls[len(walls) // 2]:.1f} s, worst {walls[-1]:.1f} s (simulated)"
-        )
-    for name, served in services.items():
-        print(  # noqa: T201
-            f"{name}: {len(served)} schedules, {sum(len(outcome.faults) for outcome in served)} faults, "
-            f"{sum(bool(outcome.violations) for outcome in served)} with violations; {sum(outcome.requests[0] for outcome in served)} requests, "
-            f"{sum(outcome.requests[1] for outcome in served)} answered"
-        )
-    print(f"{len(outcomes)} schedules: {len(bad)} with violations; {time.perf_counter() - began:.0f} s real")  # noqa: T201
+    outcomes: dict[str, list[Played]] = {}
+    with ProcessPoolExecutor(options.processes) if options.processes > 1 else nullcontext() as pool:
+        for played in (pool.map if pool else map)(_batch, *zip(*batches, strict=True)) if batches else ():
+            for outcome in played:
+                outcomes.setdefault(outcome.scenario, []).append(outcome)
+                if outcome.violations:
+                    print(_violation(outcome, options.sealed), flush=True)  # noqa: T201
+    for name, played in outcomes.items():
+        print(_summary(name, played))  # noqa: T201
+    bad = sum(bool(outcome.violations) for played in outcomes.values() for outcome in played)
+    print(f"{sum(counts.values())} schedules: {bad} with violations; {time.perf_counter() - began:.0f} s real")  # noqa: T201
     return 1 if bad else 0
 
 

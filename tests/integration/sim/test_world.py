@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.saves import Record
 from fog_sim.campaign import chaos
+from fog_sim.campaign.inspector import Played
 from fog_sim.costs import standin_backend
 from fog_sim.disk import JobDisk
 from fog_sim.faults import Fault, Schedule, random_schedule
@@ -61,29 +62,84 @@ def test_the_log_does_not_depend_on_the_hash_seed():
 def test_random_faults_count_every_update_once_and_never_hang():
     """Each scenario with three faults; `make chaos` plays thousands."""
     each = len(chaos.SCENARIOS)
-    bad = {outcome.seed: outcome.violations for outcome in chaos.campaign(2 * each, each) if outcome.violations}
+    bad = {outcome.scenario: outcome.violations for outcome in chaos.campaign(9, each) if outcome.violations}
     assert not bad
 
 
-def without_pauses(*scenarios: chaos.Scenario) -> tuple[chaos.Scenario, ...]:
-    """A seed gives the schedule that found a fault only with the kinds of faults that it was drawn from."""
-    return tuple(replace(scenario, kinds=tuple(kind for kind in scenario.kinds if kind != "pause")) for scenario in scenarios)
+def test_a_seed_names_the_same_schedule_whatever_other_scenarios_there_are(monkeypatch: pytest.MonkeyPatch):
+    def unplayed(seed: int, schedule: Schedule, scenario: chaos.Scenario, reference: bytes | None = None):
+        return Played(seed, scenario.name, tuple(schedule.faults), "finished", "", 0.0, True, ()), b""
+
+    monkeypatch.setattr(chaos, "play", unplayed)
+    fewer = chaos.campaign(7, 20, scenarios=(chaos.STAR, chaos.CODED))
+    assert set(fewer) < set(chaos.campaign(7, 30, scenarios=(chaos.LATE, chaos.CODED, chaos.STAR)))
+    assert len({outcome.faults for outcome in fewer}) == 20
 
 
-@pytest.mark.parametrize("seed", [61111, 63807, 62105, 70783, 400092])
-def test_what_long_campaigns_found_does_not_come_back(seed: int):
-    """The first two: what a node that woke had sent once was refused, and its bytes were gone when it could leave again. The third: an update
-    for a server that was lost came before its round was open again. The fourth: a slow copy of a call took the place of a newer one. The last: a task
-    that was to be restored from another node than first planned was never told."""
-    drawn_from = (chaos.STAR, chaos.LATE, chaos.UPWARDS, chaos.SIDEWAYS)  # a seed stands for another schedule where their number differs
-    assert [outcome.violations for outcome in chaos.campaign(seed, 1, scenarios=without_pauses(*drawn_from))] == [()]
+FOUND = {
+    "a node that woke sends again what was refused": (
+        61111,
+        chaos.SIDEWAYS,
+        [(5.082, "freeze", "thing-6", 20.23), (28.114, "half_open", "thing-2", 1.619)],
+    ),
+    "the same with more faults": (
+        63807,
+        chaos.SIDEWAYS,
+        [
+            (1.748, "freeze", "thing-3", 24.981),
+            (20.646, "cut", "cloud-1", 12.081),
+            (26.171, "power_loss", "edge-3", 16.682),
+            (28.334, "restart_broker", "", 20.337),
+        ],
+    ),
+    "an update comes before its round is open again": (
+        62105,
+        chaos.LATE,
+        [(2.878, "freeze", "cloud-2", 11.259), (4.417, "half_open", "cloud-1", 22.688), (15.661, "freeze", "node-4", 15.04)],
+    ),
+    "a slow copy of a call comes after a newer call": (
+        70783,
+        chaos.SIDEWAYS,
+        [
+            (5.836, "stop", "thing-2", 6.063),
+            (11.673, "freeze", "thing-1", 11.265),
+            (17.313, "black_hole", "thing-2", 19.115),
+            (22.0, "kill_worker", "thing-3", 14.906),
+        ],
+    ),
+    "a task is restored from another node than planned": (
+        400092,
+        chaos.STAR,
+        [
+            (1.436, "drain", "node-2", 4.748),
+            (10.285, "stop", "cloud-1", 14.536),
+            (10.806, "cut", "cloud-1", 23.611),
+            (16.333, "restart_broker", "", 17.592),
+        ],
+    ),
+    "a peer is asked for its model before it has one": (
+        1102,
+        chaos.AROUND,
+        [(5.78, "kill_worker", "node-1", 14.727), (15.432, "disk_full", "node-2", 21.264), (24.345, "slow", "node-4", 15.295)],
+    ),
+    "peers meet again with messages of different meetings": (
+        1171,
+        chaos.AROUND,
+        [(2.657, "black_hole", "node-3", 24.189), (18.815, "kill_worker", "node-2", 13.085)],
+    ),
+    "peers meet again and again": (
+        1199,
+        chaos.AROUND,
+        [(5.424, "freeze", "node-2", 6.381), (9.425, "freeze", "node-1", 22.335), (12.139, "kill_worker", "node-4", 5.707)],
+    ),
+}
 
 
-@pytest.mark.parametrize("seed", [1102, 1171, 1199])
-def test_peers_without_a_server_do_not_wait_for_ever(seed: int):
-    """The first: a peer was asked for its model before it had one, and never answered. The others: peers that met again used words of different
-    meetings, so that one waited for ever, or all met again and again."""
-    assert [outcome.violations for outcome in chaos.campaign(seed, 1, scenarios=without_pauses(chaos.AROUND))] == [()]
+@pytest.mark.parametrize("case", FOUND)
+def test_what_long_campaigns_found_does_not_come_back(case: str):
+    seed, scenario, faults = FOUND[case]
+    reference = undisturbed() if scenario is chaos.STAR else None
+    assert chaos.play(seed, Schedule([Fault(*fault) for fault in faults]), scenario, reference)[0].violations == ()
 
 
 @pytest.mark.parametrize("kind", few(["kill_worker", "power_loss", "kill_agent", "freeze", "cut", "disk_full"], 2))

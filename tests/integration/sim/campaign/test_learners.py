@@ -33,7 +33,7 @@ def test_restarts_of_the_root_and_of_a_trainer_break_no_rule(name: str):
 
 @pytest.mark.parametrize("seed", few(range(30, 60), 0, 0))
 def test_random_faults_break_no_rule(seed: int):
-    assert [outcome.violations for outcome in chaos.campaign(seed, 1, scenarios=chaos.LEARNERS)] == [()]
+    assert [outcome.violations for outcome in chaos.campaign(seed, 1, scenarios=(chaos.LEARNERS[seed % len(chaos.LEARNERS)],))] == [()]
 
 
 def test_the_weights_are_the_same_whenever_a_worker_is_killed_at_the_start():
