@@ -18,11 +18,15 @@ PYTHON ?= $(shell for p in python3.11 python3.12 python3.13 python3; do \
 PIP_ARGS ?=
 LIVE := tests/contract tests/broker tests/e2e
 TESTS ?= tests/unit tests/integration tests/compat $(LIVE)
+CORES := $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 # processes of `make test`: two for each core, as tests with brokers and fleets often wait
-WORKERS ?= $(or $(FLEETS),$(shell echo $$((2 * $$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)))))
+WORKERS ?= $(or $(FLEETS),$(shell echo $$((2 * $(CORES)))))
 # one process runs all tests of a file, which share its fleets and simulations; tests/conftest.py orders the files
 PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 ARGS ?=
+# the first seed of the fault campaigns
+SEED ?= 0
+CAMPAIGN := $(BIN)/python -m fog_sim.campaign.chaos --processes $(CORES) --first $(SEED)
 # the commit that `make digests` compares this tree with
 BASE ?=
 # of the machines that get the Debian packages: architecture, python3, and torch ('' = the tested one, none = no such package)
@@ -50,7 +54,7 @@ help:
 	@echo "make bench   measure against a bare MQTT loop, numpy and torch; writes bench/results/latest.json"
 	@echo "make bench-peers  install Flower and NVIDIA FLARE into .peers and measure them beside foglearn (ARGS=--help)"
 	@echo "make bench-scale  the coordinator with 250 to 5 000 stand-in agents, played and live (about six minutes; ARGS=\"--nodes 1000\")"
-	@echo "make chaos   5 000 simulated and more than 50 live schedules of faults, serving under faults, then every test with all of its cases (over an hour)"
+	@echo "make chaos   6 000 simulated and more than 50 live schedules of faults, serving under faults, then every test with all of its cases (hours; SEED=N for other schedules)"
 	@echo "make attacks mutated messages against fleets with jobs of fedavg and fog, for ten minutes (ARGS=\"--minutes 60 --jobs fog-d2d\")"
 	@echo "make packages  the wheel and the Debian packages, into dist (ARCH=arm64 PY=3.13 for other machines)"
 	@echo "make test-packages  as root: lintian, then the commands of the tutorial for real machines, upgrade and purge on four Debian machines in namespaces"
@@ -131,9 +135,10 @@ bench-scale: $(READY)
 	$(BIN)/python -m bench.scale core tables live live-job $(ARGS)
 
 chaos: $(READY)
-	$(BIN)/python -m fog_sim.campaign.chaos --schedules 5000
-	$(BIN)/python -m bench.chaos --minutes 25 $(ARGS)
-	$(BIN)/python -m bench.chaos --team --singles 1
+	$(CAMPAIGN) --schedules 5000
+	$(CAMPAIGN) --schedules 1000 --only split-serving
+	$(BIN)/python -m bench.chaos --minutes 25 --first $(SEED) $(ARGS)
+	$(BIN)/python -m bench.chaos --team --singles 1 --first $(SEED)
 	$(BIN)/python -m bench.chaos.serving
 	$(PYTEST) -n auto --tier chaos tests/unit tests/integration tests/compat
 	$(BIN)/python -m pytest --tier chaos $(LIVE)
