@@ -1,7 +1,8 @@
 """The agent as a pure state machine: events in, effects out. The daemon and the simulator run it.
 
 Level-triggered: the coordinator's `Desired` names the jobs of this node, the `Supervisor` converges; the `Herald` times the messages.
-Only messages that the user `coordinator` published are obeyed. Workers go on while the broker is away.
+Only messages that the user `coordinator` published are obeyed. Workers go on while the broker is away, and after a restart
+the node serves by its stored `Assignments` until the coordinator speaks.
 """
 
 from __future__ import annotations
@@ -13,10 +14,11 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from fog_agent.assignments import Assignments, Stored, takes_requests
 from fog_agent.effects import Effect, Renew, Say, SendLog, Speak
 from fog_agent.link import LinkProbe
 from fog_agent.presence import COALESCE_S, Herald, earliest
-from fog_agent.supervised import Slot
+from fog_agent.supervised import Slot, answers
 from fog_agent.supervisor import AgentLimits, Supervisor
 from fog_common.errors import WireError
 from fog_common.ids import COORDINATOR, is_id
@@ -41,6 +43,7 @@ from fog_common.wire.messages import (
     WorkerState,
 )
 from fog_common.wire.parts import dropping, smallest
+from fog_common.wire.serving import Release
 from fog_common.wire.table_delta import expanded
 from fog_common.wire.text import printable
 from fog_common.wire.types import LARGEST
@@ -87,6 +90,7 @@ class AgentCore:
         self._withhold = limits.policy.withhold
         self._probe = LinkProbe(limits.probe_bytes, limits.chunk_bytes, self._effects)
         self._supervisor = Supervisor(limits, dict(incarnations or {}), random, self._effects, self._herald.changed, node, submitted or {})
+        self._assignments = Assignments(self._effects, self._has)
         self._open_store = files
         self._born = now
         self._desired = self._max_payload = 0
@@ -111,7 +115,7 @@ class AgentCore:
             return None
         files = self._files
         times = (self._supervisor.next_timer(self.connected), self._herald.next_timer(), files.next_timer() if files is not None else None)
-        return earliest(times)
+        return earliest((*times, self._assignments.retry_at))
 
     @property
     def slots(self) -> dict[str, Slot]:
@@ -141,6 +145,33 @@ class AgentCore:
         return self._probe.rtt_s
 
     # -- in ----------------------------------------------------------------------------------
+
+    def on_start(self, stored: Stored, now: float) -> None:
+        """Take what the last process has stored, before any message. Jobs that need other nodes wait for the coordinator."""
+        self._assignments.restore(stored)
+        serving = {name: table for name, table in self._assignments.tables.items() if takes_requests(table) and self._sound(table)}
+        for name, table in serving.items():
+            self._devices = table.devices or self._devices
+            self._effects.append(Say(f"resuming the stored deployment job={name}"))
+        self._open_files(serving)
+        self._supervisor.run(serving, now)
+
+    def on_stored(self, job: str, why: str, now: float) -> None:
+        """The outcome of a StoreTable, or with the job '' of a StoreEnds. why: it has failed."""
+        self._assignments.on_written(job, not why, now)
+        if why:
+            text = f"its assignments cannot be stored ({why}), so a restart without the coordinator finds older ones or none; check its disk"
+            self.on_warning("assignments", text, now)
+        elif self._assignments.retry_at is None:
+            self.on_warning("assignments", "", now)
+
+    def on_shut_out(self, why: str, now: float) -> None:
+        """The fleet refuses this node, so nobody could tell it to stop. It serves nothing, also after a restart, until a coordinator says so."""
+        serving = [name for name, table in self._assignments.tables.items() if table.deployment is not None]
+        if serving:
+            self._effects.append(Say(f"this node stops serving {', '.join(serving)}: {why}", warning=True))
+            self._assignments.drop(serving)
+            self._depart({name: table for name, table in self._told.items() if table.deployment is None}, now)
 
     def on_connected(self, now: float, max_payload: int = 0) -> None:
         """max_payload: largest payload that the broker announces, in bytes; 0 = unknown."""
@@ -182,12 +213,12 @@ class AgentCore:
         if (files := self._files) is not None:
             self._supervisor.warden.on_fetched(now, len(payload))
             if files.on_frame(now, payload):
-                self._supervisor.on_files(now)
+                self._files_changed(now)
 
     def on_unsealed(self, digest: str, why: str, now: float) -> None:
         """why: as in FileFetch.on_opened."""
         if (files := self._supervisor.files) is not None and files.on_unsealed(now, digest, why):
-            self._supervisor.on_files(now)
+            self._files_changed(now)
 
     def on_worker_state(self, job: str, state: WorkerState, urgent: bool, now: float) -> None:
         if self._supervisor.on_state(job, state, urgent, now, self.connected):
@@ -195,7 +226,10 @@ class AgentCore:
 
     def on_worker_exited(self, job: str, incarnation: int, code: int, now: float, hint: str = "") -> None:
         """code: exit status, or minus the signal. hint: more, for a person (last line of the log, out of memory)."""
+        answered = job in self._told and self.slots[job].stop_by is None and answers(self.slots[job].state)
         self._supervisor.on_exited(job, incarnation, code, now, hint)
+        if answered and (stored := self._assignments.fallback(job)) is not None:  # the next worker would wait for a download
+            self._depart(self._told | {job: stored}, now)
 
     def on_memory(self, used_bytes: dict[str, int], now: float) -> None:
         """Resident memory of the workers by job."""
@@ -289,8 +323,9 @@ class AgentCore:
         if (files := self._files) is not None:
             files.payload_bytes = smallest(self._max_payload, self.profile.payload_bytes)
             if files.on_timer(now):
-                self._supervisor.on_files(now)
+                self._files_changed(now)
         self._supervisor.on_timer(now, self.connected)
+        self._assignments.on_timer(now)
         if self._herald.announces(now):
             self._announce(now)
         if self._herald.refreshes(now):
@@ -313,34 +348,59 @@ class AgentCore:
             if self._coordinator:
                 self._superseded = (*self._superseded[-7:], self._coordinator)
             self._coordinator = desired.nonce
-        known = {name: slot.desired for name, slot in self.slots.items() if slot.desired is not None}
-        wanted = {name: known[name] for name in desired.untouched if name in known}
-        for job in filter(self._sound, desired.jobs):
-            try:
-                wanted[job.job] = expanded(job, known.get(job.job))
-            except WireError as error:  # a Desired that is not confirmed comes again, with whole tables
-                self._effects.append(Say(f"requesting the table again job={job.job} why={printable(str(error), 200)!r}", warning=True))
-                return
+        known = self._told
         try:
+            told = {job.job: expanded(job, known.get(job.job)) for job in filter(self._sound, desired.jobs)}
+            paused = [expanded(job, None) for job in filter(self._sound, desired.held)]
             self._devices = self._devices.updated(desired.devices)
-        except WireError as error:
-            self._effects.append(Say(f"requesting the table again why={str(error)!r}", warning=True))
+        except WireError as error:  # a Desired that is not confirmed comes again, with whole tables
+            self._effects.append(Say(f"requesting the table again why={printable(str(error), 200)!r}", warning=True))
             return
-        wanted = {
-            name: job if job.deployment is None or job.deployment.segment else replace(job, devices=self._devices) for name, job in wanted.items()
-        }
+        wanted = {name: self._with_devices(job) for name, job in ({name: known[name] for name in desired.untouched if name in known} | told).items()}
         news = desired.number != self._desired
         self._desired = desired.number
         if self.draining and (desired.release or not wanted):
             self._supervisor.leave(now, "released")
+        self._open_files(wanted)
+        news |= self._supervisor.on_desired(wanted, now, {*desired.paused, *desired.untouched}, desired.removed)
+        news |= self._store(desired, [*(wanted[name] for name in told), *paused])
+        if news or self.draining:
+            self._herald.changed(now)
+
+    def _store(self, desired: Desired, tables: list[DesiredJob]) -> bool:
+        """tables: those of the Desired, with all their rows. Returns whether the heartbeat shows a change."""
+        before = self._assignments.held(self.slots)
+        self._assignments.on_desired(desired, tables, self._devices, self.draining)
+        return self._assignments.held(self.slots) != before
+
+    @property
+    def _told(self) -> dict[str, DesiredJob]:
+        """The jobs that should run here."""
+        return {name: slot.desired for name, slot in self.slots.items() if slot.desired is not None}
+
+    def _depart(self, wanted: dict[str, DesiredJob], now: float) -> None:
+        """Run other jobs than the last Desired names. The heartbeat withdraws its confirmation, so a coordinator that lives repeats it."""
+        self._desired = 0
+        self._supervisor.run(wanted, now)
+        self._herald.changed(now)
+
+    def _with_devices(self, job: DesiredJob) -> DesiredJob:
+        return replace(job, devices=self._devices) if takes_requests(job) else job
+
+    def _open_files(self, wanted: dict[str, DesiredJob]) -> None:
         if self._supervisor.files is None and any(job.all_files for job in wanted.values()):
             from fog_agent.file_cache import FileCache
 
             store = self._open_store() if self._open_store is not None else None
             self._supervisor.files = FileCache(store, self._effects, bool(self.profile.certificate), self._supervisor.limits.sealed_only)
-        news |= self._supervisor.on_desired(wanted, now, desired.paused, desired.removed)
-        if news or self.draining:
-            self._herald.changed(now)
+
+    def _has(self, release: Release) -> bool:
+        files = self._supervisor.files
+        return files is not None and all(map(files.has, release.files))
+
+    def _files_changed(self, now: float) -> None:
+        self._supervisor.on_files(now)
+        self._assignments.on_files()
 
     def _log_answer(self, query: LogQuery) -> Effect:
         if not self._supervisor.limits.policy.logs:
@@ -364,11 +424,10 @@ class AgentCore:
     def _announce(self, now: float) -> None:
         if self.draining:
             self._effects.append(Speak(Goodbye(self.node, self.nonce)))
-        tables = tuple(
-            replace(slot.desired, devices=None) for name, slot in self.slots.items() if name in self._asked_for and slot.desired is not None
-        )
+        tables = tuple(replace(table, devices=None) for name, table in (self._assignments.tables | self._told).items() if name in self._asked_for)
         self._asked_for = set()
-        self._effects.append(Speak(Announce(self.node, self.nonce, replace(self.profile, rtt_s=self._probe.shortest_s), tables)))
+        profile = replace(self.profile, rtt_s=self._probe.shortest_s)
+        self._effects.append(Speak(Announce(self.node, self.nonce, profile, tables, ended=self._assignments.ends)))
         self._herald.show(now)
         self._beat(now)
 
@@ -391,5 +450,6 @@ class AgentCore:
             counters=counters,
             energy_j=dict(self.sample.energy_j),
             site=self.profile.site,
+            held=self._assignments.held({*self.slots, *(state.job for state in last)}),
         )
         self._effects.append(Speak(heartbeat))

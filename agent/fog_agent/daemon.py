@@ -16,6 +16,7 @@ from fog_agent.core import AgentCore
 from fog_agent.exchange import AgentExchange, Spoken
 from fog_agent.http.config import HttpConfig
 from fog_agent.identity.renewer import Renewed, Renewer
+from fog_agent.node.assignment_files import AssignmentFiles
 from fog_agent.node.contents import Opened
 from fog_agent.node.gauges import Gauges
 from fog_agent.node.logfile import LogFile
@@ -59,6 +60,7 @@ class Daemon:
     ) -> None:
         self._config, self._core, self._exchange, self._inbox, self._bus = config, core, exchange, inbox, bus
         self._state, self._workers, self._gauges, self._profile, self._clock = state, workers, gauges, profile, clock
+        self._assignments = AssignmentFiles(state.folder, config.fleet, config.node)
         self._left = False
         self._sample_at = self._sampled_at = 0.0
         self._pulse = Pulse()
@@ -69,6 +71,7 @@ class Daemon:
     def run(self) -> int:
         """Until SIGTERM and the end of the drain. 0."""
         config = self._config
+        self._core.on_start(self._assignments.read(), self._clock())
         self._bus.subscribe(*self._exchange.filters, qos=1)
         self._bus.start()
         notify("READY=1", "STATUS=connecting")
@@ -177,9 +180,13 @@ class Daemon:
             for effect in effects:
                 match effect:
                     case do.SaveIncarnation(job, incarnation):
-                        if why := self._save_incarnations(effect):
+                        if (why := self._save_incarnations(effect)) and effect.needed:
                             unsaved.add(job)
                             self._core.on_worker_exited(job, incarnation, CANNOT_START, now, why)
+                    case do.StoreTable(job, table):
+                        self._core.on_stored(job, self._assignments.write_table(job, table), now)
+                    case do.StoreEnds(ends):
+                        self._core.on_stored("", self._assignments.write_ends(ends), now)
                     case do.StartWorker(job, incarnation, light):
                         if job not in unsaved:
                             self._workers.start(job, incarnation, light, self._http(job))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from fog_common.wire.held import JobEnd
 from fog_common.wire.logs import LogQuery
 from fog_common.wire.messages import Control, DesiredJob, Presence, Probe
 
@@ -14,6 +15,22 @@ class SaveIncarnation(Struct, frozen=True, tag=True):
     job: str
     incarnation: int
     submitted_at: float = 0.0
+    needed: bool = True
+    """False: the worker starts even if the disk refuses."""
+
+
+class StoreTable(Struct, frozen=True, tag=True):
+    """Replace the stored table of a job; the outcome comes as on_stored(job, …)."""
+
+    job: str
+    table: DesiredJob | None
+    """None: delete it."""
+
+
+class StoreEnds(Struct, frozen=True, tag=True):
+    """Replace the stored ends of jobs; the outcome comes as on_stored('', …)."""
+
+    ends: tuple[JobEnd, ...]
 
 
 class StartWorker(Struct, frozen=True, tag=True):
@@ -106,6 +123,8 @@ class Exit(Struct, frozen=True, tag=True):
 
 Effect = (
     SaveIncarnation
+    | StoreTable
+    | StoreEnds
     | StartWorker
     | AssignWorker
     | StopWorker

@@ -57,6 +57,9 @@ class FileCache:
 
     # -- out ---------------------------------------------------------------------------------
 
+    def has(self, file: StoredFile) -> bool:
+        return (wanted := self._wanted.get(file)) is not None and wanted.present
+
     def lacking(self, files: Iterable[StoredFile]) -> tuple[FileState, ...]:
         """The state of those that are wanted and not present."""
         absent = (wanted for file in files if (wanted := self._wanted.get(file)) is not None and not wanted.present)
@@ -77,8 +80,8 @@ class FileCache:
         """The job with `Release.present` as it is here."""
         if (deployment := job.deployment) is None:
             return job
-        active, *others = (release.marked(self._has) for release in (deployment.active, *deployment.others))
-        standby = deployment.standby.marked(self._has) if deployment.standby is not None else None
+        active, *others = (release.marked(self.has) for release in (deployment.active, *deployment.others))
+        standby = deployment.standby.marked(self.has) if deployment.standby is not None else None
         return replace(job, deployment=replace(deployment, active=active, standby=standby, others=tuple(others)))
 
     def next_timer(self) -> float | None:
@@ -153,9 +156,6 @@ class FileCache:
             self._store.touch(file.digest)
         self._delete_unused(KEEP_UNUSED)
         self.doubt(now, [file for file in self._wanted if file not in before])
-
-    def _has(self, file: StoredFile) -> bool:
-        return (wanted := self._wanted.get(file)) is not None and wanted.present
 
     def _give_way(self, now: float) -> None:
         wanted = self._fetching

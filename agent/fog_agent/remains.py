@@ -28,7 +28,7 @@ class Remains:
         return min((since + FORGET_S for since in self._unwanted.values()), default=None)
 
     def on_desired(self, now: float, named: Collection[str], removed: Mapping[str, float]) -> None:
-        """named: jobs that run here or are paused. removed: as in Desired."""
+        """named: jobs that run here, are paused, or may still be adopted. removed: as in Desired."""
         self._unwanted = {name: self._unwanted.get(name, now) for name in self.incarnations if name not in named}
         self._removed = removed
 
@@ -36,12 +36,12 @@ class Remains:
         """Time without the broker does not count."""
         self._unwanted = {}
 
-    def begin(self, job: DesiredJob, incarnation: int) -> None:
-        """A worker is about to start; it must not find the Saves of another job of this name."""
+    def begin(self, job: DesiredJob, incarnation: int, needed: bool) -> None:
+        """A worker is about to start; it must not find the Saves of another job of this name. needed: as in SaveIncarnation."""
         if self._submitted.get(job.job, 0.0) not in (0.0, job.submitted_at):
             self._delete(job.job, "a new job has its name")
         self.incarnations[job.job], self._submitted[job.job] = incarnation, job.submitted_at
-        self._effects.append(SaveIncarnation(job.job, incarnation, job.submitted_at))
+        self._effects.append(SaveIncarnation(job.job, incarnation, job.submitted_at, needed))
 
     def delete_removed(self, running: Collection[str]) -> None:
         """running: jobs whose worker has not ended yet."""

@@ -56,6 +56,8 @@ class Slot(Struct):
     connecting_since: float | None = None
     """Time since which the worker tries to reach the broker, while this daemon has it; None: it does not try."""
     serves: bool = False
+    unstarted: bool = False
+    """Its last worker could not be started."""
 
 
 def worker_state(slot: Slot, now: float, fetching: tuple[FileState, ...] = ()) -> WorkerState:
@@ -65,6 +67,8 @@ def worker_state(slot: Slot, now: float, fetching: tuple[FileState, ...] = ()) -
     state = replace(
         _state(slot, now), submitted_at=submitted_at, partial=slot.desired is not None and slot.desired.placement.partial, fetching=fetching
     )
+    if slot.serves and slot.desired is not None and not state.view:  # a coordinator with an older journal must not take the node back
+        state = replace(state, view=slot.desired.placement.view)
     if all(len(problem) <= PROBLEM and problem.isprintable() for problem in state.problems[:PROBLEMS]) and len(state.problems) <= PROBLEMS:
         return state
     more = (f"and {len(state.problems) - PROBLEMS} more",) if len(state.problems) > PROBLEMS else ()
@@ -83,6 +87,11 @@ def _state(slot: Slot, now: float) -> WorkerState:
     if slot.retry_at > now:
         return WorkerState(slot.job, slot.incarnation, "exited", problems=(slot.reason,), waited_s=waited_s, retry_s=slot.retry_at - now)
     return WorkerState(slot.job, slot.incarnation, "queued", problems=(slot.reason,) if slot.reason else (), waited_s=waited_s)
+
+
+def answers(state: WorkerState | None) -> bool:
+    """Whether the worker has a model that answers requests."""
+    return state is not None and any(task.serving is not None and task.serving.answering for task in state.tasks)
 
 
 def failed_versions(state: WorkerState | None) -> set[int]:

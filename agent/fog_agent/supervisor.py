@@ -41,6 +41,9 @@ MOST_ENDS: Final = 8
 """Ends of a job's workers in a row, without lasting work, after which none is started any more: the pauses between them take two minutes."""
 CANNOT_START: Final = 127
 """Exit code of a worker that could not be started. The agent tries that again without end: it lacks a disk or a program, not a better job."""
+LEAP: Final = 1 << 16
+"""A worker that serves starts even on a full disk. Its incarnation then leaps by a random number below this one, so that the first worker
+after a power cut is not mistaken for it."""
 
 
 class AgentLimits(Struct, frozen=True):
@@ -121,8 +124,13 @@ class Supervisor:
 
     # -- in ----------------------------------------------------------------------------------
 
-    def on_desired(self, wanted: dict[str, DesiredJob], now: float, paused: Collection[str] = (), removed: Mapping[str, float] = {}) -> bool:
-        """Take over all jobs that should run here; returns whether there is a change. paused, removed: as in Desired."""
+    def on_desired(self, wanted: dict[str, DesiredJob], now: float, kept: Collection[str] = (), removed: Mapping[str, float] = {}) -> bool:
+        """Take over all jobs that should run here; returns whether there is a change. kept: further jobs whose files stay. removed: as in Desired."""
+        self._remains.on_desired(now, {*wanted, *kept}, removed)
+        return self.run(wanted, now)
+
+    def run(self, wanted: dict[str, DesiredJob], now: float) -> bool:
+        """Run these jobs and no others; returns whether there is a change. Only a Desired decides which files go."""
         news = False
         if self.files is not None:
             self.files.on_desired(now, [with_needed_files(job, self._node) for job in wanted.values() if not self.warden.refusal(job)])
@@ -139,7 +147,8 @@ class Supervisor:
             other = slot.desired is not None and (slot.desired.spec, slot.desired.submitted_at) != (job.spec, job.submitted_at)
             # a new view alone must not undo the backoff of a crash loop; the withdrawal of a model's version may end the loop
             renewed = slot.desired is None or other or bool(versions_of(slot.desired) - versions_of(job))
-            replaced = other or slot.incarnation <= job.stale
+            older = slot.serves and slot.desired is not None and job.placement.view < slot.desired.placement.view  # its worker would ignore it
+            replaced = other or older or slot.incarnation <= job.stale
             slot.desired, slot.serves = job, job.deployment is not None
             if renewed and not slot.running:
                 slot.retry_at, slot.failures, slot.refused, slot.ends, slot.given_up = 0.0, 0, False, 0, False
@@ -152,7 +161,6 @@ class Supervisor:
                     self._effects.append(StopWorker(name))
                 else:
                     self._effects.append(AssignWorker(name, job))
-        self._remains.on_desired(now, {*wanted, *paused}, removed)
         self._reconcile(now)
         return news
 
@@ -219,7 +227,8 @@ class Supervisor:
         """A worker has ended by itself, or was killed by this agent: plan the next start, or give the job up."""
         self._doubt_files(slot, now)
         slot.failures += 1
-        slot.ends += code != CANNOT_START
+        slot.unstarted = code == CANNOT_START
+        slot.ends += not slot.unstarted
         if slot.refused and slot.state is not None:
             slot.reason = "; ".join(slot.state.problems)
         elif not slot.killed:
@@ -355,8 +364,11 @@ class Supervisor:
 
     def _start(self, slot: Slot, desired: DesiredJob, now: float) -> None:
         slot.incarnation = max(self.incarnations.get(slot.job, 0), slot.incarnation, desired.floor) + 1
+        leaps, slot.unstarted = slot.serves and slot.unstarted, False
+        if leaps:
+            slot.incarnation += self._random.randrange(LEAP)
         slot.submitted_at = desired.submitted_at
-        self._remains.begin(desired, slot.incarnation)
+        self._remains.begin(desired, slot.incarnation, needed=not leaps)
         self.warden.on_time(now, running=True)
         slot.running, slot.started_at, slot.start_s, slot.state = True, now, None, None
         slot.reason, slot.refused, slot.killed, slot.retry_at = "", False, False, 0.0

@@ -9,14 +9,18 @@ from fog_common.files.store import MemoryFiles
 from fog_common.runtime.saves import Record
 from fog_common.runtime.shelf import Shelf, kept
 from fog_common.runtime.task_log import MemoryLog
+from fog_common.wire.held import JobEnd
+from fog_common.wire.messages import DesiredJob
 
 
 class SimDisk:
-    """Content of one node's disk by job. full: the disk refuses Saves, files and entries of logs."""
+    """Content of one node's disk by job. full: the disk refuses Saves, files, assignments and entries of logs."""
 
     def __init__(self) -> None:
         self.incarnations: dict[str, int] = {}
         self.submitted: dict[str, float] = {}
+        self.tables: dict[str, DesiredJob] = {}
+        self.ends: tuple[JobEnd, ...] = ()
         self.blobs: dict[str, dict[str, memoryview]] = {}
         self.records: dict[str, list[tuple[Record, bool]]] = {}
         self.logs: dict[str, dict[str, MemoryLog]] = {}
@@ -32,6 +36,22 @@ class SimDisk:
     @full.setter
     def full(self, full: bool) -> None:
         self.files.capacity_bytes = 0 if full else MemoryFiles().capacity_bytes
+
+    def write_table(self, job: str, table: DesiredJob | None) -> bool:
+        """None deletes it. Returns whether the disk has taken that."""
+        if table is None:
+            self.tables.pop(job, None)
+        elif self.full:
+            return False
+        else:
+            self.tables[job] = table
+        return True
+
+    def write_ends(self, ends: tuple[JobEnd, ...]) -> bool:
+        """Returns as `write_table`."""
+        if not self.full:
+            self.ends = ends
+        return not self.full
 
     def log(self, job: str, task: str) -> MemoryLog:
         return self.logs.setdefault(job, {}).setdefault(task, MemoryLog(lambda: self.full))

@@ -11,6 +11,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from fog_agent import effects as agent_effects
+from fog_agent.assignments import Stored
 from fog_agent.core import AgentCore, Sample
 from fog_agent.exchange import AgentExchange
 from fog_agent.supervisor import AgentLimits
@@ -31,7 +32,7 @@ from fog_sim.kernel import Wakeup
 from fog_sim.lane import Port
 from fog_sim.links import NodeModel
 from fog_sim.network import Connection
-from fog_sim.worker import SimWorker, World
+from fog_sim.worker import FULL, SimWorker, World
 
 COUNTERS: Final = {use: joules("modelled", use) for use in USES}
 
@@ -128,7 +129,9 @@ class SimNode:
             self.world.broker, self.port, partial(self.when_awake, None, self._bus_event), will=exchange.farewell, payer=self._own
         )
         self.connection.subscribe(*exchange.filters, qos=1)
+        self.core.on_start(Stored(tuple(self.disk.tables.values()), self.disk.ends), now)
         self.connection.start()
+        self._after()
 
     def _boot_seed(self) -> int:
         """The next number of this node's stream, whose generator is too large to be kept."""
@@ -247,6 +250,10 @@ class SimNode:
                         connection.publish(*message)
                 case agent_effects.SaveIncarnation(job, incarnation, submitted_at):
                     self.disk.incarnations[job], self.disk.submitted[job] = incarnation, submitted_at
+                case agent_effects.StoreTable(job, table):
+                    core.on_stored(job, "" if self.disk.write_table(job, table) else FULL, self.world.kernel.now)
+                case agent_effects.StoreEnds(ends):
+                    core.on_stored("", "" if self.disk.write_ends(ends) else FULL, self.world.kernel.now)
                 case agent_effects.StartWorker(job, incarnation):
                     self.workers[job] = SimWorker(self, job, incarnation)
                 case agent_effects.AssignWorker(job, desired):

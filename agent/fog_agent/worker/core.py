@@ -31,6 +31,7 @@ from fog_agent.worker.frames import State, WorkerSetup
 from fog_agent.worker.hosting import Prepared
 from fog_agent.worker.odometer import Odometer
 from fog_agent.worker.saving import Saving
+from fog_agent.worker.unnamed import alone
 from fog_agent.worker.warrant import ReadKeys, Warrant
 from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, Received
 from fog_common.energy.model import Parts
@@ -81,6 +82,8 @@ class WorkerCore:
         self.received = dict.fromkeys(("up", "down", "d2d", "cast"), 0)
         self._live = False
         """The coordinator knows this worker: some task of the table runs here."""
+        self._named = False
+        """A table has named this worker."""
         self._prepared: Prepared | None = None
         self._door: DeviceDoor | None = None
         self._refusals: tuple[str, ...] = ()
@@ -141,6 +144,7 @@ class WorkerCore:
         self.desired = desired
         self.figures.roles |= {peer.task: peer.role for peer in desired.placement.tasks if peer.node == self.setup.node}
         self._live = any(peer.node == self.setup.node and peer.incarnation == self.setup.incarnation for peer in desired.placement.tasks)
+        self._named |= self._live
         if self.host is not None:
             self._place(now, self.host)
         elif self.phase != "preparing":
@@ -308,7 +312,7 @@ class WorkerCore:
             self._effects.append(Subscribe(self._door.filters))
         self._fit(host)
         self._effects.append(Reslot(self.desired))
-        host.on_placement(now, self.desired)
+        host.on_placement(now, self.desired if self._named else alone(self.desired, self.setup.node, self.setup.incarnation))
         self._urgent = True
 
     def _collect(self) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from fog_agent.core import AgentCore
-from fog_agent.effects import AssignWorker, Forget, KillWorker, SaveIncarnation, Say, ShowPresence, Speak, StartWorker, StopWorker
+from fog_agent.effects import AssignWorker, Forget, KillWorker, SaveIncarnation, Say, ShowPresence, Speak, StartWorker, StopWorker, StoreTable
 from fog_agent.node.state import StateDir
 from fog_agent.supervisor import BACKOFF_MAX_S, CANNOT_START, CONNECT_S, LATE_S, PATIENCE
 from fog_common.wire.messages import (
@@ -23,7 +23,7 @@ from support.agent_core import COORDINATOR, desired, fresh, heartbeat, kinds, re
 def test_a_wanted_job_starts_one_worker_and_its_incarnation_is_saved_first():
     core = fresh(incarnations={"a": 4})
     core.on_message(desired(1, wanted("a")), COORDINATOR, 2.0)
-    assert kinds(core.take()) == ["SaveIncarnation", "StartWorker", "AssignWorker"]
+    assert kinds(core.take()) == ["SaveIncarnation", "StartWorker", "AssignWorker", "StoreTable"]
     assert core.incarnations["a"] == 5
 
 
@@ -52,7 +52,7 @@ def test_a_changed_placement_reaches_the_running_worker():
     core.on_message(desired(1, wanted("a")), COORDINATOR, 2.0)
     core.take()
     core.on_message(desired(2, wanted("a", view=2)), COORDINATOR, 3.0)
-    assert core.take() == [AssignWorker("a", wanted("a", view=2))]
+    assert core.take() == [AssignWorker("a", wanted("a", view=2)), StoreTable("a", wanted("a", view=2))]
 
 
 def test_a_job_that_is_not_named_stops_and_is_forgotten():
@@ -60,7 +60,7 @@ def test_a_job_that_is_not_named_stops_and_is_forgotten():
     core.on_message(desired(1, wanted("a")), COORDINATOR, 2.0)
     core.take()
     core.on_message(desired(2), COORDINATOR, 3.0)
-    assert core.take() == [StopWorker("a")]
+    assert core.take() == [StopWorker("a"), StoreTable("a", None)]
     core.on_worker_exited("a", 1, 0, 4.0)
     assert not core.slots and heartbeat(core, 5.0).workers == ()
 
@@ -82,7 +82,7 @@ def test_a_job_wanted_again_while_it_stops_starts_only_after_the_old_worker_is_g
     core.on_message(desired(2), COORDINATOR, 3.0)
     core.take()
     core.on_message(desired(3, wanted("a", view=3)), COORDINATOR, 3.5)
-    assert core.take() == []
+    assert kinds(core.take()) == ["StoreTable"]
     core.on_worker_exited("a", 1, 0, 4.0)
     assert kinds(core.take()) == ["SaveIncarnation", "StartWorker", "AssignWorker"]
 
@@ -242,7 +242,7 @@ def test_a_job_that_was_planned_anew_gets_a_new_worker():
     core.take()
     other = DesiredJob("digits", {"name": "digits", "method": {"cut": 2}}, Placement("digits", 2, "server", ()))
     core.on_message(desired(2, other), COORDINATOR, 2.0)
-    assert [type(effect) for effect in core.take() if not isinstance(effect, Speak | Say)] == [StopWorker]
+    assert [type(effect) for effect in core.take() if not isinstance(effect, Speak | Say)] == [StopWorker, StoreTable]
     core.on_worker_exited("digits", 1, 0, 2.5)
     started = core.take()
     assert StartWorker("digits", 2) in started and AssignWorker("digits", other) in started
