@@ -22,9 +22,9 @@ from fog_agent.node.gauges import Gauges
 from fog_agent.node.state import StateDir
 from fog_agent.process.workers import Workers
 from fog_agent.supervisor import AgentLimits
-from fog_common.energy.meter import Meter
 from fog_common.errors import ConfigError, FogError
 from fog_common.program import guard, streams
+from fog_common.program.errand import PROMPT_S
 from fog_common.program.inbox import Inbox, stop_on_signals
 from fog_common.program.logs import log_to_stderr
 from fog_common.program.version import version
@@ -49,10 +49,10 @@ def run(config: AgentConfig, doubts: Sequence[str] = (), blank: Sequence[str] = 
     state = StateDir(state_dir(config))
     config = renewable(config, state.folder)
     sets = datasets(config)
-    meter = Meter(config.energy, tier=config.tier)
+    gauges = Gauges.of(config, state.folder, PROMPT_S)
 
     def measure() -> Profile:
-        return probes.profile(config, state.folder, sets, meter.source)
+        return probes.profile(config, state.folder, sets, gauges.meter.source, battery=gauges.battery())
 
     nonce = secrets.token_hex(6)
     limits = AgentLimits(
@@ -93,7 +93,7 @@ def run(config: AgentConfig, doubts: Sequence[str] = (), blank: Sequence[str] = 
         bus=MqttBus(config.broker, f"{config.node}_agent", inbox.put, will=exchange.farewell, seat=topics.seat(config.fleet, config.node)),
         state=state,
         workers=Workers(config, state.folder, sets, inbox.put),
-        gauges=Gauges(meter, state.folder),
+        gauges=gauges,
         profile=measure,
     )
     if sets:
@@ -159,7 +159,7 @@ def _parser() -> argparse.ArgumentParser:
     commands: Any = parser.add_subparsers(dest="command", required=True, metavar="run | check | join | install")
     described = {
         "run": "Run the agent in the foreground until SIGTERM.",
-        "check": "Check the configuration, the state folder, the data sets, torch, the energy reader and access to the broker.",
+        "check": "Check the configuration, the state folder, the data sets, torch, the sensors and access to the broker.",
         "join": "Join a fleet with a line from `fogctl enroll`: create this node's key, get its certificate, and write the configuration.",
         "install": "Install the systemd unit, the configuration and its keys, then enable and start the service.",
     }

@@ -18,13 +18,14 @@ from fog_agent.http.access import PortInUse, bearer_token, listen, server_contex
 from fog_agent.identity.renewer import renewed
 from fog_agent.node import probes
 from fog_agent.node.contents import opened
+from fog_agent.node.gauges import Gauges
 from fog_agent.node.state import StateDir
 from fog_common.bus.base import BusEvent, Connected, Disconnected
 from fog_common.bus.mqtt import MqttBus
-from fog_common.energy.meter import Meter
-from fog_common.energy.sensors import SENSORS
+from fog_common.energy.reader import ON_MAINS
 from fog_common.errors import ConfigError, FogError, Refused, Unreachable
 from fog_common.program import envelope
+from fog_common.program.errand import STUCK_S
 from fog_common.wire import topics
 from fog_common.wire.contents import Contents
 from fog_common.wire.text import printable
@@ -42,13 +43,15 @@ def check(config: AgentConfig, as_json: bool = False, questions: Sequence[str] =
     """
     results: dict[str, Any] = {"node": config.node, "tier": config.tier, "site": config.site}
     problems: list[FogError] = [ConfigError(text) for text in questions]
+    gauges, measured = sampled(config)
     for name, look in (
         ("state_dir", _folder),
         ("datasets", lambda config: _datasets(config, problems)),
         ("weights", _weights),
         ("workers", _workers),
-        ("energy", energy_source),
-        ("policy", _policy),
+        ("energy", lambda config: energy_source(config, gauges)),
+        ("sensors", lambda config: _sensors(config, gauges, measured)),
+        ("policy", lambda config: _policy(config, gauges)),
         ("http", _http),
         ("identity", _identity),
         ("broker", _broker),
@@ -120,14 +123,14 @@ def _workers(config: AgentConfig) -> str:
     return f"{config.max_workers} at a time, backend {config.backend}" + (", forked from a warm spawner" if config.warm_spawner else "")
 
 
-def _policy(config: AgentConfig) -> str:
+def _policy(config: AgentConfig, gauges: Gauges) -> str:
     if config.policy.methods:
         from fog_learning.methods import METHODS
 
         known = sorted({*METHODS, *config.methods})
         if unknown := [name for name in config.policy.methods if name not in known]:
             raise ConfigError(f"policy.methods: {unknown[0]!r} is not a learning method of this node, which has {', '.join(known)}")
-    if config.policy.day.joules is not None and energy_source(config) == "unknown":
+    if config.policy.day.joules is not None and not gauges.meter.source:
         raise ConfigError(
             "policy.day.joules: the energy of this node is unknown, so the limit would never be reached; set energy.idle_w, or remove the limit"
         )
@@ -149,14 +152,29 @@ def _http(config: AgentConfig) -> str:
     return text
 
 
-def energy_source(config: AgentConfig) -> str:
-    """Like `Meter.source`, 'unknown' without one. ConfigError if this machine lacks the configured sensor."""
-    source = Meter(config.energy).source
-    if config.energy.reader in SENSORS and config.energy.reader not in source:
-        raise ConfigError(
-            f"energy.reader: this machine has no readable {config.energy.reader}; use auto or model, or give this user the right to read it"
-        )
-    return source or "unknown"
+def sampled(config: AgentConfig, root: Path = Path("/")) -> tuple[Gauges, dict[str, float]]:
+    """The daemon's gauges, and the figures of their first sample. Unlike the daemon, this waits until a sensor has answered or is stuck."""
+    gauges = Gauges.of(config, state_dir(config), STUCK_S, root)
+    if config.metrics:
+        return gauges, gauges.sample(time.monotonic(), {}).gauges
+    return gauges, {} if (level := gauges.battery()) is None else {"battery_ratio": level}
+
+
+def energy_source(config: AgentConfig, gauges: Gauges) -> str:
+    """Like `Meter.source`, 'unknown' without one, and why a sensor does not measure. ConfigError if that is the configured sensor."""
+    meter, name = gauges.meter, config.energy.reader
+    if (why := meter.silent.get(name, ON_MAINS)) != ON_MAINS:
+        raise ConfigError(f"energy.reader: this machine has no readable {name} ({why}); use auto or model, or give this user the right to read it")
+    resting = ", while the battery is not discharging" if ON_MAINS in meter.silent.values() else ""
+    return meter.warning.removeprefix("energy is ") or f"{meter.source or 'unknown'}{resting}"
+
+
+def _sensors(config: AgentConfig, gauges: Gauges, measured: dict[str, float]) -> str:
+    """A sensor that fails is only named, because the agent runs without it."""
+    forms = {"temperature_celsius": "temperature {:.0f} °C", "battery_ratio": "battery {:.0%}"}
+    found = [form.format(measured[name]) for name, form in forms.items() if name in measured]
+    found += [text for subject, text in gauges.warnings.items() if text and subject != "energy"]
+    return "; ".join(found) or ("none for temperature or battery" if config.metrics else "off (`metrics: false`)")
 
 
 def _current(config: AgentConfig) -> AgentConfig:

@@ -1,17 +1,42 @@
-"""Measurements of the daemon between heartbeats: load, memory, temperature, bytes, energy. No thread; the owner calls sample()."""
+"""Measurements of the daemon between heartbeats: load, memory, temperature, bytes, energy. The owner calls sample(), which no sensor stalls."""
 
 from __future__ import annotations
 
 import os
 import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
+from msgspec.structs import replace
+
+from fog_agent.config import AgentConfig
 from fog_agent.core import Sample
 from fog_agent.node import probes
 from fog_agent.process.workers import resident_bytes
 from fog_common.energy.meter import Meter
 from fog_common.energy.model import carbon_g
+from fog_common.program.errand import Errand
 from fog_common.wire.messages import WorkerState
+
+
+class _Probe:
+    """The last value of a probe that reads a device, which may fail or block."""
+
+    def __init__(self, name: str, read: Callable[[], float | None], wait_s: float) -> None:
+        self.name, self._read = name, read
+        self._errand: Errand[float] = Errand(name, wait_s)
+        self._value: float | None = None
+        self.warning = ""
+
+    def start(self) -> None:
+        self._errand.start(self._read)
+
+    def value(self) -> float | None:
+        if (answer := self._errand.answer()) is not None:
+            self._value = answer.value
+            self.warning = answer.failure and f"the {self.name} is not reported, because its sensor cannot be read ({answer.failure})"
+        return self._value
 
 
 class Gauges:
@@ -25,6 +50,28 @@ class Gauges:
         self._live: dict[str, tuple[int, list[float]]] = {}
         self._preparing_j: dict[str, float] = {}
         self._ticks = probes.cpu_times(root)
+        self._temperature = _Probe("temperature", partial(probes.temperature_c, root), meter.wait_s)
+        self._battery = _Probe("battery level", partial(probes.battery_level, root), meter.wait_s)
+
+    @classmethod
+    def of(cls, config: AgentConfig, folder: Path, wait_s: float, root: Path = Path("/")) -> Gauges:
+        """The gauges of an agent, for the daemon and for `fog-agent check`. wait_s: longest wait for a sensor."""
+        energy = config.energy if config.metrics else replace(config.energy, reader="none")
+        return cls(Meter(energy, root, tier=config.tier, wait_s=wait_s), folder, root)
+
+    @property
+    def meter(self) -> Meter:
+        return self._meter
+
+    @property
+    def warnings(self) -> dict[str, str]:
+        """Subject -> what is wrong with its sensor, as of the last sample; '' if nothing is."""
+        return {"energy": self._meter.warning, **{probe.name: probe.warning for probe in (self._temperature, self._battery)}}
+
+    def battery(self) -> float | None:
+        """Charge from 0 to 1; None if it is unknown."""
+        self._battery.start()
+        return self._battery.value()
 
     @property
     def period_s(self) -> float:
@@ -48,6 +95,8 @@ class Gauges:
         cpu, sent, received = (past + sum(totals[i] for _, totals in self._live.values()) for i, past in enumerate(self._past))
         own = (time.process_time(), self._counters.get("ctl_sent_bytes", 0.0), self._counters.get("ctl_received_bytes", 0.0))
         data = {name: value for name, value in (("data_sent_bytes", sent), ("data_received_bytes", received)) if value}
+        self._temperature.start()
+        self._battery.start()
         used = self._meter.sample(now, cpu, sent, received, own)
         before, self._ticks = self._ticks, probes.cpu_times(self._root)
         total, free = probes.memory_bytes(self._root)
@@ -57,8 +106,8 @@ class Gauges:
             "memory_used_bytes": float(total - free) if total else None,
             "memory_free_bytes": float(free) if total else None,
             "disk_free_bytes": probes.disk_free_bytes(self._folder),
-            "temperature_celsius": probes.temperature_c(self._root),
-            "battery_ratio": probes.battery_level(self._root),
+            "temperature_celsius": self._temperature.value(),
+            "battery_ratio": self._battery.value(),
             "rss_bytes": float(resident_bytes(os.getpid())) or None,
             "workers_rss_bytes": float(sum(workers.values())) or None,
             "power_watts": self._meter.watts,

@@ -6,6 +6,7 @@ import importlib.util
 import os
 import platform
 import shutil
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -14,11 +15,13 @@ import msgspec
 
 from fog_agent.node.state_files import encode_state, read_state
 from fog_common.energy.battery import battery_folder
+from fog_common.energy.sysfs import number, text, whole
 from fog_common.identity.files import certificate_in
 from fog_common.program.version import version
 from fog_common.sealing.processor import has_aes
 from fog_common.telemetry.speed import Speed, speed_facts
 from fog_common.wire.messages import Profile
+from fog_common.wire.types import LARGEST
 from fog_common.wire.versions import OLDEST_PEER
 
 if TYPE_CHECKING:  # a worker starts sooner without it
@@ -28,8 +31,13 @@ SPEED_FILE: Final = "speed.json"
 LIBRARIES: Final = ("torch", "numpy", "onnxruntime")
 
 
-def profile(config: AgentConfig, folder: Path, datasets: Iterable[str], energy_source: str, root: Path = Path("/")) -> Profile:
-    """The node's profile. FLOP/s come from an earlier worker, if there was one; round trip and bandwidth follow later, from the bus."""
+def profile(
+    config: AgentConfig, folder: Path, datasets: Iterable[str], energy_source: str, root: Path = Path("/"), battery: float | None = None
+) -> Profile:
+    """The node's profile. FLOP/s come from an earlier worker, if there was one; round trip and bandwidth follow later, from the bus.
+
+    It reads no sensor: energy_source and battery are those of `Gauges`.
+    """
     known = saved_speed(folder)
     total, free = memory_bytes(root)
     limit = config.memory_mb * 1_000_000
@@ -49,7 +57,7 @@ def profile(config: AgentConfig, folder: Path, datasets: Iterable[str], energy_s
         torch=can_train(config),
         onnx=can_serve(config),
         aes=has_aes(root),
-        battery=battery_level(root),
+        battery=battery,
         datasets=tuple(sorted(datasets)),
         energy_source=energy_source,
         labels=config.labels,
@@ -67,10 +75,7 @@ def profile(config: AgentConfig, folder: Path, datasets: Iterable[str], energy_s
 
 def machine_id(root: Path = Path("/")) -> str:
     """A name that all agents under one running kernel have in common; '' if unknown."""
-    try:
-        return (root / "proc/sys/kernel/random/boot_id").read_text()[:8]
-    except OSError:
-        return ""
+    return (text(root / "proc/sys/kernel/random/boot_id") or "")[:8]
 
 
 def saved_speed(folder: Path) -> Speed | None:
@@ -88,11 +93,8 @@ def save_speed(folder: Path, speed: Speed) -> None:
 
 def cpu_quota(root: Path = Path("/")) -> float | None:
     """Largest number of cores that our control group may use; None without a limit."""
-    try:
-        quota, period = (_group_folder(root) / "cpu.max").read_text().split()[:2]
-        return None if quota == "max" else float(quota) / float(period)
-    except (OSError, ValueError, ZeroDivisionError):
-        return None
+    quota, period = map(whole, (text(_group_folder(root) / "cpu.max") or "").partition(" ")[::2])
+    return quota / period if quota and period and min(quota, period) > 0 else None
 
 
 def can_train(config: AgentConfig) -> bool:
@@ -113,18 +115,18 @@ def cores() -> int:
 def memory_bytes(root: Path = Path("/")) -> tuple[int, int]:
     """(total, available) bytes, the smaller of the machine's and the control group's; (0, 0) = unknown."""
     sizes: dict[str, int] = {}
-    try:
-        for line in (root / "proc/meminfo").read_text().splitlines():
-            key, _, rest = line.partition(":")
-            if key in {"MemTotal", "MemAvailable"}:
-                sizes[key] = int(rest.split()[0]) * 1024
-    except (OSError, ValueError, IndexError):
-        return _memory_elsewhere() if root == Path("/") else (0, 0)
-    total, free = sizes.get("MemTotal", 0), sizes.get("MemAvailable", 0)
+    if (lines := text(root / "proc/meminfo")) is None:
+        return _memory_elsewhere() if root == Path("/") and sys.platform != "linux" else (0, 0)
+    for line in lines.splitlines():
+        key, _, rest = line.partition(":")
+        if key in {"MemTotal", "MemAvailable"} and 0 <= (size := (whole(rest.removesuffix("kB")) or 0) * 1024) <= LARGEST:
+            sizes[key] = size
+    total = sizes.get("MemTotal", 0)
+    free = min(total, sizes.get("MemAvailable", 0))
     group = _group_folder(root)
-    limit, used = _whole_number(group / "memory.max"), _whole_number(group / "memory.current")
-    if limit is not None and limit < total:
-        total, free = limit, min(free, max(0, limit - (used or 0)))
+    limit, used = number(group / "memory.max"), number(group / "memory.current")
+    if limit is not None and 0 <= limit < total:
+        total, free = limit, min(free, max(0, limit - max(0, used or 0)))
     return total, free
 
 
@@ -137,24 +139,21 @@ def disk_free_bytes(folder: Path) -> int | None:
 
 
 def battery_level(root: Path = Path("/")) -> float | None:
-    """Charge from 0 to 1; None without a battery."""
+    """Charge from 0 to 1; None without a battery. It may block."""
     folder = battery_folder(root)
-    percent = None if folder is None else _whole_number(folder / "capacity")
-    return None if percent is None else min(1.0, max(0.0, percent / 100))
+    percent = None if folder is None else number(folder / "capacity")
+    return min(1.0, percent / 100) if percent is not None and 0 <= percent <= 110 else None  # a worn gauge shows a little over 100
 
 
 def temperature_c(root: Path = Path("/")) -> float | None:
-    """Temperature of the processor in °C: the hottest thermal zone that names it, otherwise the hottest of all; None without a zone."""
+    """Temperature of the processor in °C: the hottest thermal zone that names it, otherwise the hottest of all; None without a zone. It may block."""
     named: list[float] = []
     others: list[float] = []
     for zone in sorted((root / "sys/class/thermal").glob("thermal_zone*")):
-        reading = _whole_number(zone / "temp")
+        reading = number(zone / "temp")
         if reading is None or not -40_000 < reading < 150_000:
             continue
-        try:
-            kind = (zone / "type").read_text().lower()
-        except OSError:
-            kind = ""
+        kind = (text(zone / "type") or "").lower()
         (named if any(word in kind for word in ("cpu", "pkg", "soc", "core")) else others).append(reading / 1000)
     return max(named or others, default=None)
 
@@ -168,22 +167,16 @@ def cpu_ratio(before: tuple[float, float] | None, after: tuple[float, float] | N
 
 def cpu_times(root: Path = Path("/")) -> tuple[float, float] | None:
     """(busy, all) clock ticks of all cores since boot."""
-    try:
-        with open(root / "proc/stat") as file:
-            ticks = [float(part) for part in file.readline().split()[1:9]]  # user … steal; guest is within user
-    except (OSError, ValueError):
-        return None
+    parts = (text(root / "proc/stat") or "").partition("\n")[0].split()[1:9]  # user … steal; guest is within user
+    ticks = [tick for tick in map(whole, parts) if tick is not None]
     return (sum(ticks) - ticks[3] - ticks[4], sum(ticks)) if len(ticks) == 8 else None  # idle, iowait
 
 
 def _group_folder(root: Path) -> Path:
     """Our control group (v2)."""
-    try:
-        for line in (root / "proc/self/cgroup").read_text().splitlines():
-            if line.startswith("0::"):
-                return root / "sys/fs/cgroup" / line[3:].lstrip("/")
-    except OSError:
-        pass
+    for line in (text(root / "proc/self/cgroup") or "").splitlines():
+        if line.startswith("0::"):
+            return root / "sys/fs/cgroup" / line[3:].lstrip("/")
     return root / "sys/fs/cgroup"
 
 
@@ -192,10 +185,3 @@ def _memory_elsewhere() -> tuple[int, int]:
 
     memory = psutil.virtual_memory()
     return memory.total, memory.available
-
-
-def _whole_number(path: Path) -> int | None:
-    try:
-        return int(path.read_text())
-    except (OSError, ValueError):
-        return None

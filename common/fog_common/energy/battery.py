@@ -6,17 +6,19 @@ from pathlib import Path
 from typing import Final, Self
 
 from fog_common.energy.model import EnergyConfig
-from fog_common.energy.reader import Covers
-from fog_common.energy.sysfs import number, product, text
+from fog_common.energy.reader import ON_MAINS, Covers
+from fog_common.energy.sysfs import number, text
 
 HOLD_S: Final = 600.0
 """A battery that discharges and shows the same charge for longer is not to be believed."""
 
 
 class Battery:
-    """Energy that a battery gave while discharging, from its own energy gauge; unknown while it charges.
+    """Energy that a battery gave while discharging; unknown while it charges.
 
-    The gauge moves in steps: while it stands still, what was used since its last step is not known yet, and is not zero.
+    A gauge of charge counts as the fall of the charge times the mean voltage meanwhile. The voltage moves with the load, so its product with
+    the whole charge is not the stored energy. The gauge moves in steps: until it falls below its lowest reading, what was used since that
+    step is not known yet, and is not zero.
     """
 
     name, source, period_s = "battery", "measured", 30.0
@@ -24,11 +26,10 @@ class Battery:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._last = self._stored()
-        self._stood: float | None = None
-        """Since when the gauge has stood still."""
-        self.held = False
+        self._by_charge = number(folder / "energy_now") is None
+        self.held, self.why = False, ""
         self._joules = 0.0
+        self._step(self._gauge())
 
     @classmethod
     def found(cls, config: EnergyConfig, root: Path) -> Self | None:
@@ -36,28 +37,41 @@ class Battery:
         if folder is None:
             return None
         battery = cls(folder)
-        return battery if battery._last is not None else None
+        return battery if battery._lowest is not None else None
 
     def read_joules(self, now: float) -> float | None:
-        stored, last = self._stored(), self._last
-        self._last, self.held = stored, False
-        if stored is None or last is None or text(self._folder / "status") != "Discharging":
-            self._stood = None
+        gauge, status = self._gauge(), text(self._folder / "status")
+        self.held, self.why = False, ON_MAINS if status in {"Charging", "Full", "Not charging", "Unknown"} else ""
+        if gauge is None or self._lowest is None or status != "Discharging":
+            self._step(gauge)
             return None
-        if stored == last:
-            self._stood = now if self._stood is None else self._stood
-            self.held = now - self._stood < HOLD_S
-            return self._joules if self.held else None
-        self._stood = None
-        self._joules += max(0.0, last - stored)
-        return self._joules
+        level, worth_j = gauge
+        self._worth_j.append(worth_j)
+        if level < self._lowest:
+            self._joules += (self._lowest - level) * sum(self._worth_j) / len(self._worth_j)
+            self._step(gauge)
+            return self._joules
+        self._stood = now if self._stood is None else self._stood
+        if now - self._stood < HOLD_S:
+            self.held = True
+            return self._joules
+        self._lowest, self._worth_j, self.why = level, [worth_j], "its gauge does not fall"
+        return None
 
-    def _stored(self) -> float | None:
-        """Joules in the battery: energy_now (µWh), else charge_now (µAh) x voltage_now (µV)."""
-        energy = number(self._folder / "energy_now")
-        if energy is not None:
-            return energy * 3600e-6
-        return product(number(self._folder / "charge_now"), number(self._folder / "voltage_now"), 3600e-12)
+    def _step(self, gauge: tuple[int, float] | None) -> None:
+        """Count from this reading on."""
+        self._lowest: int | None = None if gauge is None else gauge[0]
+        self._worth_j: list[float] = [] if gauge is None else [gauge[1]]
+        self._stood: float | None = None
+        """Since when the gauge has not fallen."""
+
+    def _gauge(self) -> tuple[int, float] | None:
+        """(level, joules that a unit of it is worth now): energy_now in µWh, or charge_now in µAh at voltage_now in µV."""
+        level = number(self._folder / ("charge_now" if self._by_charge else "energy_now"))
+        microvolts = number(self._folder / "voltage_now") if self._by_charge else 1_000_000
+        if level is None or microvolts is None or not (0 <= level < 1 << 31 and 0 < microvolts < 1 << 31):  # the kernel's are C ints
+            return None
+        return level, microvolts * 3600e-12
 
 
 def battery_folder(root: Path) -> Path | None:

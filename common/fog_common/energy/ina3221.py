@@ -14,7 +14,7 @@ TOTAL_RAILS: Final = ("VDD_IN", "POM_5V_IN")
 
 
 class Ina3221(Integral):
-    """The total rail of a Jetson's power monitor. AGX boards have no such rail."""
+    """The total rail of a Jetson's power monitor, under hwmon as of JetPack 5. AGX boards have no such rail."""
 
     name = "ina3221"
 
@@ -29,5 +29,5 @@ class Ina3221(Integral):
             for label in sorted(folder.glob("in*_label")):
                 if text(label) in TOTAL_RAILS:
                     channel = label.name.removeprefix("in").removesuffix("_label")
-                    return cls(folder / f"in{channel}_input", folder / f"curr{channel}_input")
+                    return cls(folder / f"in{channel}_input", folder / f"curr{channel}_input").tried()
         return None

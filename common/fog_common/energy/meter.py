@@ -1,14 +1,20 @@
-"""Joules since the agent began, by source. No thread: whoever owns the meter samples it."""
+"""Joules since the agent began, by source. Whoever owns the meter samples it."""
 
 from __future__ import annotations
 
+from math import inf
 from pathlib import Path
+from typing import Final
 
 from fog_common.energy.model import EnergyConfig, Parts
-from fog_common.energy.reader import Reader
-from fog_common.energy.sensors import readers
+from fog_common.energy.reader import ON_MAINS, Reader
+from fog_common.energy.sensors import Search
 from fog_common.energy.tail import Tail
+from fog_common.program.errand import STUCK_S
 from fog_common.telemetry.metrics import UNDIVIDED, USES, joules
+
+FALL_S: Final = 15.0
+"""A reader that has counted nothing for so long is no longer named as the source."""
 
 
 class Meter:
@@ -18,11 +24,18 @@ class Meter:
     interval is replaced by the model for that interval, so joules only grow and what is unknown is absent, never zero.
     """
 
-    def __init__(self, config: EnergyConfig, root: Path = Path("/"), found: list[Reader] | None = None, tier: str = "edge") -> None:
-        self.config = config
+    def __init__(
+        self, config: EnergyConfig, root: Path = Path("/"), found: list[Reader] | None = None, tier: str = "edge", wait_s: float = STUCK_S
+    ) -> None:
+        """found: readers in place of this machine's. wait_s: longest wait for a sensor; one that takes longer is counted later."""
+        self.config, self.wait_s = config, wait_s
         self._model = config.model(tier)
         self._tail = Tail(self._model.radio)
-        self._readers = readers(config, root) if found is None else found
+        self._search = Search(config, root, wait_s) if found is None else None
+        self._readers = self._search.readers() if self._search is not None else found or []
+        self._counted_at: dict[str, float] = {}
+        self._fallen: dict[str, str] = {}
+        """Reader -> why it has counted nothing for FALL_S, or from the start."""
         self._last: dict[str, float] = {}
         self._joules: dict[str, float] = {}
         self._uses: dict[str, float] = {}
@@ -33,9 +46,20 @@ class Meter:
     @property
     def source(self) -> str:
         """For the node's profile: 'measured rapl+nvml', 'fitted pmic', 'modelled', or '' (nothing known)."""
-        if self._readers:
-            return f"{self._readers[0].source} {'+'.join(reader.name for reader in self._readers)}"
+        if working := [reader for reader in self._readers if reader.name not in self._fallen]:
+            return f"{working[0].source} {'+'.join(reader.name for reader in working)}"
         return "" if self.config.reader == "none" or self.config.idle_w is None else "modelled"
+
+    @property
+    def silent(self) -> dict[str, str]:
+        """Sensor -> why it does not measure, of those that should."""
+        return {**(self._search.failures if self._search is not None else {}), **self._fallen}
+
+    @property
+    def warning(self) -> str:
+        """For a person: which sensors fail, and what counts in their place; '' if none does."""
+        faults = [f"the sensor {name} cannot be read ({why})" for name, why in self.silent.items() if why != ON_MAINS]
+        return f"energy is {self.source or 'unknown'}, because {' and '.join(faults)}; see `fogctl docs energy`" if faults else ""
 
     @property
     def period_s(self) -> float:
@@ -53,7 +77,11 @@ class Meter:
     ) -> dict[str, float]:
         """Joules by source (measured, fitted, modelled) since the first sample. Arguments are totals of all workers, `own` the same three of the
         agent; a total that falls began anew."""
+        if self._search is not None:
+            self._search.again(now)
+            self._readers = self._search.readers()
         totals = [(reader, reader.read_joules(now)) for reader in self._readers]
+        self._watch(now, totals)
         if self._before is not None and any(reader.held for reader in self._readers):
             return self.joules  # the interval goes on
         before, self._before = self._before, (now, cpu_seconds, sent_bytes, received_bytes, *own)
@@ -80,6 +108,17 @@ class Meter:
     @property
     def joules(self) -> dict[str, float]:
         return dict(self._joules)
+
+    def _watch(self, now: float, totals: list[tuple[Reader, float | None]]) -> None:
+        """Note the readers that count nothing, which includes one that answers only every other time."""
+        self._fallen = {reader.name: self._fallen[reader.name] for reader, _ in totals if reader.name in self._fallen}
+        for reader, total in totals:
+            name = reader.name
+            if total is not None and (name in self._last or name not in self._counted_at):
+                self._counted_at[name] = now
+                self._fallen.pop(name, None)
+            elif total is None and reader.why and now - self._counted_at.setdefault(name, -inf) >= FALL_S:
+                self._fallen[name] = reader.why
 
     def _modelled(self, since: float, seconds: float, grown: list[float]) -> Parts | None:
         """Joules of an interval; None without a model. grown: the six totals of `sample`. The interval's bytes count as one transfer at its start."""

@@ -38,9 +38,9 @@ class EnergyConfig(Struct, frozen=True, forbid_unknown_fields=True):
     `idle_w`, `core_w` and `link`, and `none` reports nothing. Several agents on one machine must use `model`, or each of them counts the whole
     machine.
 
-    The sensors are `pmic` (Raspberry Pi 5, needs access to `/dev/vcio`), `ina3221` (Jetson), `rapl` (processor and DRAM of x86 machines),
+    The sensors are `pmic` (Raspberry Pi 5, through `vcgencmd`), `ina3221` (Jetson), `rapl` (processor and DRAM of x86 machines),
     `battery` (while it discharges) and `nvml` (NVIDIA cards). Only root can read `rapl`, unless you set it here before `fog-agent install`.
-    Intervals that a sensor misses are modelled.
+    Intervals that a sensor misses are modelled, and the agent warns of a sensor that keeps failing.
     """
     board: BoardName | None = None
     """The board that supplies the energy model's defaults for `idle_w` and `core_w`. `null` means `server` for the tier `cloud`, and `pi5`

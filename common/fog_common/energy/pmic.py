@@ -7,43 +7,49 @@ import shutil
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
-from typing import Self
+from typing import Final, Self
 
 from fog_common.energy.model import EnergyConfig, PmicFit
-from fog_common.energy.reader import Integral
+from fog_common.energy.reader import Integral, NoReading
+from fog_common.program.board import is_pi5
 
-_RAIL = re.compile(r"^\s*(\w+)_([AV])\s+(?:current|volt)\(\d+\)=([0-9.]+)[AV]\s*$", re.MULTILINE)
+_RAIL = re.compile(r"^\s*(\w+)_([AV])\s+(?:current|volt)\(\d+\)=(\d+(?:\.\d+)?)[AV]\s*$", re.MULTILINE)
+RETRY_EVERY: Final = 12
+"""Readings for one start of a program that keeps failing."""
 
 
 class Pmic(Integral):
-    """Watts of a Raspberry Pi 5, fitted. Gives up after repeated failures, so that a daemon never starts a broken program for ever."""
+    """Watts of a Raspberry Pi 5, fitted. After repeated failures the program is started only now and then."""
 
     name, source, period_s = "pmic", "fitted", 5.0
 
     def __init__(self, fit: PmicFit, run: Callable[[], str]) -> None:
         super().__init__(self.watts)
-        self._fit, self._run, self._failures = fit, run, 0
+        self._fit, self._run, self._misses, self._failure = fit, run, 0, ""
 
     @classmethod
     def found(cls, config: EnergyConfig, root: Path, run: Callable[[], str] | None = None) -> Self | None:
         """run: replaces the program in tests; the program itself is looked for only on the real root."""
-        if run is None and not (root == Path("/") and shutil.which("vcgencmd")):
+        try:
+            if run is None and not (root == Path("/") and shutil.which("vcgencmd")):
+                raise NoReading("vcgencmd is not installed")
+            return cls(config.pmic, run or run_vcgencmd).tried()
+        except NoReading:
+            if is_pi5(root):  # earlier models have the program, but no such PMIC
+                raise
             return None
-        pmic = cls(config.pmic, run or run_vcgencmd)
-        return None if pmic.watts() is None else pmic
 
     def watts(self) -> float | None:
-        if self._failures >= 3:
-            return None
-        try:
-            rails = rails_watts(self._run())
-        except (OSError, subprocess.SubprocessError):
-            rails = None
-        if rails is None:
-            self._failures += 1
-            return None
-        self._failures = 0
-        return self._fit.slope * rails + self._fit.offset_w
+        if self._misses < 3 or self._misses % RETRY_EVERY == 0:
+            try:
+                rails, self._failure = rails_watts(self._run()), "vcgencmd prints no rails"
+            except OSError as error:
+                rails, self._failure = None, f"vcgencmd fails: {error}"
+            if rails is not None:
+                self._misses = 0
+                return self._fit.slope * rails + self._fit.offset_w
+        self._misses, self.why = self._misses + 1, self._failure
+        return None
 
 
 def rails_watts(text: str) -> float | None:
@@ -56,6 +62,13 @@ def rails_watts(text: str) -> float | None:
 
 
 def run_vcgencmd() -> str:
-    """OSError or SubprocessError if the program is missing, slow, or may not open /dev/vcio."""
-    done = subprocess.run(["vcgencmd", "pmic_read_adc"], capture_output=True, text=True, timeout=2.0, check=True)
+    """OSError if the program is missing, slow, or may open neither /dev/vcio_gencmd nor /dev/vcio."""
+    try:
+        done = subprocess.run(
+            ["vcgencmd", "pmic_read_adc"], stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", timeout=2.0, check=False
+        )
+    except subprocess.TimeoutExpired:
+        raise OSError("no answer within 2 s") from None
+    if done.returncode:
+        raise OSError((done.stderr.strip() or done.stdout.strip()).partition("\n")[0] or f"exit code {done.returncode}")
     return done.stdout

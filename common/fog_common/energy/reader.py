@@ -10,12 +10,23 @@ from pathlib import Path
 from typing import Final, Literal, Protocol, Self
 
 from fog_common.energy.model import EnergyConfig
+from fog_common.errors import FogError
 
 Covers = Literal["node", "board", "cards"]
 """node: all of it, graphics cards included. board: the node without its cards. cards: the graphics cards only."""
 
 MAX_GAP_S: Final = 120.0
 """A power sensor that was not read for so long says nothing about the time between."""
+MOST_W: Final = 20_000.0
+"""No node draws more."""
+NO_READING: Final = "it gives no reading"
+IMPLAUSIBLE: Final = "its readings are implausible"
+ON_MAINS: Final = "it is not discharging"
+"""The one reason for a missing reading that is no fault."""
+
+
+class NoReading(FogError):
+    """The machine has the sensor, but it cannot be read. The message says why."""
 
 
 class Reader(Protocol):
@@ -27,6 +38,8 @@ class Reader(Protocol):
     """Read at least this often: 1 s for a sensor of watts."""
     held: bool
     """The last reading says nothing about the time since the one before: the interval goes on until the next."""
+    why: str
+    """Why the last reading was None, for a person; '' if that is not known."""
 
     def read_joules(self, now: float) -> float | None: ...
 
@@ -36,7 +49,10 @@ class Sensor(Reader, Protocol):
 
     @classmethod
     def found(cls, config: EnergyConfig, root: Path) -> Self | None:
-        """The reader of this machine; None if the machine has no such sensor, or this user may not read it. root: holds /sys; tests use a folder."""
+        """The reader of this machine, once it has given a reading; None if the machine has no such sensor. root: holds /sys; tests use a folder.
+
+        NoReading if the sensor is there and should be readable, but is not.
+        """
 
 
 class Integral:
@@ -47,18 +63,29 @@ class Integral:
     covers: Covers = "node"
     period_s = 1.0
     held = False
+    why = ""
 
     def __init__(self, watts: Callable[[], float | None]) -> None:
         self._watts = watts
         self._joules = 0.0
         self._last: tuple[float, float] | None = None
 
+    def tried(self) -> Self:
+        """This reader, if it gives a reading; NoReading if not. The reading counts for nothing."""
+        total, self._last = self.read_joules(0.0), None
+        if total is None:
+            raise NoReading(self.why or NO_READING)
+        return self
+
     def read_joules(self, now: float) -> float | None:
+        last, self._last, self.why = self._last, None, ""
         watts = self._watts()
         if watts is None:
-            self._last = None
             return None
-        if self._last is not None and 0 <= now - self._last[0] <= MAX_GAP_S:
-            self._joules += (now - self._last[0]) * (watts + self._last[1]) / 2
+        if not 0 <= watts <= MOST_W:
+            self.why = IMPLAUSIBLE
+            return None
+        if last is not None and 0 <= now - last[0] <= MAX_GAP_S:
+            self._joules += (now - last[0]) * (watts + last[1]) / 2
         self._last = (now, watts)
         return self._joules

@@ -67,7 +67,7 @@ class Given:
 
     def __init__(self, name: str, totals: list[float | None], source: str = "measured", covers: str = "node") -> None:
         self.name, self.source, self.covers, self.period_s, self.held = name, source, covers, 1.0, False
-        self._totals = iter(totals)
+        self._totals, self.why = iter(totals), "it is told to fail"
 
     def read_joules(self, now: float) -> float | None:
         return next(self._totals)

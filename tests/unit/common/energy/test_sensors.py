@@ -3,27 +3,39 @@
 from __future__ import annotations
 
 from pathlib import Path
+from random import Random
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fog_agent.check import energy_source
+from fog_agent.check import energy_source, sampled
 from fog_agent.config import load_config
 from fog_agent.node import probes
 from fog_common.energy.battery import Battery
 from fog_common.energy.ina3221 import Ina3221
 from fog_common.energy.meter import Meter
 from fog_common.energy.model import EnergyConfig, PmicFit
+from fog_common.energy.nvml import Cards as NvidiaCards
 from fog_common.energy.nvml import Nvml
 from fog_common.energy.pmic import Pmic, rails_watts
 from fog_common.energy.rapl import Rapl
-from fog_common.energy.reader import Integral
-from fog_common.energy.sensors import SENSORS, readers
+from fog_common.energy.reader import Integral, NoReading
+from fog_common.energy.sensors import SENSORS, Search
 from fog_common.errors import ConfigError
+from fog_common.program.errand import STUCK_S
 from support.boards import VCGENCMD, battery_tree, jetson_tree, rapl_tree, tree
 
 CONFIG = EnergyConfig()
+
+
+def readers(config: EnergyConfig, root: Path) -> list:
+    return Search(config, root, STUCK_S).readers()
+
+
+def checked(config, root: Path) -> str:
+    """The line `energy` of `fog-agent check`."""
+    return energy_source(config, sampled(config, root)[0])
 
 
 def test_power_is_integrated_by_trapezoids_and_a_gap_is_not_bridged():
@@ -106,6 +118,22 @@ def test_a_pi_whose_pmic_fails_is_not_asked_for_ever(tmp_path):
     assert len(calls) == 4  # the first, found good, then three failures
 
 
+def test_a_pmic_that_works_again_is_read_again(tmp_path):
+    answers = iter([VCGENCMD, "", "", "", VCGENCMD])
+    reader = Pmic.found(CONFIG, tmp_path, run=lambda: next(answers))
+    assert [reader.read_joules(float(now)) for now in range(13)] == [*[None] * 12, 0.0]
+
+
+def test_only_a_pi_5_misses_its_pmic(tmp_path):
+    def closed() -> str:
+        raise OSError("Can't open device file: /dev/vcio_gencmd")
+
+    compatible = "sys/firmware/devicetree/base/compatible"
+    assert Pmic.found(CONFIG, tree(tmp_path, **{compatible: "raspberrypi,4-model-b\0brcm,bcm2711\0"}), run=closed) is None
+    with pytest.raises(NoReading, match="vcgencmd fails: Can't open device file: /dev/vcio_gencmd"):
+        Pmic.found(CONFIG, tree(tmp_path, **{compatible: "raspberrypi,5-model-b\0brcm,bcm2712\0"}), run=closed)
+
+
 def test_a_battery_counts_what_it_gave_while_discharging(tmp_path):
     battery = Battery.found(CONFIG, battery_tree(tmp_path, "Discharging", energy_now="50000000"))
     battery_tree(tmp_path, "Discharging", energy_now="49000000")
@@ -120,6 +148,33 @@ def test_a_battery_that_only_knows_its_charge(tmp_path):
     assert battery.read_joules(60.0) == pytest.approx(0.1 * 12 * 3600)
 
 
+@pytest.mark.parametrize(("noise_v", "noise_ah"), [(0.0, 0.0), (0.005, 0.0), (0.02, 0.0), (0.02, 0.02)])
+def test_the_noise_of_a_battery_gauge_is_not_energy(tmp_path, noise_v, noise_ah):
+    """A cell of 5 Ah gives 5 W for an hour, while its voltage sinks from 4.1 V."""
+    draw, charge_ah, volts = Random(1), 5.0, 4.1
+
+    def shown() -> Path:
+        charge, voltage = (round(1e6 * (true + draw.uniform(-noise, noise))) for true, noise in ((charge_ah, noise_ah), (volts, noise_v)))
+        return battery_tree(tmp_path, "Discharging", charge_now=str(charge), voltage_now=str(voltage))
+
+    battery = Battery.found(CONFIG, shown())
+    for now in range(30, 3601, 30):
+        charge_ah, volts = charge_ah - 5.0 / volts * 30 / 3600, volts - 0.002
+        shown()
+        joules = battery.read_joules(float(now))
+    assert joules == pytest.approx(18_000, rel=0.03 if noise_ah else 0.002)
+
+
+def test_a_battery_on_mains_is_modelled_without_a_warning_until_it_discharges(tmp_path):
+    config = load_config(agent_yaml(tmp_path, "battery"))
+    gauges, _ = sampled(config, battery_tree(tmp_path, "Full", energy_now="50000000"))
+    assert energy_source(config, gauges) == "modelled, while the battery is not discharging" and not gauges.meter.warning
+    for step in (1, 2):
+        battery_tree(tmp_path, "Discharging", energy_now=str(50_000_000 - step * 100))
+        gauges.meter.sample(1e9 + step, 0.0)
+    assert energy_source(config, gauges) == "measured battery"
+
+
 def test_the_battery_of_a_mouse_is_not_the_nodes(tmp_path):
     tree(
         tmp_path,
@@ -128,8 +183,9 @@ def test_the_battery_of_a_mouse_is_not_the_nodes(tmp_path):
     assert Battery.found(CONFIG, tmp_path) is None and probes.battery_level(tmp_path) is None
 
 
+@pytest.mark.thorough
 def test_a_machine_without_the_nvidia_library_has_no_cards():
-    assert Nvml.found(CONFIG, Path("/"), "libnvidia-ml-that-is-not-there.so") is None
+    assert Nvml.found(EnergyConfig(reader="nvml"), Path("/"), "libnvidia-ml-that-is-not-there.so") is None
 
 
 class Library:
@@ -149,13 +205,13 @@ class Library:
 
 def test_cards_with_an_energy_counter_are_read_from_where_they_stood():
     cards = Library(counter=True)
-    nvml = Nvml(cards, [None, None])
+    nvml = NvidiaCards(cards, [None, None])
     cards.millijoules += 7_000
     assert nvml.read_joules(1.0) == pytest.approx(14.0) and nvml.period_s > 1
 
 
 def test_cards_without_a_counter_have_their_power_integrated():
-    nvml = Nvml(Library(counter=False), [None, None])
+    nvml = NvidiaCards(Library(counter=False), [None, None])
     nvml.read_joules(0.0)
     assert nvml.read_joules(10.0) == pytest.approx(1000.0) and nvml.period_s == 1.0
 
@@ -188,7 +244,7 @@ def test_cards_are_read_beside_a_board_but_not_beside_a_sensor_of_the_whole_node
 class Toy:
     """A sensor as a new file would hold it: three joules more with every reading."""
 
-    name, source, covers, period_s, held = "toy", "measured", "board", 7.0, False
+    name, source, covers, period_s, held, why = "toy", "measured", "board", 7.0, False, ""
 
     def __init__(self) -> None:
         self.joules = 0.0
@@ -225,7 +281,7 @@ def test_a_row_is_all_that_a_new_sensor_needs(tmp_path, monkeypatch):
     meter.sample(0.0, 0.0)
     assert meter.sample(10.0, 5.0) == {"measured": 3.0} and meter.watts == pytest.approx(0.3)
     assert meter.source == "measured toy" and meter.period_s == 7.0
-    assert energy_source(config) == "measured toy"  # fog-agent check
+    assert checked(config, tmp_path) == "measured toy"  # fog-agent check
     assert probes.profile(config, tmp_path, (), meter.source).energy_source == "measured toy"
     assert Meter(EnergyConfig(), tmp_path).source == "measured toy"
 
@@ -243,7 +299,7 @@ def test_an_unknown_sensor_is_refused_with_file_line_key_and_what_is_allowed(tmp
 def test_a_sensor_that_this_machine_lacks_is_told_by_the_check(tmp_path, monkeypatch):
     monkeypatch.setitem(SENSORS, "toy", Absent)
     with pytest.raises(ConfigError, match="no readable toy"):
-        energy_source(load_config(agent_yaml(tmp_path, "toy")))
+        checked(load_config(agent_yaml(tmp_path, "toy")), tmp_path)
 
 
 def test_a_row_stands_under_the_name_of_its_sensor():
