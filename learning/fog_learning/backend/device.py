@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import logging
 import os
 
 import torch
 
+from fog_common.program.board import unused_gpu
 from fog_learning.job.sections import JobFile
+
+log = logging.getLogger(__name__)
 
 
 class Device:
@@ -26,6 +30,8 @@ class Device:
             if self._opened.type == "cuda":
                 os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # without it cuBLAS may sum in another order each time
                 torch.use_deterministic_algorithms(True, warn_only=True)
+            elif self._wanted == "auto" and (warning := unused_gpu(torch.version.cuda is not None)):
+                log.warning("%s", warning)
         return self._opened
 
     @property

@@ -26,6 +26,7 @@ from typing import Any, Final, TypeVar
 import numpy as np
 
 from fog_common.errors import FogError
+from fog_common.program.board import unused_gpu
 from fog_common.program.tether import die_with_parent, go_first
 from fog_learning.training import pipe
 from fog_learning.training.learner import Arrays, Context, Learner, Round
@@ -160,6 +161,8 @@ def _device(wanted: str) -> str:
     cuda = wanted != "cpu" and torch is not None and torch.cuda.is_available()
     if wanted == "cuda" and torch is not None and not cuda:
         raise Mistake("nodes.device is cuda, but torch finds no CUDA device on this node; use auto or cpu")
+    if wanted == "auto" and torch is not None and not cuda and (warning := unused_gpu(torch.version.cuda is not None)):
+        sys.stderr.write(f"{warning}\n")
     return "cuda" if cuda or wanted == "cuda" else "cpu"
 
 
