@@ -8,12 +8,11 @@ from typing import Final
 from fog_agent.config import AgentConfig, load_config
 from fog_common.errors import ConfigError
 from fog_common.identity.files import NAMED_KEYS
+from fog_common.program.board import has_nvidia_driver, is_jetson
 from fog_common.program.units import Unit, hidden, templates
 
 UNIT: Final = Unit("fog-agent")
 CREDENTIALS: Final = (*NAMED_KEYS, "broker.password_file", "http.token_file", "http.tls_cert", "http.tls_key")
-DEVICES: Final = {"pi": "dev/vcio", "nvidia": "dev/nvidiactl"}
-"""Drop-in of `systemd/boards` -> the device by which a machine is known to need it."""
 
 
 def install(config_path: Path, prefix: Path = Path("/"), start: bool = True, show: bool = False) -> int:
@@ -36,7 +35,14 @@ def planned(config: AgentConfig, config_path: Path, prefix: Path = Path("/")) ->
     files |= UNIT.drop_in("paths", (f'BindReadOnlyPaths="{path}"' for path in paths if hidden(path)))
     if (needs_s := config.drain_s + config.stop_s + 15) > 60:
         files |= UNIT.drop_in("stop", [f"TimeoutStopSec={needs_s:.0f}"])
-    boards = [board for board, device in DEVICES.items() if (prefix / device).exists()]
-    for name in (*boards, config.energy.reader):  # The drop-in of a sensor grants more, and so needs the sensor's name in the configuration.
+    for name in (*_boards(prefix), config.energy.reader):  # The drop-in of a sensor grants more, and so needs the sensor's name in the configuration.
         files |= UNIT.drop_in(name, templates().get(f"boards/{name}.conf", "").partition("[Service]\n")[2].splitlines())
     return files
+
+
+def _boards(root: Path) -> list[str]:
+    """The drop-ins of `systemd/boards` that this machine needs."""
+    if is_jetson(root):  # Alone, because the list of devices in nvidia.conf would close those of its GPU.
+        return ["jetson"]
+    needed = {"pi": any((root / "dev" / name).exists() for name in ("vcio_gencmd", "vcio")), "nvidia": has_nvidia_driver(root)}
+    return [name for name, is_needed in needed.items() if is_needed]

@@ -108,6 +108,8 @@ class Builder:
 
     def _torch(self, site: Path) -> list[str]:
         """Install torch alone, and return its requirements: pip would choose them for this machine, with CUDA."""
+        if self._options.arch == "arm64" and self._options.torch.partition("+")[0] == "2.10.0":
+            raise SystemExit("torch 2.10.0 crashes on a Raspberry Pi 4; set TORCH to another version")
         if not self._pip(site, "--no-deps", f"torch=={self._options.torch}"):
             raise SystemExit(
                 f"pip finds no torch {self._options.torch} for {self._options.arch}: name PyTorch's CPU index in PIP_ARGS, "

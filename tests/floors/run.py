@@ -25,6 +25,7 @@ TESTED: Final = ("torch", "pytest", "hypothesis")
 EMBEDDED_BROKER: Final = "amqtt"
 TESTS: Final = ("tests/floors", "tests/unit/fogctl/test_help.py")
 _REQUIREMENT: Final = re.compile(r"(?P<name>[\w.-]+)>=(?P<floor>[\d.]+)(,<[\d.]+)?(?P<marker>;.*)?")
+_EXCLUSION: Final = re.compile(r"[\w.-]+!=[\d.]+;.*")
 
 
 def floors(project: Mapping[str, Any]) -> dict[str, str]:
@@ -42,7 +43,7 @@ def floors(project: Mapping[str, Any]) -> dict[str, str]:
     extras = [line for name, lines in project["optional-dependencies"].items() if name not in ("dev", "models") for line in lines]
     pins: dict[str, str] = {}
     for line in (*project["dependencies"], *extras):
-        if line.startswith(f"{project['name']}["):
+        if line.startswith(f"{project['name']}[") or _EXCLUSION.fullmatch(line):
             continue
         if (found := _REQUIREMENT.fullmatch(line)) is None:
             raise ValueError(f"pyproject.toml: expected NAME>=VERSION, got {line!r}")

@@ -20,7 +20,7 @@ sensors = [kind.found(EnergyConfig(), Path("/")) or kind.found(EnergyConfig(), P
 print("sensors:", *(sensor.name for sensor in sensors if sensor and sensor.read_joules(0.0) is not None))
 """
 """Python; its argument is a folder in place of the root."""
-DEVICES: Final = ("/dev/vcio", "/dev/nvidiactl")
+DEVICES: Final = ("/dev/vcio_gencmd", "/dev/nvidiactl")
 NVML: Final = """
 #include <fcntl.h>
 int nvmlInit_v2(void) { return open("/dev/nvidiactl", O_RDWR) < 0; }
@@ -35,7 +35,7 @@ def stand_ins(folder: Path) -> Path:
     battery_tree(jetson_tree(rapl_tree(folder, 1)), "Discharging", energy_now="5000000")
     for part in ("bin", "lib"):
         (folder / part).mkdir()
-    (folder / "bin/vcgencmd").write_text(f"#!/bin/sh -e\ntest -c /dev/vcio\nexec 3<>/dev/vcio\necho '{VCGENCMD}'\n")
+    (folder / "bin/vcgencmd").write_text(f"#!/bin/sh -e\ntest -c {DEVICES[0]}\nexec 3<>{DEVICES[0]}\necho '{VCGENCMD}'\n")
     (folder / "bin/vcgencmd").chmod(0o755)
     subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-", "-o", folder / "lib/libnvidia-ml.so.1"], input=NVML, text=True, check=True)
     return folder

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from collections.abc import Iterable, Mapping
@@ -22,6 +23,8 @@ HIDDEN: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
 MARK: Final = "# Written by foglearn's `install`, which replaces it; use `systemctl edit` for your own settings.\n"
 PUBLIC: Final = ("ca", "cert", "certificate")
 """Endings of the keys that name certificates."""
+OLDEST_SYSTEMD: Final = 247
+"""The first with LoadCredential. An older one ignores the line, and starts the program without its configuration."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +43,12 @@ class Unit:
         return {SYSTEMD / f"{self.file}.d/{name}.conf": f"{MARK}[Service]\n{text}"} if text else {}
 
     def itself(self, prefix: Path) -> dict[Path, str]:
-        """The plan of the unit, for the program of this environment; empty if a package has the same."""
+        """The plan of the unit, for the program of this environment; empty if a package has the same. ConfigError if systemd is too old for it."""
+        if prefix == Path("/") and (found := _systemd_version()) is not None and found < OLDEST_SYSTEMD:
+            raise ConfigError(
+                f"this machine has systemd {found}, and {self.file} needs {OLDEST_SYSTEMD} or newer to receive its configuration; "
+                "upgrade the system, or start the program your own way (see `fogctl docs install`)"
+            )
         text, default = templates()[self.file], f"/opt/foglearn/bin/{self.name}"
         text = text.replace(default, str(self._program())) if default in text else text
         packaged = present(prefix / PACKAGED / self.file) == text and not (prefix / SYSTEMD / self.file).exists()
@@ -154,6 +162,15 @@ def _write(path: Path, content: str, secret: bool) -> None:
         raise Refused(f"may not write {path}; run it with sudo, or see what it would do with --print") from None
     except OSError as error:
         raise ConfigError(f"cannot write {path}: {error.strerror}") from None
+
+
+def _systemd_version() -> int | None:
+    """None without systemd."""
+    try:
+        printed = subprocess.run(["systemctl", "--version"], check=False, capture_output=True, text=True).stdout
+    except OSError:
+        return None
+    return int(found[1]) if (found := re.match(r"systemd (\d+)", printed)) else None
 
 
 def _systemctl(*arguments: str) -> None:

@@ -15,6 +15,7 @@ from fog_agent import install
 from fog_agent.config import AgentConfig, load_config
 from fog_common.errors import ConfigError
 from fog_common.program import units
+from support.boards import tree
 from support.paths import ROOT
 
 UNITS = ROOT / "systemd"
@@ -43,6 +44,7 @@ def unit(folder: Path, name: str, *drop_ins: str) -> Path:
         ("fog-agent.service", ()),
         ("fog-agent.service", ("pi.conf",)),
         ("fog-agent.service", ("nvidia.conf",)),
+        ("fog-agent.service", ("jetson.conf",)),
         ("fog-agent.service", ("rapl.conf",)),
         ("fog-broker.service", ()),
         ("fog-coordinator.service", ()),
@@ -109,10 +111,38 @@ def test_install_plans_unit_configuration_and_what_the_configuration_needs(envir
     assert "TimeoutStopSec=325" in files[f"{folder}.d/stop.conf"]
 
 
-def test_a_pi_gets_its_drop_in(environment):
-    (environment / "dev").mkdir()
-    (environment / "dev/vcio").touch()
-    assert Path("etc/systemd/system/fog-agent.service.d/pi.conf") in planned(environment, "node: pi-1\n")
+JETSON = {"ProtectClock=no", "PrivateDevices=no", "DevicePolicy=auto", "SupplementaryGroups=video render"}
+UVM = {"[Unit]", "Wants=modprobe@nvidia_uvm.service", "After=modprobe@nvidia_uvm.service", "ExecStartPre=-+/usr/bin/nvidia-modprobe -c 0 -u"}
+
+
+@pytest.mark.parametrize(
+    ("signs", "board", "lines"),
+    [
+        ({"dev/vcio": ""}, "pi", {"DeviceAllow=/dev/vcio rw", "DeviceAllow=/dev/vcio_gencmd rw"}),
+        ({"dev/vcio_gencmd": ""}, "pi", {"DeviceAllow=/dev/vcio_gencmd rw"}),
+        ({"dev/nvidiactl": ""}, "nvidia", UVM),
+        ({"proc/driver/nvidia/version": ""}, "nvidia", UVM),
+        ({"etc/nv_tegra_release": "# R36 (release)", "dev/nvidiactl": ""}, "jetson", JETSON),
+        ({"sys/firmware/devicetree/base/compatible": "nvidia,p3767-0005\0nvidia,tegra234\0"}, "jetson", JETSON | UVM),
+    ],
+)
+def test_a_board_gets_its_drop_in_and_no_other(environment, signs, board, lines):
+    drop_ins = {path.stem: text for path, text in planned(tree(environment, **signs), "node: pi-1\n").items() if path.suffix == ".conf"}
+    assert list(drop_ins) == [board] and lines <= set(drop_ins[board].splitlines())
+
+
+@pytest.mark.parametrize(("printed", "refused"), [("systemd 245 (245.4-4ubuntu3.24)", True), ("systemd 247 (247.3-7)", False), (None, False)])
+def test_a_systemd_without_credentials_is_refused(environment, monkeypatch, printed, refused):
+    if printed is not None:
+        (tree(environment, systemctl=f"#!/bin/sh\necho '{printed}'") / "systemctl").chmod(0o755)
+    monkeypatch.setenv("PATH", str(environment))
+    path = tree(environment, **{"agent.yaml": "node: pi-1"}) / "agent.yaml"
+    if refused:
+        with pytest.raises(ConfigError, match=r"this machine has systemd 245, and fog-agent\.service needs 247 or newer"):
+            install.planned(load_config(path), path)
+        assert install.planned(load_config(path), path, environment), "an image for another machine"
+    else:
+        assert install.planned(load_config(path), path)
 
 
 @pytest.mark.parametrize(
