@@ -12,11 +12,12 @@ import torch
 
 from fog_common.errors import ConfigError
 from fog_learning.data import Columns
-from fog_learning.data.arrays import holds
+from fog_learning.data.arrays import for_torch, holds
 from fog_learning.data.asked import Asked, load_asked, matched
 from fog_learning.models.loaded import LoadedModel, load
 from fog_learning.models.result_file import Supplied, assumptions
-from fogctl.rows import WHOLE, fitting_rows, row_answers, source_files
+from fogctl.rows import WHOLE, fitting_rows, posted_inputs, row_answers, source_files
+from foglearn.prediction import tensor_array
 
 if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]
@@ -55,6 +56,15 @@ def answers(
 
 def _asked(place: Path, model: LoadedModel, source: str) -> Asked:
     shape, features = (model.shape, model.features) if source == WHOLE else (model.sources[source].shape, model.sources[source].features)
+    if posted := posted_inputs(place):
+        tensor = next((each for each in posted if each.name == source), posted[0] if len(posted) == 1 else None)
+        if tensor is None:
+            raise ConfigError(f"{place} is a request with {len(posted)} inputs; give one FILE with one input, or NAME=FILE for each source")
+        if tensor.shape[1:] != shape or not tensor.shape[0]:
+            raise ConfigError(
+                f"{place} has an input of shape {list(tensor.shape)}, but {source or 'the model'} takes one or more samples of shape {shape}"
+            )
+        return _finite(place, Asked(for_torch(place, tensor_array(tensor).copy()), ()))
     columns = Columns(model.card.label, features, numbers=not model.classes, by_place=bool(model.card.version1))
     if model.card.version1 and model.card.model.get("name") == "mlp" and len(shape) == 1:  # the weights give only the number of values
         asked = load_asked(place, columns, shape)

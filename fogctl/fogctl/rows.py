@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from statistics import fmean
@@ -9,10 +10,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
+from fog_agent.http.errors import HttpError
+from fog_agent.http.request import parse_request
 from fog_common.errors import ConfigError
 from fog_learning.data import Columns
 from fog_learning.data.asked import Asked, load_asked
 from fog_learning.inference.checks import fits
+from fog_learning.inference.messages import InferTensors
 
 if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]
@@ -42,6 +46,17 @@ def fitting_rows(place: Path, columns: Columns, shape: tuple[int, ...], source: 
     if not fits(asked.x.shape[1:], shape):
         raise ConfigError(f"{place} has samples of shape {asked.x.shape[1:]}, but {source or 'the model'} takes {shape}")
     return asked
+
+
+def posted_inputs(file: Path) -> InferTensors:
+    """The inputs of a file that holds the body of an HTTP request; () for any other file. ConfigError for a malformed body."""
+    try:
+        content = file.read_bytes() if file.suffix.lower() == ".json" else b""
+        return parse_request(content).inputs if re.search(rb'"inputs"\s*:\s*\[', content) else ()
+    except OSError:  # the reader of samples says what is wrong
+        return ()
+    except HttpError as error:
+        raise ConfigError(f"{file}: {error}") from None
 
 
 def row_answers(asked: Asked, outputs: Array, classes: tuple[str, ...]) -> dict[str, Any]:

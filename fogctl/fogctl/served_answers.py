@@ -12,15 +12,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
-from fog_agent.http.errors import HttpError
-from fog_agent.http.request import parse_request
 from fog_common.errors import ConfigError
 from fog_common.wire.serving import Signature
 from fog_learning.data import Columns
 from fog_learning.data.asked import Asked, matched
 from fog_learning.inference.checks import request_problem
 from fog_learning.inference.messages import InferRequest
-from fogctl.rows import WHOLE, fitting_rows, row_answers, source_files
+from fogctl.rows import WHOLE, fitting_rows, posted_inputs, row_answers, source_files
 from foglearn.inference import InferenceClient
 from foglearn.prediction import cast, predict, tensor_array
 
@@ -89,12 +87,8 @@ def _read(words: Sequence[str], signature: Signature) -> tuple[Asked, list[Array
 
 def _posted(file: Path, signature: Signature) -> list[Array]:
     """The inputs of a file that holds the body of an HTTP request; [] for any other file."""
-    if file.suffix.lower() != ".json" or not file.is_file() or not re.search(rb'"inputs"\s*:\s*\[', content := file.read_bytes()):
+    if not (inputs := posted_inputs(file)):
         return []
-    try:
-        inputs = parse_request(content).inputs
-    except HttpError as error:
-        raise ConfigError(f"{file}: {error}") from None
     if problem := request_problem(InferRequest(inputs), signature):
         raise ConfigError(f"{file}: {problem}")
     return [tensor_array(tensor) for spec in signature.inputs for tensor in inputs if tensor.name == spec.name]

@@ -24,8 +24,8 @@ def predict(
         list[str],
         typer.Argument(
             metavar="FILE",
-            help="Raw samples: CSV, JSON, npy, npz, an image or a folder of images. Labels are not needed. For a model with several "
-            "sources, give one file for all of them or NAME=FILE for each. The features of a source without a file are 0.",
+            help="Raw samples: CSV, JSON, npy, npz, an image, a folder of images or the body of an HTTP request. Labels are not needed. "
+            "For a model with several sources, give one file for all of them or NAME=FILE for each. The features of a source without a file are 0.",
         ),
     ],
     node: Annotated[str, typer.Option(metavar="NODE", help="Use this node's personalised model, or its input scaling (data.scale: per_node).")] = "",
