@@ -30,6 +30,7 @@ from fog_common.identity.config import IdentityConfig
 from fog_common.identity.files import located
 from fog_common.ids import Id
 from fog_common.openings import openings
+from fog_common.wire.serving import Provider
 
 Module = Annotated[
     str,
@@ -154,6 +155,10 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     two together. `0` turns it off."""
     log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR"] = "INFO"
     """The lowest level of the messages that the agent and its workers log."""
+    providers: tuple[Provider, ...] | None = None
+    """The execution providers of ONNX Runtime with which this node serves models, in the order in which it tries them. The CPU is always the
+    last resort, and `[cpu]` uses nothing else. Without this key the node tries those of `tensorrt`, `cuda` and `openvino` that its build of ONNX
+    Runtime has. `fog-agent check` says which of them work."""
 
     def __post_init__(self) -> None:
         if self.node == "coordinator":
@@ -166,6 +171,8 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
             raise ValueError("worker_command: cannot be combined with `spawner`, which forks its own workers")
         if self.warm_spawner and (self.spawner or self.worker_command):
             raise ValueError("warm_spawner: cannot be combined with `spawner` or `worker_command`; leave one of them out")
+        if self.providers is not None and (not self.providers or "cpu" in self.providers[:-1] or len(set(self.providers)) < len(self.providers)):
+            raise ValueError("providers: name one or more, each once, and `cpu` only as the last; leave the key out to let the node choose")
         check_reader(self.energy.reader)
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from fog_agent.policy import roles_on
 from fog_agent.worker.frames import WorkerSetup
@@ -18,7 +19,7 @@ from fog_common.errors import Refused
 from fog_common.files.folder import FileFolder
 from fog_common.files.project import unpack
 from fog_common.runtime.peers import groups_on
-from fog_common.wire.messages import DesiredJob
+from fog_common.wire.messages import DesiredJob, TaskState, WorkerState
 from fog_common.wire.modules import pinned_modules
 from fog_common.wire.projects import job_learner_files
 from fog_learning.backend.base import Backend, open_backend
@@ -59,7 +60,9 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
     if desired.light:
         os.environ.setdefault("NUMPY_MADVISE_HUGEPAGE", "0")  # huge pages in the heap make memory resident that nothing uses
     if method_of(job).serves:
-        return open_backend("onnx" if setup.backend == "torch" else "standin_sessions", job, *slots)
+        return open_backend(
+            "onnx" if setup.backend == "torch" else "standin_sessions", job, *slots, providers=setup.providers, memory_bytes=setup.memory_bytes
+        )
     if method_of(job).gives_exports:
         return open_backend("exports", job, *slots, **options | _learner_options(setup, job, desired))
     if job.learner is not UNSET and setup.backend == "torch":
@@ -94,6 +97,19 @@ def _learner_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> d
             "submit the job with `fogctl submit`"
         )
     return {"weights": setup.weights | bases, "project": folder}
+
+
+def with_providers(state: WorkerState, backend: Backend) -> WorkerState:
+    """The worker's report, with the execution providers of each task that has loaded a model."""
+    if (providers := getattr(backend, "providers", None)) is None:
+        return state
+
+    def told(task: TaskState) -> TaskState:
+        if task.serving is None or not task.serving.loaded:
+            return task
+        return replace(task, serving=replace(task.serving, provider=providers.state(task.serving.answering)))
+
+    return replace(state, tasks=tuple(map(told, state.tasks)))
 
 
 def _end(why: str) -> None:

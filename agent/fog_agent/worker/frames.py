@@ -51,6 +51,8 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     http: HttpConfig | None = None
     """With the job's own port; None for a job that does not serve."""
     identity: IdentityConfig | None = None
+    providers: tuple[str, ...] | None = None
+    """Execution providers for serving; None: all that the runtime has."""
 
 
 class Assign(Struct, frozen=True, tag="assign"):

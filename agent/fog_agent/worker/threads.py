@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec import Struct
 
 from fog_agent.worker import hosting, pipe
-from fog_agent.worker.backends import first_backend
+from fog_agent.worker.backends import first_backend, with_providers
 from fog_agent.worker.core import WorkerCore
 from fog_agent.worker.diary import Diary
 from fog_agent.worker.disk import DiskThread, Saved, SaveRefused, SaveUnfit
@@ -301,6 +301,8 @@ class Worker:
         if (offering := self.offering).model and offering is not self._trimmed:
             self._trimmed = offering
             threading.Thread(target=return_freed_memory, name="trim", daemon=True).start()
+        if self._prepared is not None:
+            report = State(with_providers(report.state, self._prepared.backend), report.urgent)
         if self._http is not None:
             self._http.open()  # its port may have become free
             report = State(self._http.reported(report.state, self._setup.metrics), report.urgent)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
 from fog_common.ids import Id
@@ -17,6 +17,10 @@ Precision = Literal["float32", "float16", "int8"]
 """Type of a file's weights. Inputs and outputs are the same for all."""
 Datatype = Literal["BOOL", "UINT8", "UINT16", "UINT32", "UINT64", "INT8", "INT16", "INT32", "INT64", "FP16", "FP32", "FP64"]
 """As the Open Inference Protocol names them."""
+Provider = Literal["tensorrt", "cuda", "openvino", "cpu"]
+"""The execution providers of ONNX Runtime that a node may use. All compute on the node itself, which that of Azure does not."""
+ACCELERATORS: Final = ("tensorrt", "cuda", "openvino")
+"""In the order in which a node tries them."""
 
 
 class StoredFile(Struct, frozen=True):
@@ -227,6 +231,15 @@ class ShadowCounts(Struct, frozen=True):
     """Further requests, for which the CPU budget had no room."""
 
 
+class ProviderState(Struct, frozen=True):
+    """What computes a model on a node."""
+
+    names: Annotated[tuple[Word, ...], Meta(max_length=8)] = ()
+    """Execution providers; several if its blocks differ."""
+    note: Annotated[str, Meta(max_length=1000)] = ""
+    """For a person: why a preferred one is not used."""
+
+
 class ServingState(Struct, frozen=True):
     """What a task that serves tells the coordinator."""
 
@@ -249,3 +262,5 @@ class ServingState(Struct, frozen=True):
     """A shadowed request is being computed. It tells a computation that hangs from a lack of requests."""
     split: SplitState | None = None
     """Of a task that runs blocks."""
+    provider: ProviderState | UnsetType = UNSET
+    """Of the version that answers, or of a helper's blocks. A live worker adds it."""

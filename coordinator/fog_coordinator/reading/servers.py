@@ -6,6 +6,7 @@ import re
 from collections import Counter
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.telemetry.requests import ERRORS, REQUESTS
@@ -78,6 +79,13 @@ def serving_line(job: Job, shown: ServingShown) -> str:
     return "; ".join([*(versions[:4] or [f"no node answers with {shown.model}:{shown.version}"]), *others, requests])
 
 
+def provider_shown(report: ServingState | None) -> tuple[str, str]:
+    """(`provider`, `provider_note`) of ServerShown."""
+    if report is None or report.provider is UNSET:
+        return "", ""
+    return printable("+".join(report.provider.names), 100), printable(report.provider.note, 1000)
+
+
 def _servers(core: Core, job: Job) -> list[ServerShown]:
     entry = core.book[job.id]
     servers = [_member(job, node) for node in (core.registry.get(seat.node) for seat in job.seats) if node is not None]
@@ -104,13 +112,21 @@ def _member(job: Job, node: Node) -> ServerShown:
         return ServerShown(node=node.node, state="starting", note="its worker is not started yet")
     failed = [f"version {version}: {why}" for version, why in report.failed.items()] if report is not None else []
     trouble = [report.split.trouble] if report is not None and report.split is not None and report.split.trouble and not failed else []
+    provider, why = provider_shown(report)
     notes = [*worker.problems, *failed, *(file.text for file in worker.fetching), *trouble]
     if report is not None and not notes and not report.loading and job.seating.on(node.node)[0].slot < 0:
-        return ServerShown(node=node.node, state="helping")
+        return ServerShown(node=node.node, state="helping", provider=provider, provider_note=why)
     if report is not None and report.answering:
         url, note = report.url if _URL.fullmatch(report.url) else "", "; ".join(filter(None, [*notes, report.why_no_url]))
         return ServerShown(
-            node=node.node, state="answering", version=report.answering, url=url, note=printable(note, LONGEST), cut=_cut(job, node, report)
+            node=node.node,
+            state="answering",
+            version=report.answering,
+            url=url,
+            note=printable(note, LONGEST),
+            cut=_cut(job, node, report),
+            provider=provider,
+            provider_note=why,
         )
     refuses = worker.phase == REFUSED or (worker.phase == "queued" and worker.problems)
     stranded = report is not None and report.split is not None and _lacks_chain(job, node) and not worker.fetching and not report.loading

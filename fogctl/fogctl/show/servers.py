@@ -27,12 +27,25 @@ def server_lines(serving: ServingShown, indent: str = "") -> list[str]:
     ]
     table = listing(("node", "state", "version", "URL", "requests", "errors"), rows, ("errors",), indent) if rows else []
     more = [f"and {serving.nodes_hidden} more nodes"] if serving.nodes_hidden else []
-    return [*table, *(indent + line for line in (*more, *cut_lines(serving), *server_notes(serving)))]
+    return [*table, *(indent + line for line in (*more, *provider_lines(serving), *cut_lines(serving), *server_notes(serving)))]
 
 
 def _counts(server: ServerShown) -> tuple[str, str]:
     """A helper takes no requests: 0 would say that it has no work."""
     return ("-", "-") if server.state == "helping" else (str(server.requests), str(server.errors))
+
+
+def provider_lines(serving: ServingShown) -> list[str]:
+    """'pi-1, pi-2: provider cpu', each text once."""
+    nodes: dict[str, list[str]] = {}
+    for server in serving.nodes:
+        if server.provider:
+            nodes.setdefault(provider_text(server.provider, server.provider_note), []).append(server.node)
+    return [f"{', '.join(names[:3])}{f' and {len(names) - 3} more' if names[3:] else ''}: {text}" for text, names in nodes.items()]
+
+
+def provider_text(provider: str, note: str) -> str:
+    return f"provider {provider} ({note})" if note else f"provider {provider}"
 
 
 def cut_lines(serving: ServingShown) -> list[str]:

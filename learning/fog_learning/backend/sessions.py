@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
@@ -17,6 +17,8 @@ from fog_learning.inference.session import Runnable
 from fog_learning.job.sections import JobFile
 from fog_learning.methods import method_of
 from fog_learning.ops.row import function_of
+from fog_learning.providers.choice import Providers
+from fog_learning.providers.process import Limits, ProviderProcess
 
 NOMINAL_FLOPS: Final = 1e9
 """FLOP/s by which the simulator times the versions of a rollout; only their ratio counts."""
@@ -30,9 +32,20 @@ class SessionBackend(ABC):
     blocks: tuple[BlockReport, ...] = ()
     weights = layout = ""
 
-    def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int, simulated: bool = False, **options: Any) -> None:
-        """simulated: times are modelled, so that a run can be repeated."""
+    def __init__(
+        self,
+        job: JobFile,
+        slots: Mapping[str, int],
+        roster_size: int,
+        simulated: bool = False,
+        providers: Sequence[str] | None = (),
+        memory_bytes: int = 0,
+        **options: Any,
+    ) -> None:
+        """simulated: times are modelled, so that a run can be repeated. providers: as in the agent's file. memory_bytes: as in Limits."""
         self._threads, self._simulated = job.resources.threads, simulated
+        limits = Limits(self._threads, memory_bytes)
+        self.providers = Providers(providers, self.built_providers(), lambda provider: ProviderProcess(provider, limits))
         self.graphs: WeakValueDictionary[tuple[StoredFile, Signature], Runnable] = WeakValueDictionary()
         """Of the blocks that a session holds."""
         self._functions = {row.name: function_of(row.function) for row in method_of(job).ops if row.engine == "onnx"}
@@ -40,6 +53,10 @@ class SessionBackend(ABC):
     @abstractmethod
     def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
         """The graph in a file. run_bytes: most memory for its runs, if it has free axes. Any error if it is broken, or contradicts the signature."""
+
+    def built_providers(self) -> list[str]:
+        """The accelerators that the runtime knows."""
+        return []
 
     def preflight(self) -> list[str]:
         return []

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -17,32 +18,42 @@ from fog_learning.inference.joining import joined_blocks
 from fog_learning.inference.ops import Advance
 from fog_learning.inference.passing import FAILED, NOT_FINITE, OPEN, RowEnds
 from fog_learning.inference.segments import Advanced, BlockGraphs, Rows, SegmentSession, as_bytes, joined, packed, unpacked
-from fog_learning.inference.session import Runnable, Terminable
+from fog_learning.inference.session import Runnable, Terminable, scale_feed
 from fog_learning.ops.row import Arguments
+from fog_learning.providers.choice import Source
 
 
 def load_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
     """As `load`, for the blocks from `first` to before `end`. Sessions share the graphs of large blocks that they have in common."""
     release: Release = inputs["argument"]
     blocks, failure = range(int(numbers["first"]), int(numbers["end"])), ""
+    store, max_batch = inputs["files"], int(numbers["max_batch"])
+
+    def new(content: bytes, export: Export, read: Callable[[], bytes]) -> Runnable:
+        first = export.signature.inputs[0] == release.export.signature.inputs[0]
+        return backend.providers.offer(backend.open(content, export, 0), Source(read, export, max_batch, scale_feed(release) if first else {}))
 
     def opened(export: Export) -> Runnable:
         nonlocal failure
         failure = ""
-        content = load_file(inputs["files"], export.whole)
+        content = (read := partial(load_file, store, export.whole))()
         failure = "a block does not load: "
         graph = backend.graphs.get((export.whole, export.signature))
-        return graph or backend.graphs.setdefault((export.whole, export.signature), backend.open(content, export, 0))
+        graph = graph or backend.graphs.setdefault((export.whole, export.signature), new(content, export, read))
+        return backend.providers.used_by(graph, release.version)
 
     def as_one(export: Export, files: Sequence[StoredFile]) -> Runnable | None:
+        def read() -> bytes:
+            return joined_blocks([load_file(store, file) for file in files])
+
         with suppress(Exception):  # the blocks then open one by one, which tells what is wrong
-            return backend.open(joined_blocks([load_file(inputs["files"], file) for file in files]), export, 0)
+            return backend.providers.used_by(new(read(), export, read), release.version)
         return None
 
     try:
         graphs = BlockGraphs(release, blocks, opened, as_one)
         failure = "the self-test failed: "
-        session = SegmentSession(graphs, release, blocks, int(numbers["max_batch"]))
+        session = SegmentSession(graphs, release, blocks, max_batch)
     except Exception as error:
         return {"result": failure + load_failure(error)}, {}
     return {"session": session, "result": ""}, {}

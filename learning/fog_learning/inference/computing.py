@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 import numpy as np
@@ -17,8 +18,9 @@ from fog_learning.backend.sessions import SessionBackend
 from fog_learning.inference.checks import request_problem
 from fog_learning.inference.messages import InferRefusal, InferRequest, InferTensor, InferTensors
 from fog_learning.inference.ops import ShadowResult, ShadowTrial
-from fog_learning.inference.session import BadRun, Feed, ModelSession, Terminable, feed_of
+from fog_learning.inference.session import BadRun, Feed, ModelSession, Terminable, feed_of, scale_feed
 from fog_learning.ops.row import Arguments
+from fog_learning.providers.choice import Source
 
 TIMED_PAIRS: Final = 9
 TIMING_S: Final = 0.02
@@ -28,13 +30,17 @@ TIMING_S: Final = 0.02
 def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
     """Check a file against its digest, open it, and run the self-test. numbers: max_batch, run_bytes."""
     release: Release = inputs["argument"]
-    failure = ""
+    failure, source = (
+        "",
+        Source(partial(load_file, inputs["files"], release.export.whole), release.export, int(numbers["max_batch"]), scale_feed(release)),
+    )
     try:
-        content = load_file(inputs["files"], release.export.whole)
+        content = source.read()
         failure = "the file does not load: "
         graph = backend.open(content, release.export, int(numbers["run_bytes"]))
+        graph = backend.providers.used_by(backend.providers.offer(graph, source), release.version)
         failure = "the self-test failed: "
-        session = ModelSession(graph, release, int(numbers["max_batch"]))
+        session = ModelSession(graph, release, source.max_batch)
     except Exception as error:
         return {"result": failure + load_failure(error)}, {}
     return {"session": session, "result": ""}, {}

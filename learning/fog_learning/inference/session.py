@@ -44,6 +44,13 @@ def feed_of(inputs: Sequence[InferTensor]) -> Feed:
     return {tensor.name: np.ndarray(tensor.shape, DTYPES[tensor.datatype], tensor.data) for tensor in inputs}
 
 
+def scale_feed(release: Release) -> Feed:
+    """The inputs that the node adds to those of a request."""
+    if not release.export.signature.own_scale or release.scale is None:
+        return {}
+    return {"shift": np.array(release.scale.shift, np.float64), "divide": np.array(release.scale.divide, np.float64)}
+
+
 class ModelSession:
     def __init__(self, graph: Runnable, release: Release, max_batch: int) -> None:
         """Runs the self-test. max_batch: most rows of one run. OpError, or an error of the runtime, if the version cannot run."""
@@ -53,11 +60,9 @@ class ModelSession:
         self._batch = 0, graph.options()
         """Number and options of the newest batch."""
         self._interrupted = 0
-        self._scale: Feed = {}
-        if signature.own_scale:
-            if release.scale is None:
-                raise OpError("the model scales its inputs by each node's own numbers, and has none for this node")
-            self._scale = {"shift": np.array(release.scale.shift, np.float64), "divide": np.array(release.scale.divide, np.float64)}
+        if signature.own_scale and release.scale is None:
+            raise OpError("the model scales its inputs by each node's own numbers, and has none for this node")
+        self._scale = scale_feed(release)
         self._self_test()
 
     def begin(self, batch: int) -> Terminable:

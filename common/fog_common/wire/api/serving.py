@@ -46,6 +46,10 @@ class ServerShown(Struct, frozen=True, kw_only=True):
     """Why it does not answer, or has no URL."""
     cut: CutShown | None = None
     """Of an entry of a model that is run by blocks."""
+    provider: str = ""
+    """The execution provider that computes: 'cuda', or 'cuda+cpu' if the blocks differ; '': unknown."""
+    provider_note: str = ""
+    """Why a preferred provider does not."""
 
 
 class ServingShown(Struct, frozen=True, kw_only=True):
