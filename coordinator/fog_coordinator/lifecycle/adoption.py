@@ -6,19 +6,21 @@ live task was heard of, so that no task seems lost; nodes that are away hold thi
 Few nodes have the whole table (ADR 23). If none of them shows it within SHOW_S, the part that another node shows replaces those rows of the older
 table that is here; a job that is unknown here waits for one of them.
 
-No node has the whole table of a serving job. Each shows its own row, and the newest view says which version is served.
+No node has the whole table of a serving job. Each shows its own row, and the newest view says which version is served. Nodes that
+compute a split model together are taken over together: a helper that was told of some of its entries only would drop the chains of the others.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Peer
-from fog_common.wire.api.states import ENDED, PREPARING, RUNNING
+from fog_common.wire.api.states import ENDED, PREPARING, RUNNING, UNKNOWN
 from fog_common.wire.messages import DesiredJob, Identify, Placement
 from fog_coordinator.accounts.reports import note_saves
 from fog_coordinator.lifecycle.admission import mark_heirs
@@ -49,6 +51,16 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 
+@dataclass(slots=True)
+class _Showing:
+    """Tables of one serving job that wait for those of the other nodes which they name."""
+
+    since: float
+    submitted_at: float
+    tables: dict[str, DesiredJob] = field(default_factory=dict)
+    awaited: set[str] = field(default_factory=set)
+
+
 class Adoption:
     def __init__(self, docket: Docket) -> None:
         self._docket = docket
@@ -58,6 +70,7 @@ class Adoption:
         """Job -> time since which nodes show parts of a newer table, and none the whole."""
         self._since: dict[tuple[str, str], float] = {}
         """(node, job) -> time of the first question for it, or of the last time that the node showed it."""
+        self._showings: dict[str, _Showing] = {}
         self.strange: dict[str, str] = {}
         """Job that cannot be taken over -> reason, for a person."""
 
@@ -118,7 +131,7 @@ class Adoption:
             elif table.placement.partial:
                 self._take_part(now, node, table, patient)
             elif not patient or self._all_heard(table):
-                self._adopt(now, node, table)
+                self._adopt(now, node.node, table)
 
     def _take_part(self, now: float, node: Node, table: DesiredJob, patient: bool) -> None:
         """A node has shown a part of a newer table: it counts once the whole does not come."""
@@ -128,7 +141,7 @@ class Adoption:
             return
         entry = docket.book.get(table.job)
         if entry is not None and entry.job.seats and (whole := _merged(docket.desk.placement(entry.job), part)) is not None:
-            self._adopt(now, node, replace(table, placement=whole))
+            self._adopt(now, node.node, replace(table, placement=whole))
             return
         keepers = [*(peer.node for peer in part.tasks if peer.task == part.root), *filter(None, [part.buddies.get(part.root)])]
         _note(self.strange, table.job, f"it is taken over when {' or '.join(keepers)} is back with its table and its model")
@@ -142,21 +155,47 @@ class Adoption:
         if not news or [peer.node for peer in _own_rows(table)] != [node.node]:
             if entry is not None:
                 entry.doubted.add(node.node)
-        elif entry is None or entry.job.state != RUNNING:
-            self._adopt(now, node, table)
-        else:
-            entry.shown[node.node] = table
+            return
+        _note(self._since, (node.node, table.job), now)
+        if not (tables := self._together(now, node, table)):
+            return
+        several = len(tables) > 1
+        if entry is None or entry.job.state != RUNNING:
+            first = min(tables, key=lambda name: _authority(tables[name]))
+            self._adopt(now, first, tables.pop(first))
+        if tables and (entry := docket.book.get(table.job)) is not None:
+            entry.shown |= tables
             docket.touch(now, entry.job)
+            if several:  # no Desired may leave in between
+                self.gather(now, entry)
+
+    def _together(self, now: float, node: Node, table: DesiredJob) -> dict[str, DesiredJob]:
+        """Node -> table, of all that were shown, once the nodes that they name have shown theirs or SHOW_S are over; until then {}."""
+        showing = self._showings.get(table.job)
+        if showing is None or showing.submitted_at != table.submitted_at:
+            showing = self._showings[table.job] = _Showing(now, table.submitted_at)
+        showing.tables[node.node] = table
+        showing.awaited.update(peer.node for peer in table.placement.tasks if peer.live and peer.node not in showing.tables)
+        showing.awaited.discard(node.node)
+        if now - showing.since <= SHOW_S and any(self._may_show(name, table.job) for name in showing.awaited):
+            return {}
+        return self._showings.pop(table.job).tables
+
+    def _may_show(self, name: str, job: str) -> bool:
+        node = self._docket.registry.get(name)
+        return node is None or node.state == UNKNOWN or (node.online and (node.held or job in self._docket.desk.untouched(node)))
 
     def gather(self, now: float, entry: Entry) -> None:
         """Take over the rows that nodes of a serving job have shown, all at once."""
         shown, entry.shown = entry.shown, {}
         if shown and entry.job.state == RUNNING:
-            for table in sorted(shown.values(), key=lambda table: -table.placement.view):
+            for table in sorted(shown.values(), key=_authority):
                 _seat_row(now, entry.job, table, entry.file, entry.method)
             restore_scales(entry.job.serving, self._docket.models)
             restore_rooms(entry.job, self._docket.registry)
             self._docket.log(now, entry.job, f"taken over from {listed(sorted(shown))}")
+            if any(table.deployment is not None and table.deployment.active.split is not None for table in shown.values()):
+                entry.job.view += 1  # helpers and entries have more rows, which a host reads only under a new view
             self._docket.desk.forget_tables(entry.job)
             self._docket.index(now, entry.job)
             self._docket.write(entry.job)
@@ -175,7 +214,7 @@ class Adoption:
         nodes = [self._docket.registry.get(peer.node) for peer in table.placement.tasks if peer.live]
         return all(node is not None and node.online and not node.held for node in nodes)
 
-    def _adopt(self, now: float, node: Node, table: DesiredJob) -> None:
+    def _adopt(self, now: float, node: str, table: DesiredJob) -> None:
         docket, name = self._docket, table.job
         try:
             file, method = docket.check(table.spec)
@@ -187,15 +226,15 @@ class Adoption:
         entry = docket.book.get(name)
         if entry is None:
             entry = docket.book.add(new_job(now, table, file, method))
-            docket.log(now, entry.job, f"taken over from {node.node}: this coordinator did not know it")
+            docket.log(now, entry.job, f"taken over from {node}: this coordinator did not know it")
         else:
-            docket.log(now, entry.job, f"placement taken over from {node.node}: this coordinator had an older one")
+            docket.log(now, entry.job, f"placement taken over from {node}: this coordinator had an older one")
         job = entry.job
         asked = job.stop  # by a person or a budget, while the newer table was not here yet
         seat_tasks(now, job, table, file, method)
         restore_scales(job.serving, docket.models)
         restore_rooms(job, docket.registry)
-        job.tops[node.node] = max(job.tops.get(node.node, 0), table.floor)
+        job.tops[node] = max(job.tops.get(node, 0), table.floor)
         entry.index()
         for other in docket.registry:
             if other.online and name in other.workers:
@@ -224,6 +263,11 @@ def _note(known: dict[K, V], key: K, value: V) -> None:
     known[key] = value
     if len(known) > MOST:
         del known[next(iter(known))]
+
+
+def _authority(table: DesiredJob) -> tuple[int, bool]:
+    """Sorts first the table that says which version a job serves: the newest, and a helper's before that of an entry, which may be on trial."""
+    return -table.placement.view, table.deployment is None or not table.deployment.segment
 
 
 def _merged(old: Placement, part: Placement) -> Placement | None:

@@ -156,6 +156,7 @@ class SplitRun(ServingRun):
         for event in self._draw.sample(events, self._draw.randrange(4)):
             self._later(self._draw.uniform(10.0, HORIZON_S), event)
         self._later(self._draw.uniform(0.0, 10.0), self._copy_journal)
+        self._look_at_hosts()
 
     def _new_world(self, seed: int, sealed: bool) -> Simulation:
         world = Simulation(NODES, FLEET, standin_backend, seed=seed, sealed=sealed)
@@ -257,7 +258,6 @@ class SplitRun(ServingRun):
     def _operate(self) -> Iterator[str]:
         for awaited in super()._operate():
             yield awaited
-            self._look_at_hosts()
             while (core := self.world.coordinator.core) is None or self._job not in core.book:
                 yield "the job is not taken over"
 
@@ -288,6 +288,8 @@ class SplitRun(ServingRun):
                 yield name, core.host, core.desired.deployment
 
     def _look_at_hosts(self) -> None:
+        """Every second, also while the operator waits for the coordinator."""
+        self.world.kernel.after(1.0, self._look_at_hosts)
         for name, host, deployment in self._workers():
             if (letters := len(host.mail.sends())) > MOST_LETTERS:
                 self._book.violations.setdefault("letters", f"{name} keeps {letters} messages")

@@ -235,6 +235,21 @@ def test_a_coordinator_without_its_journal_takes_the_chains_over() -> None:
     assert workers == {name: node.disk.incarnations for name, node in world.nodes.items()}
 
 
+@pytest.mark.parametrize("away_s", [2.0, 14.0], ids=["late", "too-late"])
+def test_a_helper_goes_on_with_an_entry_that_the_new_coordinator_hears_later(away_s: float) -> None:
+    world = SplitWorld((NodePlace("pi-1", "thing", "home"), NodePlace("pi-2", "thing", "home"))).split("c1", CLOUD, fallback=False)
+    world.coordinator.kill()
+    world.coordinator.rows.clear()
+    world.broker.cut(world.nodes["pi-2"].port, away_s)
+    world.coordinator.boot()
+    world.wait(1.5)
+    helper = world.nodes["cloud-1"].workers["s"].core
+    assert len(helper.desired.deployment.active.split.chains) == 2  # type: ignore[union-attr]
+    world.wait(away_s + 15.0)
+    assert {"pi-1", "pi-2"} <= {peer.node for peer in helper.host.table.live()}  # type: ignore[union-attr]
+    assert answers(world, "pi-1") and answers(world, "pi-2")
+
+
 def test_an_entry_knows_its_helpers_only() -> None:
     sites = ("a", "b", "c")
     places = [NodePlace(f"{tier}-{site}{n}", tier, site) for site in sites for tier, n in (("thing", 1), ("thing", 2), ("edge", 1))]

@@ -134,10 +134,21 @@ class SplitEntry(EntryTask, kw_only=True):
     def _begin_batch(self, now: float, at_once: bool) -> list[Command]:
         """A batch that is refused at once is followed by the next."""
         commands, batches = [], -1
+        if self.stranded:
+            self._change_versions()
         while self.queue.waiting and not self.batch and self.batches != batches:
             batches = self.batches
             commands += super()._begin_batch(now, at_once)
         return commands
+
+    def _change_versions(self) -> None:
+        """Requests that name no version, and whose version has lost its chains, take the one that answers new requests."""
+        if self.versions.answering not in self.ways.best:
+            return
+        _, runner = self.versions.loaded[self.versions.answering]
+        for each in self.queue.waiting:
+            if each.runner.version in self.stranded and not each.request.version and each.runner.signature == runner.signature:
+                each.runner = runner
 
     def _gathers(self, way: EntryWay) -> bool:
         """Whether fewer rows wait than are on a near chain, and than fill a batch: there two large flights are faster than many small ones."""

@@ -43,3 +43,35 @@ def test_the_books_notice(violation: str, monkeypatch: pytest.MonkeyPatch):
     defect(monkeypatch)
     monkeypatch.setattr(serving, "LIMIT_S", 120.0 if violation == "has loaded" else 30.0)
     assert violation in str(split.SplitRun(seed, schedule).play().violations)
+
+
+CASES: dict[str, tuple[int, list[Fault]]] = {
+    "a helper is taken over before its entries": (401, [Fault(22.414, "slow", "cloud-2", 4.678)]),
+    "an operator rolls out while nodes are taken over": (
+        77100003,
+        [Fault(55.032, "drain", "edge-2", 2.474), Fault(18.805, "kill_coordinator", "", 11.044)],
+    ),
+    "an older journal comes while entries switch": (
+        2000007,
+        [Fault(35.363, "drain", "cloud-2", 18.601), Fault(22.782, "kill_coordinator", "", 18.781)],
+    ),
+    "an entry lacks its fallback while the coordinator is dead": (
+        2000018,
+        [Fault(3.039, "kill_coordinator", "", 11.321), Fault(6.561, "cut_site", "hub", 11.52), Fault(12.416, "kill_coordinator", "", 24.936)],
+    ),
+    "the same in a storm": (
+        110,
+        [
+            *(Fault(0.1, "kill_worker", "thing-4"), Fault(1.229, "kill_coordinator", "", 22.393), Fault(3.915, "cut_site", "hub", 14.181)),
+            *(Fault(5.898, "power_loss", "fog-1", 9.292), Fault(7.209, "restart_broker", "", 17.685), Fault(11.868, "kill_worker", "cloud-1")),
+        ],
+    ),
+}
+"""The seed chooses the cut, the rollouts and the time at which the journal is lost."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", CASES)
+def test_no_request_fails_without_a_cause(case: str):
+    seed, faults = CASES[case]
+    assert split.SplitRun(seed, Schedule(faults)).play().violations == ()
