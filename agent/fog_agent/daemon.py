@@ -65,7 +65,7 @@ class Daemon:
         self._sample_at = self._sampled_at = 0.0
         self._pulse = Pulse()
         self._status = ""
-        self._rejected = Repeats()
+        self._rejected, self._unmeasured = Repeats(), Repeats()
         self._renewer = Renewer(config.identity, inbox.put)
 
     def run(self) -> int:
@@ -160,7 +160,7 @@ class Daemon:
             measures, limited = self._config.metrics, self._config.memory_mb > 0
             resident = self._workers.resident_bytes() if measures or limited else {}
             if measures:
-                self._core.on_measured(self._gauges.sample(now, resident))
+                self._measure(now, resident)
             self._core.on_memory(resident, now)
             often = 1.0 if resident and limited else self._config.heartbeat_s
             self._sample_at = now + (min(often, self._gauges.period_s) if measures else often)
@@ -171,6 +171,19 @@ class Daemon:
         if status != self._status:
             self._status = status
             notify(status)
+
+    def _measure(self, now: float, resident: dict[str, int]) -> None:
+        core, gauges = self._core, self._gauges
+        try:
+            core.on_measured(gauges.sample(now, resident))
+        except Exception:  # a fault in measuring must not end the daemon, and its workers with it
+            if self._unmeasured.add()[1]:
+                log.exception("the node cannot be measured; heartbeats repeat the last figures")
+        for subject, text in gauges.warnings.items():
+            core.on_warning(subject, text, now)
+        if (source := gauges.meter.source) != core.profile.energy_source:
+            log.info("energy source is %s, was %s", source or "unknown", core.profile.energy_source or "unknown")
+            core.on_renewed(replace(core.profile, energy_source=source), now)
 
     # -- out ---------------------------------------------------------------------------------
 

@@ -30,10 +30,10 @@ class Faulty(AgentExchange):
         super().on_bus(now, event)
 
 
-def test_a_flood_of_messages_that_find_a_fault_ends_nothing_and_fills_no_log(tmp_path: Path, caplog: pytest.LogCaptureFixture):
-    config, core, inbox = AgentConfig(node="pi-1"), fresh(), Inbox[Item]()
+def daemon_of(tmp_path: Path, inbox: Inbox[Item]) -> Daemon:
+    config, core = AgentConfig(node="pi-1"), fresh()
     exchange = Faulty("main", core)
-    daemon = Daemon(
+    return Daemon(
         config,
         core=core,
         exchange=exchange,
@@ -44,6 +44,18 @@ def test_a_flood_of_messages_that_find_a_fault_ends_nothing_and_fills_no_log(tmp
         gauges=Gauges(Meter(EnergyConfig(reader="model")), tmp_path),
         profile=lambda: PROFILE,
     )
+
+
+def test_a_fault_in_measuring_ends_nothing(tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(Gauges, "sample", lambda *_: 1 / 0)
+    inbox = Inbox[Item]()
+    inbox.put(StopAsked())
+    assert daemon_of(tmp_path, inbox).run() == 0 and "the node cannot be measured" in caplog.text
+
+
+def test_a_flood_of_messages_that_find_a_fault_ends_nothing_and_fills_no_log(tmp_path: Path, caplog: pytest.LogCaptureFixture):
+    inbox = Inbox[Item]()
+    daemon = daemon_of(tmp_path, inbox)
     for payload in (b"poison", b"nonsense"):
         for _ in range(100):
             inbox.put(Received("fog/v1/main/to/home/pi-1/coordinator/ctl", payload))
