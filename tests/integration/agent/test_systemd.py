@@ -81,6 +81,11 @@ def test_the_agents_unit_leaves_time_to_drain_and_room_for_a_crash():
         assert harmful not in service
 
 
+def test_the_agent_waits_for_no_connection_and_no_other_service():
+    lines = (UNITS / "fog-agent.service").read_text().splitlines()
+    assert [line for line in lines if line.startswith(("After=", "Wants=", "Requires="))] == ["After=network.target"]
+
+
 # -- install ---------------------------------------------------------------------------------
 
 
