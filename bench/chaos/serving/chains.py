@@ -35,8 +35,8 @@ class ChainStage(Stage):
         node = self._chain()[hop]
         workers = set(self.fleet.workers_of(node))
         strike(self, node)
-        self._wait(lambda: not set(self.fleet.workers_of(node)) - workers and f"{node} has no new worker")
-        self._wait(lambda: self.client.ask(ReadJob(NAME)).view == view and "the coordinator has not noticed")
+        self.wait(lambda: not set(self.fleet.workers_of(node)) - workers and f"{node} has no new worker")
+        self.wait(lambda: self.client.ask(ReadJob(NAME)).view == view and "the coordinator has not noticed")
 
     def _chain(self) -> list[str]:
         """The nodes that compute the requests of STRUCK."""
@@ -73,7 +73,7 @@ class MovingStage(ChainStage):
         """Its link gets slow, so that STRUCK takes all blocks; or fast again, so that it gives them away."""
         alone = self._chain() == [STRUCK]
         self._link.shape(latency_s=0.0 if alone else SLOW_LINK_S)
-        self._wait(lambda: (self._chain() == [STRUCK]) == alone and "the cut does not move")
+        self.wait(lambda: (self._chain() == [STRUCK]) == alone and "the cut does not move")
 
     def close(self) -> None:
         self._proxy.close()

@@ -6,7 +6,7 @@ import json
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from http.client import HTTPConnection, HTTPException
 from typing import Final, Self
 
@@ -26,11 +26,11 @@ ERRORS: Final[dict[int, Ending]] = {503: "unavailable", 504: "deadline"}
 Ask = Callable[[str, Rows], Reply]
 
 
-def over_http(connection: HTTPConnection, node: str, id: str, rows: Rows) -> Reply:
+def over_http(connection: HTTPConnection, node: str, id: str, rows: Rows, headers: Mapping[str, str] = {}) -> Reply:
     tensor = {"name": "input", "datatype": "FP32", "shape": rows.shape, "data": rows.tolist()}
     request = json.dumps({"id": id, "inputs": [tensor], "parameters": {"deadline_s": DEADLINE_S}}).encode()
     try:
-        connection.request("POST", f"/v2/models/{NAME}/infer", request)
+        connection.request("POST", f"/v2/models/{NAME}/infer", request, headers)
         response = connection.getresponse()
         body = json.loads(response.read())
     except (OSError, HTTPException) as error:

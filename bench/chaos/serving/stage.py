@@ -43,7 +43,7 @@ class Stage:
             self._start(node)
         self.fleet.wait_for_nodes(self.client, self.AGENTS, PATIENCE_S)
         self.submit(self._push().ref)
-        self._wait(self._not_serving)
+        self.wait(self._not_serving)
 
     def submit(self, model: str) -> None:
         self.client.ask(SubmitJob({"name": NAME, "method": {"name": "serve"}, "model": {"registry": model}}))
@@ -57,7 +57,7 @@ class Stage:
         old, self._began = self._version, time.monotonic()
         strike()
         self._wait_for_answers(loop)
-        self._wait(self._not_serving)
+        self.wait(self._not_serving)
         over = time.monotonic()
         self._wait_for_answers(loop)
         return Episode(fault, self._began, over, old, self._version, ends_entry, loop.take())
@@ -76,7 +76,7 @@ class Stage:
         self.fleet.kill(node)
         self.rest()
         self._start(node)
-        self._wait(lambda: any(map(_runs, workers)) and "a worker outlives its agent")
+        self.wait(lambda: any(map(runs, workers)) and "a worker outlives its agent")
 
     def kill_coordinator(self) -> None:
         self.fleet.kill("coordinator")
@@ -91,7 +91,7 @@ class Stage:
 
     def drain(self, node: str = STRUCK) -> None:
         self.client.ask(DrainNode(node))
-        self._wait(lambda: bool(self.fleet.workers_of(node)) and "the drained node has a worker")
+        self.wait(lambda: bool(self.fleet.workers_of(node)) and "the drained node has a worker")
         self.client.ask(DrainNode(node, undo=True))
 
     def roll_forward(self, meanwhile: Callable[[Stage], None] = lambda stage: None) -> None:
@@ -135,7 +135,7 @@ class Stage:
         self.client.ask(StartRollout(NAME, version.ref, self._policy))
 
     def _settle(self, phase: str) -> None:
-        self._wait(lambda: (rollout := self.client.ask(ReadRollout(NAME))).phase not in SETTLED and f"rollout: {rollout.line}")
+        self.wait(lambda: (rollout := self.client.ask(ReadRollout(NAME))).phase not in SETTLED and f"rollout: {rollout.line}")
         if (rollout := self.client.ask(ReadRollout(NAME))).phase != phase:
             raise FogError(f"the rollout is not {phase}: {rollout.line}")
 
@@ -146,19 +146,22 @@ class Stage:
 
     def _wait_for_answers(self, loop: Loop) -> None:
         since = time.monotonic()
-        self._wait(lambda: (clients := loop.unanswered(since)) and f"clients {clients} get no answer")
+        self.wait(lambda: (clients := loop.unanswered(since)) and f"clients {clients} get no answer")
 
-    def _wait(self, lack: Callable[[], object]) -> None:
+    def _check(self) -> None:
+        self.fleet.check()
+
+    def wait(self, lack: Callable[[], object]) -> None:
         """lack: says what is missing, or is false."""
         until = time.monotonic() + PATIENCE_S
         while why := lack():
-            self.fleet.check()
+            self._check()
             if time.monotonic() > until:
                 raise TimedOut(f"after {PATIENCE_S:g} s: {why}")
             time.sleep(0.05)
 
 
-def _runs(process: psutil.Process) -> bool:
+def runs(process: psutil.Process) -> bool:
     try:
         return process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:

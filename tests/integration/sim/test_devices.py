@@ -57,6 +57,9 @@ def test_answers_go_on_without_the_coordinator_and_after_restarts(world: Serving
     world.coordinator.kill()
     world.wait(30.0)
     assert (answered(world), answered(world, "cam-2")) == (ALL, [])
+    world.nodes["node-3"].restart()
+    world.kernel.run(world.kernel.now + 8.0)
+    assert (answered(world), answered(world, "cam-2")) == (ALL, [])
     world.coordinator.boot()
     assert answered(world) == ALL
     world.nodes["node-1"].kill_worker()
