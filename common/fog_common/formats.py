@@ -5,7 +5,7 @@ Versions 1 and 2 carry no mark, so a reader tells them apart by their fields. Fr
 Where each format is marked and converted:
 
 - checkpoints (key `format`): fog_learning/migrations.py
-- the agent's state files (`format_version`): fog_agent/node/state_files.py
+- the agent's state files (`format_version`): fog_agent/node/state_files.py, fog_agent/node/assignment_files.py
 - the journal (row `format` of the table `meta`): fog_coordinator/state/migrations.py
 - results (`foglearn_format`): fog_learning/models/result_file.py
 - records of the registry: fog_coordinator/models/records.py
