@@ -29,7 +29,7 @@ from fog_common.errors import WireError
 from fog_common.program.inbox import Inbox, StopAsked
 from fog_common.program.notify import Pulse, notify
 from fog_common.program.repeats import Repeats
-from fog_common.wire.messages import Profile
+from fog_common.wire.messages import Heartbeat, Profile
 
 log = logging.getLogger(__name__)
 
@@ -162,6 +162,7 @@ class Daemon:
             if measures:
                 self._measure(now, resident)
             self._core.on_memory(resident, now)
+            self._core.on_warning("disk", self._state.trouble(), now)
             often = 1.0 if resident and limited else self._config.heartbeat_s
             self._sample_at = now + (min(often, self._gauges.period_s) if measures else often)
         self._pulse.beat(now)
@@ -242,6 +243,8 @@ class Daemon:
         return ""
 
     def _publish(self, effect: Spoken) -> None:
+        if isinstance(effect, do.Speak) and isinstance(effect.message, Heartbeat):
+            effect = do.Speak(replace(effect.message, clock=max(0.0, time.time())))
         try:
             for message in self._exchange.messages(effect):
                 self._bus.publish(*message)

@@ -11,15 +11,18 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
+from cryptography import x509
 from msgspec.structs import replace
 
 from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
+from fog_common.bus.tls import CLOCK_SET_AT
 from fog_common.errors import Refused, Unreachable, WireError
 from fog_common.identity.invitation import Invitation
 from fog_common.identity.keyring import signature_of, signed_kind
 from fog_common.identity.keys import PrivateKey, certificate_text, point_of
 from fog_common.wire import messages, topics
+from fog_common.wire.clocks import utc
 from fog_common.wire.enrolment import EnrolAnswer, EnrolRefusal, EnrolRequest
 
 CONNECT_S: Final = 10.0
@@ -130,6 +133,8 @@ def checked_answer(invitation: Invitation, key: PrivateKey, payload: bytes) -> E
     answer = messages.decode(payload)
     if not isinstance(answer, EnrolAnswer) or answer.public_key != point_of(key.public_key()):
         raise WireError("not the answer to this request")
+    if answer.refusal == "cannot_store":
+        raise Refused("the coordinator cannot write its journal (`fogctl doctor` says why); run the same line again once it can")
     if answer.refusal is not None:
         raise _refused(invitation, REFUSALS[answer.refusal])
     if not invitation.key.has_marked(answer.statement, answer.mark):
@@ -137,6 +142,17 @@ def checked_answer(invitation: Invitation, key: PrivateKey, payload: bytes) -> E
     if signed_kind(answer.certificate, invitation.ca_key) != "node":
         raise _refused(invitation, "the coordinator has a different CA from the one that the line names")
     return answer
+
+
+def check_valid(invitation: Invitation, answer: EnrolAnswer, now: float) -> None:
+    """Refused if the certificate of a checked answer has expired. now: Unix time; on a board whose clock is not set, the line's date counts."""
+    ends_at = x509.load_der_x509_certificate(answer.certificate).not_valid_after_utc.timestamp()
+    if ends_at <= (now if now >= CLOCK_SET_AT else invitation.made_at):
+        raise Refused(
+            f"the coordinator has issued a certificate that ended on {utc(ends_at)}, but the line was made on {utc(invitation.made_at)} and this "
+            f"machine's clock says {utc(now)}; set the wrong clock, the coordinator's or this one (`fogctl doctor` compares clocks), and run the "
+            "same line again"
+        )
 
 
 def _refused(invitation: Invitation, why: str) -> Refused:
@@ -148,5 +164,5 @@ def unknown_user(invitation: Invitation, now: float) -> str:
     if now < invitation.made_at:
         return "the line was used, withdrawn or altered, or has expired (this machine's clock is behind, and cannot tell)"
     if now >= invitation.expires_at:
-        return f"the line has expired, at {time.strftime('%Y-%m-%d %H:%M', time.gmtime(invitation.expires_at))} UTC"
+        return f"the line has expired, at {utc(invitation.expires_at)}"
     return "the line was used already, or was withdrawn or altered: the broker does not know its key"

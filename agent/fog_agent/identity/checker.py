@@ -1,6 +1,7 @@
-"""The daemon's short child that checks a renewed certificate and stores it.
+"""The daemon's short child that checks a renewed certificate.
 
-python -m fog_agent.identity.checker CA CERTIFICATE KEY < NEW.der
+python -m fog_agent.identity.checker store CA CERTIFICATE KEY < NEW.der    replaces CERTIFICATE
+python -m fog_agent.identity.checker judge CA CERTIFICATE KEY < NEW.der    prints why NEW cannot take its place, if it cannot
 """
 
 from __future__ import annotations
@@ -15,19 +16,30 @@ from fog_common.identity.keys import certificate_text
 from fog_common.program.credentials import write_whole
 
 
-def renew(identity: IdentityConfig, certificate: bytes) -> None:
-    """Replace the file of the certificate. WireError unless the new one is of the same CA, holder and key, and ends later; OSError."""
+def flaw(identity: IdentityConfig, certificate: bytes) -> str:
+    """'' if the certificate is of the same CA, holder and key as the identity's, and ends later. ConfigError if the identity cannot be read."""
     keys = Keyring.read(identity)
-    old, new = keys.own, keys.holder(certificate)
+    try:
+        old, new = keys.own, keys.holder(certificate)
+    except WireError as error:
+        return str(error)
     if (new.name, new.kind, new.public_key) != (old.name, old.kind, old.public_key):
-        raise WireError("the certificate belongs to another holder or key")
-    if new.expires_at <= old.expires_at:
-        raise WireError("the certificate ends no later than the present one")
+        return "the certificate belongs to another holder or key"
+    return "the certificate ends no later than the present one" if new.expires_at <= old.expires_at else ""
+
+
+def renew(identity: IdentityConfig, certificate: bytes) -> None:
+    """Replace the file of the certificate. WireError if the new one has a `flaw`; OSError."""
+    if why := flaw(identity, certificate):
+        raise WireError(why)
     write_whole(Path(identity.certificate), certificate_text(certificate), secret=False)
 
 
 if __name__ == "__main__":
     try:
-        renew(IdentityConfig(*sys.argv[1:]), sys.stdin.buffer.read())
+        if sys.argv[1] == "store":
+            renew(IdentityConfig(*sys.argv[2:]), sys.stdin.buffer.read())
+        else:
+            sys.stdout.write(flaw(IdentityConfig(*sys.argv[2:]), sys.stdin.buffer.read()))
     except (FogError, OSError) as error:
         sys.exit(str(error))

@@ -6,13 +6,14 @@ import contextlib
 import glob
 import logging
 import os
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
 from fog_agent import install
 from fog_agent.config import AgentConfig
-from fog_agent.identity.asking import Asking, one_time_broker
+from fog_agent.identity.asking import Asking, check_valid, one_time_broker
 from fog_common import config
 from fog_common.editing import keys_in, replaced
 from fog_common.errors import ConfigError, Refused
@@ -54,6 +55,7 @@ def join(invitation: Invitation, path: Path, keep_broker: bool = False, prefix: 
             if is_new:  # otherwise an earlier try may have spent the line for it
                 draft.unlink()
             raise
+        check_valid(invitation, answer, time.time())  # the draft stays, because the line is spent for it
         _store(path, key, answer, replaced(text, _settings(invitation, answer, path.stem, keys.get("broker") or {}, keep_broker)))
         asking.confirm()
     return answer

@@ -15,6 +15,7 @@ from fog_agent.node.logfile import LogFile
 from fog_agent.node.state_files import encode_state, read_state
 from fog_common.errors import ConfigError, Refused
 from fog_common.formats import FormatError
+from fog_common.program.disk import NO_ROOM, is_full
 from fog_common.program.durable import write_durably
 
 if TYPE_CHECKING:
@@ -32,23 +33,10 @@ class StateDir:
         self._lock: Any = None
         self._path = folder / "incarnations.json"
         try:
-            folder.mkdir(parents=True, exist_ok=True, mode=0o750)
-            lock = open(folder / "agent.lock", "a+")  # noqa: SIM115 - held until close()
+            self._hold()
         except OSError as error:
-            raise ConfigError(f"state_dir: cannot use {folder}: {error.strerror}; choose a folder that this user may write") from None
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            lock.seek(0)
-            owner = lock.read().strip() or "?"
-            lock.close()
-            raise Refused(f"{folder} is in use by the agent with pid {owner}; give each agent its own state_dir, or stop the other") from None
-        lock.seek(0)
-        lock.truncate()
-        lock.write(f"{os.getpid()}\n")
-        lock.flush()
-        os.set_inheritable(lock.fileno(), False)
-        self._lock = lock
+            if error.errno not in NO_ROOM:
+                raise ConfigError(f"state_dir: cannot use {folder}: {error.strerror}; choose a folder that this user may write") from None
         try:
             self.submitted = read_state(folder / SUBMITTED, dict[str, float]) or {}
             """Job -> time of submission of the one whose files are here."""
@@ -57,6 +45,32 @@ class StateDir:
         except FormatError:
             self.close()
             raise
+
+    def _hold(self) -> None:
+        """Make the folder and lock it, unless that is done: a full disk puts it off until there is room. OSError, Refused."""
+        if self._lock is not None:
+            return
+        self.folder.mkdir(parents=True, exist_ok=True, mode=0o750)
+        lock = open(self.folder / "agent.lock", "a+b", buffering=0)  # noqa: SIM115 - held until close()
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            lock.seek(0)
+            owner = lock.read().decode(errors="replace").strip() or "?"
+            lock.close()
+            raise Refused(f"{self.folder} is in use by the agent with pid {owner}; give each agent its own state_dir, or stop the other") from None
+        self._lock = lock
+        with contextlib.suppress(OSError):  # the pid serves only the sentence above
+            lock.truncate(0)
+            lock.write(f"{os.getpid()}\n".encode())
+
+    def trouble(self) -> str:
+        """Why nothing can be stored here at present, for a person; '' if there is room. Refused if another daemon has taken the folder."""
+        with contextlib.suppress(OSError):
+            self._hold()
+        if self._lock is not None and not is_full(self.folder):
+            return ""
+        return f"the disk of its state folder {self.folder} is full, so it cannot start jobs or save checkpoints; free some space there"
 
     def files(self) -> FileStore:
         """The stored files; imported here, because most agents never need any."""
@@ -90,6 +104,7 @@ class StateDir:
         return self._ports[job].port
 
     def _write(self, path: Path, content: object) -> None:
+        self._hold()
         write_durably(path, encode_state(content))
 
     def forget(self, job: str) -> None:

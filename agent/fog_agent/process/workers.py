@@ -88,7 +88,6 @@ class Workers:
     def __init__(self, config: AgentConfig, folder: Path, datasets: dict[str, str], on_event: Callable[[WorkerEvent], None]) -> None:
         self._config, self._folder, self._datasets, self._on_event = config, folder, datasets, on_event
         self._running: dict[str, _Worker] = {}
-        (folder / "logs").mkdir(parents=True, exist_ok=True)
         self._warm = WarmSpawner(folder / "spawner.sock") if config.warm_spawner else None
 
     def start(self, job: str, incarnation: int, light: bool = False, http: HttpConfig | None = None) -> None:
@@ -122,8 +121,9 @@ class Workers:
             http=http,
         )
         try:
+            (self._folder / "logs").mkdir(parents=True, exist_ok=True)
             worker = _Worker(setup, self._launch(light), LogFile(self._folder, job), self._on_event)
-        except OSError as error:  # no file is left for its socket
+        except OSError as error:  # the disk is full, or no file is left for its socket
             self._on_event(Ended(job, incarnation, CANNOT_START, f"cannot start: {error}"))
             return
         self._running[job] = worker

@@ -51,7 +51,8 @@ class Authority:
     def issue(self, name: str, kind: HolderKind, public_key: bytes, expires_at: float, hosts: Sequence[str] = ()) -> bytes:
         """See Issuer.issue. hosts: names and addresses of a broker, the only kind that may be a TLS server."""
         use = ExtendedKeyUsageOID.SERVER_AUTH if kind == "broker" else ExtendedKeyUsageOID.CLIENT_AUTH
-        draft = _draft(_name(name, kind), self.ca.subject, public_key_of(public_key), datetime.fromtimestamp(expires_at, UTC))
+        until = max(datetime.fromtimestamp(expires_at, UTC), VALID_FROM)  # a clock that was never set gives an expired certificate
+        draft = _draft(_name(name, kind), self.ca.subject, public_key_of(public_key), until)
         draft = draft.add_extension(x509.ExtendedKeyUsage([use]), critical=False)
         draft = draft.add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False)
         if hosts:

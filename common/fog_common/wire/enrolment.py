@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 from fog_common.ids import Id
 from fog_common.wire.types import CertificateBytes, IdOrNone, ShortBytes
 
-EnrolRefusal = Literal["unknown", "altered", "expired", "used", "barred"]
+EnrolRefusal = Literal["unknown", "altered", "expired", "used", "barred", "cannot_store"]
 
 
 class EnrolRequest(Struct, frozen=True, tag="EnrolRequest"):

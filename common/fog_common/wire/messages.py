@@ -216,6 +216,8 @@ class Heartbeat(Struct, frozen=True, tag="Heartbeat"):
     """Joules since the agent began, by source (measured, fitted, modelled). Absent if unknown."""
     site: IdOrNone = ""
     """As in Presence."""
+    clock: Amount | UnsetType = UNSET
+    """Unix time by the node's wall clock. It is only shown, and decides nothing."""
     held: Annotated[tuple[HeldJob, ...], Meta(max_length=FEW)] = ()
     """Tables on the node's disk whose jobs are not among `workers`."""
 

@@ -1,0 +1,25 @@
+"""Whether the disk of a state folder is full."""
+
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+from typing import Final
+
+NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT)
+FULL_BYTES: Final = 1_000_000
+"""A disk with less room counts as full."""
+
+
+def is_full(folder: Path) -> bool:
+    """Whether the file system that holds the folder, or would hold it, is out of bytes or of inodes. False if that is unknown."""
+    for path in (folder, *folder.absolute().parents):
+        try:
+            disk = os.statvfs(path)
+        except FileNotFoundError:
+            continue
+        except OSError:
+            break
+        return (disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize < FULL_BYTES) or (disk.f_files > 0 and disk.f_favail == 0)
+    return False

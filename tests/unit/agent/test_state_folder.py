@@ -1,0 +1,83 @@
+"""The agent's state folder on a full disk, and with a damaged certificate."""
+
+from __future__ import annotations
+
+import errno
+import os
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from fog_agent.config import AgentConfig
+from fog_agent.identity import renewer
+from fog_agent.identity.renewer import renewable, renewed
+from fog_agent.node.state import StateDir
+from fog_agent.process.workers import Workers
+from fog_common.errors import Refused
+from fog_common.identity.files import certificate_in
+from fog_common.identity.keyring import Keyring
+from fog_common.identity.keys import certificate_text
+from fog_common.program.credentials import write_whole
+from foglearn.fleet.identities import Identities
+from support.identities import FAR
+
+
+def no_room(*_: object, **__: object) -> None:
+    raise OSError(errno.ENOSPC, "No space left on device")
+
+
+def test_a_first_start_without_room_for_the_folder_takes_it_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    folder = tmp_path / "state"
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "mkdir", no_room)
+        state = StateDir(folder)
+        Workers(AgentConfig("pi-1"), folder, {}, lambda _: None)
+        assert f"{folder} is full" in state.trouble()
+        with pytest.raises(OSError, match="No space"):
+            state.save_incarnations({"a": 1})
+    with closing(state):
+        assert state.trouble() == ""
+        with pytest.raises(Refused, match=f"pid {os.getpid()}"):
+            StateDir(folder)
+
+
+@pytest.mark.parametrize(("blocks", "inodes", "full"), [(0, 50, True), (5000, 0, True), (5000, 50, False)])
+def test_a_disk_is_full_without_bytes_or_without_inodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, blocks: int, inodes: int, full: bool):
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((4096, 4096, 9000, blocks, blocks, 100, inodes, inodes, 0, 255)))
+    with closing(StateDir(tmp_path)) as state:
+        assert bool(state.trouble()) == full
+
+
+def test_a_certificate_without_room_for_its_copy_can_still_be_renewed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    files = Identities(tmp_path / "keys", "main").of("pi-1", "node")
+    configured = certificate_in(files.certificate, "")
+    monkeypatch.setattr(renewer, "write_whole", no_room)
+    kept = Path(renewable(AgentConfig("pi-1", identity=files), tmp_path).identity.certificate)
+    assert kept.parent == tmp_path and certificate_in(str(kept), "") == configured
+    write_whole(kept, "renewed", secret=False)
+    assert certificate_in(files.certificate, "") == configured
+
+
+@pytest.mark.parametrize("damage", ["emptied", "zeroed", pytest.param("one bit", marks=pytest.mark.thorough)])
+def test_a_damaged_certificate_is_set_aside(tmp_path: Path, damage: str):
+    identities = Identities(tmp_path / "keys", "main")
+    config = AgentConfig("pi-1", identity=(files := identities.of("pi-1", "node")))
+    kept = Path(renewable(config, tmp_path).identity.certificate)
+    new = identities.authority.issue("pi-1", "node", Keyring.read(files).own.public_key, FAR)
+    text = {"emptied": "", "zeroed": "\0" * 600, "one bit": certificate_text(new[:-1] + bytes([new[-1] ^ 1]))}[damage]
+    kept.write_text(text)
+    assert renewed(config, tmp_path) == config
+    assert Keyring.read(renewable(config, tmp_path).identity).certificate == certificate_in(files.certificate, "")
+    assert kept.with_suffix(".damaged").read_text() == text
+
+
+@pytest.mark.thorough
+def test_a_damaged_key_does_not_cost_the_renewed_certificate(tmp_path: Path):
+    identities = Identities(tmp_path / "keys", "main")
+    config = AgentConfig("pi-1", identity=(files := identities.of("pi-1", "node")))
+    kept = Path(renewable(config, tmp_path).identity.certificate)
+    kept.write_text(text := certificate_text(identities.authority.issue("pi-1", "node", Keyring.read(files).own.public_key, FAR)))
+    Path(files.key).write_text("")
+    renewable(config, tmp_path)
+    assert (kept.read_text(), Path(files.key).read_text()) == (text, "")
