@@ -1,7 +1,7 @@
 """The coordinator as a pure state machine: events in, effects out, time is an argument. Run live by `shell`, in virtual time by the simulator.
 
 Call a handler, then perform what `take()` returns, in order: a `Record` is durable before the `Tell`s behind it leave. Call
-`on_timer(now)` when `next_timer()` is reached. `now`: seconds of one clock that never goes back, also not over restarts.
+`on_timer(now)` when `next_timer()` is reached. `now`: seconds of one clock that never goes back, also not over restarts; `wall` has the date.
 Requests of people are answered above the core, by fog_coordinator.reading.verbs.
 """
 
@@ -46,9 +46,11 @@ from fog_coordinator.state.operators import Operators
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.senders import Senders
+from fog_coordinator.state.storage import Storage
 from fog_coordinator.state.story import Story, workers_of
 from fog_coordinator.state.strangers import Strangers
 from fog_coordinator.state.troubles import with_nodes
+from fog_coordinator.state.wall import WallClock
 
 
 class Core:
@@ -64,20 +66,23 @@ class Core:
         operators: Mapping[str, OperatorRole] | None = None,
         files: FileStore | None = None,
         credentials: Credentials = Credentials(),
+        wall: WallClock | None = None,
     ) -> None:
         """tables: what the journal holds. check: see Check; by default that of fog_learning. secret: see Seal. nodes, operators: of the
-        configuration, see Records and Operators. files: by default in memory."""
+        configuration, see Records and Operators. files: by default in memory. wall: by default `now` is Unix time."""
         self.nonce = nonce
         self.rules = rules
         self.version = version
         self.credentials = credentials
+        self.wall = wall or WallClock()
+        self.storage = Storage()
         self.check = check or admission.checked
         self.started_at: float | None = None
         self.denied: tuple[str, ...] = ()
         """Subscriptions that the broker refuses the coordinator: set by the shell, shown by `ping`."""
         self.senders = Senders()
         """Users whose messages were refused: kept by the exchange, shown by `ping` and `node show`."""
-        self.operators, self.callers = Operators(operators), Callers(nonce, credentials)
+        self.operators, self.callers = Operators(operators), Callers(nonce, credentials, self.wall)
         read, self.aside = readable(tables or {})
         """aside: what of the journal cannot be read, for a person."""
         self.audit = Audit(body for _, body in read.get("audit", []))
@@ -97,7 +102,7 @@ class Core:
         self.adoption = Adoption(self._docket)
         self.log_relay = LogRelay(nonce, self._docket.out)
         self.ingress = Ingress(self._docket, self.operators)
-        self.enrolments = Enrolments(self._docket, read, self.audit, self.operators, self.admit)
+        self.enrolments = Enrolments(self._docket, read, self.audit, self.operators, self.admit, self.wall)
         self._story = Story()
         self._measure_at: float | None = None
 

@@ -15,6 +15,7 @@ from fog_common.wire import topics
 from fog_common.wire.api.enrolment import TicketList, TicketShown
 from fog_common.wire.api.trust import NodeRecord
 from fog_common.wire.api.verbs import EnrolNodes
+from fog_common.wire.clocks import utc
 from fog_common.wire.enrolment import EnrolAnswer, EnrolRefusal, EnrolRequest, Renewal
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.state.audit import Audit
@@ -23,6 +24,7 @@ from fog_coordinator.state.effects import Row, Tables, Tell
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.operators import Operators
 from fog_coordinator.state.tickets import EnrolTicket, decode_ticket
+from fog_coordinator.state.wall import WallClock
 
 REMEMBERED_S: Final = 86_400.0
 """Time after its expiry for which a ticket stays, so that a late node hears why it is refused."""
@@ -31,10 +33,13 @@ OFFER_S: Final = 600.0
 
 
 class Enrolments:
-    def __init__(self, docket: Docket, tables: Tables, audit: Audit, operators: Operators, admit: Callable[[float, str, NodeRecord], None]) -> None:
+    def __init__(
+        self, docket: Docket, tables: Tables, audit: Audit, operators: Operators, admit: Callable[[float, str, NodeRecord], None], wall: WallClock
+    ) -> None:
         """admit: as Core.admit."""
         self._docket, self._audit, self._operators, self._admit = docket, audit, operators, admit
-        self._tickets = {ticket.node: ticket for ticket in (decode_ticket(body) for _, body in tables.get("tickets", []))}
+        self._wall = wall
+        self._tickets = {ticket.node: self._aged(ticket) for ticket in (decode_ticket(body) for _, body in tables.get("tickets", []))}
         if docket.credentials.issuer is None:
             self._tickets.clear()
         for ticket in self._tickets.values():
@@ -75,11 +80,12 @@ class Enrolments:
             for ticket in (self._tickets[name] for name in names)
         )
         users = self._docket.broker_users
+        listed = TicketList(tickets=shown, password_port=0, certificate_ends_at=self._end(now))
         if not users.managed:
-            return TicketList(tickets=shown, password_port=0)
+            return listed
         is_ready = all(users.is_confirmed(self._key(self._tickets[name]).login) for name in names)
         pending = "" if is_ready else "; ".join(users.troubles(now)) or "the broker has not confirmed the one-time users"
-        return TicketList(tickets=shown, password_port=self._docket.credentials.password_port, pending=pending)
+        return replace(listed, password_port=self._docket.credentials.password_port, pending=pending)
 
     def withdraw(self, node: str) -> None:
         """The node's line, if it has one, does not work any more."""
@@ -98,7 +104,13 @@ class Enrolments:
             raise Refused(f"{name} has a key already; with --replace, that key becomes invalid once the new line is used")
         known = registry.records.get(name) or (node.profile if node is not None else NodeRecord("edge", "home"))
         salt = f"{name} {now!r} {question.token}"  # with the time, a token that is used again never brings back an old line
-        return EnrolTicket(name, question.tier or known.tier, question.site or known.site, question.token, salt, now, now + question.expires_s)
+        tier, site = question.tier or known.tier, question.site or known.site
+        return EnrolTicket(name, tier, site, question.token, salt, now, now + question.expires_s, offset_s=self._wall.offset_s)
+
+    def _aged(self, ticket: EnrolTicket) -> EnrolTicket:
+        """A ticket of an earlier process. While `now` is ahead of the wall clock it stands still between processes; that time counts too."""
+        unseen_s = max(0.0, self._wall.offset_s - ticket.offset_s)
+        return replace(ticket, made_at=ticket.made_at - unseen_s, expires_at=ticket.expires_at - unseen_s, offset_s=ticket.offset_s + unseen_s)
 
     def _bar(self, name: str) -> str:
         """Why no node may have this name; '' if one may."""
@@ -155,7 +167,7 @@ class Enrolments:
     def renew(self, now: float, node: Node) -> None:
         """Send a new certificate for the same key if less than half of a lifetime is left of the announced one."""
         docket, holder, lifetime_s = self._docket, node.holder, self._docket.rules.certificate_s
-        if holder is None or not 0 < holder.expires_at - now < lifetime_s / 2 or now < node.renew_at:
+        if holder is None or not 0 < holder.expires_at - self._wall.at(now) < lifetime_s / 2 or now < node.renew_at:
             return
         if docket.credentials.issuer is not None and not self._bar(node.node) and not docket.registry.records.lack(node.node):
             node.renew_at = now + min(OFFER_S, lifetime_s / 10)
@@ -175,8 +187,9 @@ class Enrolments:
             is_foreign = bool(node.profile.certificate) and self._docket.credentials.keys is not None
             why = "its certificate belongs to another fleet, or not to the key that was enrolled last"
             return [f"{why}; restart its agent if it has just joined, otherwise {remedy}"] if is_foreign else []
-        if (left_s := node.holder.expires_at - now) <= 0:
-            return [f"its certificate has expired, and can no longer be renewed; {remedy}"]
+        if (left_s := node.holder.expires_at - self._wall.at(now)) <= 0:
+            today = utc(self._wall.at(now)).partition(" ")[0]
+            return [f"its certificate has expired, and can no longer be renewed; {remedy}, unless the coordinator's date, {today}, is wrong"]
         if left_s < self._docket.rules.certificate_s / 4:
             return [f"its certificate expires in {left_s / 86400:.1f} days; renewal needs the node online, and `ca_key:` at the coordinator"]
         return []
@@ -198,9 +211,13 @@ class Enrolments:
     def _key(self, ticket: EnrolTicket) -> OneTimeKey:
         return OneTimeKey(self._authority[0].secret(f"enrolment {ticket.salt}")[:SECRET_BYTES])
 
+    def _end(self, now: float) -> float:
+        """Unix time at which a new certificate ends."""
+        return self._wall.at(now) + self._docket.rules.certificate_s
+
     def _issued(self, now: float, name: str, public_key: bytes) -> bytes:
         keys, issuer = self._authority
-        certificate = issuer.issue(name, "node", public_key, now + self._docket.rules.certificate_s)
+        certificate = issuer.issue(name, "node", public_key, self._end(now))
         self._docket.revocations.issued(keys.holder(certificate))
         return certificate
 

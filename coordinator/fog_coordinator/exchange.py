@@ -20,7 +20,7 @@ from fog_common.sealing.sealer import Sealer
 from fog_common.wire import topics
 from fog_common.wire.enrolment import EnrolRequest
 from fog_common.wire.logs import LogPiece
-from fog_common.wire.messages import Announce, Goodbye, Heartbeat, Presence, Reply, Request
+from fog_common.wire.messages import Announce, Control, Goodbye, Heartbeat, Presence, Reply, Request
 from fog_common.wire.parts import MAX_MESSAGE_BYTES, ControlCodec, smallest
 from fog_coordinator.accounts.own_models import believed_models
 from fog_coordinator.accounts.ration import Ration
@@ -257,8 +257,7 @@ class Exchange:
         if core.senders.is_quarantined(now, route.sender):
             raise WireError(f"{route.sender!r} is in quarantine: its messages caused internal errors", "quarantined")
         if route.kind.startswith(f"{topics.BULK}~"):
-            for came in self._letters.on_frame(now, route, payload):
-                self.on_result(now, came)
+            self._letter(now, route, payload)
             return
         kind, _, session = route.kind.partition("~")
         if kind == topics.FILES and core.files.uploads.on_frame(now, FilePeer(route.sender, session), payload):
@@ -270,6 +269,10 @@ class Exchange:
             self._serve_file(now, FilePeer(route.sender, session), payload)
         else:
             self._control(now, route, payload)
+
+    def _letter(self, now: float, route: topics.Route, payload: bytes) -> None:
+        for came in self._letters.on_frame(now, route, payload):
+            self.on_result(now, came)
 
     def _serve_file(self, now: float, peer: FilePeer, payload: bytes) -> None:
         if now >= self._file_limit[0]:
@@ -302,6 +305,10 @@ class Exchange:
             message.node != route.sender or message.node == COORDINATOR
         ):
             raise WireError(f"{type(message).__name__} of {message.node!r} came from {route.sender!r}", "wrong_sender")
+        self._hear(now, route, message)
+
+    def _hear(self, now: float, route: topics.Route, message: Control) -> None:
+        core = self._core
         match message:
             case Presence() if route.plane == "node":
                 core.on_presence(now, message)

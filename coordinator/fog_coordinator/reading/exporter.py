@@ -77,7 +77,7 @@ class Exporter:
         samples["fog_build_info"] = [((core.version or "unknown",), 1.0)]
         samples["fog_broker_up"] = [((), float(connected))]
         if core.started_at is not None:
-            samples["fog_coordinator_start_timestamp_seconds"] = [((), core.started_at)]
+            samples["fog_coordinator_start_timestamp_seconds"] = [((), core.wall.at(core.started_at))]
         samples["fog_coordinator_rejected_messages_total"] = [((reason,), float(count)) for reason, count in sorted(rejected.items())]
         samples["fog_coordinator_bytes_total"] = [((direction,), float(count)) for direction, count in (traffic or {}).items()]
         nodes = list(core.registry)
@@ -107,7 +107,7 @@ class Exporter:
             if node.stopped or node.revoked:
                 samples.setdefault("fog_node_stopped", []).append((labels, 1.0))
             if node.kept_at:
-                seen.append((labels, node.kept_at))
+                seen.append((labels, self._core.wall.at(node.kept_at)))
             if grams := node.kept.get("carbon_g"):
                 self._carbon[node.node] = {node.profile.site: grams}
                 _add(carbon, self._carbon[node.node])
@@ -134,7 +134,7 @@ class Exporter:
         else:
             add("fog_job_round", float(status.current_round(core, job)))
             add("fog_job_rounds", float(job.rounds))
-            add("fog_job_progress_timestamp_seconds", max(job.since, newest.at if newest is not None else 0.0))
+            add("fog_job_progress_timestamp_seconds", core.wall.at(max(job.since, newest.at if newest is not None else 0.0)))
         if newest is not None:
             before = history.rounds.get(history.newest - 1)
             add("fog_job_round_seconds", duration(newest.record, before.record if before is not None else None))

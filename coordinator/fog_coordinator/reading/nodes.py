@@ -8,6 +8,7 @@ import msgspec
 
 from fog_common.wire.api.fleet import NodeDetails, NodeSummary, WorkerShown
 from fog_common.wire.api.states import OFFLINE
+from fog_common.wire.clocks import AGREE_S, lead_text
 from fog_common.wire.versions import cannot_seal
 from fog_coordinator.core import Core
 from fog_coordinator.state.nodes import Node
@@ -33,13 +34,25 @@ def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
         onnx=profile.onnx,
         datasets=profile.datasets,
         version=profile.version,
-        note="; ".join(filter(None, [_note(core, now, node), *node_troubles(core, now, node), core.senders.trouble(now, node.node)])),
+        note="; ".join(
+            filter(None, [_note(core, now, node), *node_troubles(core, now, node), _clock(core, node), core.senders.trouble(now, node.node)])
+        ),
     )
 
 
 def node_troubles(core: Core, now: float, node: Node) -> list[str]:
     too_old = cannot_seal(node.profile.version) if core.credentials.seals and not node.shut else ""
     return [*filter(None, [too_old]), *node.troubles(now), *core.enrolments.troubles(now, node)]
+
+
+def clock_lead_s(core: Core, node: Node) -> float | None:
+    """Seconds by which the node's wall clock is ahead of the coordinator's; None if that is unknown."""
+    return node.clock_offset_s - core.wall.offset_s if node.online and node.clock_offset_s is not None else None
+
+
+def _clock(core: Core, node: Node) -> str:
+    lead_s = clock_lead_s(core, node) or 0.0
+    return f"its clock is {lead_text(lead_s)} the coordinator's (see `fogctl doctor`)" if abs(lead_s) > AGREE_S else ""
 
 
 def node_details(core: Core, now: float, node: Node) -> NodeDetails:

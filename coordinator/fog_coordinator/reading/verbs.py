@@ -66,9 +66,10 @@ from fog_coordinator.core import Core
 from fog_coordinator.files.uploads import FilePeer
 from fog_coordinator.models.card import card
 from fog_coordinator.reading import changes, devices, models, plans, revoked, status, topology
+from fog_coordinator.reading.dates import dated
 from fog_coordinator.reading.headline import best_round
 from fog_coordinator.reading.logs import job_log, worker_log
-from fog_coordinator.reading.nodes import node_details, node_summary, node_troubles, tasks_on
+from fog_coordinator.reading.nodes import clock_lead_s, node_details, node_summary, node_troubles, tasks_on
 from fog_coordinator.reading.overview import overview
 from fog_coordinator.reading.rollouts import read_rollout, start_rollout, steer_rollout
 from fog_coordinator.reading.servers import serving_shown
@@ -96,10 +97,11 @@ def _answered(core: Core, now: float, user: str, request: Request) -> tuple[Repl
         _admit(core, user, request)
         if kind is None:
             raise ConfigError(f"unknown request {request.verb!r}; this coordinator knows {', '.join(QUESTIONS)}")
+        core.storage.check(kind)
         question = config.convert(request.arguments, kind)
-        body = _body(core, now, user, request.id, question)
+        body = dated(_body(core, now, user, request.id, question), core.wall, now)
     except FogError as error:
-        if isinstance(error, Forbidden) or (kind is not None and kind.needs != "read"):
+        if core.storage.writable and (isinstance(error, Forbidden) or (kind is not None and kind.needs != "read")):
             verb = request.verb if kind is not None else "unknown"  # names that a user makes up would push out the other entries
             core.note(core.audit.refused(now, user, verb, _subject(request), str(error)))
         return Reply(request.id, exit_code=error.exit_code, error=str(error)), None
@@ -164,6 +166,8 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
             body = JobList(now=now, jobs=listed)
         case ReadJob():
             body = status.status(core, now, _job(core, question.job), question.after)
+            if core.storage.problem and body.state not in ENDED:
+                body = replace(body, problems=(core.storage.problem, *body.problems))
         case CancelJob():
             body = changes.cancel(core, now, _job(core, question.job), question.keep)
         case StopJob():
@@ -262,7 +266,10 @@ def _ping(core: Core, now: float) -> Pong:
         denied=core.denied,
         unknown=tuple(f"{node.node} {text}" for node in core.registry for text in core.adoption.unknown(node)),
         open=tuple(name for name, there in (("nodes", not core.registry.records.open), ("operators", not core.operators.open)) if not there),
+        clocks={node.node: round(lead_s, 1) for node in core.registry if (lead_s := clock_lead_s(core, node)) is not None},
+        disk=core.storage.problem,
         troubles=(
+            *filter(None, [core.storage.problem]),
             *core.aside,
             *core.broker_users.troubles(now),
             *core.files.troubles(),

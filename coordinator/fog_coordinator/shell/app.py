@@ -37,6 +37,7 @@ from fog_coordinator.shell.service import Clock, Item, Service
 from fog_coordinator.shell.version_copies import VersionCopies
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Tables
+from fog_coordinator.state.wall import WallClock
 from fog_learning.methods import METHODS
 
 log = logging.getLogger(__name__)
@@ -98,7 +99,10 @@ def check(config: File = None, broker: Broker = None, fleet: Fleet = None, state
         tls_context(settings.broker)
         folder = state_dir(settings)
         with _locked(folder):
-            tables = _journal(settings, folder).load()
+            journal = _journal(settings, folder)
+            if journal.problem:
+                raise ConfigError(journal.problem)
+            tables = journal.load()
         broker_at, nodes, jobs = f"{settings.broker.host}:{settings.broker.port}", len(tables["nodes"]), len(tables["jobs"])
         if json:
             typer.echo(envelope.ok({"fleet": settings.fleet, "broker": broker_at, "state_dir": str(folder), "nodes": nodes, "jobs": jobs}))
@@ -138,6 +142,8 @@ def serve(config: CoordinatorConfig, questions: Sequence[str] = ()) -> int:
     with _locked(folder):
         journal = _journal(config, folder)
         clock = Clock(journal.clock)
+        wall = WallClock(clock(), journal.offsets)
+        wall.follow(clock.offset_s())
         files = FileFolder.under(folder)
 
         credentials = _credentials(config)
@@ -154,9 +160,10 @@ def serve(config: CoordinatorConfig, questions: Sequence[str] = ()) -> int:
                 operators=config.operators,
                 files=files,
                 credentials=credentials,
+                wall=wall,
             )
 
-        core = begin(journal.load())
+        core = begin({} if journal.problem else journal.load())  # the service then reads what it can
         results = Results(folder / "results")
         seat = topics.seat(config.fleet, COORDINATOR)
         # The queue holds a message for every node, as a new view may need.
@@ -172,6 +179,7 @@ def serve(config: CoordinatorConfig, questions: Sequence[str] = ()) -> int:
             bus=bus,
             inbox=inbox,
             clock=clock,
+            offset_s=clock.offset_s,
             scraped=bool(config.metrics.port),
         )
         pages = Scrapes(inbox.put).serve(config.metrics.host, config.metrics.port) if config.metrics.port else None

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,6 +14,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from fog_common.errors import ConfigError, FogError
 from fog_common.formats import FORMAT, check_format
+from fog_common.program.disk import is_full
 from fog_common.urls import redacted, without_password
 from fog_coordinator.models.records import VERSION_COPIES, VERSION_ROWS
 from fog_coordinator.shell.version_copies import VersionCopies
@@ -49,44 +51,56 @@ VERSIONS = _table(VERSION_ROWS, _text("model"), _integer("number"))
 CHECKS = _table("checks", _integer("number"))
 TABLES: Final = {table.name: table for table in (NODES, JOBS, ROUNDS, LOG, COUNTS, USAGE, RECORDS, STANDINGS, TICKETS, KEYS, AUDIT, VERSIONS, CHECKS)}
 _META = sql.Table("meta", _metadata, _text("name"), sql.Column("value", sql.String(128), nullable=False))
+_BALLAST = _table("ballast", _integer("number"))
+"""Holds a row only while `Journal.probe` runs."""
+BALLAST_BYTES: Final = 256 * 1024
+_OFFSET: Final = "offset from "
+"""Begins the name of a row of _META, which goes on with the coordinator's time."""
 
 
 class JournalError(FogError):
-    """The journal cannot be written now (a full disk); nothing of the transaction is in it. Try again."""
+    """The journal cannot be used now (a full disk); nothing of the transaction is in it. Try again."""
 
 
 class Journal:
-    """One writer. boots: how often a coordinator began with it. clock: the latest time that was ever recorded in it."""
+    """One writer. boots: how often a coordinator began with it. clock: the latest time that was ever recorded in it. offsets: see WallClock."""
 
     def __init__(self, url: str, copies: VersionCopies | None = None) -> None:
         """url: of SQLAlchemy. An older journal is converted in one transaction. ConfigError if it cannot be opened, FormatError if it is newer."""
-        self._copies, self._url, shown = copies, url, without_password(url)
+        self._copies, self._url, self._shown = copies, url, without_password(url)
+        self._unwritten: dict[str, str] = {}
+        self._refused_bytes = 0
+        self.problem = ""
+        """Not '': the disk was too full to note this start. The journal can only be read until `probe` succeeds."""
         try:
             self._engine: Engine = sql.create_engine(url)
             if self._engine.dialect.name == "sqlite":
                 sql.event.listen(self._engine, "connect", _durable)
-            with self._engine.begin() as connection:
-                begun = sql.inspect(connection).has_table(_META.name)
-                meta = {row.name: row.value for row in connection.execute(sql.select(_META))} if begun else {}
-                mark = meta.get("format", str(FORMAT))
-                version = check_format(f"the journal {shown}", int(mark) if mark.isdecimal() else mark)
-                _metadata.create_all(connection)
-                if version < FORMAT:  # versions 1 and 2 both wrote the mark 1
-                    _write(connection, migrations.converted(_load(connection)))
-                self.boots = int(meta.get("boots", "0")) + 1
-                self.clock = float(meta.get("clock", "0"))
-                _set(connection, "format", str(FORMAT))
-                _set(connection, "boots", str(self.boots))
+            try:
+                self._begin()
+            except SQLAlchemyError as error:
+                if not self._is_full(error):
+                    raise
+                self.problem = str(self._error(error, "written"))
+                with self._reading() as connection:
+                    self._read_meta(connection)
         except (SQLAlchemyError, ImportError, ValueError, TypeError) as error:
-            raise ConfigError(f"journal {shown}: {_reason(error, url)}; check state_dir (or `journal`) of the coordinator's configuration") from None
+            remedy = "free some space on its disk" if self.problem else "check state_dir (or `journal`) of the coordinator's configuration"
+            raise ConfigError(f"journal {self._shown}: {_reason(error, url)}; {remedy}") from None
 
     @classmethod
     def in_folder(cls, folder: Path) -> Journal:
         return cls(f"sqlite:///{folder / 'journal.sqlite'}", VersionCopies(folder))
 
     def load(self) -> Tables:
-        with self._engine.connect() as connection:
-            tables = _load(connection)
+        """JournalError if that is not possible now."""
+        if self.problem and self._version < FORMAT:
+            raise JournalError(self.problem)
+        try:
+            with self._reading() as connection:
+                tables = _load(connection)
+        except SQLAlchemyError as error:
+            raise self._error(error, "read") from None
         if self._copies is not None:
             tables[VERSION_COPIES] = self._copies.load()
         return tables
@@ -96,15 +110,84 @@ class Journal:
         try:
             with self._engine.begin() as connection:
                 _write(connection, rows)
-                _set(connection, "clock", repr(max(clock, self.clock)))
+                for name, value in {**self._unwritten, "clock": repr(max(clock, self.clock))}.items():
+                    _set(connection, name, value)
         except SQLAlchemyError as error:
-            raise JournalError(f"the journal cannot be written: {_reason(error, self._url)}") from None
-        self.clock = max(clock, self.clock)
+            self._refused_bytes = sum(len(row.body or b"") for row in rows)
+            raise self._error(error, "written") from None
+        self.clock, self._unwritten = max(clock, self.clock), {}
         if self._copies is not None:
             self._copies.write(rows)
 
+    def note_offset(self, began: float, offset_s: float) -> None:
+        """The wall clock minus the coordinator's time, for all times from `began` on. It is stored with the next rows."""
+        if offset_s != self.offsets.get(max(self.offsets, default=began), 0.0):
+            self.offsets[began], self._unwritten[f"{_OFFSET}{began!r}"] = offset_s, repr(offset_s)
+
+    def probe(self) -> None:
+        """JournalError unless there is room for more than the last write that failed. Changes no row."""
+        try:
+            if self.problem:
+                self._begin()
+                self.problem = ""
+            with self._engine.begin() as connection:
+                connection.execute(sql.delete(_BALLAST))
+                connection.execute(sql.insert(_BALLAST).values(number=0, body=b"\xff" * (BALLAST_BYTES + self._refused_bytes)))
+            with self._engine.begin() as connection:
+                connection.execute(sql.delete(_BALLAST))
+        except SQLAlchemyError as error:
+            raise self._error(error, "written") from None
+
     def close(self) -> None:
         self._engine.dispose()
+
+    def _begin(self) -> None:
+        with self._engine.begin() as connection:
+            self._read_meta(connection)
+            _metadata.create_all(connection)
+            if self._version < FORMAT:  # versions 1 and 2 both wrote the mark 1
+                _write(connection, migrations.converted(_load(connection)))
+            _set(connection, "format", str(FORMAT))
+            _set(connection, "boots", str(self.boots))
+
+    def _read_meta(self, connection: Connection) -> None:
+        begun = sql.inspect(connection).has_table(_META.name)
+        meta = {row.name: row.value for row in connection.execute(sql.select(_META))} if begun else {}
+        mark = meta.get("format", str(FORMAT))
+        self._version = check_format(f"the journal {self._shown}", int(mark) if mark.isdecimal() else mark)
+        self.boots = int(meta.get("boots", "0")) + 1
+        self.clock = float(meta.get("clock", "0"))
+        self.offsets = {
+            float(name.removeprefix(_OFFSET)): float(value) for name, value in (meta | self._unwritten).items() if name.startswith(_OFFSET)
+        }
+
+    @contextlib.contextmanager
+    def _reading(self) -> Iterator[Connection]:
+        """SQLite needs room for the index of its write-ahead log even to read, unless one connection has the file to itself."""
+        alone = bool(self.problem) and self._file is not None
+        if alone:
+            self._engine.dispose()
+        with (sql.create_engine(self._url, poolclass=sql.NullPool) if alone else self._engine).connect() as connection:
+            if alone:
+                connection.exec_driver_sql("PRAGMA locking_mode=EXCLUSIVE")
+            yield connection
+
+    @property
+    def _file(self) -> Path | None:
+        """None for a database on a server."""
+        name = self._engine.url.database
+        return Path(name) if name and self._engine.dialect.name == "sqlite" else None
+
+    def _is_full(self, error: SQLAlchemyError) -> bool:
+        """SQLite reports some failures to grow a file as an I/O error."""
+        reason = _reason(error, self._url)
+        return "disk is full" in reason or "No space left" in reason or (self._file is not None and is_full(self._file.parent))
+
+    def _error(self, error: SQLAlchemyError, done: str) -> JournalError:
+        journal = f"the coordinator's journal {self._file or self._shown}"
+        if self._is_full(error):
+            return JournalError(f"the disk of {journal} is full; free some space there")
+        return JournalError(f"{journal} cannot be {done} ({_reason(error, self._url)}); repair its disk or database")
 
 
 def _load(connection: Connection) -> Tables:

@@ -17,11 +17,13 @@ from fog_common.errors import FogError, WireError
 from fog_common.program.inbox import Inbox, StopAsked
 from fog_common.program.notify import Pulse, notify
 from fog_common.wire import topics
+from fog_common.wire.clocks import utc
 from fog_coordinator.core import Core
 from fog_coordinator.exchange import Accept, Effect, Exchange, Store, Turned, Unsent, filters
 from fog_coordinator.letters import Came
 from fog_coordinator.models.card import card
 from fog_coordinator.models.checks import CheckOutcome
+from fog_coordinator.read_only import ReadOnlyExchange
 from fog_coordinator.reading.exporter import Exporter
 from fog_coordinator.shell.faults import Blame
 from fog_coordinator.shell.journal import Journal, JournalError
@@ -29,6 +31,7 @@ from fog_coordinator.shell.results import Results
 from fog_coordinator.shell.scrape import Look, LookAsked
 from fog_coordinator.state.broker_users import RESPONSES
 from fog_coordinator.state.effects import Answer, CheckModel, Erase, EraseFiles, JournalRecord, ShareResult, Tables, Tell, TellBroker, one_transaction
+from fog_coordinator.state.storage import Storage
 
 log = logging.getLogger(__name__)
 
@@ -40,8 +43,6 @@ BATCH_S: Final = 0.05
 """Longest time for which waiting messages are handled before their rows are committed together."""
 RETRY_S: Final = 2.0
 """Time after which a write that the disk refused is tried again."""
-MAX_HELD: Final = 10_000
-"""Effects that wait for the journal; beyond it the oldest messages to nodes are dropped (they are level-triggered)."""
 ROUND: Final = ("round", "closed_at", "updates", "examples", "numbers")
 """What the file beside a result tells of each round."""
 
@@ -50,7 +51,7 @@ Item = BusEvent | StopAsked | LookAsked | CheckOutcome
 
 
 class Clock:
-    """The coordinator's seconds: about Unix time, but they never jump while it runs and never go back over restarts."""
+    """The coordinator's seconds: they never jump while it runs and never go back over restarts. Unix time, unless the wall clock was ever wrong."""
 
     def __init__(self, latest: float) -> None:
         """latest: the last time that was ever recorded."""
@@ -58,6 +59,10 @@ class Clock:
 
     def __call__(self) -> float:
         return self._zero + time.monotonic()
+
+    def offset_s(self) -> float:
+        """The wall clock minus these seconds."""
+        return time.time() - self()
 
 
 def incarnation(now: float, boots: int) -> int:
@@ -80,20 +85,25 @@ class Service:
         bus: Bus,
         inbox: Inbox[Item],
         clock: Callable[[], float],
+        offset_s: Callable[[], float] = lambda: 0.0,
         scraped: bool = False,
     ) -> None:
         """begin: makes a core from what the journal holds, should the present one meet a fault. scraped: metrics are served.
-        check: starts a check, whose outcome comes to the inbox."""
+        check: starts a check, whose outcome comes to the inbox. offset_s: the wall clock minus `clock`."""
         self._fleet, self._scraped = fleet, scraped
         self._core, self._journal, self._results, self._bus, self._inbox, self._clock = core, journal, results, bus, inbox, clock
         self._incarnation = incarnation(clock(), journal.boots)
         self._exchange = Exchange(fleet, core, self._incarnation, self._send)
-        self._begin, self._check = begin, check
+        self._begin, self._check, self._offset_s = begin, check, offset_s
         self._faults = Blame()
         self._joined = Connected()
         self._waiting: deque[Effect] = deque()
         self._retry_at: float | None = None
+        self._problem = ""
+        """Why the journal takes nothing; '' while it does."""
         self._unsaved: list[Came] = []
+        self._last: Received | None = None
+        """The last message whose rows are not committed; a request is always the last of its commit."""
         self._broken = False
         """The core met a fault: nothing is handled before _renew."""
         self._sorry: Answer | None = None
@@ -106,6 +116,8 @@ class Service:
         self._bytes = {"sent": 0, "received": 0}
         self.rejected: dict[str, int] = {}
         """Messages that were dropped, by reason."""
+        if journal.problem:
+            self._renew(clock(), journal.problem)
 
     def run(self) -> int:
         """Until SIGTERM. Jobs go on without us. 0."""
@@ -113,7 +125,8 @@ class Service:
         if self._core.broker_users.managed:
             self._bus.subscribe(RESPONSES)
         self._bus.start()
-        notify("READY=1", "STATUS=connecting")
+        notify("READY=1")
+        self._say_state()
         try:
             while not self._stopped:
                 self._turn(self._inbox.next(self._wake_at() - self._clock()))
@@ -126,6 +139,7 @@ class Service:
     def _turn(self, item: Item | None) -> None:
         """Handle the item and those that wait behind it, then the timers; one commit serves them all."""
         began = now = self._clock()
+        self._follow_wall(now)
         while item is not None:
             self._handle(item, now)
             self._collect(now)
@@ -136,6 +150,13 @@ class Service:
         self._keep_time(now)
         self._perform(now)
 
+    def _follow_wall(self, now: float) -> None:
+        wall = self._core.wall
+        before_s = wall.offset_s
+        if wall.follow(self._offset_s()):
+            log.warning("the machine's clock was set by_s=%.0f to=%r", wall.offset_s - before_s, utc(wall.at(now)))
+        self._journal.note_offset(wall.began, wall.offset_s)
+
     def _wake_at(self) -> float:
         times = [self._exchange.next_timer(), self._retry_at, self._pulse.next_at, self._keep_at]
         return min(time for time in times if time is not None)
@@ -145,14 +166,28 @@ class Service:
         if at is not None and at <= now:
             self._guarded(lambda: self._exchange.on_timer(now))
         if self._retry_at is not None and now >= self._retry_at:
-            self._retry_at = None
-            unsaved, self._unsaved = self._unsaved, []
-            for came in unsaved:
-                self._guarded(lambda came=came: self._exchange.on_result(now, came))  # type: ignore[misc]
-            self._perform(now)  # if the disk still refuses, no more counters are kept
+            self._perform(now)  # a new core must not cost an answer
+            self._retry(now)
         if now >= self._keep_at:
             self._keep(now)
         self._pulse.beat(now)
+
+    def _retry(self, now: float) -> None:
+        """Try again what the disk has refused."""
+        self._retry_at = None
+        if not self._problem:
+            unsaved, self._unsaved, self._core.storage = self._unsaved, [], Storage()
+            for came in unsaved:
+                self._guarded(partial(self._exchange.on_result, now, came))
+            self._collect(now)
+            return
+        try:
+            self._journal.probe()
+        except JournalError:
+            self._retry_at = self._clock() + RETRY_S
+        else:
+            log.info("the journal can be written again")
+            self._renew(now)
 
     # -- faults --------------------------------------------------------------------------------
 
@@ -173,21 +208,37 @@ class Service:
             self._broken = True
             self._sorry = self._exchange.drop(f"internal error in the coordinator: {text}; see its log")
 
-    def _renew(self, now: float) -> None:
-        """Go on with a core from the journal, as after a crash; only when all is written that was said before the fault. Nobody pays for the
-        fault of an operator's question, which is answered with it."""
-        old = self._core
-        self._core = core = self._begin(self._journal.load())
+    def _renew(self, now: float, problem: str = "") -> None:
+        """Go on with a core from the journal, as after a crash. problem: why the journal takes nothing; the core then only answers questions.
+
+        Nobody pays for the fault of an operator's question, which is answered with it.
+        """
+        old, readable = self._core, True
+        try:
+            tables = self._journal.load()
+        except JournalError as error:
+            tables, problem, readable = {}, problem or str(error), False
+        self._core = core = self._begin(tables)
         core.senders = old.senders
         self._incarnation += 1
-        self._exchange = Exchange(self._fleet, core, self._incarnation, self._send)
+        self._exchange = (ReadOnlyExchange if problem else Exchange)(self._fleet, core, self._incarnation, self._send)
         self._exporter, self._unsaved, self._broken = Exporter(core), [], False
+        self._problem, self._retry_at = problem, self._clock() + RETRY_S if problem else None
+        if problem:
+            core.storage = Storage(f"{problem}: until then jobs keep running, but the coordinator records and changes nothing", False, readable)
+            log.error("%s", core.storage.problem)
+        self._say_state()
         if self._connected:
             self._guarded(lambda: self._exchange.on_bus(now, replace(self._joined, refused=old.denied)))
-        if self._sorry is None:
-            self._guarded(lambda: self._faults.settle(now, core))
-        else:
+        if self._sorry is not None:
             self._waiting.append(self._sorry)
+            self._sorry = None
+        elif not problem:
+            self._guarded(lambda: self._faults.settle(now, core))
+
+    def _say_state(self) -> None:
+        state = f"connected, fleet {self._fleet}" if self._connected else "connecting"
+        notify(f"STATUS={self._problem or state}")
 
     # -- in ----------------------------------------------------------------------------------
 
@@ -196,8 +247,8 @@ class Service:
             case Connected(_, refused):
                 log.info("connected")
                 self._say_deaf(refused)
-                notify(f"STATUS=connected, fleet {self._fleet}")
                 self._connected, self._joined = True, item
+                self._say_state()
                 self._guarded(lambda: self._exchange.on_bus(now, item))
             case Denied(refused):
                 self._say_deaf(refused)
@@ -206,12 +257,13 @@ class Service:
                 self._connected = False
                 self._guarded(lambda: self._exchange.on_bus(now, item))
             case Received(topic, payload):
+                self._last = item
                 self._bytes["received"] += len(payload)
                 try:
                     self._guarded(lambda: self._exchange.on_bus(now, item), "" if topic == RESPONSES else topics.parse(topic).sender)
                 except WireError as error:
                     self._reject(error.reason, topic, error)
-            case CheckOutcome():
+            case CheckOutcome() if not self._problem:  # otherwise the next core starts the check again
                 self._guarded(lambda: self._core.registrar.on_checked(now, item))
             case StopAsked():
                 notify("STOPPING=1")
@@ -226,16 +278,15 @@ class Service:
             log.error("the coordinator receives nothing: the broker refuses %s; correct its access list", ", ".join(refused))
 
     def _keep(self, now: float) -> None:
-        """Not while the journal refuses: what waits for it must not pile up."""
         self._keep_at = now + (SCRAPED_KEEP_S if self._scraped else KEEP_S)
-        if self._retry_at is None:
+        if not self._problem:
             self._guarded(partial(self._core.keep_some, now) if self._scraped and not self._stopped else self._core.keep)
             self._perform(now)
 
     def _look(self, now: float, samples: bool) -> Look:
         problems: tuple[str, ...] = () if self._connected else ("not connected to the broker",)
-        if self._retry_at is not None:
-            problems += ("the journal or a result cannot be written",)
+        if self._core.storage.problem:
+            problems += (self._core.storage.problem,)
         if not samples:
             return Look({}, problems)
         try:
@@ -256,22 +307,22 @@ class Service:
     # -- out ---------------------------------------------------------------------------------
 
     def _perform(self, now: float) -> None:
-        """All records in one transaction, then the other effects in order; all wait while the journal cannot be written."""
+        """All records in one transaction, then the other effects in order. If the journal refuses, they are dropped with their core."""
         self._collect(now)
-        if self._retry_at is not None and any(isinstance(effect, JournalRecord) for effect in self._waiting):
-            self._shed()
-            return
         if records := [effect for effect in self._waiting if isinstance(effect, JournalRecord)]:
             try:
                 self._journal.write(one_transaction(records), now)
             except JournalError as error:
-                log.error("%s; trying again in %.0f s", error, RETRY_S)
-                self._retry_at = now + RETRY_S
-                return
+                self._waiting.clear()
+                self._renew(now, str(error))
+                if self._last is not None:  # a request gets its refusal at once
+                    self._handle(self._last, now)
+                self._collect(now)
+        self._last = None
         while self._waiting:
             self._guarded(partial(self._tell, now, self._waiting.popleft()))
         if self._broken:
-            self._renew(now)
+            self._renew(now, self._problem)
             self._perform(now)
 
     def _tell(self, now: float, effect: Effect) -> None:
@@ -326,14 +377,12 @@ class Service:
             self._results.save(result.job, came.weights, figures, came.digest if came.digest in stored else "")
         except OSError as error:
             log.error("result cannot be stored, trying again job=%s error=%s", result.job, error)
+            where = f"the result of {result.job} cannot be stored in {self._results.folder} on the coordinator's disk"
+            self._core.storage = Storage(f"{where} ({error.strerror or error}); the job ends once there is room for it")
             self._unsaved.append(came)
             self._retry_at = now + RETRY_S
             return
         self._guarded(lambda: self._exchange.on_stored(now, came))
-
-    def _shed(self) -> None:
-        if len(self._waiting) > MAX_HELD:
-            self._waiting = deque(effect for effect in self._waiting if not isinstance(effect, Tell))
 
     def _share_result(self, effect: ShareResult) -> None:
         try:

@@ -10,10 +10,12 @@ from fog_common.errors import Refused, WireError
 from fog_common.identity.calls import StampedReply, is_signed_by, sealed_reply
 from fog_common.identity.roles import Holder
 from fog_common.wire.api.verbs import QUESTIONS, OpenFile
+from fog_common.wire.clocks import utc
 from fog_common.wire.messages import Reply, Request
 from fog_common.wire.proofs import CoordinatorStamp
 from fog_common.wire.versions import SEALS_SINCE
 from fog_coordinator.state.credentials import Credentials
+from fog_coordinator.state.wall import WallClock
 
 FRESH_S: Final = 300.0
 """Age of its stamp up to which a request counts."""
@@ -32,8 +34,8 @@ class _Call:
 
 
 class Callers:
-    def __init__(self, nonce: str, credentials: Credentials) -> None:
-        self._nonce, self._credentials = nonce, credentials
+    def __init__(self, nonce: str, credentials: Credentials, wall: WallClock) -> None:
+        self._nonce, self._credentials, self._wall = nonce, credentials, wall
         self._calls: OrderedDict[tuple[str, str], _Call] = OrderedDict()
         """(user, id) -> signed request, the oldest first."""
         self._now = 0.0
@@ -51,20 +53,25 @@ class Callers:
         kind = QUESTIONS.get(request.verb)
         changes = kind is not None and kind.needs != "read"
         operator = self._credentials.holder(proof.certificate, user, "operator") if proof is not None else None
-        if keys is None or proof is None or operator is None or operator.expires_at <= now:
+        if keys is None or proof is None or operator is None:
             if (user, request.id) in self._calls:
                 raise WireError("an unsigned request with the id of a signed one", "wrong_seal")
             if keys is not None and proof is not None:
-                return _refusal(request, f"fogctl's certificate has expired, or does not belong to operator {user} in this fleet", user)
+                return _refusal(request, f"fogctl's certificate does not belong to operator {user} in this fleet", user)
             if self._credentials.seals and (changes or kind is OpenFile):
                 needs = f"the operator's certificate and fogctl {SEALS_SINCE} or later"
                 return _refusal(request, f"this fleet is sealed, and {request.verb} needs {needs}", user)
             return None
         if not is_signed_by(keys, operator, session, request):
             raise WireError("the request does not match its signature", "wrong_seal")
-        if proof.stamp.nonce != self._nonce or not now - FRESH_S < proof.stamp.at <= now:
+        if proof.stamp.nonce != self._nonce or not now - FRESH_S < proof.stamp.at <= now:  # `now`, so that no setting of the clock revives a stamp
             return sealed_reply(keys, operator, session, request.id, StampedReply(self._stamp))
-        return self._calls.setdefault((user, request.id), _Call(operator, now, changes)).reply
+        call = self._calls.setdefault((user, request.id), _Call(operator, now, changes))
+        if call.reply is None and operator.expires_at <= self._wall.at(now):  # kept, so that it is not done when it comes again after a correction
+            dates = f"it ended on {utc(operator.expires_at)}, and the coordinator's clock says {utc(self._wall.at(now))}"
+            refusal = _refusal(request, f"fogctl's certificate has expired: {dates}; if that is wrong, set the coordinator's clock; otherwise", user)
+            call.reply = sealed_reply(keys, operator, session, request.id, StampedReply(self._stamp, refusal))
+        return call.reply
 
     def sealed(self, user: str, session: str, reply: Reply) -> Reply:
         """The reply as it travels."""

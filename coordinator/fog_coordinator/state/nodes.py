@@ -93,6 +93,8 @@ class Node(Struct):
     reported_at: float = 0.0
     """Time of the last heartbeat."""
     uptime_s: float = 0.0
+    clock_offset_s: float | None = None
+    """The node's wall clock minus `now`, at its last heartbeat; None: it did not say."""
     returns: float = 0.0
     """Times that tasks went live here again, less one for each CALM_S since."""
     returned_at: float = 0.0

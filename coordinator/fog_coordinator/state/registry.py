@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import takewhile
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.wire.api.states import OFFLINE, ONLINE, UNKNOWN
@@ -173,6 +174,7 @@ class Registry:
         self._online(now, node)
         node.held = False
         node.uptime_s = beat.uptime_s
+        node.clock_offset_s = None if beat.clock is UNSET else beat.clock - now
         node.reported_at = node.spoke_at = now
         self._unkept[node.node] = node
         node.desired_heard = beat.desired

@@ -26,6 +26,8 @@ class EnrolTicket(Struct, frozen=True):
     """The public key for which it was spent."""
     closed: bool = False
     """The node has stored its certificate, or the time is over: the broker needs no user for it."""
+    offset_s: Finite = 0.0
+    """The wall clock minus the times above, when they were set."""
 
     def row(self) -> Row:
         return Row("tickets", (self.node,), msgspec.msgpack.encode(self))

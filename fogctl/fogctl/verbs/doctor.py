@@ -11,9 +11,11 @@ from typing import TYPE_CHECKING, Final
 
 import typer
 
-from fog_common.errors import FogError, TooLarge, Unreachable
+from fog_common.errors import FogError, Refused, TooLarge, Unreachable
 from fog_common.wire.api.verbs import Ping
+from fog_common.wire.clocks import utc
 from fog_common.wire.parts import dropping
+from fogctl.clocks import compared
 from fogctl.session import Session, command
 
 if TYPE_CHECKING:
@@ -105,8 +107,6 @@ def machine() -> Iterator[Check]:
 
 def fleet(session: Session) -> Iterator[Check]:
     """Checks of the broker and the coordinator."""
-    from fog_common.errors import Refused
-
     settings = session.settings()
     yield from _protection(settings)
     try:
@@ -193,7 +193,8 @@ def _coordinator(client: Client) -> Iterator[Check]:
     try:
         body = client.ask(Ping())
     except FogError as error:
-        hint = f"start `fog-coordinator run` with this broker and fleet {client.settings.fleet!r}"
+        start = f"start `fog-coordinator run` with this broker and fleet {client.settings.fleet!r}; if it runs, see its log and check its clock"
+        hint = f"for comparison, this machine's clock says {utc(time.time())}" if isinstance(error, Refused) and "clock" in str(error) else start
         found = f"does not answer within {client.timeout_s:g} s" if isinstance(error, Unreachable) else str(error)
         yield Check("coordinator", "failed", found, hint, error.exit_code)
         return
@@ -213,4 +214,7 @@ def _coordinator(client: Client) -> Iterator[Check]:
         lacks = {"nodes": "every node is admitted as it announces itself, and may run any task", "operators": "every operator may do everything"}
         found = f"its configuration has no {' and no '.join(f'`{name}:`' for name in body.open)}: {'; '.join(lacks[name] for name in body.open)}"
         yield Check("trust", "warning", found, "fine for a test on one machine; for a network see `fogctl docs coordinator` and `fogctl broker init`")
-    yield from (Check("node", "warning", trouble) for trouble in body.troubles)
+    if body.disk:
+        yield Check("disk", "failed", body.disk, "the coordinator notices by itself when there is room; see `fogctl docs coordinator`")
+    yield from (Check("clocks", *finding) for finding in compared(body, time.time()))
+    yield from (Check("node", "warning", trouble) for trouble in body.troubles if trouble != body.disk)

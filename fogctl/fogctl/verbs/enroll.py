@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from fog_common.errors import ConfigError, TimedOut
+from fog_common.errors import ConfigError, Refused, TimedOut
 from fog_common.ids import checked_id
 from fog_common.wire.api.enrolment import TicketList
 from fog_common.wire.api.verbs import LONGEST_TICKET_S, EnrolNodes
+from fog_common.wire.clocks import AGREE_S, lead_text, utc
 from fogctl.session import Session, command
 from fogctl.show.output import duration
 
@@ -73,6 +74,8 @@ def enroll(
     session.out.result({"lines": shown}, [f"sudo fog-agent join '{invitation.line}' --install" for invitation in invitations], wrap=False)
     places = ", ".join(dict.fromkeys(f"tier {ticket.tier} at site {ticket.site}" for ticket in body.tickets))
     session.out.note(f"{places}; a line works once, within {duration(question.expires_s)}, and must stay secret until then")
+    if body.tickets and abs(lead_s := max(ticket.made_at for ticket in body.tickets) - time.time()) > AGREE_S + client.timeout_s:
+        session.out.note(f"the coordinator's clock is {lead_text(lead_s)} this machine's, and certificates follow it; run `fogctl doctor`")
     if not body.password_port:
         session.out.note("the coordinator cannot create users at this broker: each node needs its own user under `broker:` in its agent.yaml first")
 
@@ -90,6 +93,11 @@ def invite(client: Client, question: EnrolNodes, host: str = "") -> tuple[Ticket
         if time.monotonic() >= deadline:
             raise TimedOut(f"no line works yet: {body.pending}")
         time.sleep(ASK_S)
+    if body.certificate_ends_at is not None and body.certificate_ends_at <= (now := time.time()):
+        raise Refused(
+            f"the coordinator would issue certificates that ended on {utc(body.certificate_ends_at)}, and this machine's clock says {utc(now)}; "
+            "set the wrong clock (`fogctl doctor` compares them), and enrol again"
+        )
     return body, [
         Invitation(
             ticket.node,

@@ -6,7 +6,9 @@ import queue
 import socket
 import ssl
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -14,6 +16,7 @@ from msgspec.structs import replace
 from fog_agent import app
 from fog_agent.config import AgentConfig
 from fog_agent.identity import checker
+from fog_agent.identity import join as joining
 from fog_agent.identity.asking import checked_answer, one_time_broker, unknown_user
 from fog_agent.identity.renewer import Renewed, Renewer, renewable
 from fog_common.bus.base import BrokerConfig
@@ -86,6 +89,24 @@ def test_a_join_that_cannot_succeed_changes_no_file(
     assert app.main(["join", line, "--config", str(path), *options]) == code
     assert words in capsys.readouterr().err
     assert (list(tmp_path.iterdir()), path.read_text()) == ([path], text)
+
+
+@pytest.mark.parametrize(("coordinator_days", "node_days"), [(-400, 0), (-400, -20_000), (0, 400)])
+def test_join_stores_no_expired_certificate_and_the_line_works_once_the_clock_is_set(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, coordinator_days: int, node_days: int
+):
+    office, path = Office(), tmp_path / "agent.yaml"
+    line = office.line("pi-1")
+    monkeypatch.setattr(joining, "one_time_broker", lambda _: nullcontext())
+    monkeypatch.setattr(joining, "Asking", lambda line, key, *_: nullcontext(Mock(answer=lambda: office.join(line, key))))
+    monkeypatch.setattr(joining, "time", Mock(time=lambda: office.now + node_days * 86_400))
+    office.core.wall.follow(coordinator_days * 86_400)
+    with pytest.raises(Refused, match=r"a certificate that ended on .* run the same line again"):
+        joining.join(line, path)
+    assert not path.exists() and not list(tmp_path.glob("*.crt"))
+    office.core.wall.follow(node_days := 0)
+    joining.join(line, path)
+    assert certificate_in(str(tmp_path / "agent.crt"), "")
 
 
 @pytest.mark.thorough

@@ -114,7 +114,10 @@ def test_an_operator_without_an_identity_reads_the_state_and_is_told_what_to_do_
 
 @pytest.mark.parametrize("certificate", [{"valid_s": -10.0}, {"name": "bob"}])
 def test_an_expired_certificate_and_that_of_another_are_refused(tmp_path: Path, certificate: dict):
-    with Middle(tmp_path).client(**certificate) as client, pytest.raises(Refused, match="has expired, or does not belong to operator ada"):
+    with (
+        Middle(tmp_path).client(**certificate) as client,
+        pytest.raises(Refused, match="has expired" if "valid_s" in certificate else "does not belong to operator ada"),
+    ):
         client.ask(Ping())
 
 

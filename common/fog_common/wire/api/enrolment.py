@@ -24,3 +24,5 @@ class TicketList(Struct, frozen=True, kw_only=True):
     """Of the broker's listener for one-time users; 0: the coordinator makes no users at its broker."""
     pending: str = ""
     """Why the broker does not know the one-time users yet, for a person; '' once it does."""
+    certificate_ends_at: float | None = None
+    """Unix time at which a certificate ends that the coordinator issues now."""

@@ -24,6 +24,10 @@ class Pong(Struct, frozen=True, kw_only=True):
     """Sections that the coordinator's configuration lacks, so that nodes, or operators, are believed whatever they say."""
     troubles: tuple[str, ...] = ()
     """What nodes found out about their configuration and their brokers, one line each."""
+    clocks: dict[str, float] = {}
+    """Online node -> seconds by which its wall clock is ahead of the coordinator's."""
+    disk: str = ""
+    """What the coordinator cannot store, and what to do; `troubles` has it too."""
 
 
 class NodeSummary(Struct, frozen=True, kw_only=True):

@@ -27,7 +27,7 @@ from fog_coordinator.shell.journal import Journal
 from fog_coordinator.shell.results import Results
 from fog_coordinator.shell.scrape import Scrapes
 from fog_coordinator.shell.service import Clock, Item, Service, incarnation
-from fog_coordinator.state.effects import JournalRecord, Tables
+from fog_coordinator.state.effects import Tables
 
 # -- restarts ------------------------------------------------------------------------------
 
@@ -261,28 +261,6 @@ def test_a_scrape_writes_nothing_and_shows_no_count_that_a_kill_would_lose(tmp_p
     desk.journal.close()
 
 
-def test_a_full_disk_holds_back_what_depends_on_it_and_nothing_is_lost(tmp_path: Path):
-    desk = Desk(tmp_path)
-    blocker = sqlite3.connect(tmp_path / "journal.sqlite")
-    blocker.execute("CREATE TRIGGER full BEFORE INSERT ON jobs BEGIN SELECT RAISE(ABORT, 'disk full'); END")
-    blocker.commit()
-    desk.wire.sent.clear()
-    desk.ask("job.submit", spec={"name": "digits", "method": {"name": "fedavg"}, "model": {"name": "mlp"}})
-    assert desk.wire.sent == []  # neither the node nor the user hears of what may be forgotten
-    desk.now += 1.0
-    desk.turn()
-    assert desk.wire.sent == []
-    blocker.execute("DROP TRIGGER full")
-    blocker.commit()
-    blocker.close()
-    desk.now += 2.0
-    desk.turn()
-    kinds = [type(message).__name__ for _, message in desk.wire.sent]
-    assert kinds[:3] == ["Desired", "Desired", "Reply"]
-    assert [key for key, _ in desk.journal.load()["jobs"]] == [("digits",)]
-    desk.journal.close()
-
-
 def test_messages_of_others_in_a_nodes_name_are_dropped(tmp_path: Path):
     desk = Desk(tmp_path)
     desk.hear("mallory", Announce("pi-1", "other", Profile("edge", "home")))
@@ -305,11 +283,14 @@ def test_who_looks_while_the_disk_is_full_is_answered_and_nothing_piles_up(tmp_p
         desk.now += 1.0
         desk.hear("pi-1", Heartbeat("pi-1", "n", uptime_s=desk.now, counters={"ctl_sent_bytes": desk.now}))
         assert Scrapes(desk.turn).metrics().status == 200
-    assert sum(isinstance(effect, JournalRecord) for effect in desk.service._waiting) < 5
+    assert not desk.service._waiting
     blocker.execute("DROP TRIGGER full")
     blocker.commit()
     blocker.close()
     desk.now += 3.0
+    desk.turn()
+    desk.now += 3.0
+    desk.hear("pi-1", Announce("pi-1", "n", Profile("edge", "home")))
     desk.hear("pi-1", Heartbeat("pi-1", "n", uptime_s=desk.now))
     core = Core("c2", desk.journal.load())
     (pi,) = [node for node in core.registry if node.node == "pi-1"]

@@ -1,0 +1,107 @@
+"""A coordinator whose disk takes nothing, and later has room again."""
+
+from __future__ import annotations
+
+import errno
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from fog_common.errors import ConfigError
+from fog_common.identity.keys import new_key
+from fog_common.wire.api.verbs import DrainNode, ListJobs, ListModels, ListNodes, Ping, ReadAudit, ReadJob, ReadTop, SubmitJob
+from fog_common.wire.messages import Desired, Identify, Reply
+from fog_coordinator.shell import journal
+from fog_coordinator.shell.service import RETRY_S
+from support.machine import Machine
+
+
+def job(name: str) -> SubmitJob:
+    return SubmitJob({"name": name, "method": {"name": "fedavg"}, "model": {"name": "mlp"}})
+
+
+def jobs(machine: Machine) -> list[str]:
+    return [each.job for each in machine.ask(ListJobs()).body.jobs]
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_reads_go_on_and_changes_are_refused_until_there_is_room(machine: Machine, restart: bool):
+    machine.start()
+    machine.greet("pi-1")
+    machine.ask(job("first"))
+    machine.fill_disk()
+    if restart:
+        machine.start()
+    machine.said.clear()
+    full = f"the disk of the coordinator's journal {machine.journal_file} is full"
+    for question in (job("second"), DrainNode("pi-1")):
+        reply = machine.ask(question)
+        assert reply.exit_code == 4 and f"{question.verb} was not done: {full}" in reply.error
+    machine.wait(RETRY_S)
+    machine.greet("pi-1")
+    assert jobs(machine) == ["first"]
+    assert [entry.what for entry in machine.ask(ReadAudit()).body.entries] == ["first"]
+    assert [(node.state, node.draining) for node in machine.ask(ListNodes()).body.nodes] == [("online", False)]
+    assert not machine.ask(ReadTop()).error and not machine.ask(ListModels()).error
+    assert full in machine.ask(Ping()).body.disk and full in machine.ask(ReadJob("first")).body.problems[0]
+    assert full in machine.service._look(machine.now, False).problems[0]
+    machine.wait(60.0)
+    assert machine.ask(ListNodes()).body.nodes[0].state == "offline"
+    assert {type(message) for message in machine.said} <= {Reply, Identify}
+    machine.fill_disk(False)
+    machine.wait(RETRY_S)
+    assert any(isinstance(message, Desired) for message in machine.greet("pi-1"))
+    assert (machine.ask(Ping()).body.disk, machine.ask(job("third")).error) == ("", "")
+    machine.start()
+    assert jobs(machine) == ["third", "first"]
+
+
+def test_a_line_is_not_spent_while_that_cannot_be_recorded(machine: Machine):
+    machine.start()
+    line = machine.line("pi-1")
+    machine.fill_disk()
+    answer = machine.join(line, new_key())
+    assert (answer.refusal, answer.certificate) == ("cannot_store", b"")
+    machine.fill_disk(False)
+    machine.wait(RETRY_S)
+    assert machine.join(line, new_key()).refusal is None
+
+
+def test_a_journal_that_cannot_even_be_read_is_not_shown_as_an_empty_one(machine: Machine, monkeypatch: pytest.MonkeyPatch):
+    machine.start()
+    machine.ask(job("first"))
+    machine.fill_disk()
+    with monkeypatch.context() as patch:
+        patch.setattr(journal, "_load", lambda connection: connection.exec_driver_sql("SELECT * FROM gone"))
+        machine.ask(job("second"))
+    assert "job.list was not done" in machine.ask(ListJobs()).error and machine.ask(Ping()).body.disk
+    machine.fill_disk(False)
+    machine.wait(RETRY_S)
+    assert jobs(machine) == ["first"]
+
+
+def test_a_result_without_room_is_named_and_holds_nothing_else_back(machine: Machine, monkeypatch: pytest.MonkeyPatch):
+    def refuse(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    machine.start()
+    machine.ask(job("first"))
+    result, tried = SimpleNamespace(job="first", history=(), numbers={}, why=""), []
+    came = SimpleNamespace(result=result, digest="", kept={}, weights=b"w")
+    monkeypatch.setattr(machine.service._results, "save", refuse)
+    monkeypatch.setattr(machine.service._exchange, "on_result", lambda now, came: tried.append(came))
+    machine.service._store(machine.now, came, ())
+    assert "the result of first cannot be stored" in machine.ask(ReadJob("first")).body.problems[0]
+    assert not machine.ask(job("second")).error
+    machine.wait(RETRY_S)
+    assert (tried, machine.ask(Ping()).body.disk) == ([came], "")
+
+
+@pytest.mark.parametrize("name", ["ca.crt", "ca.key", "coordinator.crt", "coordinator.key"])
+def test_an_emptied_key_or_certificate_of_the_coordinator_is_named_and_never_replaced(machine: Machine, name: str):
+    path: Path = machine.identities.folder / name
+    path.write_text("")
+    with pytest.raises(ConfigError, match=name):
+        machine.start()
+    assert path.read_text() == ""
