@@ -19,6 +19,7 @@ from fog_agent.identity.renewer import renewed
 from fog_agent.node import probes
 from fog_agent.node.contents import opened
 from fog_agent.node.gauges import Gauges
+from fog_agent.node.providers import providers_text
 from fog_agent.node.state import StateDir
 from fog_common.bus.base import BusEvent, Connected, Disconnected
 from fog_common.bus.mqtt import MqttBus
@@ -49,6 +50,7 @@ def check(config: AgentConfig, as_json: bool = False, questions: Sequence[str] =
         ("datasets", lambda config: _datasets(config, problems)),
         ("weights", _weights),
         ("workers", _workers),
+        ("providers", lambda config: providers_text(config.providers)),
         ("energy", lambda config: energy_source(config, gauges)),
         ("sensors", lambda config: _sensors(config, gauges, measured)),
         ("policy", lambda config: _policy(config, gauges)),
