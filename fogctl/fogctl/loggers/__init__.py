@@ -1,0 +1,4 @@
+import os
+
+# MLflow reads this when it is imported, and otherwise reports its use to its makers.
+os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")

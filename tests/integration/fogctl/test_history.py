@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import csv
+import logging
+import os
+import subprocess
+import sys
 from contextlib import nullcontext
 from itertools import accumulate
 from pathlib import Path
@@ -112,6 +116,33 @@ def test_mlflow_gets_one_run_with_the_file_each_round_once_and_the_end(
     assert [(each.step, each.value) for each in sent] == [(entry.round, entry.bytes) for entry in status.history]
     code, _, error = run(capsys, "job", "history", "all", "--mlflow", "nowhere://at-all")
     assert code == 1 and error.startswith("error: --mlflow: ")
+
+
+@pytest.mark.parametrize("uri", ["nowhere://fog:s3cret@at-all?password=s3cret", "postgresql+nodriver://fog:s3cret@/runs"])
+def test_a_store_that_cannot_be_opened_is_named_without_its_password(uri: str, status: JobStatus, capsys: Capture, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+    code, out, error = run(capsys, "job", "history", "all", "--mlflow", uri, "--debug")
+    assert code == 1 and "error: --mlflow: " in error and "s3cret" not in out + error
+
+
+def test_what_mlflow_logs_or_raises_holds_no_password(
+    status: JobStatus, capsys: Capture, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+):
+    def client(uri: str) -> None:
+        logging.getLogger("urllib3").warning("retrying %s", uri, exc_info=OSError(uri))
+        raise OSError(f"no route to {uri}")
+
+    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+    monkeypatch.setattr("fogctl.loggers.mlflow.MlflowClient", client)
+    code, _, error = run(capsys, "job", "history", "all", "--mlflow", "nowhere://fog:s3cret@at-all")
+    assert code == 1 and "no route to nowhere://fog:***@at-all" in error
+    assert "retrying nowhere://fog:***@at-all" in caplog.text and "s3cret" not in caplog.text
+
+
+def test_mlflows_telemetry_is_off_when_it_is_imported(tmp_path: Path):
+    (tmp_path / "mlflow.py").write_text("import os; print(os.environ.get('MLFLOW_DISABLE_TELEMETRY')); raise SystemExit")
+    env = {name: value for name, value in os.environ.items() if name != "MLFLOW_DISABLE_TELEMETRY"} | {"PYTHONPATH": str(tmp_path)}
+    assert subprocess.check_output([sys.executable, "-c", "import fogctl.loggers.mlflow"], env=env, text=True) == "true\n"
 
 
 @pytest.mark.parametrize(
