@@ -66,6 +66,12 @@ def bottom_of(number: Headline) -> float | None:
     return None if number.better == "more" and number.most is None else 0
 
 
+def coordinator() -> Json:
+    """Heads every dashboard, because all its series come from the coordinator."""
+    about = "Whether Prometheus reaches it. While it is off, the other panels get no new data."
+    return stat("Coordinator", "bool_on_off", 'min(up{job="foglearn"}) or vector(0)', about, red_below=1, size=(24, 3))
+
+
 def fleet() -> Json:
     return dashboard(
         "foglearn-fleet",
@@ -73,6 +79,7 @@ def fleet() -> Json:
         "The nodes, jobs and traffic of the fleet.",
         [SITE],
         [
+            coordinator(),
             stat("Nodes up", "short", f"sum(fog_node_up{S})", red_below=1),
             stat(
                 "Nodes gone",
@@ -158,6 +165,7 @@ def job() -> Json:
         "A job's progress, what it is waiting for, and what it costs.",
         [JOB, variable("metric", f"label_values(fog_job_headline{J}, name)", "Metric")],
         [
+            coordinator(),
             stat("State", "short", f"fog_job_state{J} == 1", legend="{{job}}: {{state}}", text="name"),
             stat("Round", "short", f"fog_job_round{J}", legend="{{job}}"),
             stat("Done", "percentunit", f"fog_job_round{J} / fog_job_rounds{J}", legend="{{job}}"),
@@ -264,6 +272,7 @@ def node() -> Json:
         "One machine, or several side by side.",
         [SITE, NODE],
         [
+            coordinator(),
             stat("Up", "bool_yes_no", f"min(fog_node_up{N})", red_below=1),
             stat("Last seen", "s", f"max(time() - fog_node_last_seen_timestamp_seconds{N})", red_above=60),
             stat("CPU", "percentunit", f"max(fog_node_cpu_ratio{N})", red_above=0.95),
@@ -300,6 +309,7 @@ def energy() -> Json:
         "Energy by source and use, traffic by plane, and the speed of the links.",
         [SITE, JOB],
         [
+            coordinator(),
             stat("Power", "watt", f"sum(rate(fog_node_energy_joules_total{S}{RATE}))"),
             stat("Energy", "joule", f"sum(increase(fog_node_energy_joules_total{S}[$__range]))", "In the selected time range."),
             stat("CO₂ (derived)", "massg", f"sum(fog_site_carbon_grams_total{S})", "Joules times the factor in the agents' configurations."),
@@ -351,6 +361,7 @@ def serving() -> Json:
         "Requests, errors, latency, versions and rollouts of the jobs that serve a model.",
         [variable("job", "label_values(fog_serving_answering_nodes, job)", "Job")],
         [
+            coordinator(),
             stat("Nodes that answer", "short", f"fog_serving_answering_nodes{J}", legend="{{job}}", red_below=1),
             stat("Requests", "reqps", requests, legend="{{job}}"),
             stat("Errors", "percentunit", f"{rate('fog_serving_errors_total', 'job', J)} / ({requests} > 0)", legend="{{job}}", red_above=0.01),

@@ -11,6 +11,10 @@ DATASOURCE: Final = {"type": "prometheus", "uid": "${DS_PROMETHEUS}"}
 Json = dict[str, Any]
 Query = tuple[str, str]
 """(expression, legend)"""
+NOW: Final = {"instant": True, "range": False}
+"""A range query would show the last value of the time range, long after its series has ended."""
+ABSENT: Final = {"type": "special", "options": {"match": "null+nan", "result": {"text": "No data", "color": "text", "index": 0}}}
+"""Otherwise a missing value has the colour of the lowest threshold, which is often green."""
 
 # -- panels --------------------------------------------------------------------------------
 
@@ -42,63 +46,63 @@ def stat(
     red_below: float | None = None,
     red_above: float | None = None,
     text: Literal["auto", "name"] = "auto",
+    size: tuple[int, int] = (4, 4),
 ) -> Json:
-    """One number now; text: `name` shows the legend in its place."""
+    """One number now; text: `name` shows the legend in its place. size: (width, height)."""
     steps: list[Json] = [{"color": "green", "value": None}]
     if red_below is not None:
         steps = [{"color": "red", "value": None}, {"color": "green", "value": red_below}]
     if red_above is not None:
         steps.append({"color": "red", "value": red_above})
-    defaults = {"unit": unit, "thresholds": {"mode": "absolute", "steps": steps}}
-    options = {"reduceOptions": {"calcs": ["lastNotNull"], "values": False}, "colorMode": "value", "graphMode": "area" if text == "auto" else "none"}
-    options["textMode"] = text
-    return _panel("stat", title, about, 4, 4, [(query, legend)], {"fieldConfig": {"defaults": defaults, "overrides": []}, "options": options})
+    defaults = {"unit": unit, "mappings": [ABSENT], "thresholds": {"mode": "absolute", "steps": steps}}
+    options = {"reduceOptions": {"calcs": ["lastNotNull"], "values": False}, "colorMode": "value", "graphMode": "none", "textMode": text}
+    extra = {"fieldConfig": {"defaults": defaults, "overrides": []}, "options": options}
+    return _panel("stat", title, about, *size, [(query, legend)], extra, NOW)
 
 
 def bars(title: str, unit: str, *queries: Query, about: str = "", width: int = 12) -> Json:
     """A bar for each series now, red from 80 %."""
     steps = [{"color": "green", "value": None}, {"color": "orange", "value": 0.8}, {"color": "red", "value": 1}]
-    defaults = {"unit": unit, "min": 0, "max": 1, "thresholds": {"mode": "absolute", "steps": steps}}
+    defaults = {"unit": unit, "min": 0, "max": 1, "mappings": [ABSENT], "thresholds": {"mode": "absolute", "steps": steps}}
     options = {"orientation": "horizontal", "displayMode": "basic", "reduceOptions": {"calcs": ["lastNotNull"]}}
-    return _panel("bargauge", title, about, width, 8, queries, {"fieldConfig": {"defaults": defaults, "overrides": []}, "options": options})
+    return _panel("bargauge", title, about, width, 8, queries, {"fieldConfig": {"defaults": defaults, "overrides": []}, "options": options}, NOW)
 
 
 def heatmap(title: str, unit: str, query: str, about: str = "") -> Json:
     """Buckets of a histogram over time."""
     extra = {"options": {"calculate": False, "yAxis": {"unit": unit}, "color": {"mode": "scheme", "scheme": "Oranges"}, "cellGap": 1}}
-    return _panel("heatmap", title, about, 12, 8, [(query, "{{le}}")], extra, heat=True)
+    return _panel("heatmap", title, about, 12, 8, [(query, "{{le}}")], extra, {"format": "heatmap"})
 
 
 def table(title: str, columns: dict[str, tuple[str, str]], about: str = "", by: str = "node") -> Json:
     """A row for each value of the label `by`. columns: name -> (query, unit).
 
     Labels beside `by` are taken away, or a row would have each of them once for every column; a query that keeps one says so (`max by`).
+    A column that is named after a label which its query keeps shows that label, and not the query's value.
     """
     queries = [(query if query.startswith("max by") else f"max by ({by}) ({query})", "") for query, _ in columns.values()]
     letters = {f"Value #{_letter(index)}": name for index, name in enumerate(columns)}
+    labels = [letter for letter, name in letters.items() if columns[name][0].startswith(f"max by ({by}, {name})")]
     units = [
         {"matcher": {"id": "byName", "options": name}, "properties": [{"id": "unit", "value": unit}]} for name, (_, unit) in columns.items() if unit
     ]
-    hidden = dict.fromkeys(("Time", "__name__", "instance", "fleet", "job" if by != "job" else "node"), True)
+    hidden = dict.fromkeys(("Time", "__name__", "instance", "fleet", "job" if by != "job" else "node", *labels), True)
     extra = {
         "fieldConfig": {"defaults": {}, "overrides": units},
         "transformations": [
             {"id": "joinByField", "options": {"byField": by, "mode": "outer"}},
-            {"id": "organize", "options": {"excludeByName": hidden, "renameByName": letters}},
+            {"id": "organize", "options": {"excludeByName": hidden, "renameByName": {key: letters[key] for key in letters if key not in labels}}},
         ],
     }
-    return _panel("table", title, about, 24, 9, queries, extra, instant=True)
+    return _panel("table", title, about, 24, 9, queries, extra, NOW | {"format": "table"})
 
 
-def _panel(kind: str, title: str, about: str, width: int, height: int, queries: Any, extra: Json, instant: bool = False, heat: bool = False) -> Json:
-    targets = []
-    for index, (expression, legend) in enumerate(queries):
-        target: Json = {"refId": _letter(index), "datasource": DATASOURCE, "expr": expression, "legendFormat": legend or "__auto"}
-        if instant:
-            target |= {"instant": True, "range": False, "format": "table"}
-        if heat:
-            target["format"] = "heatmap"
-        targets.append(target)
+def _panel(kind: str, title: str, about: str, width: int, height: int, queries: Any, extra: Json, asking: Json | None = None) -> Json:
+    """asking: further keys of each query."""
+    targets = [
+        {"refId": _letter(index), "datasource": DATASOURCE, "expr": expression, "legendFormat": legend or "__auto", **(asking or {})}
+        for index, (expression, legend) in enumerate(queries)
+    ]
     return {
         "type": kind,
         "title": title,

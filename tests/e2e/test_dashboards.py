@@ -18,7 +18,7 @@ from fog_common.wire import topics
 from fogctl.verbs.demo import DIGITS
 from foglearn.fleet.broker import find_mosquitto
 from support.broker import Inbox, needs
-from support.panels import DEPLOY, Asked, metric_names, queries
+from support.panels import DEPLOY, Asked, load, metric_names, queries
 from support.prometheus import Prometheus, shipped
 
 pytest.importorskip("torch")
@@ -109,6 +109,29 @@ def test_every_panel_has_data_of_a_fleet_that_learns(tmp_path: Path):
         firing = {series["metric"]["alertname"] for series in server.query('ALERTS{alertstate="firing"}')}
         assert not firing & {"FogCoordinatorGone", "FogBrokerUnreachable", "FogNodeGone", "FogBatteryLow", "FogJobStalled"}
         client.request("job.cancel", job=second)
+
+
+@pytest.mark.slow
+def test_single_values_end_with_the_coordinator(tmp_path: Path):
+    needs("mosquitto", find_mosquitto())
+    panels = [panel for panel in load(DEPLOY / "grafana/dashboards/fleet.json")["panels"] if panel["type"] == "stat"]
+    targets = {panel["title"]: panel["targets"][0] for panel in panels}
+
+    def shown(title: str) -> list[str]:
+        """As Grafana: of a range query it shows the last value within the hour."""
+        expression = targets[title]["expr"].replace("$site", ".*")
+        return [each["value"][1] for each in server.query(expression if targets[title].get("instant") else f"last_over_time(({expression})[1h:1s])")]
+
+    with Fleet(tmp_path, 0, broker="mosquitto", backend="standin") as fleet, shipped(tmp_path, fleet.metrics_port) as server:
+        server.until("min_over_time(fog_node_up[3s]) == 1 and count_over_time(fog_node_up[1m]) > 2")
+        assert [shown(title) for title in ("Broker", "Nodes up")] == [["1"], ["1"]]
+        fleet.kill("coordinator")
+        server.until("up == 0")
+        assert [shown(title) for title in ("Broker", "Nodes up", "Nodes gone", "Jobs running")] == [[]] * 4
+        assert shown("Coordinator") == ["0"]
+        fleet.start_coordinator()
+        server.until("up == 1")
+        assert shown("Coordinator") == ["1"]
 
 
 def test_only_sensors_are_left_out():

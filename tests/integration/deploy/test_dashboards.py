@@ -86,6 +86,25 @@ def test_a_table_has_one_row_for_a_node_however_often_its_labels_changed():
                 assert sum(len(each) > 1 for each in labels) <= 1, panel["title"]
 
 
+def test_no_two_columns_of_a_table_have_one_name():
+    for panel in [panel for path in DASHBOARDS for panel in load(path)["panels"] if panel["type"] == "table"]:
+        options = panel["transformations"][1]["options"]
+        labels = {label for target in panel["targets"] for label in target["expr"].partition("(")[2].partition(")")[0].split(", ")}
+        fields = [*labels, *(f"Value #{target['refId']}" for target in panel["targets"])]
+        columns = [options["renameByName"].get(field, field) for field in fields if field not in options["excludeByName"]]
+        assert len(set(columns)) == len(columns), panel["title"]
+
+
+@pytest.mark.parametrize("path", DASHBOARDS, ids=lambda path: path.stem)
+def test_single_values_are_those_of_the_present_and_the_first_is_whether_the_coordinator_lives(path: Path):
+    panels = [panel for panel in load(path)["panels"] if panel["type"] in ("stat", "bargauge")]
+    for panel in panels:
+        assert all(target.get("instant") and not target["range"] and "format" not in target for target in panel["targets"]), panel["title"]
+        (absent,) = panel["fieldConfig"]["defaults"]["mappings"]
+        assert absent["options"]["result"]["color"] != "green"
+    assert panels[0]["title"] == "Coordinator"
+
+
 def test_uids_are_unique():
     uids = [load(path)["uid"] for path in DASHBOARDS]
     assert uids == ["foglearn-energy", "foglearn-fleet", "foglearn-job", "foglearn-node", "foglearn-serving"]
@@ -94,7 +113,7 @@ def test_uids_are_unique():
 def test_panels_and_rules_ask_only_for_metrics_that_exist():
     known = set(series_names())
     for asked in queries():
-        assert metric_names(asked.expression) and metric_names(asked.expression) <= known, asked
+        assert (metric_names(asked.expression) or asked.panel == "Coordinator") and metric_names(asked.expression) <= known, asked
     for path in RULES.glob("*.yml"):
         for group in yaml.safe_load(path.read_text()).get("groups", []):
             for rule in group["rules"]:
