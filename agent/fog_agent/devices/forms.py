@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_agent.http.errors import HttpError
-from fog_agent.http.request import PostedRequest, parse_request
+from fog_agent.http.request import ID_CHARS, PostedRequest, parse_request
 from fog_agent.http.response import encode_answer, needed_outputs
 from fog_common.wire.serving import Signature
 from fog_common.wire.types import Word
@@ -45,6 +45,8 @@ class JsonForm(Struct, frozen=True, gc=False):
         posted = parse_request(payload, None, limit_bytes)
         if posted.binary or any(posted.outputs.values()):
             raise HttpError("bad_input", "a JSON request over MQTT has no binary outputs; send it in the binary form")
+        if len(posted.id) > ID_CHARS:  # the form stays in memory while the request is open
+            raise HttpError("bad_input", f"the id of a request over MQTT may have {ID_CHARS} characters, got {len(posted.id)}")
         request = InferRequest(posted.inputs, posted.id, 0, needed_outputs(posted, signature), posted.deadline_s)
         return JsonForm(posted.id, replace(posted, inputs=(), parameters={})), request
 

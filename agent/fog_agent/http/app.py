@@ -141,7 +141,7 @@ class InferenceApp:
         number, signature = _chosen(offering, names)
         posted = parse_request(content, headers.get(_JSON_LENGTH), offering.request_bytes)
         del content
-        reply = await self._ask(InferRequest(posted.inputs, posted.id, number, needed_outputs(posted, signature), posted.deadline_s))
+        reply = await self._ask(InferRequest(posted.inputs, posted.short_id, number, needed_outputs(posted, signature), posted.deadline_s))
         if isinstance(reply, InferRefusal):
             return _refusal(HttpError(reply.reason, reply.why)), None
         signature = offering.signatures.get(reply.version) or self._worker.offering.signatures.get(reply.version, signature)

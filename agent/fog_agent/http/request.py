@@ -6,6 +6,7 @@ docs/protocol/extension_binary_data.md.
 
 from __future__ import annotations
 
+from hashlib import sha256
 from math import prod
 from typing import Annotated, Final
 
@@ -23,6 +24,8 @@ JSON_LENGTH: Final = "Inference-Header-Content-Length"
 MAX_STRINGS: Final = 20_000
 """Keys and strings of a request. With SHAPE_BYTES they bound the objects that decoding makes: the decoder checks a length only afterwards."""
 SHAPE_BYTES: Final = 2000
+ID_CHARS: Final = 128
+"""Longest id of an InferRequest. The protocol allows any string."""
 
 HttpParameters = Annotated[dict[Word, bool | int | float | Annotated[str, Meta(max_length=4096)] | None], Meta(max_length=100)]
 
@@ -52,7 +55,7 @@ class _Output(Struct, gc=False):
 
 class _Request(Struct, gc=False):
     inputs: Annotated[list[_Input], Meta(max_length=FEW)]
-    id: Word | None = None
+    id: str | None = None
     parameters: HttpParameters | None = None
     outputs: Annotated[list[_Output], Meta(max_length=FEW)] | None = None
 
@@ -66,6 +69,11 @@ class PostedRequest(Struct, frozen=True, gc=False):
     binary: bool
     deadline_s: float
     """0: the job's."""
+
+    @property
+    def short_id(self) -> str:
+        """The id by which the worker recognises a retry."""
+        return self.id if len(self.id) <= ID_CHARS else sha256(self.id.encode()).hexdigest()
 
 
 _REQUEST: Final = msgspec.json.Decoder(_Request)

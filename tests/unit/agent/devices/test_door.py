@@ -109,6 +109,7 @@ def test_a_revoked_device_does_not_get_the_answer_that_it_waits_for():
         (b'{"id": "\xff"}', "", 400, "UTF-8"),
         (b'{"id": "a"}', "a", 400, "inputs"),
         (as_json(5), "", 400, "$.id"),
+        (as_json("a" * 129), "", 400, "may have 128 characters"),
         (as_json(data=[1]), "a", 400, "needs 3"),
         (as_json(outputs=[{"name": "z"}]), "a", 400, "no output 'z'"),
         (as_json(parameters={"binary_data_output": True}), "a", 400, "binary form"),

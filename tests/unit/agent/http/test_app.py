@@ -40,6 +40,15 @@ def test_an_answer_echoes_the_request_and_names_the_classes(served, data, header
     assert (served.last.id, served.last.deadline_s) == ("7", 0.25)
 
 
+def test_an_id_of_any_length_is_echoed_and_tells_retries_from_other_requests(served):
+    asked = []
+    for name in ("ä" * 5000 + "1", "ä" * 5000 + "2", "ä" * 5000 + "1"):
+        status, answer = fetch(served.url, INFER, body({"id": name}))
+        assert (status, answer["id"]) == (200, name)
+        asked.append(served.last.id)
+    assert asked[0] == asked[2] != asked[1] and len(asked[0]) <= 128
+
+
 def test_the_class_alone_may_be_requested_of_a_version(served):
     _, answer = fetch(served.url, "/v2/models/pets/versions/4/infer", body({"outputs": [{"name": "class"}], "parameters": {"timeout": 5000}}))
     assert (answer["model_version"], [each["data"] for each in answer["outputs"]], served.last.deadline_s) == ("4", [["bär"]], 0.005)
@@ -76,7 +85,7 @@ BAD = [
     (body({"outputs": [{"name": "y"}]}), {}, 400, "no output 'y'"),
     (body({"outputs": [{"name": "x"}] * 2}), {}, 400, "twice"),
     (body({"parameters": {"timeout": -1}}), {}, 400, "timeout must be a number"),
-    (body({"id": "a" * 200}), {}, 400, "$.id"),
+    (body({"id": 7}), {}, 400, "$.id"),
     (b"", {}, 400, "not JSON"),
     (b"[1, 2]", {}, 400, "a request is"),
     (b'{"id": "\xff"}', {}, 400, "UTF-8"),
