@@ -31,6 +31,7 @@ class LinkProbe:
 
     Some brokers drop long messages without a word (mosquitto's `message_size_limit`). So a message as long as a worker's chunk goes out,
     followed by an empty one: if only the empty one comes back, twice, the broker drops this length, and half of it is tried.
+    A broker that keeps no order (AWS IoT) lets the empty one overtake, so a long one counts whenever it comes.
     """
 
     def __init__(self, size: int, chunk: int, effects: list[Effect]) -> None:
@@ -50,6 +51,8 @@ class LinkProbe:
         """Bytes of the longest message that is worth a try."""
         self._passed = self._dropped = self._missed = 0
         """Bytes of the longest probe that came back, of the shortest that the broker drops, and of one that was lost once, perhaps by chance."""
+        self._overtaken: dict[int, tuple[float, int]] = {}
+        """Number -> (time, bytes) of this measurement's long probes that the empty one behind them has preceded."""
 
     @property
     def shortest_s(self) -> float | None:
@@ -71,6 +74,7 @@ class LinkProbe:
             self._probed_at = None
             self._miss()
         self._sent = (self._sent[0], 0.0, 0)
+        self._overtaken.clear()
 
     def start(self, now: float, known: bool, busy: bool) -> None:
         """Begin a measurement if one is due: at every chance until the rate is `known`; then on a new connection if the node is `busy` or the
@@ -82,6 +86,7 @@ class LinkProbe:
             if self._probed_at is not None:
                 self._dropped = self._missed = 0
             self._fresh, self._passed, self._probed_at = False, 0, now
+            self._overtaken.clear()
             self._send(PROBE_EMPTY, now)
 
     def on_probe(self, probe: Probe, now: float) -> float | None:
@@ -92,10 +97,14 @@ class LinkProbe:
         """
         number, sent_at, size = self._sent
         if size and probe.number == number + 1:  # the one behind a long one, which did not come
+            self._overtaken[number] = (sent_at, size)
             self._miss()
             self._next(now, self._goal())
             return None
-        if not size or probe.number != number:
+        if (late := self._overtaken.pop(probe.number, None)) is not None and late[1] > self._passed:
+            sent_at, size = late
+            self._dropped, self._missed = (length if length > size else 0 for length in (self._dropped, self._missed))
+        elif not size or probe.number != number:
             return None
         if size == PROBE_EMPTY:
             self.trip(now - sent_at)

@@ -242,6 +242,23 @@ def test_the_brokers_own_packet_limit_counts(connect: Any, tmp_path: Path) -> No
         ada.close()
 
 
+def test_the_keep_alive_that_the_broker_announces_replaces_ours(connect: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    needs("mosquitto", find_mosquitto())
+    on_connect, clients = connection.MqttConnection._on_connect, []
+
+    def as_paho_2_1(self: connection.MqttConnection, client: paho.Client, *rest: Any) -> None:
+        client._keepalive = 600  # 2.2 has already taken the broker's
+        clients.append(client)
+        on_connect(self, client, *rest)
+
+    monkeypatch.setattr(connection.MqttConnection, "_on_connect", as_paho_2_1)
+    with Broker.start("mosquitto", config="max_keepalive 10") as broker:
+        ada, inbox = connect(broker, "ada", config={"keepalive_s": 600})
+        inbox.next(Connected)
+        assert [client.keepalive for client in clients] == [10]
+        ada.close()
+
+
 class Grumpy(threading.Thread):
     """A broker that speaks 3.1.1, refuses subscriptions of `secret/…` always and those of `late/…` twice, and closes the connection on the
     first QoS 1 PUBLISH; `mute`: it never says a word."""

@@ -108,7 +108,7 @@ class BrokerConfig(Struct, frozen=True, forbid_unknown_fields=True):
     tls: bool = False
     """Turn TLS on without `tls_ca`, and trust the system's CAs. Use this for a hosted broker."""
     keepalive_s: int = 15
-    """The MQTT keep-alive interval in seconds."""
+    """The MQTT keep-alive interval in seconds. An MQTT 5 broker may announce another one, which is then used."""
     max_payload_bytes: int = 0
     """The largest message to send, for brokers that do not announce their limit, such as AWS IoT Core with 128 KB. `0` uses the limit that the
     broker announces."""

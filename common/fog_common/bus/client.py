@@ -64,6 +64,10 @@ class PlainClient(paho.Client):
         """Queue a message with QoS 0, behind all packets that wait."""
         self.publish(topic, payload, 0, retain)
 
+    def adopt_keepalive(self, seconds: int) -> None:
+        """Use the broker's Server Keep Alive, as MQTT 5 demands (3.2.2.3.14). paho does so from 2.2 on; 2.1 has no public way while connected."""
+        self._keepalive = seconds
+
 
 class PahoClient(PlainClient):
     """paho keeps the session; messages with QoS 0 pass it by (fog_common.bus.packets). Call `read` instead of `loop_read`."""

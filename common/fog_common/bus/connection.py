@@ -333,6 +333,7 @@ class MqttConnection:
         self.answered_connect = True
         if options.seat is not None:
             options.seat.opened()
+        self._client.adopt_keepalive(getattr(properties, "ServerKeepAlive", options.config.keepalive_s))
         self._window = max(1, min(WINDOW, getattr(properties, "ReceiveMaximum", WINDOW)))
         line.max_payload = payload_limit(options.config, getattr(properties, "MaximumPacketSize", None))
         line.renew()

@@ -8,7 +8,7 @@ from fog_agent.core import AgentCore
 from fog_agent.effects import ProbeLink, Say
 from fog_common.ids import COORDINATOR
 from fog_common.wire import messages
-from fog_common.wire.messages import Presence
+from fog_common.wire.messages import Presence, Probe
 from support.agent_core import desired, fresh, wanted
 
 CHUNK = 256 * 1024
@@ -103,3 +103,22 @@ def test_the_log_names_the_limit():
     core.take = lambda: [effect for effect in take() if not isinstance(effect, Say) or said.append(effect.text)]  # type: ignore[method-assign, func-returns-value]
     connected(core, 1.0, 100_000)
     assert len(said) == 1 and "message_size_limit" in said[0] and "64 KiB" in said[0]
+
+
+@pytest.mark.parametrize(("limit", "passes"), [(10**9, 0), (100_000, 64 * 1024), (9000, 8192)])
+@pytest.mark.parametrize("behind", [1, 3, 100])
+def test_a_long_probe_that_short_ones_overtake_has_passed_all_the_same(behind: int, limit: int, passes: int):
+    """behind: how many later probes arrive before a long one, as a broker without an order allows."""
+    core, now, turn = core_of(), 1.0, 0
+    core.on_message(Presence("pi-1", "n1", online=True), "pi-1", now)
+    flying: list[tuple[float, Probe]] = []
+    for _ in range(500):
+        for probe in [effect.probe for effect in core.take() if isinstance(effect, ProbeLink)]:
+            turn += 1
+            if len(messages.encode(probe)) <= limit:
+                flying.append((turn + (behind + 0.5) * (len(probe.filler) > 1000), probe))
+        if not flying:
+            break
+        flying.sort(key=lambda each: each[0])
+        core.on_message(flying.pop(0)[1], "pi-1", now := now + 0.01)
+    assert not flying and core.profile.payload_bytes == passes and core.profile.bandwidth_bytes_s
