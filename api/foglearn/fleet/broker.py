@@ -32,6 +32,7 @@ from fog_common.errors import Unreachable
 from fog_common.program.child import environment
 from fog_common.program.logs import last_lines
 from fog_common.program.ports import HOST, free_port
+from foglearn.fleet import apparmor
 from foglearn.fleet.mosquitto import QUOTAS
 
 Kind = Literal["mosquitto", "embedded"]
@@ -69,6 +70,8 @@ class Broker:
     log: Path | None
     _process: subprocess.Popen[bytes]
     _folder: tempfile.TemporaryDirectory[str] | None = field(default=None)
+    fallback: str = ""
+    """Why this is the embedded broker although mosquitto is installed, for a person; '' otherwise."""
 
     @classmethod
     def start(
@@ -76,11 +79,15 @@ class Broker:
     ) -> Broker:
         """Start a broker and wait until it is ready. Unreachable, with the end of its log, if it does not answer.
 
-        kind: None = find_broker(). port: 0 = a free one. config: further lines of mosquitto's configuration; one with
-        `allow_anonymous` replaces the default `allow_anonymous true`. log: file to append to; None = no log. listener: False = the
-        configuration holds its own listener, on `port`. tls: that listener uses TLS, and is ready as soon as it listens.
+        kind: None = find_broker(), or the embedded one if mosquitto does not start and there is no `config`. port: 0 = a free one.
+        config: further lines of mosquitto's configuration; one with `allow_anonymous` replaces the default `allow_anonymous true`.
+        log: file to append to; None = no log. listener: False = the configuration holds its own listener, on `port`. tls: that listener
+        uses TLS, and is ready as soon as it listens.
         """
-        kind = kind or find_broker()
+        if kind is None:
+            kind = find_broker()
+            if kind == "mosquitto" and not config:
+                return cls._either(port, log)
         folder = tempfile.TemporaryDirectory(prefix="fog-broker-")
         for attempt in range(PORT_TRIES):
             chosen = port or free_port()
@@ -90,10 +97,21 @@ class Broker:
                 _end(process)
                 if port or attempt == PORT_TRIES - 1 or "ended" not in why:
                     folder.cleanup()
-                    raise Unreachable(f"{kind} on port {chosen} {why}{_tail(log)}")
+                    raise Unreachable(f"{kind} on port {chosen} {why}{_tail(log)}{_confinement(kind, why)}")
                 continue  # another process took the port meanwhile
             return cls(HOST, chosen, kind, f"{kind} on {HOST}:{chosen}", log, process, folder)
         raise AssertionError("unreachable")
+
+    @classmethod
+    def _either(cls, port: int, log: Path | None) -> Broker:
+        try:
+            return cls.start("mosquitto", port, log=log)
+        except Unreachable as error:
+            if not find_spec("amqtt"):
+                raise Unreachable(f"{error}; the extra `demo` has a broker that needs no mosquitto (pip install 'foglearn[demo]')") from None
+            broker = cls.start("embedded", port, log=log)
+            broker.fallback = f"using the embedded broker, because {error}"
+            return broker
 
     @property
     def pid(self) -> int:
@@ -133,7 +151,7 @@ def start_process(command: list[str], port: int, log: Path | None = None, name: 
     process = _spawn(command, log)
     if why := _wait_ready(process, port, tls):
         _end(process)
-        raise Unreachable(f"{name} on port {port} {why}{_tail(log)}")
+        raise Unreachable(f"{name} on port {port} {why}{_tail(log)}{_confinement(name, why)}")
     return Broker(HOST, port, name, f"{name} on {HOST}:{port}", log, process)
 
 
@@ -249,6 +267,14 @@ def _end(process: subprocess.Popen[bytes]) -> None:
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait()
+
+
+def _confinement(program: str, why: str) -> str:
+    """The likely cause of mosquitto's early end, and its remedy. The log cannot tell, because AppArmor may close that to mosquitto, too."""
+    if program != "mosquitto" or "ended" not in why or (profile := apparmor.profile()) is None:
+        return ""
+    rule = apparmor.temporary_rule(Path(tempfile.gettempdir()).resolve())
+    return "" if profile.has([rule]) else f"; AppArmor confines mosquitto: to let it read temporary files, add `{rule}` {profile.remedy}"
 
 
 def _tail(log: Path | None) -> str:

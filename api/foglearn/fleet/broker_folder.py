@@ -1,13 +1,14 @@
 """The folder of `fogctl broker init`: mosquitto's files, the fleet's CA, and a configuration for each user that is named there.
 
-A later run keeps all keys, passwords and ports. It gives a folder with plain text the listeners with TLS beside the plain one.
+A later run keeps all keys, passwords and ports and the fleet's name, and restores nobody who was removed from the coordinator's file. It gives a
+folder with plain text the listeners with TLS beside the plain one.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -25,6 +26,7 @@ from foglearn.fleet.identities import CA_FILE, CA_KEY_FILE, Identities, check_cl
 from foglearn.fleet.mosquitto import Listeners
 
 COORDINATOR_FILE: Final = "coordinator.yaml"
+DEFAULT_FLEET: Final = "main"
 Plain = Literal["keep", "open", "close"]
 """Fate of the listener without TLS. open: it is the one that `listen` names, and new users get passwords for it."""
 
@@ -39,6 +41,8 @@ class Member:
     site: str = ""
     role: str = ""
     """Of an operator: read, submit or admin."""
+    found: bool = field(default=False, compare=False)
+    """Known by its file in the folder, and not named for this run."""
 
     @property
     def file(self) -> str:
@@ -51,18 +55,26 @@ class Member:
         return self.kind in ("coordinator", "operator") or self.tier == "cloud"
 
 
+def fleet_in(folder: Path) -> str | None:
+    """The fleet of earlier runs; None without one."""
+    file = folder / COORDINATOR_FILE
+    return str(_content(file).get("fleet", DEFAULT_FLEET)) if file.exists() else None
+
+
 def members_in(folder: Path) -> list[Member]:
-    """Operators, nodes and devices of earlier runs, by their files in the folder."""
+    """Operators, nodes and devices of earlier runs, by their files in the folder. An operator whom the coordinator's file does not admit has no role."""
     file, members = folder / COORDINATOR_FILE, []
-    roles = roster.recorded(file.read_text(encoding="utf-8"), "operators") if file.exists() else {}
+    text = file.read_text(encoding="utf-8") if file.exists() else ""
+    roles = {str(name): role for name, role in roster.recorded(text, "operators").items()}
+    unlisted = "" if roster.is_closed(text, "operators") else "admin"
     for path in sorted(folder.glob("*-*.yaml")):  # agent.yaml is that of this machine's service
         content = _content(path)
         if name := content.get("user"):
-            members.append(Member(name, "operator", role=roles.get(name, "admin")))
+            members.append(Member(name, "operator", role=roles.get(name, unlisted), found=True))
         elif name := content.get("node"):
-            members.append(Member(name, "node", content.get("tier", "edge"), content.get("site", "home")))
+            members.append(Member(name, "node", content.get("tier", "edge"), content.get("site", "home"), found=True))
         elif name := content.get("device"):
-            members.append(Member(name, "device", "thing", content.get("site", "home")))
+            members.append(Member(name, "device", "thing", content.get("site", "home"), found=True))
     return members
 
 
@@ -77,12 +89,14 @@ def write(
     addresses: Sequence[str] = (),
     sites: Mapping[str, str] = {},
 ) -> dict[str, Any]:
-    """Write all files; returns the data of --json. ConfigError, before any file is written, for names or ports that clash.
+    """Write all files; returns the data of --json. ConfigError, before any file is written, for names or ports that clash, or another fleet's folder.
 
     addresses: further names of the broker's machine, for its certificate; new files name the first one. sites: site -> where its own
     broker listens, as `listen`.
     """
     folder = folder.expanduser().resolve()
+    if (own := fleet_in(folder)) not in (None, fleet):
+        raise ConfigError(f"--fleet {fleet}: {folder} belongs to the fleet {own}; leave --fleet out, or give the new fleet a folder of its own")
     conf = folder / "mosquitto.conf"
     earlier = Listeners.of(conf.read_text(encoding="utf-8")) if conf.exists() else Listeners("")
     listeners = _listeners(earlier, listen, plain, password_port)
@@ -100,23 +114,25 @@ def write(
     new = [member for member in members if not users.has(member)]
     for member in new:
         users.add(member, plain == "open")
-    everybody = [Member(COORDINATOR, "coordinator"), *members_in(folder)]
+    known, named = members_in(folder), {member.name for member in members}
+    removed = [each.name for each in known if each.kind == "operator" and not each.role and each.name not in named]
+    everybody = [Member(COORDINATOR, "coordinator"), *(each for each in known if each.name not in removed)]
     upgraded = [member for member in everybody if plain != "open" and member.is_local and users.upgrade(member)]
     if plain == "close":
         users.close_plain(everybody)
     unrecorded = _record(folder, members)
     operators, devices = ([member.name for member in everybody if member.kind == kind] for kind in ("operator", "device"))
     _for_broker(folder / "passwords", mosquitto.password_file(users.passwords))
-    rights = mosquitto.access_list(fleet, operators, devices)
+    rights = mosquitto.access_list(fleet, operators, [*devices, *removed])  # a user without rules would have a node's rights
     _for_broker(folder / "acl", rights + "".join(mosquitto.bridge_rights(fleet, site, sorted(bridged)) for site in sorted(bridged)))
     plugin = mosquitto.find_plugin(find_mosquitto())
     if listeners.certificates:
         _write_tls(Identities(folder, fleet), addresses)
     _for_broker(conf, mosquitto.configuration(listeners, str(folder), plugin, mosquitto.BRIDGED_QUOTAS if bridged else mosquitto.QUOTAS))
     address, port = f"[{addresses[0]}]" if ":" in addresses[0] else addresses[0], listeners.plain if plain == "open" else listeners.certificates
-    for site, own in bridged.items():
+    for site, at in bridged.items():
         passwords = {each.name: users.passwords[each.name] for each in everybody if (each.kind, each.site) == ("device", site) and users.has(each)}
-        site_folder.write(Identities(folder, fleet), site, own, f"{addresses[0]}:{listeners.certificates}", rights, passwords)
+        site_folder.write(Identities(folder, fleet), site, at, f"{addresses[0]}:{listeners.certificates}", rights, passwords)
     return {
         "sites": [{"site": site, "host": own.host, "folder": str(site_folder.path(folder, site))} for site, own in bridged.items()],
         "folder": str(folder),
@@ -132,6 +148,7 @@ def write(
         "unsealed": [each.file for each in everybody if not listeners.plain and users.is_insecure_node(each)],
         "upgraded": [member.name for member in upgraded],
         "unrecorded": unrecorded,
+        "removed": removed,
         "missing_plugin": plugin if listeners.certificates and not Path(plugin).exists() else "",
     }
 
@@ -258,8 +275,10 @@ def _record(folder: Path, members: list[Member]) -> dict[str, dict[str, str]]:
     file, unrecorded = folder / COORDINATOR_FILE, {}
     before = text = file.read_text(encoding="utf-8")
     for section, kinds in (("nodes", ("node", "device")), ("operators", ("operator",))):
-        text, left = roster.entered(text, section, {member.name: _entry(member) for member in members if member.kind in kinds})
-        if left and not roster.recorded(text, section):  # with the section, a user outside it may do nothing any more
+        closed = roster.is_closed(text, section)
+        entries = {member.name: _entry(member) for member in members if member.kind in kinds and not (closed and member.found)}
+        text, left = roster.entered(text, section, entries)
+        if left and not closed:  # with the section, a user outside it may do nothing any more
             left = {member.name: _entry(member) for member in [*members_in(folder), *members] if member.kind in kinds}
         if left:
             unrecorded[section] = left

@@ -25,6 +25,11 @@ def recorded(text: str, section: str) -> dict[str, Any]:
     return (yaml.safe_load(text) or {}).get(section) or {}
 
 
+def is_closed(text: str, section: str) -> bool:
+    """Whether the section lists who belongs, even if its last entry was removed. A file without it, or with `null` there, admits all."""
+    return f"{section}:" in text.splitlines() or isinstance((yaml.safe_load(text) or {}).get(section), dict)
+
+
 def entered(text: str, section: str, entries: Mapping[str, str]) -> tuple[str, dict[str, str]]:
     """(the file with these entries, those for which it has no place). entries: name -> value in YAML; a name that is there keeps its value.
 

@@ -14,6 +14,8 @@ from fog_common.identity.files import NAMED_KEYS
 from fog_common.program.credentials import write_whole
 from fog_common.program.units import ETC, Unit, named_files, present
 from fog_coordinator.shell import install as coordinator
+from foglearn.fleet import apparmor
+from foglearn.fleet.mosquitto import find_plugin
 from foglearn.settings import config_home
 
 ROOT: Final = Path("/")
@@ -35,6 +37,8 @@ def check_machine(folder: Path) -> None:
         raise ConfigError(f"--install: {MOSQUITTO} does not exist; apt install mosquitto")
     for unit in (coordinator.UNIT, agent.UNIT):
         unit.itself(ROOT)
+    if (profile := apparmor.profile()) is not None:
+        profile.check(_rules())
 
 
 def start_services(cloud_file: Path) -> list[str]:
@@ -46,9 +50,19 @@ def start_services(cloud_file: Path) -> list[str]:
         own.symlink_to(cloud_file.name)  # A later run changes the file under its first name.
     config = load_config(own)
     plans = {BROKER: BROKER.itself(ROOT), coordinator.UNIT: coordinator.planned(FOLDER / "coordinator.yaml"), agent.UNIT: agent.planned(config, own)}
+    lines = []
+    if (profile := apparmor.profile()) is not None:
+        profile.allow(_rules())
+        # In the unit's own mount namespace AppArmor may refuse systemd's socket as a "disconnected path", and the start would time out.
+        plans[BROKER] |= BROKER.drop_in("apparmor", ["Type=exec"])
+        lines.append(f"AppArmor confines mosquitto; {profile.additions} lets it use its files in {FOLDER}")
     for unit, files in plans.items():
         unit.write(files, ROOT)
-    return [*(unit.start() for unit in plans), f"the agent of this machine is the node {config.node}"]
+    return [*lines, *(unit.start() for unit in plans), f"the agent of this machine is the node {config.node}"]
+
+
+def _rules() -> list[str]:
+    return apparmor.fleet_rules(FOLDER, find_plugin(str(MOSQUITTO)))
 
 
 def equip_caller(operator_file: Path) -> str:

@@ -55,7 +55,7 @@ def init(
     site: Annotated[
         list[str] | None, typer.Option(metavar="NAME:ADDRESS", help="Add a site that has its own broker, bridged to this one. Repeatable.")
     ] = None,
-    fleet: Annotated[str, typer.Option(help="Name of the fleet on this broker.")] = "main",
+    fleet: Annotated[str | None, typer.Option(help="Name of the fleet on this broker (default: that of the earlier run, otherwise main).")] = None,
     address: Annotated[
         list[str] | None,
         typer.Option(metavar="HOST", help="Host name or address by which others reach this machine, if it differs from --listen. Repeatable."),
@@ -85,16 +85,19 @@ def init(
     """
     from fog_common.errors import ConfigError
     from fog_common.ids import checked_id
-    from foglearn.fleet.broker_folder import Member, Plain, members_in, write
+    from foglearn.fleet.broker_folder import COORDINATOR_FILE, DEFAULT_FLEET, Member, Plain, fleet_in, members_in, write
 
-    checked_id(fleet, "--fleet")
     if insecure and close_plain:
         raise ConfigError("--insecure opens the listener that --close-plain removes; give one of them")
     out = _folder(out, install)
+    fleet = checked_id(fleet_in(out) or DEFAULT_FLEET if fleet is None else fleet, "--fleet")
     agents, operators, earlier = [_agent(text) for text in node or []], [_operator(text) for text in operator or []], members_in(out)
     if not any(agent.tier == "cloud" for agent in agents):
         agents += [member for member in earlier if member.tier == "cloud"] or [Member("cloud-1", "node", "cloud", "cloud")]
-    operators = operators or [member for member in earlier if member.kind == "operator"] or [_operator("operator")]
+    operators = operators or [member for member in earlier if member.role]
+    if not operators and any(member.kind == "operator" for member in earlier):
+        raise ConfigError(f"{out / COORDINATOR_FILE} lists none of the earlier operators under `operators:`; name one with --operator NAME[:ROLE]")
+    operators = operators or [_operator("operator")]
     members = [Member("coordinator", "coordinator"), *operators, *agents, *map(_device, device or [])]
     _enterable(out)
     plain: Plain = "open" if insecure else "close" if close_plain else "keep"
@@ -104,6 +107,8 @@ def init(
     written["start"] = [_program(), "-c", written.pop("conf")]
     if install:
         written["installed"] = _install(out, members)
+    else:
+        written["apparmor"] = _confinement(out)
     session.out.result(written, _instructions(written), wrap=False)
 
 
@@ -152,6 +157,18 @@ def _install(folder: Path, members: list[Member]) -> list[str]:
     cloud = next(member for member in members if member.tier == "cloud")
     operator = next(member for member in members if member.kind == "operator")
     return [*start_services(folder / cloud.file), equip_caller(folder / operator.file)]
+
+
+def _confinement(folder: Path) -> list[str]:
+    """What to do before mosquitto can use the folder; [] unless AppArmor keeps it out."""
+    from foglearn.fleet import apparmor
+    from foglearn.fleet.broker import find_mosquitto
+    from foglearn.fleet.mosquitto import find_plugin
+
+    rules = apparmor.fleet_rules(folder, find_plugin(find_mosquitto()))
+    if (profile := apparmor.profile()) is None or profile.has(rules):
+        return []
+    return [f"AppArmor confines mosquitto on this machine: first add these lines {profile.remedy}", *(f"  {rule}" for rule in rules)]
 
 
 def _operator(text: str) -> Member:
@@ -264,12 +281,15 @@ def _instructions(written: dict[str, Any]) -> list[str]:
             for member in newcomers:
                 verb = f"device add {member['name']}" if member["kind"] == "device" else f"node set {member['name']} --tier {member['tier']}"
                 lines.append(f"fogctl {verb} --site {member['site']}")
+    for name in written["removed"]:
+        lines += ["", f"# {name} is not under `operators:` in {coordinator['file']}, and has no rights; --operator {name}:ROLE would restore them"]
     return [*lines, *_next_steps(written)]
 
 
 def _starts(written: dict[str, Any], files: dict[str, str]) -> list[str]:
     again = "" if written["members"][0]["new"] else "; if it is already running, restart it, and its clients will reconnect"
-    lines = [f"# on this machine: the broker{again}", shlex.join(written["start"]), "", "# on this machine, in other terminals"]
+    lines = [f"# {line}" for line in written["apparmor"]]
+    lines += [f"# on this machine: the broker{again}", shlex.join(written["start"]), "", "# on this machine, in other terminals"]
     for member in written["members"]:
         if member["kind"] == "coordinator":
             lines.append(f"fog-coordinator run --config {files[member['name']]}")

@@ -45,7 +45,7 @@ def register(app: typer.Typer) -> None:
         sites: Annotated[int, typer.Option("--sites", min=0, max=16, help="Number of sites. Each has its own broker, bridged to the cloud's.")] = 0,
         unequal: Annotated[bool, typer.Option("--unequal", help="Slow down one agent, and give another a bad link.")] = False,
         broker: Annotated[
-            str, typer.Option("--broker", help="Broker to start: mosquitto, embedded, or auto (mosquitto if it is installed).")
+            str, typer.Option("--broker", help="Broker to start: mosquitto, embedded, or auto (mosquitto if it is installed and starts).")
         ] = "auto",
         details: Annotated[
             bool, typer.Option("--details", help="Add predicted costs, and bytes by formula and as the paper counts them, to the summary.")
@@ -143,6 +143,8 @@ def run_demo(
     check_fleet(job_from(spec), fleet.places())
     with fleet:
         assert fleet.broker is not None
+        if fleet.broker.fallback:
+            out.note(fleet.broker.fallback)
         out.note(f"broker {fleet.broker.name}; coordinator; 1 cloud agent, {agents} agents; {fleet.metrics_url}")
         if unequal:
             out.note(WORDS)
