@@ -119,6 +119,7 @@ class Workers:
             power=config.energy.model(config.tier),
             log_level=config.log_level,
             http=http,
+            providers=config.providers,
         )
         try:
             (self._folder / "logs").mkdir(parents=True, exist_ok=True)

@@ -11,6 +11,7 @@ from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.clocks import AGREE_S, lead_text
 from fog_common.wire.versions import cannot_seal
 from fog_coordinator.core import Core
+from fog_coordinator.reading.servers import provider_shown
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.seats import Seat
 
@@ -66,8 +67,11 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
             tasks=tuple(state.task for state in worker.tasks if state.since),
             gauges=worker.gauges,
             counters=worker.counters,
+            provider=provider,
+            provider_note=why,
         )
         for worker in node.workers.values()
+        for provider, why in [provider_shown(next((task.serving for task in worker.tasks if task.serving is not None), None))]
     )
     return NodeDetails(
         **msgspec.structs.asdict(node_summary(core, now, node)),

@@ -17,6 +17,7 @@ from fog_common.wire.api.verbs import DrainNode, ListNodes, ReadNode, RemoveNode
 from fogctl.completion import node_names
 from fogctl.session import Session, command
 from fogctl.show.output import duration, size, state_text
+from fogctl.show.servers import provider_text
 
 BARRED_S: Final = 5.0
 """Longest wait for the broker's word on a revoked node."""
@@ -154,6 +155,8 @@ def node_lines(body: NodeDetails) -> list[str]:
     for worker in body.workers:
         tasks = ", ".join(worker.tasks)
         lines.append(f"  job {worker.job}: {worker.phase}, {tasks or 'no tasks'}, memory {size(worker.gauges.get('rss_bytes'))}")
+        if worker.provider:
+            lines.append(f"    {provider_text(worker.provider, worker.provider_note)}")
         lines += [f"    {problem}" for problem in worker.problems]
     for source, joules in sorted(body.energy_j.items()):
         lines.append(f"  energy: {joules:.1f} J ({source})")

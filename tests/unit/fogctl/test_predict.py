@@ -18,6 +18,7 @@ from fog_learning.models import resolve_model
 from fog_learning.models.build import build
 from fog_learning.ops.values import Weights, encode
 from support.cli import data_of, error_of, run
+from support.paths import ROOT
 
 WARM = Inputs((2,), (1e8, 0.0), (1.0, 1.0), features=("at", "noise"), classes=("cold", "warm"))
 
@@ -107,3 +108,11 @@ def test_files_of_other_kinds_and_missing_ones_are_refused_in_a_sentence(tmp_pat
     assert "none.csv cannot be read" in refused(capsys, result(tmp_path), tmp_path / "none.csv")
     assert "none.safetensors cannot be read" in refused(capsys, tmp_path / "none.safetensors", tmp_path / "notes.txt")
     assert "if it has a CSV or npz file, name that file" in refused(capsys, result(tmp_path), tmp_path)
+
+
+def test_the_body_of_an_http_request_is_read_as_infer_reads_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    seven, digits = ROOT / "examples/seven.json", Inputs((1, 8, 8), (1.0,), (1.0,), classes=("dark", "bright"))
+    assert [answer["answer"] for answer in asked(capsys, result(tmp_path, digits), seven)["answers"]] == ["dark"]
+    assert "has an input of shape [1, 1, 8, 8], but the model takes one or more samples of shape (2,)" in refused(capsys, result(tmp_path), seven)
+    (short := tmp_path / "short.json").write_text('{"inputs": [{"name": "input", "datatype": "FP32", "shape": [1, 2], "data": [1]}]}')
+    assert refused(capsys, result(tmp_path), short).startswith(f"{short}: ")

@@ -68,6 +68,9 @@ class WorkerShown(Struct, frozen=True, kw_only=True):
     tasks: tuple[str, ...]
     gauges: dict[str, float]
     counters: dict[str, float]
+    provider: str = ""
+    provider_note: str = ""
+    """Of a worker that serves, as in ServerShown."""
 
 
 class NodeDetails(NodeSummary, frozen=True, kw_only=True):

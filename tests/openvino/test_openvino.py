@@ -1,0 +1,114 @@
+"""A second real provider. `make test-openvino` puts ONNX Runtime's OpenVINO build first on the path."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+from bench.attacks.fleet import MEMBER, GuardedFleet
+
+from fog_agent.node.providers import providers_text
+from fog_agent.process.workers import children
+from fog_common.errors import ConfigError
+from fog_common.wire.api.verbs import ReadJob
+from fog_common.wire.serving import ProviderState
+from fog_learning.backend.onnx import OnnxBackend
+from fog_learning.job.reading import job_from
+from fog_learning.providers.comparison import TOLERANCE
+from fogctl import app
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.following import poll
+from support.broker import needs
+from support.exported import small_result
+from support.mirror import body, fetch
+from support.providers import KINDS, loaded
+from support.serving import serve_live, serving_job
+
+
+def in_a_process(code: str) -> str:
+    head = "from fog_learning.providers import child, sessions\nfrom fog_learning.providers.survey import SQUARE\n"
+    return subprocess.check_output([sys.executable, "-c", head + code], text=True)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_openvino_gives_the_answers_of_the_cpu(kind: str):
+    job = job_from(serving_job())
+    expected = loaded(OnnxBackend(job, {}, 1), kind)()
+    compute = loaded(backend := OnnxBackend(job, {}, 1, providers=None), kind)
+    assert np.abs(compute() - expected).max() <= TOLERANCE["int8" if "int8" in kind else "float32"] * np.abs(expected).max()
+    assert backend.providers.state(1) == ProviderState(("openvino",))
+
+
+def test_check_says_what_works():
+    assert providers_text(None) == "openvino, cpu"
+    with pytest.raises(ConfigError, match="providers: cuda does not work: the installed build of ONNX Runtime lacks it"):
+        providers_text(["cuda", "openvino"])
+
+
+def test_a_silent_fall_to_the_cpu_gives_the_runtimes_reason():
+    code = """
+sessions._chain = lambda *_: [("OpenVINOExecutionProvider", {"device_type": "GPU.9"})]
+try:
+    sessions.provider_session(SQUARE, "openvino", 1)
+except Exception as error:
+    print(child.plain_reason(str(error)))
+"""
+    assert in_a_process(code).startswith("[OpenVINO] Device GPU.9 is not available")
+
+
+def test_one_thread_computes_if_the_job_allows_one():
+    code = """
+import glob, numpy, onnx
+model = onnx.load_from_string(SQUARE)
+for dim in (dim for each in (*model.graph.input, *model.graph.output) for dim in each.type.tensor_type.shape.dim):
+    dim.dim_value = 1024
+session, x = sessions.provider_session(model.SerializeToString(), "openvino", 1), numpy.ones((1024, 1024), "f4")
+ticks = lambda: {stat: int(open(stat).read().split()[13]) for stat in glob.glob("/proc/self/task/*/stat")}
+before = ticks()
+for _ in range(30):
+    session.run([], {"x": x})
+print(sorted(used - before.get(stat, 0) for stat, used in ticks().items()))
+"""
+    *others, busiest = json.loads(in_a_process(code))
+    assert sum(others) < busiest / 4
+
+
+def test_a_node_serves_through_it_and_goes_on_when_its_process_is_killed(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    needs("mosquitto", find_mosquitto())
+    (file := tmp_path / "m.safetensors").write_bytes(small_result())
+    (tmp_path / "fleet").mkdir()
+    with GuardedFleet(tmp_path / "fleet", start_agents=False, agent_options={"backend": "torch", "providers": ["cuda", "openvino"]}) as fleet:
+        fleet.start_agent(MEMBER)
+
+        def fogctl(*words: str) -> str:
+            assert app.run([*words, "--config", str(fleet.lan / "fogctl-operator.yaml"), "--timeout", "120"]) == 0
+            return " ".join(capsys.readouterr().out.split())
+
+        def scores() -> list[float]:
+            status, answer = fetch(url, "/v2/models/m/infer", body(name="input", shape=(1, 4), data=[1, 2, 3, 4]))
+            assert status == 200, answer
+            return list(answer["outputs"][0]["data"])
+
+        def until(provider: str) -> None:
+            poll(client, ReadJob("s"), lambda job: any(each.provider == provider for each in job.serving.nodes), 120.0)
+
+        with fleet.client(120.0) as client:
+            fleet.wait_for_nodes(client, 1)
+            fogctl("model", "push", str(file))
+            url = serve_live(client, "m")[MEMBER]
+            until("openvino")
+            accelerated, said = scores(), "provider openvino (cuda: the installed build of ONNX Runtime lacks it)"
+            assert said in fogctl("job", "status", "s") and said in fogctl("node", "show", MEMBER)
+            assert json.loads(fogctl("node", "show", MEMBER, "--json"))["data"]["workers"][0]["provider"] == "openvino"
+            (worker,) = children(fleet.agents[MEMBER].pid)
+            (provider,) = children(worker)
+            os.kill(provider, signal.SIGSEGV)
+            assert scores() == pytest.approx(accelerated, abs=1e-5)
+            until("cpu")
+            assert "its process ended: Segmentation fault" in fogctl("job", "status", "s") and children(fleet.agents[MEMBER].pid) == [worker]

@@ -1,0 +1,35 @@
+"""A provider's process without ONNX Runtime. It doubles `x`, unless the file, or the first value of a request, asks for a fault."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from typing import Any, Final
+
+from fog_learning.providers.child import serve
+
+CRASH, HANG, REFUSE = -1.0, -2.0, -3.0
+FAULTS: Final = {b"crash": CRASH, b"hang": HANG, b"refuse": REFUSE}
+
+
+def _suffer(fault: float | None) -> None:
+    if fault == CRASH:
+        os.kill(os.getpid(), signal.SIGSEGV)
+    if fault == HANG:
+        threading.Event().wait()
+    if fault == REFUSE:
+        raise RuntimeError("secret 4711")
+
+
+class Doubling:
+    def __init__(self, content: bytes, provider: str, threads: int) -> None:
+        _suffer(FAULTS.get(content))
+
+    def run(self, outputs: list[str], feed: dict[str, Any]) -> list[Any]:
+        _suffer(float(feed["x"].flat[0]))
+        return [2 * feed["x"]]
+
+
+if __name__ == "__main__":
+    serve(Doubling)
