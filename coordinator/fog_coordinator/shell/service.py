@@ -225,7 +225,7 @@ class Service:
         self._exporter, self._unsaved, self._broken = Exporter(core), [], False
         self._problem, self._retry_at = problem, self._clock() + RETRY_S if problem else None
         if problem:
-            core.storage = Storage(f"{problem}: until then jobs keep running, but the coordinator records and changes nothing", False, readable)
+            core.storage = Storage(f"{problem}; until then jobs keep running, but the coordinator records and changes nothing", False, readable)
             log.error("%s", core.storage.problem)
         self._say_state()
         if self._connected:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,6 +19,7 @@ from fog_common.bus.memory import MemoryBroker, MemoryBus
 from fog_common.energy.meter import Meter
 from fog_common.energy.model import EnergyConfig
 from fog_common.program.inbox import Inbox, StopAsked
+from fog_common.wire.messages import Announce, Heartbeat, decode
 from support.agent_core import PROFILE, fresh
 
 
@@ -51,6 +53,21 @@ def test_a_fault_in_measuring_ends_nothing(tmp_path: Path, caplog: pytest.LogCap
     inbox = Inbox[Item]()
     inbox.put(StopAsked())
     assert daemon_of(tmp_path, inbox).run() == 0 and "the node cannot be measured" in caplog.text
+
+
+def test_the_coordinator_hears_of_a_full_disk_and_of_the_wall_clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("fog_agent.node.state.is_full", lambda _: True)
+    monkeypatch.setattr("fog_agent.daemon.time", Mock(time=lambda: 1234.5))
+    daemon, said = daemon_of(tmp_path, Inbox[Item]()), []
+    monkeypatch.setattr(daemon._bus, "publish", lambda topic, payload, *_: said.append(decode(payload)))
+    daemon._keep_house(1.0, due=True)
+    daemon._core.on_connected(1.0)
+    daemon._core.on_timer(60.0)
+    daemon._perform(60.0)
+    daemon._state.close()
+    (announce,) = [message for message in said if isinstance(message, Announce)]
+    assert f"{tmp_path} is full" in str(announce.profile.warnings)
+    assert {message.clock for message in said if isinstance(message, Heartbeat)} == {1234.5}
 
 
 def test_a_flood_of_messages_that_find_a_fault_ends_nothing_and_fills_no_log(tmp_path: Path, caplog: pytest.LogCaptureFixture):
