@@ -29,6 +29,11 @@ class Battery:
         self._by_charge = number(folder / "energy_now") is None
         self.held, self.why = False, ""
         self._joules = 0.0
+        self._lowest: int | None = None
+        self._worth_j: list[float] = []
+        """Joules of a unit of the gauge, at each reading since its last step."""
+        self._stood: float | None = None
+        """Since when the gauge has not fallen."""
         self._step(self._gauge())
 
     @classmethod
@@ -60,10 +65,8 @@ class Battery:
 
     def _step(self, gauge: tuple[int, float] | None) -> None:
         """Count from this reading on."""
-        self._lowest: int | None = None if gauge is None else gauge[0]
-        self._worth_j: list[float] = [] if gauge is None else [gauge[1]]
-        self._stood: float | None = None
-        """Since when the gauge has not fallen."""
+        self._lowest, self._worth_j = (None, []) if gauge is None else (gauge[0], [gauge[1]])
+        self._stood = None
 
     def _gauge(self) -> tuple[int, float] | None:
         """(level, joules that a unit of it is worth now): energy_now in µWh, or charge_now in µAh at voltage_now in µV."""

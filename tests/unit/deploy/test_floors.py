@@ -28,3 +28,12 @@ def test_every_library_has_a_floor_at_or_below_its_tested_version() -> None:
 def test_a_missing_or_second_floor_is_refused(line: str, words: str) -> None:
     with pytest.raises(ValueError, match=words):
         floors({"name": "foglearn", "dependencies": ["numpy>=1.26"], "optional-dependencies": {"more": [line]}})
+
+
+@pytest.mark.parametrize(
+    ("machine", "version", "allowed"), [("aarch64", "2.10.0+cpu", False), ("aarch64", "2.11.0", True), ("x86_64", "2.10.0", True)]
+)
+def test_the_torch_that_crashes_on_a_pi_4_is_excluded_there(machine: str, version: str, allowed: bool) -> None:
+    lines = map(Requirement, tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["torch"])
+    apply = [each for each in lines if each.name == "torch" and (each.marker is None or each.marker.evaluate({"platform_machine": machine}))]
+    assert all(version in each.specifier for each in apply) == allowed
