@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import numpy as np
@@ -96,7 +97,9 @@ def test_a_node_serves_through_it_and_goes_on_when_its_process_is_killed(tmp_pat
             return list(answer["outputs"][0]["data"])
 
         def until(provider: str) -> None:
-            poll(client, ReadJob("s"), lambda job: any(each.provider == provider for each in job.serving.nodes), 120.0)
+            end = time.monotonic() + 120.0
+            job = poll(client, ReadJob("s"), lambda job: any(each.provider == provider for each in job.serving.nodes) or time.monotonic() > end)
+            assert provider in [each.provider for each in job.serving.nodes], job.serving
 
         with fleet.client(120.0) as client:
             fleet.wait_for_nodes(client, 1)
@@ -106,9 +109,9 @@ def test_a_node_serves_through_it_and_goes_on_when_its_process_is_killed(tmp_pat
             accelerated, said = scores(), "provider openvino (cuda: the installed build of ONNX Runtime lacks it)"
             assert said in fogctl("job", "status", "s") and said in fogctl("node", "show", MEMBER)
             assert json.loads(fogctl("node", "show", MEMBER, "--json"))["data"]["workers"][0]["provider"] == "openvino"
-            (worker,) = children(fleet.agents[MEMBER].pid)
+            (worker,) = fleet.workers_of(MEMBER)
             (provider,) = children(worker)
             os.kill(provider, signal.SIGSEGV)
             assert scores() == pytest.approx(accelerated, abs=1e-5)
             until("cpu")
-            assert "its process ended: Segmentation fault" in fogctl("job", "status", "s") and children(fleet.agents[MEMBER].pid) == [worker]
+            assert "its process ended: Segmentation fault" in fogctl("job", "status", "s") and fleet.workers_of(MEMBER) == [worker]
