@@ -278,5 +278,5 @@ def _confinement(program: str, why: str) -> str:
 
 
 def _tail(log: Path | None) -> str:
-    lines = last_lines(log, 5) if log is not None else ""
+    lines = " | ".join(dict.fromkeys(last_lines(log, 5).split(" | "))) if log is not None else ""  # each try may say the same
     return f"; its log ends with: {lines}" if lines else ""

@@ -29,7 +29,7 @@ SHORTEST: Final = 4096
 ENVELOPE: Final = 128
 """Most that an echo adds to its filler, in bytes."""
 SILENCE_S: Final = 0.5
-"""Seconds after our own message within which a forged one is noticed."""
+"""Seconds after our own message within which a forged or an overtaken one is noticed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,7 +183,7 @@ def _length(client: Client) -> Check:
             return Check("message size", "ok", f"up to {error.limit_bytes} B, as the broker announces")
         behind = client.echo("short")
         came = client.hear({long, behind}, until={behind}, at_most_s=client.timeout_s)
-        if long in came:
+        if long in came or client.hear({long}, until={long}, at_most_s=SILENCE_S):  # some brokers keep no order
             return Check("message size", "ok", f"{size // 1024} KiB pass") if size == LONGEST else Check("message size", "warning", dropping(size))
         size //= 2
     return Check("message size", "failed", f"the broker drops messages of {size * 2} B", "raise its limit (message_size_limit in mosquitto.conf)")

@@ -63,7 +63,7 @@ def test_the_demo_takes_the_embedded_broker_and_says_why(root: Path, capsys: Cap
     monkeypatch.setattr(LocalFleet, "patient_client", enough)
     _, out, error = run(capsys, "demo")
     said = " ".join((out + error).split())
-    assert "using the embedded broker, because mosquitto on port" in said and "Unable to open config file" in said
+    assert "using the embedded broker, because mosquitto on port" in said and said.count("Unable to open config file") == 1
     assert "AppArmor confines mosquitto" in said and "broker embedded on 127.0.0.1" in said
 
 

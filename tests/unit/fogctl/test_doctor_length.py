@@ -1,0 +1,38 @@
+"""`fogctl doctor` measures the longest message also at a broker that keeps no order."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from fogctl.verbs.doctor import _length
+
+
+class Unordered:
+    """A client at whose broker short messages overtake long ones, and messages over the limit are dropped."""
+
+    timeout_s = 1.0
+
+    def __init__(self, limit: int) -> None:
+        self._limit, self._sent = limit, 0
+        self._flying: list[tuple[int, str]] = []
+
+    def echo(self, name: str, filler: int = 0) -> str:
+        self._sent += 1
+        if filler <= self._limit:
+            self._flying = sorted([*self._flying, (filler, f"{name}{self._sent}")])
+        return f"{name}{self._sent}"
+
+    def hear(self, ids: set[str], until: set[str], at_most_s: float) -> dict[str, float]:
+        came: set[str] = set()
+        while self._flying and not until <= came:
+            came.add(self._flying.pop(0)[1])
+        return dict.fromkeys(came & ids, 0.0)
+
+
+@pytest.mark.parametrize(("limit", "state", "found"), [(10**9, "ok", "256 KiB"), (100_000, "warning", "64 KiB"), (1000, "failed", "4096 B")])
+def test_an_overtaken_message_has_passed(limit: int, state: str, found: str):
+    client: Any = Unordered(limit)
+    check = _length(client)
+    assert check.state == state and found in check.found
