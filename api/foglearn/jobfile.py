@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 import os
+import traceback
+import warnings
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, TypeAlias
 
 from fog_common import config
 from fog_common.errors import ConfigError
+from fog_learning.job.effects import warnings_in
 from fog_learning.job.reading import job_in
 from fog_learning.job.sections import job_spec
 from foglearn.bundled import bundled_files
@@ -24,8 +28,11 @@ def read_document(path: Path) -> config.Document:
     return config.read(path)
 
 
-def checked_spec(job: JobSource, name: str | None = None, changes: Mapping[str, Any] | None = None) -> dict[str, Any]:
-    """Return the job as the coordinator takes it. changes: values by dotted key. ConfigError names the key, and the line of a file."""
+def checked_spec(job: JobSource, name: str | None = None, changes: Mapping[str, Any] | None = None, flat: bool = False) -> dict[str, Any]:
+    """Return the job as the coordinator takes it, with a UserWarning for each key without effect. ConfigError names the key, and the line of a file.
+
+    changes: values by dotted key. flat: the job is to run on nodes of one tier and one site.
+    """
     if isinstance(job, Mapping):
         document = config.Document(_plain(job, ()), "")
     elif isinstance(job, str | os.PathLike):
@@ -38,7 +45,16 @@ def checked_spec(job: JobSource, name: str | None = None, changes: Mapping[str, 
         document = document.overridden("changes", key, value)
     if name is not None:
         document = document.overridden("argument", "name", name)
-    return job_spec(job_in(document, fit=True))
+    checked = job_in(document, fit=True)
+    for text in warnings_in(document, checked, flat):
+        warnings.warn(text, stacklevel=_callers_level())
+    return job_spec(checked)
+
+
+def _callers_level() -> int:
+    """The `stacklevel` with which the calling function names the user's line: the first outside this package."""
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    return next((level for level, module in enumerate(modules) if module.partition(".")[0] != __package__), 1)
 
 
 def _plain(value: Any, path: config.Path) -> Any:

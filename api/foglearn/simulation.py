@@ -136,7 +136,7 @@ def simulate(
     paths = {"links": links, "topology": topology, "faults": faults}
     given = {"nodes": nodes, "level": level, "seed": seed, "limit_s": limit_s, "allow_models": allow_models, "local": local}
     files = {key: os.path.expanduser(path) for key, path in paths.items()}
-    setting = config.convert({"spec": checked_spec(job, name, changes), **given, **files}, SimSetting)
+    setting = config.convert({"spec": checked_spec(job, name, changes, flat=not topology), **given, **files}, SimSetting)
     reporter = Reporter(progress, costs=not local)
 
     def on_progress(world: Simulation, closed: int, rounds: int) -> None:

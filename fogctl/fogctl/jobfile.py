@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from fogctl.show.output import write_note
+
 if TYPE_CHECKING:
     from fog_common.config import Document
     from fog_learning.job.sections import JobFile
@@ -22,16 +24,29 @@ AllowOption = Annotated[
 ]
 
 
-def read_job(path: Path, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None) -> JobFile:
-    """The checked job. sets: `KEY=VALUE`, applied in order, before name and seed. ConfigError names the line of the file, or the option."""
+def read_job(path: Path, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None, flat: bool = False) -> JobFile:
+    """The checked job; keys without effect are named on standard error. ConfigError names the line of the file, or the option.
+
+    sets: `KEY=VALUE`, applied in order, before name and seed. flat: the job is to run on nodes of one tier and one site.
+    """
     from foglearn.jobfile import read_document
 
-    return changed_job(read_document(path), name=name, sets=sets, seed=seed)
+    return changed_job(read_document(path), name=name, sets=sets, seed=seed, flat=flat)
 
 
-def changed_job(document: Document, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None) -> JobFile:
+def changed_job(
+    document: Document, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None, flat: bool = False
+) -> JobFile:
     """As read_job, of a file that is read already."""
+    return job_and_warnings(document, name=name, sets=sets, seed=seed, flat=flat)[0]
+
+
+def job_and_warnings(
+    document: Document, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None, flat: bool = False
+) -> tuple[JobFile, list[str]]:
+    """As changed_job, with the warnings that it has printed."""
     from fog_common import config
+    from fog_learning.job.effects import warnings_in
     from fog_learning.job.reading import job_in
 
     for text in sets or ():
@@ -39,11 +54,17 @@ def changed_job(document: Document, *, name: str | None = None, sets: Sequence[s
     for key, value in (("name", name), ("seed", seed)):
         if value is not None:
             document = document.overridden(f"--{key}", key, value)
-    return job_in(document, fit=True)
+    job = job_in(document, fit=True)
+    warnings = warnings_in(document, job, flat)
+    for text in warnings:
+        write_note(f"warning: {text}")
+    return job, warnings
 
 
-def read_spec(path: Path, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None) -> dict[str, Any]:
+def read_spec(
+    path: Path, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None, flat: bool = False
+) -> dict[str, Any]:
     """As read_job, in the builtins that the coordinator takes."""
     from fog_learning.job.sections import job_spec
 
-    return job_spec(read_job(path, name=name, sets=sets, seed=seed))
+    return job_spec(read_job(path, name=name, sets=sets, seed=seed, flat=flat))

@@ -17,7 +17,6 @@ from typing import Annotated, Final
 from msgspec import UNSET, Meta, Struct
 from msgspec.structs import replace
 
-from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.ids import Id
 from fog_common.wire.findings import BlockReport
@@ -28,9 +27,10 @@ from fog_coordinator.placement.free import MOST_ASSIGNMENTS, FreeTask, free_task
 from fog_coordinator.placement.greedy import greedy, room_for_all
 from fog_coordinator.placement.shortlist import shortlist
 from fog_learning.costs.demands import Demands, role_bytes
-from fog_learning.costs.objectives import DEFAULT_OBJECTIVE, Cost
+from fog_learning.costs.objectives import Cost
 from fog_learning.costs.place import Place
 from fog_learning.job.sections import JobFile, Placing
+from fog_learning.job.startable import check_placement
 from fog_learning.methods import method_of, resolve_method
 from fog_learning.methods.base import Method
 from fog_learning.models import BlockFacts, ModelSpec, is_own, model_name, resolve_model
@@ -97,15 +97,9 @@ def _cut_is_open(file: JobFile) -> bool:
 
 def check(file: JobFile, method: Method) -> None:
     """ConfigError if the job asks for a choice that cannot be made."""
-    if not is_automatic(file):
-        return
-    movable = [role.name for role in method.roles if role.bound != "slot"]
-    if unknown := sorted(set(file.placement.roles if file.placement is not None else ()) - set(movable)):
-        raise ConfigError(f"placement.roles.{unknown[0]}: {config.suggest(unknown[0], movable, 'role')}")
+    check_placement(file, method)
     if _cut_is_open(file):
         ways(file, 1)
-    elif file.placement is not None and file.placement.objective != DEFAULT_OBJECTIVE and method.demands is None and not method.serves:
-        raise ConfigError(f"placement.objective: the costs of method {method.name} are not known; only tier, site, names and labels choose its nodes")
 
 
 def ways(file: JobFile, slots: int, told: Told = ()) -> tuple[Demands, ...]:

@@ -126,7 +126,7 @@ def register(app: typer.Typer) -> None:
         if local and (faults or trace or links != LINKS or level != Level.CHUNK):
             raise ConfigError("--local has no links, faults or event log; leave it out, or leave out --links, --level, --faults and --trace")
         session.allow_methods()
-        spec = read_spec(job, name=name, sets=sets)
+        spec = read_spec(job, name=name, sets=sets, flat=not topology)
         check_folder((out or Path()).expanduser())
         setting = SimSetting(spec, nodes, str(topology or ""), links, level.value, str(faults or ""), seed, limit, tuple(allow_model or ()), local)
         with stoppable(), ProgressView() as view, open(trace, "w", encoding="utf-8") if trace else contextlib.nullcontext() as file:

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 from msgspec import UNSET
 
-from fogctl.jobfile import NameOption, SetOption, read_job
+from fogctl.jobfile import NameOption, SetOption, job_and_warnings
 from fogctl.session import Session, command
 
 
@@ -22,13 +22,14 @@ def validate(
     name: NameOption = None,
     sets: SetOption = None,
 ) -> None:
-    """Check a job file, as far as that is possible without the nodes."""
+    """Check a job file, as far as that is possible without the nodes, and warn of keys that have no effect."""
     from fog_learning.job.sections import job_spec
     from fog_learning.methods import method_of, rounds_of
     from fog_learning.models import model_name
+    from foglearn.jobfile import read_document
 
     session.allow_methods()
-    job = read_job(file, name=name, sets=sets)
+    job, warnings = job_and_warnings(read_document(file), name=name, sets=sets)
     shares = f"{len(job.data.views)} views of" if job.data.views else f"{job.data.partition.kind} partition of"
     where = "each node's own" if job.data.local else shares
     sizes = f"{'x'.join(map(str, job.model.get('input_shape', ())))} inputs and {job.model.get('classes')} outputs"
@@ -39,4 +40,4 @@ def validate(
         line = f"{file}: ok: {job.name}, {job.method['name']} over {job.learner.reference} ({code}), {rounds_of(job)} rounds"
     if "registry" in job.model:
         line = f"{file}: ok: {job.name}, {job.method['name']} {job.model['registry']}; `fogctl plan` also asks the registry and the nodes"
-    session.out.result({"file": str(file), "job": job_spec(job)}, [line])
+    session.out.result({"file": str(file), "job": job_spec(job), "warnings": warnings}, [line])

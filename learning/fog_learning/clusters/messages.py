@@ -8,7 +8,7 @@ side fog_learning.clusters.member; `server` and `aggregator` of fog are heads, `
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Annotated
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
@@ -20,6 +20,7 @@ from fog_common.wire.types import MANY, Amount, AnyFloat, Finite, Names, Round, 
 from fog_learning.clusters.graphs import Kind
 from fog_learning.clusters.mixing import Epoch
 from fog_learning.compression.messages import Delivery, Stamp
+from fog_learning.job.idle import Idle
 from fog_learning.job.sections import Count, NotNegative, Positive
 from fog_learning.movement.messages import Lost, Portions
 from fog_learning.rounds.rating import credible
@@ -56,6 +57,14 @@ class Consensus(Struct, frozen=True, forbid_unknown_fields=True):
     model, the error is exact."""
     stall_s: Positive = 30.0
     """After this many seconds of silence from a neighbour, the link to it is reported and dropped, and the consensus restarts."""
+
+    def idle(self) -> Iterator[Idle]:
+        if self.graph != "geometric":
+            yield Idle("method.consensus", ("radius",), f"only graph: geometric reads it, this is {self.graph}")
+        if self.graph != "small_world":
+            yield Idle("method.consensus", ("degree", "rewire"), f"only graph: small_world reads it, this is {self.graph}")
+        if self.turns:
+            yield Idle("method.consensus", ("shrink",), "the number of turns is given", "set turns: 0")
 
 
 # -- messages ------------------------------------------------------------------------------

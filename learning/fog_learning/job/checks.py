@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from operator import attrgetter
 from typing import Final
 
 from msgspec import UNSET, Struct
@@ -9,6 +11,7 @@ from msgspec import UNSET, Struct
 from fog_common.errors import ConfigError
 from fog_learning.costs.objectives import OBJECTIVES, Prices
 from fog_learning.job.aggregation import SPARE
+from fog_learning.job.idle import Idle
 from fog_learning.job.sections import Data, Evaluation, GivenScale, JobFile, Partition, Topology
 
 MOST_KEPT: Final = 10
@@ -34,8 +37,6 @@ def check(job: JobFile) -> None:
         raise ConfigError("data.scale: per_node needs nodes that own their data (data.local: true); the parts of one data set have one scale")
     if isinstance(job.data.scale, GivenScale) and not (job.data.scale.shift and job.data.scale.divide):
         raise ConfigError("data.scale: shift and divide each need one number, or one per channel or column")
-    if not job.data.local:
-        refuse_idle(job.data, "data", ("min_rows",), "all nodes have all rows of this data set (data.local: false)")
     if job.data.local and job.data.partition != Partition():
         raise ConfigError("data.partition: nodes that own their data (data.local: true) have nothing to partition; remove the section")
     if job.nodes.select.names and job.nodes.count is not None and job.nodes.count > len(job.nodes.select.names):
@@ -142,36 +143,41 @@ def refuse_idle(section: Struct, path: str, keys: tuple[str, ...], why: str) -> 
             raise ConfigError(f"{path}.{key}: {why}; remove the key")
 
 
-def _check_idle(job: JobFile) -> None:
+def unread_keys(job: JobFile) -> Iterator[Idle]:
+    """Keys that other keys of their section leave without effect. They are refused unless they have their default."""
     partition, stragglers, evaluation = job.data.partition, job.stragglers, job.evaluation
+    if not job.data.local:
+        yield Idle("data", ("min_rows",), "all nodes have all rows of this data set (data.local: false)")
     if job.data.columns == "as_written":
-        refuse_idle(job.data, "data", ("features", "ignore", "id"), "data.columns: as_written makes every column but the label a feature")
+        yield Idle("data", ("features", "ignore", "id"), "data.columns: as_written makes every column but the label a feature")
     if job.data.features:
-        refuse_idle(job.data, "data", ("ignore",), "data.features names all columns that are used")
-    if partition.kind != "dirichlet":
-        refuse_idle(partition, "data.partition", ("alpha",), f"only kind: dirichlet reads it, this is {partition.kind}")
-    if partition.kind != "shards":
-        refuse_idle(partition, "data.partition", ("shards_per_node",), f"only kind: shards reads it, this is {partition.kind}")
-    if partition.kind != "labels":
-        refuse_idle(partition, "data.partition", ("labels_per_node",), f"only kind: labels reads it, this is {partition.kind}")
-    elif partition.labels_per_node is UNSET:
-        raise ConfigError("data.partition: kind: labels needs labels_per_node, the number of labels of each node")
+        yield Idle("data", ("ignore",), "data.features names all columns that are used")
+    for kind, key in (("dirichlet", "alpha"), ("shards", "shards_per_node"), ("labels", "labels_per_node")):
+        if partition.kind != kind:
+            yield Idle("data.partition", (key,), f"only kind: {kind} reads it, this is {partition.kind}")
     if job.train.optimizer == "adam":
-        refuse_idle(job.train, "train", ("momentum",), "adam has built-in momentum; only optimizer: sgd reads it")
+        yield Idle("train", ("momentum",), "adam has built-in momentum; only optimizer: sgd reads it")
     if evaluation.where != "federated":
-        refuse_idle(evaluation, "evaluation", ("holdout",), f"only where: federated reads it, this is {evaluation.where}")
+        yield Idle("evaluation", ("holdout",), f"only where: federated reads it, this is {evaluation.where}")
     if evaluation.where != "central":
-        refuse_idle(evaluation, "evaluation", ("by",), f"only where: central reads it, this is {evaluation.where}")
+        yield Idle("evaluation", ("by",), f"only where: central reads it, this is {evaluation.where}")
     if evaluation.by == "root":
-        refuse_idle(evaluation, "evaluation", ("wait_s",), "only by: data_node reads it")
-    elif job.data.local:
-        raise ConfigError("evaluation.by: with data.local a node would evaluate on its own data only; set `evaluation: {where: federated}`")
+        yield Idle("evaluation", ("wait_s",), "only by: data_node reads it")
     if evaluation.where == "none":
-        refuse_idle(evaluation, "evaluation", ("every", "keep_best", "keep_every"), "nothing is evaluated with where: none")
+        yield Idle("evaluation", ("every", "keep_best", "keep_every"), "nothing is evaluated with where: none")
     if stragglers.late == "drop":
-        refuse_idle(stragglers, "stragglers", ("staleness", "late_rounds"), "late updates are dropped; only late: accept reads it")
+        yield Idle("stragglers", ("staleness", "late_rounds"), "late updates are dropped; only late: accept reads it")
     if stragglers.quorum >= 1.0:
-        refuse_idle(stragglers, "stragglers", ("mad_factor", "grace_s"), "the adaptive deadline needs a quorum below 1")
+        yield Idle("stragglers", ("mad_factor", "grace_s"), "the adaptive deadline needs a quorum below 1")
+
+
+def _check_idle(job: JobFile) -> None:
+    for idle in unread_keys(job):
+        refuse_idle(attrgetter(idle.section)(job), idle.section, idle.keys, idle.why)
+    if job.data.partition.kind == "labels" and job.data.partition.labels_per_node is UNSET:
+        raise ConfigError("data.partition: kind: labels needs labels_per_node, the number of labels of each node")
+    if job.evaluation.by != "root" and job.data.local:
+        raise ConfigError("evaluation.by: with data.local a node would evaluate on its own data only; set `evaluation: {where: federated}`")
 
 
 def _check_topology(topology: Topology) -> None:

@@ -19,19 +19,20 @@ from fog_common import config
 from fog_common.errors import ConfigError
 from fog_learning.data.known import known_shape
 from fog_learning.job.checks import check, refuse_idle
-from fog_learning.job.groups import check_groups, check_section, job_of
+from fog_learning.job.groups import check_groups, check_section
 from fog_learning.job.learner_checks import check_learner, with_project
 from fog_learning.job.metrics import check_metrics
 from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import GivenScale, JobFile, Nodes, Partition, Select
+from fog_learning.job.startable import check_startable
 from fog_learning.job.views import unequal
-from fog_learning.methods import method_of, resolve_method
+from fog_learning.methods import resolve_method
 from fog_learning.methods.base import Method
 from fog_learning.models import check_model, resolve_model
 
 
 def load_job(path: str | Path, fit: bool = False) -> JobFile:
-    """The checked job in a file. fit: also check the model against the known facts of its data set, which the nodes' files may contradict."""
+    """The checked job in a file. fit: also refuse one that could never start, by the known facts of its data set and the limits of a fleet."""
     return job_in(config.read(path), fit)
 
 
@@ -40,11 +41,11 @@ def job_in(document: config.Document, fit: bool = False) -> JobFile:
     job = _checked(document)
     try:
         if job.learner is not UNSET:
-            return with_project(job, Path(document.source).parent if Path(document.source).is_file() else Path())
-        if lack := shape_unsaid(job):
+            job = with_project(job, Path(document.source).parent if Path(document.source).is_file() else Path())
+        elif lack := shape_unsaid(job):
             raise ConfigError(f"model: {lack}")
         if fit:
-            check_fit(job)
+            check_startable(job)
     except ConfigError as error:
         raise document.located(error) from None
     return job
@@ -56,30 +57,6 @@ def shape_unsaid(job: JobFile) -> str:
         keys = "model.input_shape" if job.regression else "model.input_shape and model.classes"
         return f"each node has its own {job.data.name}, so the model's shape cannot be read from the data; set {keys}"
     return ""
-
-
-def check_fit(job: JobFile) -> None:
-    """ConfigError if the model does not fit a data set with known shape and classes."""
-    if job.learner is not UNSET or not method_of(job).reads_data:
-        return
-    known = known_shape(job.data.name, job.regression, job.data.view(job.data.plain))
-    if known is None or "registry" in job.model:
-        return
-    shape, classes = known
-    if not classes:
-        raise ConfigError(f"loss: {job.data.name} has numeric targets, not classes; set `loss: mse`")
-    said, wanted = job.model.get("input_shape"), job.model.get("classes")
-    if said is not None and tuple(said) != shape:
-        raise ConfigError(f"model.input_shape: {list(said)}, but examples of {job.data.name} have shape {list(shape)}; remove the key")
-    if wanted is not None and wanted < classes:
-        raise ConfigError(
-            f"model.classes: {wanted} outputs, but {job.data.name} has {classes} classes; set it to {classes} or more, or remove the key"
-        )
-    for group in ("", *(job.models or ())):
-        try:
-            resolve_model(job_of(job, group).model, shape, classes)
-        except ConfigError as error:
-            raise ConfigError(f"{group and f'models.{group}.'}model: {error}") from None
 
 
 def job_from(spec: Mapping[str, Any], source: str = "") -> JobFile:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 from msgspec import UNSET
@@ -9,6 +10,7 @@ from msgspec import UNSET
 from fog_common.errors import ConfigError
 from fog_learning.data.known import known_shape
 from fog_learning.job.checks import refuse_idle
+from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
 from fog_learning.ops.row import Op, no_step
 
@@ -57,6 +59,13 @@ def check_train_options(job: JobFile, ops: tuple[Op, ...]) -> None:
         if isinstance(classes := job.model.get("classes") or (known and known[1]), int) and classes:
             check_class_weights(train.class_weights, classes)
     _check_schedule(job)
+
+
+def idle_in_one_step(job: JobFile, local_steps: int) -> Iterator[Idle]:
+    """Keys without effect if each round is a single step from the round's weights, with a fresh optimiser, as the op `train` takes it."""
+    if local_steps == 1 and job.data.arrive is None and job.learner is UNSET:
+        yield Idle("method", ("prox_mu",), "the proximal term is 0 in the first step of a round", "raise method.local_steps")
+        yield Idle("train", ("momentum",), "a node begins each round with a fresh optimiser, and takes one step", "raise method.local_steps")
 
 
 def check_class_weights(weights: tuple[float, ...], classes: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, Self
 
 from msgspec import Struct, to_builtins
@@ -10,6 +11,7 @@ from fog_common.config import suggest
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.codecs.cuts import CutCodec, check_cut_codec
+from fog_learning.job.idle import Idle
 from fog_learning.job.sections import BlockName, Count, JobFile, Positive
 from fog_learning.job.views import unequal
 from fog_learning.joint.junction import JunctionTask
@@ -19,7 +21,8 @@ from fog_learning.joint.pace import Pace
 from fog_learning.joint.segment import SegmentTask
 from fog_learning.joint.source import ViewSource
 from fog_learning.methods.base import AUTO, ModelFacts, Role, ledger_of
-from fog_learning.models import MODELS, nominal_spec
+from fog_learning.models import MODELS, ModelSpec, nominal_spec
+from fog_learning.models.sources import JointSpec, branch, seen_shape
 from fog_learning.ops import Op, rows
 
 MESSAGES = (Return, AtLabel, Begin, Forward, Backward, Parameters, MeanBranch, StepTrouble)
@@ -171,6 +174,29 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError("evaluation.where: with data.views the junction's node has the test part of all sources; use central or none")
     if where == "federated" and job.regression:
         raise ConfigError("evaluation.where: federated evaluates only classifiers, not regressions; use none")
+
+
+def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
+    assert isinstance(plan, JointSettings)
+    if job.evaluation.where == "none":
+        yield Idle("method.sources", ("worth_every",), "nothing is evaluated with evaluation.where: none")
+    if plan.averages_every > (steps := job.train.rounds * plan.round_steps):
+        yield Idle("method", ("share_branches_every",), f"the job ends after {steps} steps", "lower it")
+
+
+def joint_spec(job: JobFile, plan: JointSettings, spec: ModelSpec) -> JointSpec | None:
+    """The model over all sources, which have the built-in model `spec`; None if placement chooses the cut, or only the nodes know the sources.
+
+    ConfigError if their features cannot be joined.
+    """
+    shapes = [seen_shape(job, spec, slot) for slot in range(job.nodes.count or len(job.nodes.select.names))]
+    if plan.start == AUTO or not shapes or None in shapes:
+        return None
+    first = cut(plan, spec.block_names)[0]
+    branches = tuple(branch(job.data.view(slot), job.model, spec, shape, first) for slot, shape in enumerate(shapes) if shape is not None)
+    joint = JointSpec(branches, spec, first, junction=bool(plan.init))
+    joint.check(plan.init)
+    return joint
 
 
 def cut(plan: Struct, blocks: tuple[str, ...]) -> tuple[int, ...]:

@@ -6,7 +6,7 @@ a field of this descriptor.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 from typing import Any, Final, Literal
 
@@ -17,6 +17,7 @@ from fog_common.errors import OpError
 from fog_common.runtime.machine import Machine, Peer, RoundRecord
 from fog_learning.costs.demands import Demands
 from fog_learning.costs.traffic import Count
+from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec, Shape, is_own
 from fog_learning.ops.row import Op
@@ -172,6 +173,10 @@ def no_check(job: JobFile, plan: Struct) -> None:
     return None
 
 
+def none_idle(job: JobFile, plan: Struct) -> Iterable[Idle]:
+    return ()
+
+
 def no_problems(model: ModelFacts, plan: Struct) -> list[str]:
     return []
 
@@ -276,6 +281,8 @@ class Method(Struct, frozen=True):
     """job -> the descriptor that holds in place of this one, with other roles, messages or ops, and the same name and plan; None: this one."""
     learners: bool = False
     """It reaches model and rows only through the ops `init`, `train`, `evaluate` and `evaluate_local`, so a job may bring a `learner`."""
+    idle: Callable[[JobFile, Struct], Iterable[Idle]] = none_idle
+    """(job, plan) -> keys that have no effect in this job, which `check` has passed. A file that has one runs with a warning. Pure."""
 
     @property
     def reads_data(self) -> bool:

@@ -83,6 +83,14 @@ class JointSpec(Struct, frozen=True):
             shape = (sum(each[0] for each in features), *shape[1:])
         return replace(self.whole, input_shape=shape, blocks=self.whole.blocks[self.first :])
 
+    def check(self, init: str) -> None:
+        """ConfigError if the features cannot be joined. init: how the junction layer gets its first weights; '' without one."""
+        size, widths = prod(self.shared.input_shape), list(map(prod, self.features))
+        if init in ("average", "first") and (other := next((slot for slot, width in enumerate(widths) if width != size), None)) is not None:
+            raise ConfigError(
+                f"method.junction.init: {init} needs features of {size} values from each source, slot {other} has {widths[other]}; use random"
+            )
+
     def parameter_shapes(self) -> dict[str, Shape]:
         """Names and shapes of the parameters, as the job's result has them. ConfigError for an impossible `first`."""
         shapes = {f"branches.{slot}.{name}": shape for slot, spec in enumerate(self.branches) for name, shape in spec.parameter_shapes().items()}

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
 from fog_common.errors import ConfigError
 from fog_learning.costs.objectives import Prices
+from fog_learning.job.idle import Idle
 from fog_learning.job.sections import Count, JobFile, Positive
 from fog_learning.movement.planner import FlowPlanner
 from fog_learning.movement.stock import Stock
@@ -42,6 +44,12 @@ class Movement(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     def planners(self) -> int:
         """Number of tasks that plan."""
         return int(self.way != "none")
+
+    def idle(self) -> Iterator[Idle]:
+        if self.way == "none":
+            yield Idle("method.movement", ("error_cost", "discard", "load", "window"), "way: none makes no plan", "set way: optimal")
+        if self.way == "theorem3":
+            yield Idle("method.movement", ("load",), "way: theorem3 ignores the capacities of nodes", "set way: optimal")
 
     def planner(self, intervals: int) -> FlowPlanner:
         return FlowPlanner(self.way, self.error_cost, self.discard, self.load, self.prices, intervals)

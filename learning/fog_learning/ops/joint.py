@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from math import prod, sqrt
+from math import sqrt
 from typing import Any, Final, Protocol, cast
 from weakref import WeakKeyDictionary
 
@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from fog_common.errors import ConfigError, OpError
+from fog_common.errors import OpError
 from fog_learning.backend.base import OpResult
 from fog_learning.backend.rows import as_sent
 from fog_learning.backend.tensors import TensorBackend
@@ -97,11 +97,7 @@ def _divided(backend: TensorBackend) -> tuple[JointPlan, tuple[int, ...], JointS
     plan, bounds = cast(JointPlan, settings), (*method.segments.cut(settings, spec.block_names), len(spec.blocks))
     branches = tuple(backend.models.branch(slot, bounds[0]) for slot in range(backend.roster_size))
     joint = JointSpec(branches, spec, bounds[0], junction=bool(plan.init))
-    size, widths = prod(joint.shared.input_shape), list(map(prod, joint.features))
-    if plan.init in ("average", "first") and (other := next((slot for slot, width in enumerate(widths) if width != size), None)) is not None:
-        raise ConfigError(
-            f"method.junction.init: {plan.init} needs features of {size} values from each source, slot {other} has {widths[other]}; use random"
-        )
+    joint.check(plan.init)
     return plan, bounds, joint
 
 

@@ -37,6 +37,7 @@ Held-out trainers take part in that call alone.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 from msgspec import UNSET, Struct, UnsetType
@@ -45,7 +46,9 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.job.checks import refuse_idle
 from fog_learning.job.compression import Compression
+from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
+from fog_learning.job.train_options import idle_in_one_step
 from fog_learning.methods.base import ModelFacts, OwnKind, Role, ledger_of
 from fog_learning.ops import rows
 from fog_learning.rater import descriptor as rater
@@ -112,10 +115,22 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError("method.layers gives each node a personalised model: evaluation.where must be federated or none, got central")
     if job.compression is not None and plan.server_optimizer != "none":
         _check_optimizer(job.compression)
+    for unread in idle_at_server(plan):
+        refuse_idle(plan, "method", unread.keys, unread.why)
+
+
+def idle_at_server(plan: StarSettings) -> Iterator[Idle]:
     if plan.server_optimizer == "none":
-        refuse_idle(plan, "method", ("server_lr", "beta1", "beta2", "eps"), "only server_optimizer: momentum or adam reads it")
+        yield Idle("method", ("server_lr", "beta1", "beta2", "eps"), "only server_optimizer: momentum or adam reads it")
     if plan.server_optimizer == "momentum":
-        refuse_idle(plan, "method", ("beta2", "eps"), "only server_optimizer: adam reads it")
+        yield Idle("method", ("beta2", "eps"), "only server_optimizer: adam reads it")
+
+
+def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
+    """For a star whose trainers take no other steps than those of `train`."""
+    assert isinstance(plan, StarSettings)
+    yield from idle_at_server(plan)
+    yield from idle_in_one_step(job, plan.local_steps)
 
 
 def _check_optimizer(section: Compression) -> None:

@@ -42,6 +42,7 @@ PERSONAL: Final = Method(
     sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation", "compression", "adaptation"),
     headline=(RATING, LOSS),
     check=check,
+    idle=star.idle,
     demands=demands,
     traffic=traffic,
     summed="train",

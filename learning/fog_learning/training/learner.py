@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
@@ -14,6 +15,15 @@ from fog_common.errors import ConfigError
 
 Arrays = dict[str, np.ndarray[Any, Any]]
 """Numpy arrays by name."""
+
+
+def _slot_folders(place: Path) -> list[str]:
+    """The subfolders `slot-K` of a folder in their order; [] if it also holds data of its own, which serves the slots without one."""
+    try:
+        names = [entry.name for entry in place.iterdir() if not re.match(r"\.|central$|readme|licen[cs]e", entry.name, re.IGNORECASE)]
+    except OSError:
+        return []
+    return sorted(names, key=lambda name: (len(name), name)) if all(re.fullmatch(r"slot-\d+", name) for name in names) else []
 
 
 @dataclass(frozen=True)
@@ -44,11 +54,20 @@ class Context:
         simulated nodes. Central evaluation prefers a subfolder `central`.
 
         Raises:
-            ConfigError: The node has no such data set.
+            ConfigError: The node has no such data set, or it consists of subfolders for other slots only.
         """
         place = self._find("data set", name, "datasets", self.datasets, (name,))
         parts = ("central", "slot-0") if self.central else (f"slot-{self.slot}",)
-        return next((place / part for part in parts if (place / part).is_dir()), place)
+        if own := next((place / part for part in parts if (place / part).is_dir()), None):
+            return own
+        if others := _slot_folders(place):
+            who = "central evaluation" if self.central else f"slot {self.slot}"
+            there = ", ".join(others if len(others) <= 4 else [*others[:2], "…", others[-1]])
+            raise ConfigError(
+                f"data set {name} has no subfolder {parts[0]} for {who}: {place} holds only {there}; "
+                f"a job on {self.slots} node(s) needs one for each slot from slot-0 on, so add the missing ones or use fewer nodes"
+            )
+        return place
 
     def weights(self, name: str) -> Path:
         """Find pretrained weights on this node: in `learner.weights`, in the agent's `weights:`, else in $FOGLEARN_DATA/NAME[.safetensors].

@@ -17,8 +17,9 @@ from fog_common.wire.messages import DesiredJob, Placement
 from fog_common.wire.table_delta import delta, expanded
 from fog_learning.backend.torch import TorchBackend
 from fog_learning.job.groups import GROUP, check_fleet
-from fog_learning.job.reading import check_fit, job_from
+from fog_learning.job.reading import job_from
 from fog_learning.job.sections import job_spec
+from fog_learning.job.startable import check_startable
 from fog_sim.campaign import chaos
 from fog_sim.costs import torch_backend
 from fog_sim.experiments.stage import Stage, star
@@ -142,4 +143,4 @@ def test_a_job_without_groups_has_the_spec_of_before():
 )
 def test_groups_that_cannot_work_are_refused(more: dict[str, Any], text: str):
     with pytest.raises(ConfigError, match=text):
-        check_fit(job_from(spec(models={"g": group(3, slots=[1])}) | more))
+        check_startable(job_from(spec(models={"g": group(3, slots=[1])}) | more))

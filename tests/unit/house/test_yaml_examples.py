@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+import shlex
+from itertools import pairwise
 from typing import Any, Final
 
 import pytest
@@ -11,10 +14,12 @@ from fog_agent.config import AgentConfig
 from fog_common import config
 from fog_common.errors import ConfigError
 from fog_coordinator.shell.config import CoordinatorConfig
+from fog_learning.job.effects import warnings_in
 from fog_learning.job.reading import job_from
 from fog_sim.faults import Schedule
 from fog_sim.links import Fleet
 from fog_sim.shape import Shape
+from fogctl.jobfile import read_job
 from foglearn.settings import Settings
 from support.pages import PAGES, Block, blocks
 from support.paths import ROOT
@@ -42,7 +47,9 @@ def load(block: Block) -> object:
         struct, required = FILES[block.title]
         return config.convert(required | written, struct)
     base = {"name": "example", "method": {"name": "fedavg"}} | ({} if "learner" in written else {"model": {"name": "mlp"}})
-    return job_from(base | written)
+    job = job_from(base | written)
+    assert warnings_in(config.Document(base | written, ""), job) == []
+    return job
 
 
 @pytest.mark.parametrize("place", EXAMPLES)
@@ -59,3 +66,17 @@ def test_a_wrong_example_is_refused(title: str, text: str) -> None:
 def test_no_example_hides_in_a_block_without_a_language() -> None:
     for page in PAGES:
         assert 2 * sum(bool(block.language) for block in blocks(page)) == page.read_text(encoding="utf-8").count("```"), page
+
+
+def test_no_example_file_warns_as_it_is_or_as_a_documented_command_changes_it(capsys: pytest.CaptureFixture[str]) -> None:
+    files = [file for file in sorted(ROOT.glob("examples/**/*.yaml")) if "method" in config.read(file).root]
+    for file in files:
+        read_job(file)
+    texts = [path.read_text(encoding="utf-8").replace("\\\n", " ") for path in (*PAGES, *files) if path.name != "CHANGELOG.md"]
+    commands = {found for text in texts for found in re.findall(r"fogctl (sim|submit|validate|plan|demo --job) (examples/\S+\.yaml)([^`\n]*)", text)}
+    for verb, file, rest in sorted(commands):
+        words = shlex.split(rest, comments=True)
+        sets = [value for option, value in pairwise(words) if option == "--set"]
+        if not re.search(r"\$|=[A-Z]+\b|clipavg", rest):  # a variable of the shell, a placeholder, the plug-in of the guide
+            read_job(ROOT / file, sets=sets, flat=verb == "sim" and "--topology" not in words)
+    assert len(files) > 25 and len(commands) > 25 and capsys.readouterr().err == ""

@@ -19,6 +19,7 @@ A node's model of round r is the one that has digested the consensus of round r.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, Final
 
 from msgspec import UNSET, Struct
@@ -27,6 +28,7 @@ from msgspec.structs import asdict, replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.job.checks import refuse_idle
+from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import LOSS, RATING, Method, OwnKind, Role
 from fog_learning.methods.distill import costs
@@ -89,16 +91,24 @@ def check(job: JobFile, plan: Struct) -> None:
 
 
 def _check_variant(job: JobFile, plan: DistillPlan) -> None:
-    if plan.variant != "dsfl":
-        refuse_idle(plan, "method", ("temperature",), f"only variant: dsfl reads it, this is {plan.variant}")
+    for unread in idle(job, plan):
+        refuse_idle(plan, "method", unread.keys, unread.why)
     if plan.per_label:
-        refuse_idle(plan, "method", ("public_per_round", "distill_steps"), "only the variants fedmd and dsfl read it")
         refuse_idle(job.data, "data", ("public",), "only method.variant: fedmd or dsfl reads it")
         return
-    refuse_idle(plan, "method", ("gamma",), f"only variant: fd reads it, this is {plan.variant}")
     if job.data.public is UNSET:
         example = "{name: DATA_SET, rows: 1000}" if job.data.local else "{rows: 1000}"
         raise ConfigError(f"data.public: variant {plan.variant} needs rows that all nodes have; set `data: {{public: {example}}}`, or variant: fd")
+
+
+def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
+    assert isinstance(plan, DistillPlan)
+    if plan.variant != "dsfl":
+        yield Idle("method", ("temperature",), f"only variant: dsfl reads it, this is {plan.variant}")
+    if plan.per_label:
+        yield Idle("method", ("public_per_round", "distill_steps"), "only the variants fedmd and dsfl read it")
+    else:
+        yield Idle("method", ("gamma",), f"only variant: fd reads it, this is {plan.variant}")
 
 
 def own(plan: Struct) -> OwnKind:
@@ -119,6 +129,7 @@ METHOD = Method(
     rows=("public",),
     headline=(RATING, LOSS),
     check=check,
+    idle=idle,
     demands=costs.demands,
     traffic=costs.traffic,
     gives_model=False,

@@ -5,6 +5,7 @@ The protocol is that of `fog_learning.star`. The ops take and give as `train` an
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 from msgspec import Struct
@@ -13,7 +14,9 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.costs.demands import Demands
 from fog_learning.job.checks import refuse_idle
+from fog_learning.job.idle import Idle
 from fog_learning.job.sections import Count, JobFile, NotNegative
+from fog_learning.job.train_options import idle_in_one_step
 from fog_learning.methods.base import OwnKind
 from fog_learning.models import ModelSpec
 from fog_learning.ops import OPS
@@ -62,6 +65,13 @@ def check(job: JobFile, plan: Struct) -> None:
     personal.check(job, plan)
 
 
+def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
+    assert isinstance(plan, Plan)
+    yield from star.idle_at_server(plan)
+    if plan.steps_of_own == 1:  # otherwise the personalised model has a use for the momentum
+        yield from idle_in_one_step(job, plan.local_steps)
+
+
 def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
     assert isinstance(plan, Plan)
     return star_demands(job, plan, spec, slots, test_examples, passes=1 + plan.steps_of_own / plan.local_steps, keeps=True)
@@ -80,6 +90,7 @@ METHOD = replace(
     ops=(*personal.PERSONAL.ops, TRAIN, RATE),
     build=build,
     check=check,
+    idle=idle,
     demands=demands,
     own=own,
     summed=TRAIN.name,

@@ -52,12 +52,15 @@ sum over its rows divided by total. metrics: those of the job's loss, e.g. accur
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.codecs.cuts import check_cut_codec
+from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import AUTO, LOSS, RATING, Method, ModelFacts, Role, Segments, ledger_of
 from fog_learning.methods.fcddt.demands import demands
@@ -92,6 +95,12 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError("method.cut: auto needs a built-in model; name the last block of your module that runs on the nodes (`fogctl models show`)")
     if entry is not None:  # a user's own module is cut on a node, by the preflight
         cut_at(plan if plan.cut != AUTO else replace(plan, cut=1), nominal_spec(job.model).block_names)
+
+
+def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
+    assert isinstance(plan, Plan)
+    if not plan.u_shaped:
+        yield Idle("method", ("tail",), "the trunk has all blocks behind the cut", "set u_shaped: true")
 
 
 def cut(plan: Struct, blocks: tuple[str, ...]) -> tuple[int, ...]:
@@ -139,6 +148,7 @@ METHOD = Method(
     sections=("data", "train", "evaluation"),
     headline=(RATING, LOSS),
     check=check,
+    idle=idle,
     preflight=preflight,
     demands=demands,
     traffic=traffic,

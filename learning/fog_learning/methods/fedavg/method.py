@@ -55,6 +55,7 @@ METHOD = Method(
     rows=("shared",),
     headline=(RATING, LOSS),
     check=check,
+    idle=star.idle,
     preflight=star.preflight,
     shared=star.shared,
     own=star.own,

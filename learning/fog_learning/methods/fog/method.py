@@ -23,6 +23,8 @@ on as they are, and code their cluster's mean with a residual of their own. The 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from msgspec import UNSET, Struct
 
 from fog_common.errors import ConfigError
@@ -36,6 +38,7 @@ from fog_learning.clusters.intake import Vetted
 from fog_learning.clusters.member import ClusterMember
 from fog_learning.clusters.messages import (
     Call,
+    Consensus,
     Contribution,
     Lacking,
     More,
@@ -54,7 +57,9 @@ from fog_learning.clusters.places import Places
 from fog_learning.clusters.tradeoff import Chooser
 from fog_learning.compression import descriptor as compression
 from fog_learning.job.checks import refuse_idle, refuse_rule
+from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
+from fog_learning.job.train_options import idle_in_one_step
 from fog_learning.methods.base import LOSS, RATING, Method, ModelFacts, Role, ledger_of
 from fog_learning.methods.fog.aggregator import Aggregator
 from fog_learning.methods.fog.coding import TreeCodecs, check_coding
@@ -182,6 +187,43 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError("stragglers.late: fog drops what comes after its round; expected drop, got accept")
 
 
+def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
+    assert isinstance(plan, Plan)
+    star = job.topology.layers == []
+    if star:
+        asked = {"period": plan.has_blocks, "clusters": plan.clusters < 1.0, "compressed": plan.compressed != "all", "absent_s": True}
+        yield Idle("method", tuple(filter(asked.get, asked)), "the job's tree is a star, without cluster heads", "give it layers (topology.layers)")
+    yield from _idle_in_clusters(plan, coded=job.compression is not None and (star or plan.compressed == "all"))
+    if plan.deep_every == 1:
+        yield Idle("method", ("deep",), "these blocks are averaged in every round, like all others", "set deep_every above 1")
+    if plan.rows is not None:
+        yield from plan.rows.idle()
+    yield from idle_in_one_step(job, plan.local_steps)
+
+
+def _idle_in_clusters(plan: Plan, coded: bool) -> Iterator[Idle]:
+    """coded: all clusters are compressed. `stall_s` and `costs` also say how long a member waits for weights that a neighbour relays."""
+    relays = plan.downlink == "relay" and not coded
+    if coded:
+        chosen = (*(("mode",) if plan.mode != "vertical" else ()), *(("downlink",) if plan.downlink != "direct" else ()))
+        keys = (*chosen, "consensus", "uplink", "objective", "costs")
+        yield Idle("method", keys, "all clusters are compressed, so their heads exchange with each member directly", "leave a layer uncompressed")
+        return
+    if plan.mode != "auto":
+        yield Idle("method", ("objective",) if relays else ("objective", "costs"), f"only mode: auto reads it, this is {plan.mode}")
+        if relays:
+            yield Idle("method.costs", ("up_j_per_byte", "d2d_j_per_byte"), f"only mode: auto reads it, this is {plan.mode}")
+    if plan.mode != "vertical":
+        yield from plan.consensus.idle()
+        return
+    why, instead = "with mode: vertical the members of a cluster do not average among themselves", "set mode: d2d or auto"
+    if relays and plan.consensus.stall_s != Consensus().stall_s:
+        yield Idle("method.consensus", tuple(key for key in Consensus.__struct_fields__ if key != "stall_s"), why, instead)
+    else:
+        yield Idle("method", ("consensus",), why, instead)
+    yield Idle("method", ("uplink",), why, instead)
+
+
 def _check_deep(job: JobFile, plan: Plan) -> None:
     spec = nominal_spec(job.model)
     if unknown := [name for name in plan.deep if name not in spec.block_names]:
@@ -240,6 +282,7 @@ METHOD = Method(
     rows=("arrive", "shared"),
     headline=(RATING, LOSS),
     check=check,
+    idle=idle,
     preflight=preflight,
     side_heads=True,
     learners=True,

@@ -5,6 +5,7 @@ The protocol is in `mixer`, the ops are in fog_learning.reinforcement.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import cache
 from math import prod
 
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.environments.uav_settings import UavSettings
+from fog_learning.job.idle import Idle
 from fog_learning.job.sections import Evaluation, JobFile
 from fog_learning.methods.base import LOSS, Headline, Method, OwnKind, Role
 from fog_learning.methods.marl.agent import AgentTask
@@ -99,6 +101,16 @@ def _check_starts(job: JobFile, plan: TeamPlan) -> None:
         raise ConfigError(f"method.starts has {len(plan.starts)} names for {plan.slots} agents; give one for each")
 
 
+def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
+    assert isinstance(plan, TeamPlan)
+    if plan.mix != "independent":
+        yield Idle("method", ("reward",), f"only mix: independent reads it, this is {plan.mix}")
+    if plan.explore.first == plan.explore.last:
+        yield Idle("method.explore", ("over",), "first and last are the same")
+    if isinstance(plan.environment, UavSettings) and plan.environment.coverage != "snr":
+        yield Idle("method.environment", ("height", "path_loss"), f"only coverage: snr reads it, this is {plan.environment.coverage}")
+
+
 def shape(job: JobFile, plan: Struct) -> tuple[Shape, int] | None:
     assert isinstance(plan, TeamPlan)
     return None if (spaces := plan.spaces()) is None else (spaces.observation, spaces.actions)
@@ -148,6 +160,7 @@ METHOD = Method(
         LOSS,
     ),
     check=check,
+    idle=idle,
     demands=demands,
     traffic=traffic,
     gives_model=False,

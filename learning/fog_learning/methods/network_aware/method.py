@@ -5,10 +5,13 @@ The protocol of the rounds is that of `fog_learning.star`, that of the rows `fog
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from msgspec import Struct
 
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.job.checks import refuse_idle
+from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import LOSS, RATING, Method, Role
 from fog_learning.movement.descriptor import COST, MESSAGES, OPS
@@ -58,6 +61,12 @@ def check(job: JobFile, plan: Struct) -> None:
     check_movement(job, plan.rows)
 
 
+def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
+    assert isinstance(plan, Plan)
+    yield from star.idle_at_server(plan)
+    yield from plan.rows.idle()
+
+
 METHOD = Method(
     name="network_aware",
     title="Network-aware learning: examples move to where training costs least",
@@ -77,5 +86,6 @@ METHOD = Method(
     rows=("arrive",),
     headline=(RATING, LOSS, COST),
     check=check,
+    idle=idle,
     side_heads=True,
 )

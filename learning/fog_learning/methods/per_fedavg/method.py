@@ -5,6 +5,7 @@ The protocol is that of `fog_learning.star`. A node's model is made of the share
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final, Literal
 
 from msgspec import Struct
@@ -13,6 +14,7 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import Machine, OpNumbers, Peer
 from fog_learning.costs.demands import Demands
 from fog_learning.job.checks import refuse_idle
+from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile, Positive
 from fog_learning.methods.base import OwnKind
 from fog_learning.models import ModelSpec
@@ -64,6 +66,13 @@ def check(job: JobFile, plan: Struct) -> None:
     personal.check(job, plan)
 
 
+def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
+    assert isinstance(plan, Plan)
+    yield from star.idle(job, plan)
+    if plan.form == "first_order":
+        yield Idle("method", ("delta",), "only form: hessian_free reads it")
+
+
 def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
     assert isinstance(plan, Plan)
     return star_demands(job, plan, spec, slots, test_examples, passes=GRADIENTS[plan.form])
@@ -82,6 +91,7 @@ METHOD = replace(
     ops=(*personal.PERSONAL.ops, TRAIN, *rows("adapt")),
     build=build,
     check=check,
+    idle=idle,
     demands=demands,
     own=own,
     summed=TRAIN.name,

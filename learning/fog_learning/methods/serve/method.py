@@ -6,6 +6,7 @@ those of fog_learning.inference.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 from msgspec import Struct
@@ -16,6 +17,7 @@ from fog_learning.inference.cutting import AUTO
 from fog_learning.inference.messages import MESSAGES
 from fog_learning.inference.ops import INFERENCE_OPS
 from fog_learning.inference.passing import PASSED
+from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import Method, Role, no_rounds
 from fog_learning.methods.serve.entry import EntryTask
@@ -32,11 +34,14 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     assert isinstance(plan, Plan)
     if not plan.by_blocks:
         return EntryTask(plan=plan)
-    timed = job.placement is None or job.placement.objective not in ("bytes", "energy")  # measuring again would only add to these two
-    every_s = plan.probe_s if plan.cut == AUTO and timed else 0.0
+    every_s = plan.probe_s if plan.cut == AUTO and _is_timed(job) else 0.0
     if peer.slot < 0:
         return HelperTask(plan=plan, name=peer.task, prober=Prober(every_s))
     return SplitEntry(plan=plan, prober=Prober(every_s, PROBED_AFTER), flight=(peer.since % 4096 << 8 | peer.incarnation % 256) << 32)
+
+
+def _is_timed(job: JobFile) -> bool:
+    return job.placement is None or job.placement.objective not in ("bytes", "energy")  # measuring again would only add to these two
 
 
 def check(job: JobFile, plan: Struct) -> None:
@@ -46,6 +51,22 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError(
             "placement: it chooses the helpers of a split model, but this job has no cut; set `method.cut: auto`, or remove the section"
         )
+
+
+def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
+    assert isinstance(plan, Plan)
+    if not plan.is_cut:
+        yield Idle("method", ("helpers", "fallback", "probe_s", "low_battery"), "each node runs the whole model", "set cut: auto")
+    elif plan.cut != AUTO:
+        yield Idle("method", ("probe_s",), "links are measured only with cut: auto")
+    elif not _is_timed(job):
+        yield Idle("method", ("probe_s",), "links are not measured for a placement.objective of bytes or energy")
+    if plan.exit_blocks == ():
+        yield Idle("method", ("exit_loss",), "no exit is enabled", "set exits: all")
+    if not plan.remember:
+        yield Idle("method", ("remember_mb", "remember_s"), "with remember: 0 no answer is cached")
+    if plan.max_batch == 1:
+        yield Idle("method", ("batch_wait_s",), "with max_batch: 1 every batch is full at once", "raise max_batch")
 
 
 METHOD = Method(
@@ -62,6 +83,7 @@ METHOD = Method(
     root="entry",
     build=build,
     check=check,
+    idle=idle,
     rounds=no_rounds,
     gives_model=False,
     serves=True,

@@ -10,7 +10,7 @@ from typing import Self
 from msgspec.structs import replace
 
 from fog_learning.joint.costs import demands, joining, traffic
-from fog_learning.joint.settings import MESSAGES, JointSettings, build, check, cut, ops, preflight, roles
+from fog_learning.joint.settings import MESSAGES, JointSettings, build, check, cut, idle, ops, preflight, roles
 from fog_learning.methods.base import LOSS, RATING, Method, Segments
 
 
@@ -44,6 +44,7 @@ METHOD = Method(
     sections=("data", "train", "evaluation"),
     headline=(RATING, LOSS),
     check=check,
+    idle=idle,
     preflight=preflight,
     demands=demands,
     traffic=traffic,

@@ -27,7 +27,8 @@ from fog_learning.export.precision import with_float16, with_int8
 from fog_learning.export.rating import RawRows, exit_scores
 from fog_learning.export.result import result_model
 from fog_learning.export.source import check_claimed
-from fog_learning.job.reading import check_fit, job_from
+from fog_learning.job.reading import job_from
+from fog_learning.job.startable import check_startable
 from fog_learning.models import resolve_model
 from fog_sim import worker
 from support.exported import answer, small_result
@@ -61,7 +62,7 @@ def fleet(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Fleet:
 )
 def test_a_job_that_cannot_train_side_heads_is_refused(sections: dict[str, Any], said: str):
     with pytest.raises(ConfigError, match=said):
-        check_fit(job_from(JOB | sections))
+        check_startable(job_from(JOB | sections))
 
 
 def test_a_step_follows_the_weighted_sum_of_the_losses_on_rows_that_are_not_held_out():

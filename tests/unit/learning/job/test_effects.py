@@ -1,0 +1,80 @@
+"""Keys without effect are named, wherever a user hands in a job."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from fog_common import config
+from fog_learning.job.effects import warnings_in, warnings_of_tasks
+from fog_learning.job.idle import Idle
+from fog_learning.job.reading import job_in
+from fog_learning.job.sections import job_spec
+from fog_learning.methods import METHODS
+from fogctl.app import run
+from foglearn.jobfile import checked_spec
+from support.idle_keys import CASES, Case
+
+FILE = "name: idle\nmodel: {name: mlp}\nmethod:\n  name: fog\n  uplink: diversity\n  mode: vertical\n  objective: latency\n"
+PERIOD = Case("fog", ("method.period=2",), ())
+
+
+def warned(document: config.Document, flat: bool = False) -> set[str]:
+    return {line.split(": ")[1] for line in warnings_in(document, job_in(document, fit=True), flat)}
+
+
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.title)
+def test_a_key_warns_exactly_where_it_has_no_effect(case: Case):
+    assert warned(case.document(*case.idle)) == case.keys
+    assert warned(case.document()) == set()
+    assert not case.cure or warned(case.document(*case.idle, case.cure)) == set()
+
+
+def test_a_stored_job_with_all_its_defaults_warns_only_of_what_its_author_wrote():
+    job = job_in(Case("fcddt", ("method.tail=2",), ()).document())
+    assert warned(config.Document(job_spec(job), "stored")) == {"method.tail"}
+
+
+def test_a_period_has_no_effect_once_the_fleet_is_known_to_give_a_star():
+    assert warned(PERIOD.document()) == set() and warned(PERIOD.document(), flat=True) == {"method.period"}
+    assert warned(PERIOD.document("topology.layers=[{}]"), flat=True) == set()
+    job = job_in(PERIOD.document("method.mode=d2d", "method.objective=latency"))
+    (line,) = warnings_of_tasks(job, {"server", "trainer"})
+    assert line.startswith("method.period: this key has no effect: the job's tree is a star")
+    assert warnings_of_tasks(job, {"server", "aggregator", "trainer"}) == warnings_of_tasks(job, set()) == []
+
+
+def test_a_plug_in_names_its_own_keys(monkeypatch: pytest.MonkeyPatch):
+    method = replace(METHODS["centralized"], idle=lambda job, plan: [Idle("method", ("round_steps",), "it is a test", "do otherwise")])
+    monkeypatch.setitem(METHODS._loaded, "centralized", method)
+    document = Case("centralized", ("privacy.share_samples=true", "method.round_steps=3"), ()).document()
+    assert warnings_in(document, job_in(document)) == ["--set: method.round_steps: this key has no effect: it is a test; remove it, or do otherwise"]
+
+
+def test_validate_says_which_key_why_and_what_to_do_and_passes(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    (file := tmp_path / "job.yaml").write_text(FILE)
+    expected = [
+        (
+            f"{file}:5: method.uplink: this key has no effect: with mode: vertical the members of a cluster do not average among themselves; "
+            "remove it, or set mode: d2d or auto"
+        ),
+        f"{file}:7: method.objective: this key has no effect: only mode: auto reads it, this is vertical; remove it",
+    ]
+    assert run(["validate", str(file), "--json"]) == 0
+    out, err = capsys.readouterr()
+    assert json.loads(out)["data"]["warnings"] == expected and err.splitlines() == [f"warning: {line}" for line in expected]
+
+
+def test_submit_warns_before_it_connects(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    (file := tmp_path / "job.yaml").write_text(FILE)
+    assert run(["submit", str(file), "--token", ""]) == 2
+    assert capsys.readouterr().err.startswith(f"warning: {file}:5: method.uplink: this key has no effect")
+
+
+def test_python_warns_at_the_callers_line():
+    with pytest.warns(UserWarning, match="method.tail: this key has no effect") as caught:
+        spec = checked_spec({"name": "idle", "method": {"name": "fcddt", "tail": 2}, "model": {"name": "mlp"}})
+    assert spec["method"] == {"name": "fcddt", "tail": 2} and [each.filename for each in caught] == [__file__]

@@ -1,0 +1,55 @@
+"""A job that could never start is refused when it is handed in, and stays readable where it is stored."""
+
+from __future__ import annotations
+
+import pytest
+
+from fog_common.errors import ConfigError
+from fog_learning.job.reading import job_from, job_in
+from support.idle_keys import FEDERATED, VIEWS, Case
+
+OWN = "model={import: 'own:Net'}"
+WIDE = "model.hidden=[20000, 20000]"
+"""1.5 GiB in float32."""
+
+
+@pytest.mark.parametrize(
+    ("method", "sets", "problem"),
+    [
+        ("fpl", (VIEWS, OWN), "model: own:Net is a custom module, which method fpl cannot train"),
+        ("split", (VIEWS, "model={module: 'net:1'}"), "model: net:1 is a custom module"),
+        ("fedavg", ("model.hidden=[30000, 30000]",), r"model: its 902280010 parameters take 3.36 GiB in float32, but .* at most 2 GiB"),
+        ("fedavg", (WIDE, "train.dtype=float64"), "2.99 GiB in float64"),
+        ("fcddt", ("model.hidden=[1000000000, 1000000000]",), "at most 2 GiB"),
+        ("fog", ("data={name: own, local: true}", "model={name: mlp, hidden: [1000], input_shape: [1000000], classes: 2}"), "at most 2 GiB"),
+        ("fpl", (VIEWS, "model.hidden=[12000]"), "at most 2 GiB"),
+        ("fedavg", ("data={name: own, local: true}", "model={name: cnn, input_shape: [7], classes: 2}"), "model: model cnn, block c1"),
+        ("fedavg", (FEDERATED, "method.layers=[fc9]"), "method.layers names fc9; model mlp has fc1, fc2, head"),
+        ("fedper", (FEDERATED, "model.hidden=[]", "data.name=own"), "method.head is the whole model"),
+        ("fedavg", ("placement.roles.srver={}",), "placement.roles.srver: unknown role, did you mean 'server'"),
+        ("gossip", ("placement.objective=energy",), "placement.objective: the costs of method gossip are not known"),
+        ("fcddt", ("method.cut=auto", "data.name=own"), "method.cut: auto needs the shape of own"),
+        ("fedavg", ("data.name=diabetes", "loss=mse", "data.partition.kind=dirichlet"), "dirichlet needs classes"),
+        ("fedavg", ("data.partition={kind: labels, labels_per_node: 11}",), "labels_per_node: 11, but digits has 10 classes"),
+        ("fedavg", ("data.scale={shift: [0, 1], divide: [1]}",), "data.scale: shift and divide need one number"),
+        ("fpl", ("data={local: true, views: {a: {}, b: {model: {name: mlp, hidden: [5]}}}}", "nodes={}", FEDERATED), "junction.init: average needs"),
+    ],
+)
+def test_what_can_never_start_is_refused(method: str, sets: tuple[str, ...], problem: str):
+    document = Case(method, sets, ()).document()
+    with pytest.raises(ConfigError, match=problem):
+        job_in(document, fit=True)
+    assert job_from(document.root).name == "idle"
+
+
+@pytest.mark.parametrize(
+    ("method", "sets"),
+    [
+        ("fedavg", (WIDE,)),
+        ("fcddt", (OWN,)),
+        ("fedavg", ("model.hidden=[30000, 30000]", FEDERATED, "method.layers=[head]")),
+        ("fedavg", ("model.hidden=[30000, 30000]", "data.name=own")),
+    ],
+)
+def test_what_may_start_is_left_to_the_nodes(method: str, sets: tuple[str, ...]):
+    assert job_in(Case(method, sets, ()).document(), fit=True).name == "idle"
