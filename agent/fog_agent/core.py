@@ -348,6 +348,8 @@ class AgentCore:
             if self._coordinator:
                 self._superseded = (*self._superseded[-7:], self._coordinator)
             self._coordinator = desired.nonce
+        if desired.revoked:
+            self.on_shut_out("it is revoked; enrol it under another name", now)
         known = self._told
         try:
             told = {job.job: expanded(job, known.get(job.job)) for job in filter(self._sound, desired.jobs)}

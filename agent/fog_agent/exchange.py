@@ -76,8 +76,12 @@ class AgentExchange:
                 self._max_payload = max_payload
                 self._codec.connected(max_payload)
                 self._core.on_connected(now, max_payload)
+                if event.barred:
+                    self._core.on_shut_out("the broker refuses it every topic, as it does for a revoked node", now)
             case Disconnected(why):
                 self._core.on_disconnected(now, why)
+                if event.revoked:
+                    self._core.on_shut_out("the broker reports that its certificate is revoked", now)
             case Received(topic, payload, retain):
                 self._receive(now, topics.parse(topic), payload, retain)
 

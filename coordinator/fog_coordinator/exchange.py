@@ -28,12 +28,14 @@ from fog_coordinator.core import Core
 from fog_coordinator.files.holdings import NOT_NAMED
 from fog_coordinator.files.uploads import FilePeer
 from fog_coordinator.letters import Came, Letters
+from fog_coordinator.lifecycle.revoking import LAST_WORD
 from fog_coordinator.models.results import ResultFiles, result_files
 from fog_coordinator.reading import verbs
 from fog_coordinator.state import broker_users
 from fog_coordinator.state.effects import Answer, Erase, Tell
 from fog_coordinator.state.effects import Effect as CoreEffect
 from fog_coordinator.state.job_keys import key_holder
+from fog_coordinator.state.strangers import Strangers
 
 BYTES_AT_ONCE: Final = 2 * MAX_MESSAGE_BYTES
 """Control messages that a user may send at once. To read 15 MB of them takes the coordinator about a second."""
@@ -93,6 +95,8 @@ class Exchange:
         self._file_limit = (0.0, 0)
         """(time until which it holds, `_longest` for frames of files)."""
         self._letters = Letters(fleet, boots, publish, self._place_of, self._sealer_of)
+        self._revoked = Strangers(core.rules.resend_s)
+        """Revoked nodes that were told so lately."""
         self._out: list[Effect] = []
         self._asked: tuple[str, str, str] | None = None
         """(user, session, id) of the request that is being answered."""
@@ -166,6 +170,8 @@ class Exchange:
             case Received(topic, payload):
                 route = topics.parse(topic)
                 if route.sender in self._core.revocations:
+                    for site in self._revoked.ask(now, route.sender, self._core.registry):
+                        self._out.append(Tell(route.sender, site, LAST_WORD))
                     raise WireError(f"{route.sender!r} is revoked", "revoked")
                 try:
                     self._receive(now, route, payload)

@@ -43,7 +43,7 @@ def test_a_revoked_node_is_out_within_five_seconds_and_its_task_is_placed_again(
             out_s = time.monotonic() - began
             moved = fleet.until(client, job, lambda status: server(status)["node"] != node and server(status)["live"], "new place of the server")
             placed_s = time.monotonic() - began
-            assert heard.next(Connected).refused == (casts,)
+            assert (again := heard.next(Connected)).refused == (casts,) and again.barred
         fleet.whole_round(client, job, 3)
         assert f"{node}: revoked, and removed from {job}; the broker has ended its connections" in capsys.readouterr().out
         with capsys.disabled():
@@ -55,6 +55,7 @@ def test_a_revoked_node_is_out_within_five_seconds_and_its_task_is_placed_again(
         until = time.monotonic() + PATIENCE_S
         while "is revoked" not in getattr(event := first_event(access), "why", ""):
             assert time.monotonic() < until, event
+        assert event.revoked
         assert isinstance(first_event(fleet.access("agent-1")), Connected)
         assert client.request("ping")["troubles"] == []
         assert [entry["what"] for entry in client.request("audit")["entries"] if entry["verb"] == "node.revoke"] == [node]

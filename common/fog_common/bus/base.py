@@ -18,6 +18,8 @@ class Connected:
     max_payload: int = 0
     refused: tuple[str, ...] = ()
     """Filters that the broker's access list refuses: no message arrives on them."""
+    barred: bool = False
+    """The access list refuses every filter, as it does for a revoked node. Only MQTT 5 tells this from a broker that is not ready."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +27,8 @@ class Disconnected:
     why: str
     refused: bool = False
     """A password or a certificate was not accepted, so that the next attempt will fail, too."""
+    revoked: bool = False
+    """The broker has proved who it is, and then said that this client's certificate is revoked."""
 
 
 @dataclass(frozen=True, slots=True)

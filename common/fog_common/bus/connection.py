@@ -30,7 +30,7 @@ from fog_common.bus.line import BusLine
 from fog_common.bus.seat import SoleSeat
 from fog_common.bus.sendqueue import Queued
 from fog_common.bus.subscriptions import Subscriptions
-from fog_common.bus.tls import check_plain_text, refusal, speaks_tls, tls_context
+from fog_common.bus.tls import check_plain_text, refusal, says_revoked, speaks_tls, tls_context
 from fog_common.errors import ConfigError
 
 log = logging.getLogger(__name__)
@@ -60,6 +60,8 @@ class ConnectionEnd(NamedTuple):
     why: str
     version: bool = False
     credentials: bool = False
+    revoked: bool = False
+    """See Disconnected.revoked."""
 
 
 @dataclass(slots=True)
@@ -243,7 +245,8 @@ class MqttConnection:
     def _lost(self) -> ConnectionEnd:
         """The end of a connection that the broker closed without a reason (mosquitto 2.0 gives none even under MQTT 5)."""
         if words := refusal(self._client.fault, self._options.config):
-            return ConnectionEnd("refused", f"{self._where} {words}", credentials=True)
+            # only here, after the handshake: anybody on the way could forge an alert during it
+            return ConnectionEnd("refused", f"{self._where} {words}", credentials=True, revoked=says_revoked(self._client.fault))
         if not self.answered_connect:
             return self._unanswered("closed the connection instead of answering")
         if not self._client.hung_up:
@@ -278,7 +281,7 @@ class MqttConnection:
             if (seat := self._options.seat) is not None:
                 line.publish(seat.topic, seat.claim, 1, False)
             refused = tuple(name for name in subscriptions.refused if seat is None or name != seat.topic)
-            line.emit(Connected(0 if line.max_payload == MQTT_MAX_PAYLOAD else line.max_payload, refused))
+            line.emit(Connected(0 if line.max_payload == MQTT_MAX_PAYLOAD else line.max_payload, refused, subscriptions.barred))
 
     def _feed(self) -> bool:
         """Hand messages to paho, up to AHEAD_BYTES, and write them. True if more could be sent at once."""

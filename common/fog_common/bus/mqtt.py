@@ -146,7 +146,7 @@ class MqttBus:
             stood_s, up = time.monotonic() - connection.up_at if up else 0.0, False
             wait_s = self._backoff.wait_s(end.ending, stood_s)
             log.warning("%s: %s; next attempt in %.1f s", f"connection lost after {stood_s:.0f} s" if stood_s else "no connection", end.why, wait_s)
-            self.line.emit(Disconnected(end.why, end.credentials))
+            self.line.emit(Disconnected(end.why, end.credentials, end.revoked))
             self.leave.asked.wait(wait_s)
         if up:
             self.line.emit(Disconnected("closed"))

@@ -22,6 +22,8 @@ class Subscriptions:
         """Filters that the broker refuses for good."""
         self.due_at = math.inf
         """Time of the next try."""
+        self._not_authorised: set[bool] = set()
+        """For each answer, whether it was a final refusal."""
         self._sent: dict[int, list[Change]] = {}
         self._again: list[Change] = []
         self._tries: dict[str, int] = {}
@@ -30,6 +32,11 @@ class Subscriptions:
     def settled(self) -> bool:
         """Whether every subscription is confirmed or refused for good."""
         return not self._sent and not self._again
+
+    @property
+    def barred(self) -> bool:
+        """Whether the access list has refused every subscription."""
+        return self._not_authorised == {True}
 
     def sent(self, packet: int, changes: list[Change]) -> None:
         """A SUBSCRIBE left. packet: its number."""
@@ -40,6 +47,7 @@ class Subscriptions:
         refused for good now."""
         gone = []
         for change, final in zip(self._sent.pop(packet, []), refusals, strict=False):
+            self._not_authorised.add(bool(final))
             if final is None:
                 continue
             tries = self._tries[change[0]] = self._tries.get(change[0], 0) + 1

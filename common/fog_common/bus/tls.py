@@ -85,6 +85,11 @@ def refusal(error: BaseException | None, config: BrokerConfig) -> str:
     return words.format(certificate=config.tls_cert)
 
 
+def says_revoked(error: BaseException | None) -> bool:
+    """Whether the error is the other side's alert that this side's certificate is revoked."""
+    return str(getattr(error, "reason", "")).endswith("ALERT_CERTIFICATE_REVOKED")
+
+
 def _flaw(error: ssl.SSLCertVerificationError, config: BrokerConfig) -> str:
     code, today = error.verify_code, time.strftime("%Y-%m-%d")
     if code in _UNKNOWN_ISSUER and config.tls_ca:

@@ -338,6 +338,8 @@ class Desired(Struct, frozen=True, tag="Desired"):
     """Tables of jobs in `paused` that the node does not hold yet. It stores them, and starts no worker."""
     ended: Annotated[tuple[JobEnd, ...], Meta(max_length=MOST_ENDS)] = ()
     """Ends of jobs of which the node has a worker or a table. It stores them."""
+    revoked: bool = False
+    """The node is revoked, and stops serving."""
 
 
 class Probe(Struct, frozen=True, tag="Probe"):

@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec.structs import replace
 
 from fog_common.wire.api.states import PLACED
+from fog_common.wire.messages import Desired
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.lifecycle.settling import Settling
 from fog_coordinator.lifecycle.watchdog import Watchdog
 from fog_coordinator.serving.members import review
+from fog_coordinator.state.effects import Tell
 from fog_coordinator.state.jobs import Job
+
+LAST_WORD: Final = Desired(0, "", revoked=True)
+"""What a revoked node is told, so that an honest one stops. An agent takes it for the word of a later coordinator process, and so
+ignores any Desired that is still on its way."""
 
 
 def revoke(now: float, name: str, operator: str, docket: Docket, watchdog: Watchdog) -> None:
@@ -21,6 +29,7 @@ def revoke(now: float, name: str, operator: str, docket: Docket, watchdog: Watch
     if (node := registry.get(name)) is not None:
         if node.holder is not None:
             docket.revocations.issued(node.holder)
+        docket.out.emit(Tell(name, node.profile.site, LAST_WORD))
         registry.shut_out(now, node)
         docket.out.write(node.row())
         watchdog.node_changed(now, node)

@@ -74,6 +74,7 @@ ENDINGS: dict[str, Callable[[ServingWorld], object]] = {
     "stop": lambda world: world.do("job.stop", job="s"),
     "pause": lambda world: world.do("job.pause", job="s"),
     "drain": lambda world: world.do("node.drain", node=NODE),
+    "revoke": lambda world: world.do("node.revoke", node=NODE),
 }
 
 
@@ -169,6 +170,7 @@ def test_a_training_job_waits_for_the_coordinator_and_then_finishes():
     world.finished()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fallback", [True, False])
 def test_the_entry_of_a_split_model_answers_alone_if_it_has_the_fallback(fallback: bool):
     world = SplitWorld().split("c1", fallback=fallback)

@@ -59,6 +59,7 @@ def test_members_drop_its_frames_and_its_copies_move():
     world, job = running()
     state = world.coordinator.core.book[job].job
     node = state.buddies["server"]
+    world.nodes[node].core.on_message = lambda *_: None  # a thief's agent does not stop when it is told to
     world.coordinator.ask(RevokeNode(node))
     assert node not in state.buddies.values() and state.buddies["server"] and all(node not in places for places in state.saves.values())
     assert [live for place, live in seats(world, job).values() if place == node] == [False]

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 
 from fog_agent.assignments import Stored
 from fog_agent.core import AgentCore
 from fog_agent.effects import Forget, SaveIncarnation, Speak, StopWorker, StoreEnds, StoreTable
+from fog_agent.exchange import AgentExchange
 from fog_agent.remains import FORGET_S
 from fog_agent.supervisor import CANNOT_START
+from fog_common.bus.base import BusEvent, Connected, Disconnected
 from fog_common.files.store import stored_file
 from fog_common.wire.grant import KeyGrant
 from fog_common.wire.held import MOST_ENDS, HeldJob, JobEnd, Pause
 from fog_common.wire.messages import Announce, Desired, DesiredJob, Identify
 from fog_common.wire.serving import Deployment, Export, Release
+from fog_coordinator.lifecycle.revoking import LAST_WORD
 from support.agent_core import COORDINATOR, desired, fresh, heartbeat, kinds, wanted
 from support.serving import SIGNATURE
 
@@ -90,3 +94,34 @@ def test_a_node_serves_although_its_disk_does_not_take_the_incarnation():
     core.on_timer(3.0)
     (second,) = [effect for effect in core.take() if isinstance(effect, SaveIncarnation)]
     assert not second.needed and second.incarnation > 3
+
+
+@pytest.mark.parametrize(
+    ("event", "stops"),
+    [
+        (Connected(refused=("a", "b"), barred=True), True),
+        (Disconnected("revoked", refused=True, revoked=True), True),
+        (Connected(refused=("a",)), False),
+        (Disconnected("expired", refused=True), False),
+    ],
+)
+def test_a_node_that_the_broker_shuts_out_stops_serving_until_a_coordinator_tells_it_again(event: BusEvent, stops: bool):
+    core = restarted(service(), PAUSED)
+    writes(core, Desired(1, "c1", (service(),), paused=("a",)))
+    AgentExchange("main", core).on_bus(3.0, event)
+    assert [each for each in core.take() if isinstance(each, StopWorker | StoreTable)] == ([StoreTable("s", None), StopWorker("s")] if stops else [])
+    core.on_connected(4.0)
+    core.on_timer(3.5)
+    assert heartbeat(core, 8.0).desired == (0 if stops else 1)  # so that the coordinator repeats it
+
+
+def test_a_revocation_counts_during_a_shutdown_too():
+    core = restarted(service())
+    core.on_stop(2.0)
+    assert writes(core, LAST_WORD) == [StoreTable("s", None)]
+
+
+def test_no_late_message_undoes_a_revocation():
+    core = restarted(service())
+    writes(core, desired(7, service()))
+    assert writes(core, LAST_WORD) == [StoreTable("s", None)] and writes(core, desired(8, service())) == []
