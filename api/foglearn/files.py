@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import io
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -16,8 +17,10 @@ from fog_common.files.fetch import FileFetch
 from fog_common.files.folder import FileFolder
 from fog_common.files.sealed import PieceOpener, PieceSeal, PieceTerms
 from fog_common.files.sending import PieceSender
+from fog_common.files.sizes import check_size
 from fog_common.files.store import FileStore
 from fog_common.wire import topics
+from fog_common.wire.api.files import MOST_FILE_BYTES
 from fog_common.wire.api.verbs import OpenFile, PutFile, ReadUpload
 from fog_common.wire.pieces import PieceLack
 from fog_common.wire.serving import StoredFile
@@ -30,11 +33,24 @@ REOPEN_S: Final = 3.0
 """Silence after which a download asks for the file again: a coordinator that has restarted does not know the session."""
 
 
+def check_upload(file: Path) -> None:
+    """ConfigError unless this is a file that the coordinator would take by its size. Nothing is read."""
+    try:
+        check_size(file, MOST_FILE_BYTES)
+    except FileNotFoundError:
+        raise ConfigError(f"{file}: no such file") from None
+    except OSError as error:
+        hint = "; push the shards of a larger model under separate names" if error.errno == errno.EFBIG else ""
+        raise ConfigError(f"{file} cannot be pushed: {error.strerror}{hint}") from None
+
+
 def upload(client: Client, source: bytes | Path) -> StoredFile:
     """Hand a file to the coordinator, which keeps it for an hour unless a request claims it. Needs the role submit.
 
     ConfigError if it cannot be read or is too large; FogError if the coordinator cannot store it; TimedOut if the transfer stalls.
     """
+    if isinstance(source, Path):
+        check_upload(source)
     try:
         with open(source, "rb") if isinstance(source, Path) else io.BytesIO(source) as stream:
             return _upload(client, stream)

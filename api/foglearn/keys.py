@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from fog_common import signing
 from fog_common.errors import ConfigError
+from fog_common.files.sizes import MOST_SECRET_BYTES, read_at_most
 from foglearn.settings import config_home
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ def read_key(given: Path | str | None) -> Ed25519PrivateKey:
         return getpass.getpass(f"Passphrase of {path}: ") if sys.stdin.isatty() else ""
 
     try:
-        return signing.private_key(path.read_bytes(), passphrase)
+        return signing.private_key(bytes(read_at_most(path, MOST_SECRET_BYTES)), passphrase)
     except OSError as error:
         hint = "`fogctl model key --new` makes one, and --key FILE or $FOGLEARN_SIGNING_KEY names another (on the demo, use the one that it printed)"
         raise ConfigError(f"key {path}: {error.strerror}; {hint}") from None

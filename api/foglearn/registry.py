@@ -26,7 +26,7 @@ from fog_common.wire.modules import ShippedModule
 from fog_common.wire.projects import pinned_project
 from fog_common.wire.serving import Export, Precision
 from foglearn.client import Client
-from foglearn.files import download, upload
+from foglearn.files import check_upload, download, upload
 from foglearn.following import poll
 from foglearn.keys import read_key
 from foglearn.module_source import read_source
@@ -72,7 +72,7 @@ class Registry:
             NAME:N. A file that is a version of this model already keeps its number.
 
         Raises:
-            ConfigError: The file cannot be read or fails the check.
+            ConfigError: The file cannot be read, has more than 2 GiB, or fails the check.
         """
         path = Path(file).expanduser()
         if weights or is_base(path):
@@ -182,12 +182,11 @@ def model_name(file: Path, given: str) -> str:
 def model_source(file: Path, given: Supplied | None = None, note: Callable[[str], None] = warnings.warn) -> Path | bytes:
     """What is uploaded for a file: the file itself if it describes its model, otherwise its weights with the card that they lack.
 
-    note: gets what had to be assumed for the card. ConfigError for a missing file or another suffix; errors as of `file_card`.
+    note: gets what had to be assumed for the card. ConfigError for another suffix; errors as of `check_upload` and `file_card`.
     """
     if file.suffix not in (".onnx", ".safetensors"):
         raise ConfigError(f"{file}: expected a .onnx or .safetensors file")
-    if not file.is_file():
-        raise ConfigError(f"{file}: no such file")
+    check_upload(file)
     if file.suffix == ".onnx":
         return file
     from fog_learning.models.card import stored_card
@@ -235,13 +234,14 @@ def check_base(file: Path) -> None:
     """Raise ConfigError unless the file is whole safetensors within the limits. Only its header is read."""
     from fog_learning.models.result_file import mapped
 
+    check_upload(file)
     try:
         if not tensors.unpack(mapped(file)):
             raise ConfigError(f"{file} holds no tensor")
     except OSError as error:
         raise ConfigError(f"{file}: {error.strerror}") from None
     except WireError as error:
-        raise ConfigError(f"{file} cannot be pushed as weights: {error}; expected a whole .safetensors file of at most 2 GiB") from None
+        raise ConfigError(f"{file} cannot be pushed as weights: {error}; expected a whole .safetensors file") from None
 
 
 def push_weights(client: Client, name: str, file: Path) -> Pushed:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from fog_common import config
 from fog_common.bus.base import BrokerConfig
 from fog_common.errors import ConfigError
+from fog_common.files.sizes import MOST_SECRET_BYTES, read_text
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.files import located
 from fog_common.ids import Id, checked_id
@@ -64,7 +65,7 @@ def config_home() -> Path:
 
 def _first_line(path: str) -> str:
     try:
-        text = Path(path).expanduser().read_text(encoding="utf-8").strip()
+        text = read_text(Path(path).expanduser(), MOST_SECRET_BYTES).strip()
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"password file {path}: cannot read: {error}") from None
     if not text or "\n" in text:

@@ -17,6 +17,7 @@ from fog_agent.identity.asking import Asking, check_valid, one_time_broker
 from fog_common import config
 from fog_common.editing import keys_in, replaced
 from fog_common.errors import ConfigError, Refused
+from fog_common.files.sizes import read_text
 from fog_common.identity.files import located
 from fog_common.identity.invitation import Invitation
 from fog_common.identity.keys import PrivateKey, certificate_text, key_text, new_key, read_key
@@ -64,7 +65,7 @@ def join(invitation: Invitation, path: Path, keep_broker: bool = False, prefix: 
 def _present_text(path: Path) -> str:
     with _files(path):
         try:
-            return path.read_text(encoding="utf-8-sig")
+            return read_text(path, config.MAX_BYTES)
         except FileNotFoundError:
             return ""
 

@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 
 from fog_common.errors import ConfigError
+from fog_common.files.sizes import MOST_SECRET_BYTES, read_text
 
 
 def credential_path(name: str) -> Path:
@@ -17,7 +18,7 @@ def credential(name: str, key: str) -> str:
     """The file's text without its line end. ConfigError, which names the configuration's `key`, if it cannot be read."""
     path = credential_path(name)
     try:
-        return path.read_text(encoding="utf-8").strip("\r\n")
+        return read_text(path, MOST_SECRET_BYTES).strip("\r\n")
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"{key}: cannot read {path}: {error}") from None
 

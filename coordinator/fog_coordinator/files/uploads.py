@@ -10,10 +10,9 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.files.fetch import FileFetch
 from fog_common.files.sealed import PieceTerms
 from fog_common.files.store import FileStore
-from fog_common.wire.api.files import UploadState
+from fog_common.wire.api.files import MOST_FILE_BYTES, UploadState
 from fog_common.wire.serving import StoredFile
 
-MOST_FILE_BYTES: Final = 2 << 30
 MOST_AT_ONCE: Final = 8
 MOST_UNCLAIMED: Final = 100
 MOST_UNCLAIMED_BYTES: Final = 4 * MOST_FILE_BYTES

@@ -11,6 +11,7 @@ import numpy as np
 from msgspec import Struct
 
 from fog_common.errors import ConfigError, FogError
+from fog_common.files.sizes import check_size
 from fog_common.formats import FormatError
 from fog_common.wire import tensors
 from fog_learning.job.weights import local_name
@@ -62,6 +63,7 @@ def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) ->
         )
         raise ConfigError(f"model.weights {name} {where}; put the same file on every node of the job")
     try:
+        check_size(file, tensors.TensorLimits().max_bytes)
         content = file.read_bytes()
         metadata = tensors.metadata(content)
         check_mark(f"model.weights {name}: {file}", metadata)

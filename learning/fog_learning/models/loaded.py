@@ -11,9 +11,11 @@ from msgspec import UNSET
 from torch import Tensor, nn
 
 from fog_common.errors import ConfigError, Refused, WireError
+from fog_common.files.sizes import read_at_most
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.inputs import Inputs
 from fog_common.wire.modules import ShippedModule
+from fog_common.wire.tensors import TensorLimits
 from fog_learning.backend.frozen import FrozenBase
 from fog_learning.backend.stored import fitted, load_weights, places
 from fog_learning.job.weights import local_name
@@ -145,7 +147,7 @@ def load(
     """
     path, own = str(path), own_path(Path(path), node) if Path(path).name else Path(path)
     try:
-        content = bytearray(Path(path).read_bytes())
+        content = read_at_most(Path(path), TensorLimits().max_bytes)
     except OSError as error:
         if not (own.parent.suffix == ".nodes" and own.parent.is_dir()):
             raise ConfigError(f"{path} cannot be read: {error.strerror}") from None

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError, WireError
+from fog_common.files.sizes import check_size
 from fog_common.formats import check_json_format
 from fog_common.ids import is_id
 from fog_common.wire import tensors
@@ -122,7 +123,8 @@ def check_replaceable(path: Path) -> None:
 
 
 def mapped(path: Path) -> memoryview:
-    """Map a file into memory, so that looking at its header reads no weights. Raises OSError if it cannot be opened."""
+    """Map a file into memory, so that looking at its header reads no weights. Raises OSError if it cannot be opened, or is too large."""
+    check_size(path, tensors.TensorLimits().max_bytes)
     with path.open("rb") as file:
         return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if path.stat().st_size else b"")
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Final, Literal
 
 from msgspec import Struct
+
+MOST_FILE_BYTES: Final = 2 << 30
+"""Of a file that the coordinator takes."""
 
 
 class UploadState(Struct, frozen=True, kw_only=True):
