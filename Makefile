@@ -1,4 +1,4 @@
-# Targets: setup demo check test docs test-tutorials test-flower test-models test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean.
+# Targets: setup demo check test docs test-tutorials test-flower test-openvino test-models test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean.
 # All work in a fresh clone. `make demo` installs only what the demo needs into .venv; `make setup` and the other targets add the rest.
 #
 #   make setup PYTHON=python3.12                 another interpreter (3.11 or newer)
@@ -37,7 +37,7 @@ TORCH ?=
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-tutorials test-flower test-models test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean
+.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-tutorials test-flower test-openvino test-models test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean
 
 help:
 	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
@@ -47,6 +47,7 @@ help:
 	@echo "make docs    regenerate the reference and the plots in docs, and build the site into build/site"
 	@echo "make test-tutorials  type the commands of the tutorials against the demo's fleet"
 	@echo "make test-flower  install Flower into build/flower, and run its clients as Learners"
+	@echo "make test-openvino  install ONNX Runtime's OpenVINO build into build/openvino, and serve through it"
 	@echo "make test-models  install transformers and peft, and run the tests that download a pretrained model (DistilBERT, 268 MB)"
 	@echo "make test-floors  install the oldest versions that pyproject.toml allows into build/floors; train, serve and export with them"
 	@echo "make digests BASE=COMMIT  run small seeded jobs of every method with this tree and that commit, and compare the weights"
@@ -112,6 +113,14 @@ build/flower/.ready: tests/flower/requirements.txt
 test-flower: $(READY) build/flower/.ready
 	FOGLEARN_PYTHON=$(CURDIR)/build/flower/bin/python $(BIN)/python -m pytest --tier chaos tests/flower $(ARGS)
 
+# this build replaces the module onnxruntime, so it gets a folder of its own, which comes first on the path
+build/openvino/.ready: tests/openvino/requirements.txt | $(READY)
+	$(BIN)/python -m pip install --quiet --upgrade --no-deps --target build/openvino $(PIP_ARGS) -r $<
+	@touch $@
+
+test-openvino: $(READY) build/openvino/.ready
+	ORT_DISABLE_TELEMETRY=1 PYTHONPATH=$(CURDIR)/build/openvino $(BIN)/python -m pytest --tier chaos tests/openvino $(ARGS)
+
 test-models: $(READY)
 	$(BIN)/python -m pip install --quiet -c constraints.txt $(PIP_ARGS) -e '.[models]'
 	HF_HUB_DISABLE_TELEMETRY=1 $(BIN)/python -m pytest --tier chaos tests/models $(ARGS)
@@ -140,6 +149,7 @@ chaos: $(READY)
 	$(BIN)/python -m bench.chaos --minutes 25 --first $(SEED) $(ARGS)
 	$(BIN)/python -m bench.chaos --team --singles 1 --first $(SEED)
 	$(BIN)/python -m bench.chaos.serving
+	$(BIN)/python -m bench.chaos.serving.restart
 	$(PYTEST) -n auto --tier chaos tests/unit tests/integration tests/compat
 	$(BIN)/python -m pytest --tier chaos $(LIVE)
 
