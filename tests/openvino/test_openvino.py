@@ -109,8 +109,8 @@ def test_a_node_serves_through_it_and_goes_on_when_its_process_is_killed(tmp_pat
             accelerated, said = scores(), "provider openvino (cuda: the installed build of ONNX Runtime lacks it)"
             assert said in fogctl("job", "status", "s") and said in fogctl("node", "show", MEMBER)
             assert json.loads(fogctl("node", "show", MEMBER, "--json"))["data"]["workers"][0]["provider"] == "openvino"
-            (worker,) = fleet.workers_of(MEMBER)
-            (provider,) = children(worker)
+            worker, provider = fleet.workers_of(MEMBER)
+            assert children(worker) == [provider]
             os.kill(provider, signal.SIGSEGV)
             assert scores() == pytest.approx(accelerated, abs=1e-5)
             until("cpu")
