@@ -3,7 +3,7 @@
     python -m bench.lean_clusters fog --seeds 0 1 2 --up none '{ternary: 0.01}'
 
 Prints one JSON line a run. A first job finds the round that reaches the target; the bytes are those of all nodes in a second job, which ends
-with that round and rates only its result.
+with that round and evaluates only its result. Under `gossip` the first job's accuracy is one peer's, and the second's that of the peers' mean.
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ def measure(method: str, up: Any, partition: str, target: float, seed: int, roun
             return {"up": up, "seed": seed, "rounds": None, "best": max((record["accuracy"] or 0.0 for record in status["history"]), default=None)}
     world = Simulation(FLEETS[method], SLOW, torch_backend, seed=seed)
     name = world.submit({**job, "train": {**job["train"], "rounds": reached}, "evaluation": {"every": reached}})
-    return {"up": up, "seed": seed, "rounds": reached, "bytes": world.run(name, 1e6)["byte_parts"]}
+    status = world.run(name, 1e6)
+    return {"up": up, "seed": seed, "rounds": reached, "accuracy": status["metrics"]["accuracy"], "bytes": status["byte_parts"]}
 
 
 def main() -> None:

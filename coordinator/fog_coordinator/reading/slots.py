@@ -5,12 +5,13 @@ Nodes tell these numbers: one that cannot be true counts as unknown.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from statistics import median
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
-from fog_common.wire.api.slots import AdaptedRating, NodeRatings, OwnModelShown, PairsShown, SlotRounds, SlotShown
+from fog_common.runtime.machine import RoundRecord
+from fog_common.wire.api.slots import AdaptedRating, EvaluatedPeer, NodeRatings, OwnModelShown, PairsShown, PeerModelShown, SlotRounds, SlotShown
 from fog_common.wire.own_models import owner_names
 from fog_common.wire.pairs import pair_matrix
 from fog_coordinator.reading.headline import headline
@@ -18,6 +19,7 @@ from fog_coordinator.state.book import Entry
 from fog_coordinator.state.history import History, times_named
 from fog_coordinator.state.jobs import Job
 from fog_learning.rounds.adapting import adapted_name
+from fog_learning.rounds.origin import one_peer, parts_of
 from fog_learning.rounds.rating import OWN, credible
 from fog_learning.training.counts import LARGEST
 
@@ -78,6 +80,17 @@ def own_models(job: Job) -> tuple[OwnModelShown, ...]:
         else OwnModelShown(slot=slot, node=names[slot], digest=model.digest)
         for slot, model in job.own.items()
     )
+
+
+def peer_models(job: Job, nodes: Mapping[int, str]) -> tuple[PeerModelShown, ...] | UnsetType:
+    """UNSET unless the result is the mean of the peers' models. nodes: by slot."""
+    return tuple(PeerModelShown(slot=slot, node=nodes[slot], part=part) for slot, part in parts_of(job.numbers, nodes).items()) or UNSET
+
+
+def evaluated_peer(record: RoundRecord, nodes: Mapping[int, str]) -> EvaluatedPeer | UnsetType:
+    """UNSET unless the round has evaluated one peer's model. nodes: by slot."""
+    found = one_peer(record.numbers)
+    return UNSET if found is None or found[0] not in nodes else EvaluatedPeer(slot=found[0], node=nodes[found[0]], round=found[1])
 
 
 def slot_pairs(entry: Entry) -> PairsShown | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import accumulate, islice
 
 import msgspec
@@ -27,7 +27,7 @@ from fog_coordinator.reading.headline import absent_metrics, figures
 from fog_coordinator.reading.nodes import ago
 from fog_coordinator.reading.rows import rows_moved
 from fog_coordinator.reading.servers import abridged, serving_line, serving_shown
-from fog_coordinator.reading.slots import data_slots, node_ratings, own_models, slot_pairs
+from fog_coordinator.reading.slots import data_slots, evaluated_peer, node_ratings, own_models, peer_models, slot_pairs
 from fog_coordinator.reading.sources import sources
 from fog_coordinator.reading.usage import RoundSums, by_round, energy
 from fog_coordinator.reading.waits import Said, root_state, waits
@@ -86,7 +86,8 @@ def is_recent(job: Job, now: float) -> bool:
 def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
     entry, sent = core.book[job.id], job.sent()
     short = summary(core, now, job, whole=True)
-    slots = sorted(seat.slot for seat in job.seats if seat.slot >= 0)
+    slots = dict(sorted((seat.slot, seat.node) for seat in job.seats if seat.slot >= 0))
+    averaged = peer_models(job, slots)
     sums, owners = by_round(core, job), () if job.serves else data_slots(entry)
     return JobStatus(
         **msgspec.structs.asdict(short),
@@ -101,7 +102,7 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         watching=tuple(name for name in job.watching if (node := core.registry.get(name)) and node.online) if job.state in PLACED else (),
         tasks=_tasks(core, job),
         history=tuple(_round(item, sums[item.record.round], short.headline, slots) for item in _page(entry.history.after(after))),
-        metrics=_metrics(core, job),
+        metrics=without_parts(job.numbers) if averaged else _metrics(core, job),  # no figure of one peer's model may pass for the result's
         bytes=SentBytes(up=sent.up, down=sent.down, d2d=sent.d2d, cast=sent.cast, ctl=sent.ctl, total=sent.payload, ideal=job.ideal_bytes()),
         byte_parts=_byte_parts(core, job),
         energy_j=energy(job),
@@ -114,6 +115,7 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         own_models=own_models(job),
         pairs=slot_pairs(entry),
         class_metrics=class_metrics(job),
+        peer_models=averaged,
         spec=job.spec,
         budgets=tuple(use.body() for use in uses(core, job, now)),
         buddies=dict(job.buddies),
@@ -260,8 +262,8 @@ def _page(rounds: list[ClosedRound]) -> list[ClosedRound]:
     return first[: bisect_right(list(accumulate(len(item.record.order) for item in first)), MAX_ORDER)]
 
 
-def _round(item: ClosedRound, sums: RoundSums, figures: tuple[Figure, ...], slots: Sequence[int]) -> RoundShown:
-    """slots: of the whole job."""
+def _round(item: ClosedRound, sums: RoundSums, figures: tuple[Figure, ...], slots: Mapping[int, str]) -> RoundShown:
+    """slots: of the whole job, with their nodes."""
     record = item.record
     absent = (slot for slot in slots if record.slots and not Slots.in_bits(slot, record.slots) and not Slots.in_bits(slot, record.unchosen))
     return RoundShown(
@@ -273,6 +275,7 @@ def _round(item: ClosedRound, sums: RoundSums, figures: tuple[Figure, ...], slot
         absent=() if record.updates == len(slots) else tuple(islice(absent, MAX_ABSENT)),
         order=record.order,
         numbers={**dict.fromkeys((figure.name for figure in figures), None), **without_parts(record.numbers)},
+        evaluated_peer=evaluated_peer(record, slots),
     )
 
 

@@ -20,6 +20,7 @@ MOST_NUMBERS: Final = 100
 COSTS: Final = ("updates", "examples", "cumulative_seconds", "round_bytes", "cumulative_bytes", "round_joules", "cumulative_joules")
 REMARKS: Final = ("counted", "energy_source")
 SPREAD: Final = "~ reports were lost; their sums are divided evenly over these rounds"
+ONE_PEER: Final = "rounds before the last evaluate one peer's model; the result is the mean of the peers' last models"
 
 
 def numbers_of(entry: RoundShown) -> dict[str, float | None]:
@@ -83,6 +84,13 @@ def history_lines(status: JobStatus) -> list[str]:
         )
         for entry in status.history
     ]
+    if single := any(entry.evaluated_peer for entry in status.history):
+        columns = (*columns, "evaluated")
+        rows = [(*row, _evaluated(entry)) for row, entry in zip(rows, status.history, strict=True)]
     notes = [f"energy counts training only ({status.energy_j.source})"] if status.energy_j.source else []
     notes += [SPREAD] if any(entry.counted == "spread" for entry in status.history) else []
-    return [*listing(columns, rows, ("energy so far", "bytes so far", "updates")), *notes]
+    return [*listing(columns, rows, ("energy so far", "bytes so far", "updates")), *notes, *([ONE_PEER] if single else [])]
+
+
+def _evaluated(entry: RoundShown) -> str:
+    return f"{peer.node}, round {peer.round}" if (peer := entry.evaluated_peer) else "-"

@@ -6,12 +6,19 @@ from collections.abc import Mapping
 from statistics import fmean
 from typing import Final
 
-from fog_common.wire.api.jobs import JobStatus
+from fog_common.wire.api.jobs import JobStatus, RoundShown
 from fog_common.wire.api.slots import SlotShown
 from fog_common.wire.own_models import LACKS
 from fogctl.show.output import figure_text, label, listing
 
 NAMED: Final = 8
+LEFT_OUT: Final = {
+    "away": "the node was offline",
+    "silent": "it did not arrive within method.wait_s",
+    "refused": "it does not fit the job's model, or is not finite",
+    "untrained": "the node had no model that it had trained",
+}
+"""Why a result lacks a peer's model."""
 
 
 def slot_lines(status: JobStatus) -> list[str]:
@@ -79,6 +86,22 @@ def node_rows(status: JobStatus) -> list[tuple[str, str]]:
         rows.append(("personalised models", f"of {there} of {len(status.own_models)} nodes in the result"))
     lacks = {model.node: LACKS[model.lack] for model in status.own_models if model.lack is not None}
     return [*rows, *(("not in the result", f"the model of {text}") for text in by_reason(lacks))]
+
+
+def peer_rows(status: JobStatus) -> list[tuple[str, str]]:
+    """Rows for the summary that say whose models the figures are of, where each peer has its own."""
+    if not status.peer_models:
+        newest = next((entry for entry in reversed(status.history) if entry.evaluated_peer), None)
+        return [("evaluated", evaluated_text(newest))] if newest else []
+    lacks = {model.node: LEFT_OUT[model.part] for model in status.peer_models if model.part != "averaged"}
+    held = sum(model.part == "averaged" for model in status.peer_models)
+    mean = f"the mean of the last models of {held} of {len(status.peer_models)} peers, weighted by examples"
+    return [("result", mean), *(("not in the result", f"the model of {text}") for text in by_reason(lacks))]
+
+
+def evaluated_text(entry: RoundShown) -> str:
+    """'the model of pi-2 after round 6'; '' unless the round has evaluated a single peer's model."""
+    return f"the model of {peer.node} after round {peer.round}" if (peer := entry.evaluated_peer) else ""
 
 
 def by_reason(reasons: Mapping[str, str]) -> list[str]:

@@ -18,11 +18,11 @@ from fog_common.wire.api.states import ENDED, FAILED, FINISHED, PAUSED, PREPARIN
 from fog_common.wire.text import gist
 from fogctl.show.classes import class_lines
 from fogctl.show.heat_map import heat_map_lines
-from fogctl.show.history import unnamed_figures
+from fogctl.show.history import ONE_PEER, unnamed_figures
 from fogctl.show.output import Output, aligned, duration, figure_text, label, listing, size, step_time, visible, write
 from fogctl.show.rows import moved_rows
 from fogctl.show.servers import server_lines
-from fogctl.show.slots import adaptation_rows, node_rows, participation_rows
+from fogctl.show.slots import adaptation_rows, evaluated_text, node_rows, participation_rows, peer_rows
 from fogctl.show.sources import source_rows
 from fogctl.show.usage import bytes_so_far, energy_rows, joules_text, part_rows
 
@@ -140,6 +140,8 @@ class Watch:
         parts: list[RenderableType] = [head]
         if table.rows:
             parts.append(table)
+        if any(entry.evaluated_peer for entry in self._history[-self.rounds_shown :]):
+            parts.append(visible(ONE_PEER, style="dim"))
         if status.state == FAILED:  # the error that follows has the reason
             return Group(*parts)
         parts += [visible(_wait_line(wait), style="yellow") for wait in status.waits[:WAITS_SHOWN]]
@@ -156,7 +158,7 @@ def learning_rows(status: JobStatus, details: bool = True) -> list[tuple[str, st
     unnamed = [] if status.spec.get("learner", {}).get("metrics") else unnamed_figures(status)
     known = [(figure, status.metrics.get(figure.name)) for figure in (*status.headline, *unnamed)]
     rows = [(figure.title, figure_text(value, figure.unit)) for figure, value in known if value is not None]
-    return [*rows, *node_rows(status), *source_rows(status.sources, status.headline, details), *adaptation_rows(status)]
+    return [*rows, *peer_rows(status), *node_rows(status), *source_rows(status.sources, status.headline, details), *adaptation_rows(status)]
 
 
 def summary(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
@@ -272,6 +274,7 @@ def _task_state(task: TaskShown, status: JobStatus) -> str:
 def _round_line(entry: RoundShown, status: JobStatus) -> str:
     known = [(figure, entry.numbers.get(figure.name)) for figure in status.headline]
     figures = [f"{label(figure)} {figure_text(value, figure.unit)}" for figure, value in known if value is not None]
+    figures += [f"(evaluated {evaluated_text(entry)})"] if entry.evaluated_peer else []
     return "  ".join(
         [f"round {entry.round}/{status.rounds}", *figures, f"{entry.updates} updates", f"so far {bytes_so_far(entry)}, {duration(entry.wall_s)}"]
     )

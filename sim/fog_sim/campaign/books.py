@@ -18,6 +18,7 @@ from fog_learning.backend import shares_ops, standin_joint
 from fog_learning.backend.shares import SharesBackend
 from fog_learning.backend.standin import StandinBackend, Value, examples
 from fog_learning.job.sections import JobFile
+from fog_sim.campaign.last_models import LastModels, scores
 
 
 class Trained(NamedTuple):
@@ -165,13 +166,17 @@ class RingBook(SharesBackend):
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
         self.violations: list[str] = []
+        self._last = LastModels()
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> tuple[dict[str, Any], Numbers]:
+        if op == "evaluate":
+            return {}, scores(inputs["weights"])
         if op == "train":
             self._judge(f"what {task} trains from in round {numbers['round']}", inputs["weights"])
         outputs, gives = super().run(op, task, dict(inputs), dict(numbers))
         if op == "init":
             outputs["weights"] = [0.0, *[1.0 / shares_ops.SLOTS] * shares_ops.SLOTS]
+        self._last.ran(op, task, (outputs, gives))
         return outputs, gives
 
     def _judge(self, what: str, weights: list[float]) -> None:
@@ -182,7 +187,8 @@ class RingBook(SharesBackend):
         """Check the final weights of a finished job. status: as fogctl prints it."""
         self._judge("the final weights", self.decode(weights))
         wanted = len(list(slots))
-        return Verdict(self.violations, all(record["updates"] == wanted for record in status["history"]), frozenset())
+        violations = [*self.violations, *self._last.violations(status, self.decode(weights))]
+        return Verdict(violations, all(record["updates"] == wanted for record in status["history"]), frozenset())
 
 
 class JointBook(StandinBackend):

@@ -8,6 +8,7 @@ Ops are exact numbers (fog_sim.campaign.books), so that what is counted can be c
 - rounds are closed once each, in order; one that was shown as closed stays as it was, unless two nodes were away at once; if every update was counted in every round, the weights are the undisturbed run's, bit for bit;
 - nothing piles up: blobs, letters and events that a host holds are looked at every second;
 - in a compressed tree, what the root counted + residuals + named losses is what was computed; compressed peers mix with the same public copies;
+- the result of gossip is the weighted mean of the last models of the peers that the status names, and the final metrics are its own;
 - a row is in the model at most once, and none that arrived is lost;
 - a source of one model that has been back for a minute takes part again;
 - a trainer that has been back for a minute has the shared rows of all owners that consent to it, and of no others;
@@ -153,6 +154,8 @@ SIDEWAYS = Scenario(
     "sideways", {**TREE, "method": {**TREE["method"], **CLOSELY}}, CAMPUS, SITES, TreeBook, (*ON_NODES, *ON_FLEET, "cut_site"), slots=6
 )
 AROUND = Scenario("around", RING, tuple(uniform(4)), SLOW, RingBook)
+AROUND_BRIEFLY = replace(AROUND, name="around-briefly", job={**RING, "train": {"rounds": 3}}, nodes=(*uniform(4), CLOUD_2))
+"""It ends while faults still begin, so that they hit the collection of the result."""
 AROUND_CODED = Scenario("around-coded", {**RING, "compression": {"up": {"ternary": 0.1}}}, tuple(uniform(4)), SLOW, CopyBook)
 JOINED = Scenario("joined", JOINED_JOB, (*uniform(4), CLOUD_2), STEPPING, JointBook)
 MOVING = Scenario("moving", MOVING_JOB, (*uniform(4), CLOUD_2), STEPPING, RowBook, max_bytes=200_000)  # the model grows by every row
@@ -242,10 +245,11 @@ LEARNERS: Final = (
     ),
     replace(LEARNER, name="learner-ring", job=ON_A_RING),
     replace(LEARNER, name="learner-ring-coded", job={**ON_A_RING, "compression": {"up": {"ternary": 0.1}}}),
+    replace(LEARNER, name="learner-ring-federated", job={**ON_A_RING, "train": {"rounds": 3}, "evaluation": {"where": "federated"}}),
 )
 SCENARIOS: Final = (
     *(STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE),
-    *(BUFFERED, BUFFERED_CODED, AROUND_CODED, UPWARDS_CODED, SIDEWAYS_CODED, CODED, CODED_LATE, CODED_SAMPLED, CODED_AUTO),
+    *(BUFFERED, BUFFERED_CODED, AROUND_CODED, AROUND_BRIEFLY, UPWARDS_CODED, SIDEWAYS_CODED, CODED, CODED_LATE, CODED_SAMPLED, CODED_AUTO),
     SCHEDULED,
     OVER_AIR,
     *PERSONAL,

@@ -11,6 +11,7 @@ from fog_learning.backend.base import OpResult
 from fog_learning.job.sections import JobFile
 from fog_learning.ops.arrays import Array
 from fog_sim.campaign.books import Verdict
+from fog_sim.campaign.last_models import LastModels, scores
 from fog_sim.campaign.vectors import TOLERANCE, VectorBook
 
 
@@ -21,10 +22,14 @@ class CopyBook(VectorBook):
         super().__init__(job, slots, roster_size)
         self._copies: dict[bytes, list[Array]] = {}  # a share -> the copies that senders had behind it
         self.turns = 0
+        self._last = LastModels()
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+        if op == "evaluate":
+            return {}, scores(inputs["weights"])
         before = self._values(inputs["value"]) if op == "public_mix" else None
         outputs, gives = super().run(op, task, inputs, numbers)
+        self._last.ran(op, task, (outputs, gives))
         if before is not None:
             self._judge(task, self._values(outputs["value"]) - before, inputs, numbers, gives)
         if "public" in outputs and outputs["sent"] is not inputs.get("sent"):
@@ -49,4 +54,5 @@ class CopyBook(VectorBook):
         """status: as fogctl prints it."""
         wanted = len(list(slots))
         unmixed = [] if self.turns else ["no compressed turn has run"]
-        return Verdict([*self.violations, *unmixed], all(record["updates"] == wanted for record in status["history"]), frozenset())
+        violations = [*self.violations, *unmixed, *self._last.violations(status, self.decode(weights))]
+        return Verdict(violations, all(record["updates"] == wanted for record in status["history"]), frozenset())

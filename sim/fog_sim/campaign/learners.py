@@ -18,6 +18,7 @@ from fog_learning.methods import method_of
 from fog_learning.ops.arrays import Arrays
 from fog_sim.campaign import traced
 from fog_sim.campaign.books import Verdict
+from fog_sim.campaign.last_models import LastModels
 from fog_sim.replay import replay
 
 
@@ -36,6 +37,7 @@ class LearnerBook(LearnerBackend):
         self.trainings: set[tuple[int, int]] = set()
         """(slot, round) of every training that ran."""
         self.violations: list[str] = []
+        self._last = LastModels() if "peer" in self._roles else None
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
         super().assign(slots, roster_size, inputs)
@@ -51,6 +53,8 @@ class LearnerBook(LearnerBackend):
         if op in ("init", "first_reference") and self.job.compression is not None and self._slots.get(task, 0) % 2:
             inputs = {"first": Arrays({name: array + 1 for name, array in self.first_arrays().items()})}
         outputs, measured = super().run(op, task, inputs, numbers)
+        if self._last is not None and task:
+            self._last.ran(op, task, (outputs, measured))
         if op == "train" and task:
             slot, number = int(numbers["slot"]), int(numbers["round"])
             rounds, names = inputs["own"]["trainings"].T.tolist() if "own" in inputs else ([], [])
@@ -74,6 +78,8 @@ class LearnerBook(LearnerBackend):
                 resent = old == new and self.job.compression is not None  # a full residual leaves with the last training's metrics
                 if not resent and old not in self._began_with.get((slot, new), ()):
                     violations.append(f"slot {slot} counts in round {later} with a state that lacks its training of round {earlier}")
+        if self._last is not None:
+            violations += self._last.violations(status, self.decode(weights), lambda model: {"size": float(np.abs(model["w"]).mean())})
         if self.job.rounds is not None and self.job.compression is None:
             again = replay(self.job, self, [record["order"] for record in history])
             if self.decode(weights)["w"].tobytes() != again["w"].tobytes():

@@ -99,8 +99,8 @@ def test_compression_sends_no_untrained_tensor_that_stays_the_same(sections: dic
     """Even where whole models travel. The base has 170 kB, so one copy of it would be many times the payload."""
     sections = {**sections, **CODED, "evaluation": {"where": "none"}}
     tuned, head = Run(spec_of("Tuned", {"send_frozen": True}, **sections)), Run(spec_of("Head", **sections))
-    last_model = tuned.result.size_bytes if tuned.status["method"] == "gossip" else 0  # a peer sends it to the observer, uncoded
-    assert 0 < tuned.parts.payload - last_model <= 1.05 * head.parts.payload
+    last_models = tuned.result.size_bytes * len(tuned.status.get("peer_models", ()))  # each peer of gossip sends one to the observer, uncoded
+    assert 0 < tuned.parts.payload - last_models <= 1.05 * head.parts.payload
 
 
 @pytest.mark.parametrize("last", [3, 4])

@@ -13,7 +13,7 @@ from fog_common.wire.api.classes import ClassMetrics
 from fog_common.wire.api.plans import PlanReport, RowsStay, StepBytes
 from fog_common.wire.api.rows import RowsMoved
 from fog_common.wire.api.serving import ServingShown
-from fog_common.wire.api.slots import NodeRatings, OwnModelShown, PairsShown, SlotShown
+from fog_common.wire.api.slots import EvaluatedPeer, NodeRatings, OwnModelShown, PairsShown, PeerModelShown, SlotShown
 from fog_common.wire.inputs import Inputs, Scale
 from fog_common.wire.modules import ShippedModule
 from fog_common.wire.types import Whole
@@ -176,6 +176,8 @@ class RoundShown(Struct, frozen=True, kw_only=True):
     order: tuple[tuple[int, int, int], ...] = ()
     """Of an asynchronous round, as fog_common.wire.types.Order."""
     numbers: dict[str, float | None] = {}
+    evaluated_peer: EvaluatedPeer | UnsetType = UNSET
+    """Only where the round's evaluation is that of a single peer's model."""
 
 
 class JobSummary(Struct, frozen=True, kw_only=True):
@@ -258,6 +260,8 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     sealed: bool = False
     class_metrics: ClassMetrics | UnsetType = UNSET
     """The metrics by class of an ended job whose evaluation counted classes."""
+    peer_models: tuple[PeerModelShown, ...] | UnsetType = UNSET
+    """Only of an ended job whose result is the mean of its peers' models: whose models it holds, in the order of the slots."""
 
 
 class Submitted(Struct, frozen=True, kw_only=True):

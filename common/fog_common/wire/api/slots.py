@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from msgspec import Struct
 
 from fog_common.ids import Id
 from fog_common.wire.own_models import OwnLack
+
+PeerPart = Literal["averaged", "away", "silent", "refused", "untrained"]
+"""What became of a peer's last model: it is in the result; its node was offline; it did not come in time; it did not fit the job's model or was not
+finite; the peer had no model that it had trained."""
 
 
 class SlotRounds(Struct, frozen=True, kw_only=True):
@@ -70,6 +76,24 @@ class NodeRatings(Struct, frozen=True, kw_only=True):
     best_node: str
     nodes: dict[str, float]
     """By name, the worst first."""
+
+
+class EvaluatedPeer(Struct, frozen=True, kw_only=True):
+    """The one peer whose model a round has evaluated."""
+
+    slot: int
+    node: str
+    """The node that has the slot now."""
+    round: int
+    """The last round in which the peer had trained that model."""
+
+
+class PeerModelShown(Struct, frozen=True, kw_only=True):
+    """A peer's part in a result that is the mean of the peers' last models."""
+
+    slot: int
+    node: str
+    part: PeerPart
 
 
 class OwnModelShown(Struct, frozen=True, kw_only=True):

@@ -34,6 +34,9 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """With `compression`, how far a peer moves in one turn towards the compressed copies of its neighbours' models. Too large a step diverges. If it
     is left out, it is twice the fraction of `topk` or `ternary` but at most 0.5, 0.5 for `quantize` with 1 or 2 bits, and otherwise 1. With
     `lowrank`, you must set it."""
+    wait_s: Annotated[float, Meta(gt=0, le=86_400)] = 300.0
+    """How many seconds the observer waits for an online peer's last model, or for its part of a federated evaluation, before it goes on without it.
+    Four models travel at a time, so raise it if those take longer on your slowest link."""
 
 
 # -- messages ------------------------------------------------------------------------------
@@ -107,8 +110,10 @@ class AskModel(Struct, frozen=True, tag="Ask"):
 
 
 class Told(Struct, frozen=True, tag="Told"):
-    """Peer -> observer: the sender's present model. round: that of the request; at: that of the model."""
+    """Peer -> observer: the sender's present model. round: that of the request; at: the last in which the sender trained the model, 0 if it has not."""
 
     round: Round
     weights: Ref
     at: Round
+    examples: Whole = 0
+    """n of the sender; 0 from a release that does not tell it."""

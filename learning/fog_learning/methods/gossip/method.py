@@ -2,7 +2,8 @@
 
 Every peer trains on its own data, then averages with its neighbours for a few turns; each peer has a model of its own.
 Neighbours are chosen inside a site; neighbouring sites are linked by one pair of peers each (`clusters.graphs.over_sites`).
-The observer does not take part: it keeps the history, asks a peer for its model now and then to rate it, and hands out the result.
+The observer does not take part: it keeps the history, and asks one peer for its model now and then to evaluate it. The result is the mean of the
+peers' last models, weighted by their examples (`collection`), and the last round's evaluation is that of the result.
 
 A **crew** is the set of live peers (with their incarnations) and of dead links. If a neighbour is silent for `stall_s`, a peer asks for it
 through all peers; if the neighbour sent its share long ago, the link between the two is dead and is left out. Whenever the crew changes, all
@@ -19,7 +20,7 @@ hardly listen to its neighbours.
 
 The peers trust each other. A share that is not finite or does not fit the model is refused, and its link is left out; with `aggregation: {rule:
 clipped, clip: C}` a neighbour moves a model by a bounded step in each turn. But a hostile peer can end the job (`Halted`), cut links between
-others, and give the observer any model when it is asked for its own.
+others, and move the result by giving the observer any finite model of the right shape as its own.
 
 tracking (Liu et al. 2023, "Decentralized gradient tracking with local steps", K-GT with eta_s = 1): K local steps of lr on g_i + c_i from w_i
 to w_i', z_i = (w_i - w_i') / (K lr). The tracked quantity is n_i z_i: with a_i = n_i / y_i it is mixed as a_i z_i, and
@@ -29,7 +30,8 @@ changes, or a peer skips a round, all begin again with c_i = 0.
 compression: the peers exchange coded changes of public copies of their models (CHOCO-Gossip, `clusters.public`). The copies begin again in
 every meeting: at the first weights if all peers name the same digest, otherwise with one uncompressed turn.
 
-Ops: `init`, `train`, `evaluate` as in fedavg, `init` with the number `slot` gives `examples`, too; `pair` (with n = 1 and gain = a_i), `mix`, `settle`,
+Ops: `init`, `train`, `evaluate`, `evaluate_local`, `accumulate`, `mean` as in fedavg;
+`init` with the number `slot` gives `examples`, too; `pair` (with n = 1 and gain = a_i), `mix`, `settle`,
 `sketch` as in mixing.py; `spread` as in agreement.py. tracking: `train` takes `correction` (c_i; absent: 0) and the number `tracking`, its `weights`
 hold z_i, too; `track` takes settled, trained and correction, and the number gain, and gives weights (without z) and correction.
 """
@@ -46,6 +48,7 @@ from fog_learning.compression.descriptor import CODING_COPIES
 from fog_learning.job.checks import refuse_idle, refuse_rule
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.base import LOSS, RATING, Method, Role, ledger_of
+from fog_learning.methods.gossip.collection import WINDOW
 from fog_learning.methods.gossip.copies import check_copies, public_copies
 from fog_learning.methods.gossip.messages import AskModel, Halted, Here, Model, Plan, Report, Silent, Told
 from fog_learning.methods.gossip.observer import Observer
@@ -63,7 +66,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     if peer.role == RATER:
         return Rater()
     if peer.role == "observer":
-        return Observer(ledger=ledger_of(job), seed=job.seed, remote=RemoteRating.of(job, peer))
+        return Observer(ledger=ledger_of(job), seed=job.seed, remote=RemoteRating.of(job, peer), wait_s=plan.wait_s)
     mixing = Mixing(clip=job.averaging.clip or 0.0, copies=public_copies(job, plan, peer.slot))
     state = LearnerState.of(job, rounds=1)  # a peer repeats only the round that it has not finished
     return GossipPeer(plan=plan, me=peer.task, slot=peer.slot, seed=job.seed, rounds=job.train.rounds, mixing=mixing, state=state)
@@ -71,8 +74,6 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
 
 def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, Plan)
-    if job.evaluation.where == "federated":
-        raise ConfigError("evaluation.where: gossip evaluates the model of one peer; expected central or none, got federated")
     refuse_rule(job, "the peers of gossip")
     if plan.tracking and (job.train.optimizer != "sgd" or job.train.momentum):
         optimiser = job.train.optimizer if job.train.optimizer != "sgd" else f"momentum {job.train.momentum:g}"
@@ -97,12 +98,15 @@ METHOD = Method(
     source="Lian et al. 2017, Algorithm 1; tracking: Liu et al. 2023, Algorithm 1",
     plan=Plan,
     roles=(
-        Role("observer", Observer, bound="free", light=True, stateful=True, copies=2, talks_to=("peer", RATER)),
+        Role("observer", Observer, bound="free", light=True, stateful=True, copies=WINDOW + 3, talks_to=("peer", RATER), casts_to=("peer",)),
         Role("peer", GossipPeer, bound="slot", heritable=True, copies=6, talks_to=("peer", "observer"), casts_to=("peer",)),
         rater.role("observer"),
     ),
     messages=(Here, Silent, Model, Share, Report, Halted, AskModel, Told, *rater.MESSAGES),
-    ops=rows("init", "train", "track", "evaluate", "pair", "mix", "settle", "sketch", "spread", "first_reference", "public_pair", "public_mix"),
+    ops=(
+        *rows("init", "train", "track", "evaluate", "evaluate_local", "accumulate", "mean"),
+        *rows("pair", "mix", "settle", "sketch", "spread", "first_reference", "public_pair", "public_mix"),
+    ),
     root="observer",
     build=build,
     sections=("data", "train", "aggregation", "evaluation", "compression"),

@@ -33,6 +33,7 @@ from fog_common.runtime.slots import Slots
 from fog_learning.clusters.graphs import make_graph, metropolis, over_sites, without
 from fog_learning.clusters.mixing import Epoch, Mixing, Share
 from fog_learning.methods.gossip.messages import AskModel, Cut, Halted, Here, Instance, Model, Plan, Report, Silent, Told
+from fog_learning.rater.messages import ModelRated, RateModel
 from fog_learning.rounds.alarm import Alarm
 from fog_learning.rounds.conduct import MOST_EXAMPLES
 from fog_learning.rounds.learner_state import LearnerState
@@ -45,6 +46,7 @@ _OPS = {
     "mixed": "averaging",
     "settled": "averaging",
     "tracked": "averaging",
+    "evaluated": "the evaluation",
 }
 
 
@@ -107,6 +109,8 @@ class GossipPeer(Alarm, kw_only=True):
     metrics: Numbers | UnsetType = UNSET
     """A Learner's `train_NAME` of the last training."""
     state: LearnerState | UnsetType = UNSET
+    skipped: int = 0
+    """Rounds up to `done` that have passed since this peer last trained its model."""
 
     def react(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -139,12 +143,17 @@ class GossipPeer(Alarm, kw_only=True):
                 return self._mixed(self.mixing.hear(sender, share), now)
             case Delivered(sender, AskModel(number)):
                 if self.weights is not None:
-                    return [Send(sender, Told(number, self.weights, self.done))]
+                    return [self._tell(sender, number)]
                 self.asked[number] = sender
+            case Delivered(sender, RateModel(ticket, _, weights)) if sender == self.observer:
+                own = {"own": self.state.newest} if self.state and self.state.newest is not None else {}
+                return [Run("evaluate_local", {"weights": weights, **own}, ("evaluated", *ticket), {"slot": self.slot, "layers": ""})]
+            case Ran(("evaluated", instance, request), _, numbers):
+                return [Send(self.observer, ModelRated((int(instance), int(request)), numbers))]
             case Ran(("init",), refs, numbers):
                 self.weights, self.examples = refs.get("reference") or refs["weights"], int(numbers["examples"])
                 self.first = int(numbers.get("digest", 0))
-                told, self.asked = [Send(sender, Told(number, self.weights, self.done)) for number, sender in self.asked.items()], {}
+                told, self.asked = [self._tell(sender, number) for number, sender in self.asked.items()], {}
                 self.meeting = max(1, self.meeting)
                 return [*told, *self._announce(now)]
             case Ran(("trained", begun), refs, numbers) if begun == self.begun and self.phase == "training":
@@ -188,6 +197,10 @@ class GossipPeer(Alarm, kw_only=True):
     def _know(self, roster: tuple[Peer, ...]) -> None:
         self.peers = {peer.task: peer for peer in sorted(roster, key=lambda peer: peer.task) if peer.role == "peer"}
         self.observer = next((peer.task for peer in roster if peer.role == "observer"), self.observer)
+
+    def _tell(self, observer: str, number: int) -> Send:
+        assert self.weights is not None
+        return Send(observer, Told(number, self.weights, self.done - self.skipped, self.examples))
 
     # -- the crew has changed --------------------------------------------------------------
 
@@ -233,6 +246,7 @@ class GossipPeer(Alarm, kw_only=True):
             first, self.done = self.done + 1, target - 1
             trained = None if self.plan.tracking else self.input  # with tracking it holds z_i, too, and the step is lost
             self.weights, self.input = trained or self.weights, None
+            self.skipped = self.done - first + (0 if trained else self.skipped + 1)
             commands += self._report(Report(self.done, 0, Slots(), {}, first=first))
         givers = [name for name in self.peers if self.here[name].next == target and not self.here[name].new]
         strangers = [name for name in self.peers if self.here[name].new and target > 1]
@@ -280,6 +294,7 @@ class GossipPeer(Alarm, kw_only=True):
     def _train(self, now: float) -> list[Command]:
         if self.gift is not None:
             self.weights, self.new, self.gift, self.input = self.gift.weights, False, None, None
+            self.skipped = self.done
         if self.done >= self.rounds:
             self.phase, self.waits_since = "done", now
             return []
@@ -357,7 +372,7 @@ class GossipPeer(Alarm, kw_only=True):
         return [Run("sketch", {"value": self.mixing.value}, ("sketched", *self.mixing.epoch), numbers)]
 
     def _over(self, sketch: Ref | None, exact: bool, now: float) -> list[Command]:
-        self.done += 1
+        self.done, self.skipped = self.done + 1, 0
         self.input, self.gift, self.new, self.since = None, None, False, now
         self.mixing.value, self.mixing.sent = None, None
         numbers = {**({} if self.loss is None else {"loss": self.loss}), **(self.metrics or {})}

@@ -239,7 +239,7 @@ def test_a_model_over_several_sources_is_joined_once_their_parameters_have_come(
     assert [command.why for command in junction.stop("stopped", (), 2.0)] == ["stopped; there was no model yet"]
 
 
-def test_an_observer_asks_a_peer_for_its_model():
+def test_an_observer_asks_all_peers_for_their_models():
     from fog_common.runtime.machine import Close, Delivered, Peer, Ran, Send
     from fog_learning.methods.gossip.messages import Told
 
@@ -248,10 +248,13 @@ def test_an_observer_asks_a_peer_for_its_model():
     observer.ledger.round = 3
     for number in (1, 2, 3):
         observer.ledger.close(RoundRecord(number, float(number), numbers={"accuracy": 0.1}))
-    (ask,) = observer.stop("stopped", peers, 4.0)
-    assert isinstance(ask, Send) and ask.to in {"peer-0", "peer-1"}
+    assert [command.to for command in observer.stop("stopped", peers, 4.0) if isinstance(command, Send)] == ["peer-0", "peer-1"]
     weights = Blob("a" * 64, 10)
-    (rating,) = observer.step(Delivered(ask.to, Told(3, weights, 3)), 5.0)
+    for peer in peers:
+        observer.step(Delivered(peer.task, Told(3, Blob("b" * 64, 10), 3)), 5.0)
+    for op in ("like", "added", "added"):
+        observer.step(Ran(("result", op), {"weights": weights, "sum": weights}), 5.0)
+    (rating,) = observer.step(Ran(("result", "mean"), {"weights": weights}), 5.0)
     close, *_, finish = observer.step(Ran(rating.tag, numbers={"accuracy": 0.9, "loss": 0.1}), 6.0)
     assert isinstance(finish, Finish) and finish.refs == {"weights": weights} and finish.numbers["accuracy"] == 0.9
     assert close == Close(RoundRecord(3, 3.0, numbers={"accuracy": 0.9, "rated_loss": 0.1}))

@@ -30,7 +30,7 @@ def job(rounds: int = 3, evaluation: Evaluation = Evaluation(), **method: Any) -
 
 def _first(task: str, inputs: Any, numbers: Any) -> Any:
     """Shares that add up to 1 from the start: every mean of them does, too."""
-    return {"weights": [0.0, *[1 / SLOTS] * SLOTS]}, {"examples": examples(numbers["slot"])}
+    return {"weights": [0.0, *[1 / SLOTS] * SLOTS]}, {"examples": examples(numbers.get("slot", 0))}
 
 
 SHARES = {**OPS, "init": _first}
@@ -164,8 +164,6 @@ def test_a_peer_that_cannot_go_on_ends_the_job_with_its_reason():
 
 
 def test_what_gossip_cannot_do_is_refused():
-    with pytest.raises(ConfigError, match=r"evaluation\.where"):
-        resolve_method(job(evaluation=Evaluation(where="federated")))
     with pytest.raises(ConfigError, match="stragglers"):
         resolve_method(JobFile("x", {"name": "gossip"}, {"name": "mlp"}, stragglers=Stragglers(quorum=0.5)))
 
@@ -265,7 +263,7 @@ def test_a_peer_that_is_asked_for_its_model_before_it_has_one_answers_later():
     peer = method.build(job(), plan, peers[0])
     peer.step(Started(peers), 0.0)
     assert peer.step(Delivered("observer", AskModel(1)), 0.0) == []
-    assert Send("observer", Told(1, Handle("w"), 0)) in peer.step(Ran(("init",), {"weights": Handle("w")}, {"examples": 1.0}), 1.0)
+    assert Send("observer", Told(1, Handle("w"), 0, 1)) in peer.step(Ran(("init",), {"weights": Handle("w")}, {"examples": 1.0}), 1.0)
 
 
 # -- links that carry nothing ----------------------------------------------------------------

@@ -115,7 +115,7 @@ def test_a_peer_with_many_examples_that_trains_to_its_own_optimum_does_not_drive
 
     ops = {
         **OPS,
-        "init": lambda task, inputs, numbers: ({"weights": [0.0]}, counted(numbers["slot"])),
+        "init": lambda task, inputs, numbers: ({"weights": [0.0]}, counted(numbers.get("slot", 0))),
         "train": lambda task, inputs, numbers: ({"weights": [math.cos(numbers["slot"])]}, counted(numbers["slot"])),
     }
     schedule = Schedule(job(rounds=25, consensus={"graph": "ring", "turns": 1}), 16, ops, 0)
@@ -160,7 +160,7 @@ def _track(task: str, inputs: Any, numbers: Any) -> Any:
 
 QUADRATIC = {
     **OPS,
-    "init": lambda task, inputs, numbers: ({"weights": [0.0]}, {"examples": examples(numbers["slot"])}),
+    "init": lambda task, inputs, numbers: ({"weights": [0.0]}, {"examples": examples(numbers.get("slot", 0))}),
     "train": lambda task, inputs, numbers: descended(inputs, numbers, lambda w: slope(int(numbers["slot"]), w)),
     "track": _track,
 }
@@ -226,7 +226,7 @@ def test_four_peers_on_a_ring_that_pull_with_equal_force_meet_in_the_middle():
         return descended(inputs, numbers, lambda w: 20.0 / examples(slot) * (w - np.eye(4)[slot]))
 
     def init(task: str, inputs: Any, numbers: Any) -> Any:
-        return {"weights": [1.0, 0.0, 0.0, 0.0]}, {"examples": examples(numbers["slot"])}
+        return {"weights": [1.0, 0.0, 0.0, 0.0]}, {"examples": examples(numbers.get("slot", 0))}
 
     schedule = Schedule(job(rounds=150, tracking=True, consensus={"graph": "ring", "turns": 1}), 4, {**QUADRATIC, "init": init, "train": train}, 0)
     finish = schedule.run()

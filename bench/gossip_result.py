@@ -1,0 +1,72 @@
+"""The accuracy of each peer's last model and of the result of `gossip`, on a ring whose nodes have two label shards each.
+
+    python -m bench.gossip_result --seeds 0 1 2
+
+Prints one JSON line a run. `distance` is the largest difference between the result and the peers' weighted mean, as numpy computes it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from fog_learning.backend.base import OpResult
+from fog_learning.backend.torch import TorchBackend
+from fog_learning.job.reading import job_from
+from fog_learning.ops.arrays import Arrays
+from fog_sim.costs import nominal_costs
+from fog_sim.local import run_local
+
+
+class Watched(TorchBackend):
+    """Keeps the newest model of each peer."""
+
+    last: dict[str, Any]
+
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+        outputs, measured = super().run(op, task, inputs, numbers)
+        if op == "settle":
+            self.last[task] = self.decode(self.encode(outputs["weights"]))
+        return outputs, measured
+
+
+def measure(data: str, peers: int, rounds: int, seed: int) -> dict[str, Any]:
+    spec = {
+        "name": "shards",
+        "method": {"name": "gossip", "local_steps": 10, "sketch_every": rounds},
+        "model": {"name": "mlp", "hidden": [64]},
+        "data": {"name": data, "partition": {"kind": "shards", "shards_per_node": 2}},
+        "train": {"rounds": rounds, "batch_size": 32, "lr": 0.1},
+        "evaluation": {"every": rounds},
+        "seed": seed,
+    }
+    job = job_from(spec)
+    backend = Watched(job, {}, peers, device="cpu", threads=1, evaluates=True)
+    backend.last = {}
+    run = run_local(job, peers, lambda file, *_: (backend, nominal_costs(file, 256)))
+    models = [backend.last[f"peer-{slot}"] for slot in range(peers)]
+    single = sorted(round(backend.run("evaluate", "", {"weights": model}, {})[1]["accuracy"], 3) for model in models)
+    result, *arrays = (Arrays.decode(backend.encode(model)) for model in (run.weights, *models))
+    examples = [backend.count_rows(slot) for slot in range(peers)]
+    means = {name: np.average([each[name].astype(float) for each in arrays], axis=0, weights=examples) for name in result}
+    distance = max(float(np.abs(result[name] - mean).max()) for name, mean in means.items())
+    return {"seed": seed, "peers": single, "result": round(run.numbers["accuracy"], 3), "distance": distance}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
+    parser.add_argument("--data", default="digits")
+    parser.add_argument("--peers", type=int, default=8)
+    parser.add_argument("--rounds", type=int, default=60)
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
+    options = parser.parse_args()
+    for seed in options.seeds:
+        print(json.dumps(measure(options.data, options.peers, options.rounds, seed)), flush=True)  # noqa: T201
+
+
+if __name__ == "__main__":
+    main()
