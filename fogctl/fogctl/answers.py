@@ -56,7 +56,7 @@ def answers(
 
 def _asked(place: Path, model: LoadedModel, source: str) -> Asked:
     shape, features = (model.shape, model.features) if source == WHOLE else (model.sources[source].shape, model.sources[source].features)
-    if posted := posted_inputs(place):
+    if (posted := posted_inputs(place)) is not None:
         tensor = next((each for each in posted if each.name == source), posted[0] if len(posted) == 1 else None)
         if tensor is None:
             raise ConfigError(f"{place} is a request with {len(posted)} inputs; give one FILE with one input, or NAME=FILE for each source")

@@ -48,13 +48,13 @@ def fitting_rows(place: Path, columns: Columns, shape: tuple[int, ...], source: 
     return asked
 
 
-def posted_inputs(file: Path) -> InferTensors:
-    """The inputs of a file that holds the body of an HTTP request; () for any other file. ConfigError for a malformed body."""
+def posted_inputs(file: Path) -> InferTensors | None:
+    """The inputs of a file that holds the body of an HTTP request; None for any other file. ConfigError for a malformed body."""
     try:
         content = file.read_bytes() if file.suffix.lower() == ".json" else b""
-        return parse_request(content).inputs if re.search(rb'"inputs"\s*:\s*\[', content) else ()
+        return parse_request(content).inputs if re.search(rb'"inputs"\s*:\s*\[', content) else None
     except OSError:  # the reader of samples says what is wrong
-        return ()
+        return None
     except HttpError as error:
         raise ConfigError(f"{file}: {error}") from None
 

@@ -87,7 +87,7 @@ def _read(words: Sequence[str], signature: Signature) -> tuple[Asked, list[Array
 
 def _posted(file: Path, signature: Signature) -> list[Array]:
     """The inputs of a file that holds the body of an HTTP request; [] for any other file."""
-    if not (inputs := posted_inputs(file)):
+    if (inputs := posted_inputs(file)) is None:
         return []
     if problem := request_problem(InferRequest(inputs), signature):
         raise ConfigError(f"{file}: {problem}")
