@@ -35,6 +35,7 @@ from fog_coordinator.state.history import ClosedRound
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.seats import Seat
 from fog_coordinator.state.troubles import mistakes
+from fog_learning.job.effects import warnings_of_tasks
 from fog_learning.job.sections import Budgets
 from fog_learning.rounds.worth import without_parts
 
@@ -97,7 +98,7 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         sealed=job.sealed,
         wall_s=job.age_s(job.ended_at if job.ended_at is not None else now),
         refused=job.refused,
-        problems=(*job.problems, *idle_lines(entry), *absent_metrics(entry), *_troubles(core, job)),
+        problems=(*job.problems, *idle_lines(entry), *absent_metrics(entry), *_keys_without_effect(core, job), *_troubles(core, job)),
         waits=tuple(_wait(said, now) for said in waits(core, now, job)),
         watching=tuple(name for name in job.watching if (node := core.registry.get(name)) and node.online) if job.state in PLACED else (),
         tasks=_tasks(core, job),
@@ -136,6 +137,13 @@ def _byte_parts(core: Core, job: Job) -> ByteParts:
     except ConfigError:
         dense = None
     return ByteParts(**parts, unknown=max(0, job.sent().payload - sum(parts.values())), saved=int(entry.tally.sums.get(SAVED, 0.0)), dense=dense)
+
+
+def _keys_without_effect(core: Core, job: Job) -> list[str]:
+    try:
+        return warnings_of_tasks(core.book[job.id].file, {seat.role for seat in job.seats}) if job.started_at is not None else []
+    except ConfigError:
+        return []
 
 
 def _step_bytes(core: Core, job: Job) -> StepBytes | None:

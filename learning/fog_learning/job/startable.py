@@ -15,7 +15,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.tensors import TensorLimits
 from fog_learning.costs.demands import value_bytes
 from fog_learning.costs.objectives import DEFAULT_OBJECTIVE
-from fog_learning.data.known import known_shape
+from fog_learning.data.known import DATASETS, known_shape
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.groups import job_of
 from fog_learning.job.sections import GivenScale, JobFile
@@ -31,17 +31,16 @@ def check_startable(job: JobFile) -> None:
     """ConfigError, which begins with the key at fault, for a job that the coordinator or the nodes would refuse."""
     method, plan = plan_of(job)
     check_placement(job, method)
+    if job.topology.layers and _slots(job) == 1:
+        raise ConfigError("topology.layers: a cluster needs 2 members, and the job has 1 node; use more nodes, or remove the key")
     if job.learner is not UNSET or "registry" in job.model:
         return
     if method.reads_data:
         _check_data(job)
     spec = _spec(job, method)
+    if isinstance(plan, JointSettings):
+        _check_sources(job, method)
     if is_own(job.model):
-        if isinstance(plan, JointSettings):
-            raise ConfigError(
-                f"model: {model_name(job.model)} is a custom module, which method {method.name} cannot train over several sources; "
-                "choose a built-in model (`fogctl models`)"
-            )
         return
     if spec is None and method.segments is not None and method.segments.is_open(job):
         raise ConfigError(f"method.{method.segments.key}: auto needs the shape of {job.data.name}; set model.input_shape and model.classes")
@@ -64,8 +63,29 @@ def check_placement(job: JobFile, method: Method) -> None:
         raise ConfigError(f"placement.objective: the costs of method {method.name} are not known; only tier, site, names and labels choose its nodes")
 
 
+def _slots(job: JobFile) -> int:
+    """0 if the job does not say."""
+    return job.nodes.count or len(job.nodes.select.names)
+
+
+def _check_sources(job: JobFile, method: Method) -> None:
+    if is_own(job.model):
+        raise ConfigError(
+            f"model: {model_name(job.model)} is a custom module, which method {method.name} cannot train over several sources; "
+            "choose a built-in model (`fogctl models`)"
+        )
+    if not (job.data.views or job.data.local) and _slots(job) > 1:
+        raise ConfigError(f"data: the sources of method {method.name} need the same examples, and a partition gives each others; set data.views")
+
+
 def _check_data(job: JobFile) -> None:
     data, how = job.data, job.data.partition
+    rows = 0 if data.local or data.name not in DATASETS else DATASETS[data.name].train_examples
+    if data.public is not UNSET and data.public.name is None and 0 < rows <= data.public.rows:
+        raise ConfigError(f"data.public.rows: {data.name} has {rows} training examples, so {data.public.rows} leave none for the nodes; lower it")
+    most = min(filter(None, (rows, data.train_limit)), default=0)
+    if how.kind == "shards" and 0 < most < (shards := _slots(job) * how.shards_per_node):
+        raise ConfigError(f"data.partition.shards_per_node: {most} training examples cannot be cut into {shards} shards; lower it")
     if job.regression and how.kind in ("dirichlet", "labels"):
         raise ConfigError(f"data.partition.kind: {how.kind} needs classes, but this job is a regression; use iid or shards")
     if (known := known_shape(data.name, job.regression, data.view(data.plain))) is None:
@@ -80,6 +100,8 @@ def _check_data(job: JobFile) -> None:
         raise ConfigError(f"model.classes: {wanted} outputs, but {data.name} has {classes} classes; set it to {classes} or more, or remove the key")
     if how.labels_per_node is not UNSET and how.labels_per_node > classes:
         raise ConfigError(f"data.partition.labels_per_node: {how.labels_per_node}, but {data.name} has {classes} classes; lower it")
+    if how.labels_per_node is not UNSET and rows and data.train_limit is None and 0 < _slots(job) * how.labels_per_node < classes:
+        raise ConfigError(f"data.partition.labels_per_node: {_slots(job)} nodes would not have all {classes} classes of {data.name}; raise it")
     if isinstance(data.scale, GivenScale) and not data.views and {len(data.scale.shift), len(data.scale.divide)} - {1, shape[0]}:
         raise ConfigError(f"data.scale: shift and divide need one number, or one for each of the {shape[0]} channels or columns of {data.name}")
 

@@ -50,6 +50,8 @@ class Movement(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
             yield Idle("method.movement", ("error_cost", "discard", "load", "window"), "way: none makes no plan", "set way: optimal")
         if self.way == "theorem3":
             yield Idle("method.movement", ("load",), "way: theorem3 ignores the capacities of nodes", "set way: optimal")
+            if self.error_cost != "linear":
+                yield Idle("method.movement", ("way",), "theorem3 finds no plan with this error_cost, so no example moves", "set error_cost: linear")
 
     def planner(self, intervals: int) -> FlowPlanner:
         return FlowPlanner(self.way, self.error_cost, self.discard, self.load, self.prices, intervals)

@@ -38,6 +38,8 @@ hold z_i, too; `track` takes settled, trained and correction, and the number gai
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from msgspec import Struct
 
 from fog_common.errors import ConfigError
@@ -46,7 +48,9 @@ from fog_learning.clusters.messages import Consensus
 from fog_learning.clusters.mixing import Mixing, Share
 from fog_learning.compression.descriptor import CODING_COPIES
 from fog_learning.job.checks import refuse_idle, refuse_rule
+from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
+from fog_learning.job.train_options import idle_in_one_step
 from fog_learning.methods.base import LOSS, RATING, Method, Role, ledger_of
 from fog_learning.methods.gossip.collection import WINDOW
 from fog_learning.methods.gossip.copies import check_copies, public_copies
@@ -88,6 +92,13 @@ def check(job: JobFile, plan: Struct) -> None:
     check_copies(job, plan)
 
 
+def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
+    assert isinstance(plan, Plan)
+    yield from plan.consensus.idle()
+    yield from idle_in_one_step(job, plan.local_steps)
+    yield Idle("aggregation", ("strikes",), "gossip drops the link to a peer whose share is refused, and excludes no node")
+
+
 def variant(job: JobFile) -> Method | None:
     return None if job.compression is None else COMPRESSED
 
@@ -112,6 +123,7 @@ METHOD = Method(
     sections=("data", "train", "aggregation", "evaluation", "compression"),
     headline=(RATING, LOSS),
     check=check,
+    idle=idle,
     side_heads=True,
     learners=True,
     variant=variant,

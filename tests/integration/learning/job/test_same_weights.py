@@ -7,10 +7,11 @@ from pathlib import Path
 import pytest
 
 import foglearn
+from fog_learning.job.effects import warnings_in
 from fog_learning.job.reading import job_in
 from fog_sim.local import run_local
 from fogctl.app import run
-from support.idle_keys import CASES, Case
+from support.idle_keys import CASES, MOVING, Case
 
 TRAINING = [case for case in CASES if case.method not in ("serve", "centralized")]
 
@@ -30,5 +31,14 @@ def test_the_simulator_knows_that_its_own_fleet_is_a_star(tmp_path: Path, capsys
     assert run(["sim", str(file), "--local", "--nodes", "2"]) == 0
     assert f"warning: {file}:2: method.period: this key has no effect" in capsys.readouterr().err
     with pytest.warns(UserWarning, match="method.period: this key has no effect") as caught:
-        assert foglearn.simulate(file, nodes=2, local=True).status.round == 1
+        status = foglearn.simulate(file, nodes=2, local=True).status
     assert caught[0].filename == __file__
+    assert status.round == 1 and [problem.partition(":")[0] for problem in status.problems] == ["method.period"], "the coordinator knows too"
+
+
+@pytest.mark.slow
+def test_a_way_that_cannot_plan_moves_nothing_and_is_named():
+    case = Case("network_aware", (*MOVING, "data.arrive.intervals=8", "train.rounds=4", "method.movement={error_cost: sqrt, discard: 0.01}"), ())
+    document = case.document("method.movement.way=theorem3")
+    assert "method.movement.way: this key has no effect" in warnings_in(document, job_in(document))[0]
+    assert models(case, "method.movement.way=theorem3") == models(case, "method.movement.way=none")
