@@ -157,6 +157,7 @@ class Core:
         if known is None or (changed and now - node.kept_at >= 1.0):  # else `keep` writes it: a flood must not keep the disk busy
             self._docket.out.write(node.row())
         self._strangers.forget(node.node)
+        self.adoption.take_ends(now, announce.ended)
         self.adoption.take(now, node, announce.jobs, patient=self.started_at is not None and now < self.started_at + self.rules.silent_s)
         self._watchdog.node_came(now, node)
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Annotated, Final
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from fog_common.ids import Id
-from fog_common.wire.types import Amount, HashOrNone, Text, Whole
+from fog_common.wire.types import MANY, Amount, HashOrNone, SaveLabels, Task, Text, Whole
 
 MOST_ENDS: Final = 64
 """Ends of jobs that a node keeps, the newest ones."""
@@ -21,6 +21,12 @@ class Pause(Struct, frozen=True):
     why: Text = ""
     sealed: bool = False
     """The job is sealed. Its table has no key while it is paused."""
+    age_s: Amount = 0.0
+    """Job time at the pause."""
+    stale: Annotated[dict[Id, Whole], Meta(max_length=MANY)] = {}
+    """Node -> incarnation of its last worker before the pause. Only in a whole table, as is `saves`."""
+    saves: Annotated[dict[Task, Annotated[dict[Id, SaveLabels], Meta(max_length=MANY)]], Meta(max_length=MANY)] = {}
+    """Task that can move -> node -> labels of its Saves there."""
 
 
 class HeldJob(Struct, frozen=True):

@@ -51,6 +51,7 @@ class Intake:
         if node is None:
             return None
         beat = self._without_obsolete(node, beat)
+        docket.desk.note_held(node, beat.held)
         before, node.workers = node.workers, {worker.job: worker for worker in beat.workers}
         entries = [entry for name in node.workers if (entry := book.get(name)) is not None and self._has_part(entry, node)]
         placed = [entry for entry in entries if entry.job.state in PLACED]
@@ -99,6 +100,7 @@ class Intake:
         for row in rows:
             self._docket.out.write(row)
         if rows:
+            job.adopted_round = 0
             self._docket.write_soon(now, job)
 
     def _without_obsolete(self, node: Node, beat: Heartbeat) -> Heartbeat:

@@ -45,7 +45,7 @@ def _unfit_rounds(now: float, entry: Entry, told: set[int], whole: bool) -> str:
     job, newest = entry.job, entry.history.newest
     if wrong := [number for number in told if not 0 <= number <= job.rounds]:
         return f"it completes round {wrong[0]} of {job.rounds}"
-    last = max([newest, *told])
+    last = max([entry.last_round, *told])
     if whole and last < job.rounds:
         return f"it ends after round {last} of {job.rounds}"
     first = min(told, default=0) if job.adopted and not newest else newest + 1

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from msgspec import UNSET
@@ -66,6 +66,8 @@ def admit(now: float, book: Book, registry: Registry, rules: Rules) -> Iterator[
         if job.seats:  # a resumed job returns to the nodes that have its Saves
             blocked = [node for seat in job.seats for node in (seat.node, seat.fetch) if node in taken]
             job.state, job.why = (QUEUED, _busy(blocked, taken)) if blocked else (PREPARING, "")
+            if job.adopted and (strangers := unadmitted(registry, (seat.node for seat in job.seats))):
+                job.state, job.why = WAITING, f"{listed(strangers)} must be admitted again (`fogctl node set`), or revoked"
         elif job.roster or chosen_slots(job, file, method, registry, taken):
             job.state, job.why = place(job, file, method, registry, taken)
         for node in [*job.roster, *(seat.node for seat in job.seats)]:
@@ -73,6 +75,11 @@ def admit(now: float, book: Book, registry: Registry, rules: Rules) -> Iterator[
         if (job.state, job.why) != (state, why):
             job.since = now if job.state != state else job.since
             yield job, placed(job) if job.state == PREPARING else f"{job.state.replace('_', ' ')}: {job.why}"
+
+
+def unadmitted(registry: Registry, names: Iterable[str]) -> list[str]:
+    """Those of the nodes that are online and have no record, as after the loss of the journal."""
+    return sorted(name for name in set(names) if registry.records.is_unadmitted(name) and (node := registry.get(name)) is not None and node.online)
 
 
 def chosen_slots(job: Job, file: JobFile, method: Method, registry: Registry, taken: Mapping[str, str]) -> bool:

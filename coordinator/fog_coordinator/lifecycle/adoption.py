@@ -6,6 +6,9 @@ live task was heard of, so that no task seems lost; nodes that are away hold thi
 Few nodes have the whole table (ADR 23). If none of them shows it within SHOW_S, the part that another node shows replaces those rows of the older
 table that is here; a job that is unknown here waits for one of them.
 
+Nodes store their tables, so a job without workers is taken over too, as a paused one. They also keep the ends of their jobs, and one end
+outweighs all tables of its job (ADR 55). A job that runs is left alone until an operator has admitted its nodes, which would get no key.
+
 No node has the whole table of a serving job. Each shows its own row, and the newest view says which version is served. Nodes that
 compute a split model together are taken over together: a helper that was told of some of its entries only would drop the chains of the others.
 """
@@ -16,16 +19,19 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Peer
-from fog_common.wire.api.states import ENDED, PREPARING, RUNNING, UNKNOWN
+from fog_common.wire.api.states import CANCELLED, ENDED, PAUSED, PREPARING, RUNNING, UNKNOWN
+from fog_common.wire.held import JobEnd, Pause
 from fog_common.wire.messages import DesiredJob, Identify, Placement
 from fog_coordinator.accounts.reports import note_saves
-from fog_coordinator.lifecycle.admission import mark_heirs
+from fog_coordinator.lifecycle.admission import mark_heirs, unadmitted
 from fog_coordinator.lifecycle.alike import agree
 from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.lifecycle.pausing import halt, resume
 from fog_coordinator.placement.eligible import role_needs
 from fog_coordinator.placement.free import free_tasks
 from fog_coordinator.serving.adopted import adopt_cuts, adopted_serving
@@ -47,6 +53,7 @@ SHOW_S: Final = 10.0
 """Time in which a node shows a newer table that it claims to know."""
 MOST: Final = 10_000
 """Names that are remembered, as nodes can make them up."""
+UNATTENDED: Final = "paused by the coordinator, which found no worker of it"
 K = TypeVar("K")
 V = TypeVar("V")
 
@@ -80,9 +87,9 @@ class Adoption:
         for worker in node.workers.values():
             if worker.phase == READY and (entry := book.get(worker.job)) is not None and 0 < worker.view <= entry.job.view:
                 entry.abreast.add(node.node)
-        jobs = []
+        jobs, claims = [], self._docket.desk.claims(node)
         for job in self._docket.desk.untouched(node):
-            question = (f"{job}/{node.node}" if job in book and book[job].job.serves else job, node.workers[job].partial)
+            question = (f"{job}/{node.node}" if job in book and book[job].job.serves else job, claims[job].partial)
             if now - self._asked.get(question, float("-inf")) < rules.resend_s:
                 continue
             jobs.append(job)
@@ -95,6 +102,29 @@ class Adoption:
                 entry.doubted.add(node.node)  # the job does not wait for it any more
         if jobs:
             self._docket.out.emit(Tell(node.node, node.profile.site, Identify(tuple(jobs))))
+
+    def take_ends(self, now: float, ends: Iterable[JobEnd]) -> None:
+        """Take in the ends that a node keeps. What the journal says of a job stands, unless that came from a node too."""
+        docket = self._docket
+        for end in ends:
+            entry = docket.book.get(end.job)
+            job = entry.job if entry is not None and entry.job.submitted_at == end.submitted_at else None
+            heeded = (end.job, end.submitted_at) not in docket.desk.ended if job is None else job.adopted and job.state not in ENDED
+            if not heeded or not docket.desk.seal.has_made(end):
+                continue
+            if job is None:
+                _note(docket.desk.ended, (end.job, end.submitted_at), None)
+            else:
+                docket.end(now, job, CANCELLED, "it had ended before the journal was lost, and was taken over from a node that had missed that")
+
+    def dismiss(self, name: str) -> bool:
+        """End a job that nodes have and that is not taken over; False if there is none."""
+        desk = self._docket.desk
+        nodes = [] if name in self._docket.book else [node for node in self._docket.registry if name in desk.claims(node)]
+        for node in nodes:
+            _note(desk.ended, (name, desk.claims(node)[name].submitted_at), None)
+            desk.changed(node.node)
+        return bool(nodes)
 
     def take(self, now: float, node: Node, tables: Iterable[DesiredJob], patient: bool) -> None:
         """Take over tables that this node was asked for. patient: nodes that were not heard of yet may still come."""
@@ -113,6 +143,7 @@ class Adoption:
                 docket.remove(entry.job)  # this state is older than the removal that freed the name
                 docket.book.forgotten.discard(table.job)
                 entry = None
+            live = (peer.node for peer in table.placement.tasks if peer.live)
             if not fits:
                 why = "its table was not made by this coordinator; the one that made it had another password at the broker, or ran another version"
                 _note(self.strange, table.job, why)
@@ -122,16 +153,28 @@ class Adoption:
             elif entry is not None and entry.job.submitted_at != table.submitted_at:  # an earlier job of this name: its worker ends
                 entry.job.view = max(entry.job.view, table.placement.view)
                 docket.raise_view(now, entry.job, f"{node.node} still ran an earlier job of this name")
-                if node.workers[table.job].view > entry.job.view:
+                if docket.desk.claims(node)[table.job].view > entry.job.view:
                     entry.doubted.add(node.node)
-            elif table.deployment is not None:
+            elif not (idle := self._is_idle(table)) and (strangers := unadmitted(docket.registry, live)):
+                _note(self.strange, table.job, f"it is taken over when an operator has admitted or revoked {listed(strangers)}")
+                _note(self._since, (node.node, table.job), now)
+            elif table.deployment is not None and not idle:
                 self._take_row(now, node, table)
             elif entry is not None and table.placement.view <= entry.job.view:  # an old table: what the node says of its view is not true
                 entry.doubted.add(node.node)
-            elif table.placement.partial:
+            elif table.placement.partial and table.deployment is None:
                 self._take_part(now, node, table, patient)
-            elif not patient or self._all_heard(table):
+            elif not patient or self._all_heard(table, idle):
                 self._adopt(now, node.node, table)
+
+    def _is_idle(self, table: DesiredJob) -> bool:
+        """Whether the job is to be paused. Without a worker it may have been paused or stopped while this node was away, so a person decides."""
+        if table.pause is not UNSET:
+            return True
+        entry = self._docket.book.get(table.job)
+        if table.placement.stop or (entry is not None and entry.job.state != PAUSED):
+            return False
+        return not any(node.online and not node.held and table.job in node.workers for node in self._docket.registry)
 
     def _take_part(self, now: float, node: Node, table: DesiredJob, patient: bool) -> None:
         """A node has shown a part of a newer table: it counts once the whole does not come."""
@@ -201,17 +244,16 @@ class Adoption:
             self._docket.write(entry.job)
 
     def unknown(self, node: Node) -> list[str]:
-        """Jobs that the coordinator does not know and a node runs, one line each, for a person."""
+        """Jobs that the coordinator does not know and a node runs or holds, one line each, for a person."""
         jobs = [job for job in self._docket.desk.untouched(node) if job not in self._docket.book] if node.online else []
-        what = "which this coordinator does not know"
+        lines = {job: f"{'runs' if job in node.workers else 'holds'} {job}, which this coordinator does not know" for job in jobs}
         return [
-            f"runs {job}, {what}: {self.strange[job]}; restart its agent to end it" if job in self.strange else f"runs {job}, {what} yet"
-            for job in jobs
+            f"{line}: {self.strange[job]}; `fogctl job cancel {job}` ends it" if job in self.strange else f"{line} yet" for job, line in lines.items()
         ]
 
-    def _all_heard(self, table: DesiredJob) -> bool:
-        """Whether every node with a live task of the table has said what it runs."""
-        nodes = [self._docket.registry.get(peer.node) for peer in table.placement.tasks if peer.live]
+    def _all_heard(self, table: DesiredJob, idle: bool) -> bool:
+        """Whether every node with a live task of the table has said what it runs; of an idle job, every node with a task."""
+        nodes = [self._docket.registry.get(peer.node) for peer in table.placement.tasks if peer.live or idle]
         return all(node is not None and node.online and not node.held for node in nodes)
 
     def _adopt(self, now: float, node: str, table: DesiredJob) -> None:
@@ -223,7 +265,7 @@ class Adoption:
             return
         self.strange.pop(name, None)
         self._part_since.pop(name, None)
-        entry = docket.book.get(name)
+        entry, idle = docket.book.get(name), self._is_idle(table)
         if entry is None:
             entry = docket.book.add(new_job(now, table, file, method))
             docket.log(now, entry.job, f"taken over from {node}: this coordinator did not know it")
@@ -235,6 +277,8 @@ class Adoption:
         restore_scales(job.serving, docket.models)
         restore_rooms(job, docket.registry)
         job.tops[node] = max(job.tops.get(node, 0), table.floor)
+        if idle:
+            _pause(now, job, Pause(age_s=job.age_s(now)) if table.pause is UNSET else table.pause, docket)
         entry.index()
         for other in docket.registry:
             if other.online and name in other.workers:
@@ -244,8 +288,11 @@ class Adoption:
         docket.index(now, job)
         docket.write(job)
         docket.touch(now, job)
-        if asked and job.state == RUNNING:
+        if asked and job.under_way:
             docket.stop(now, job, asked)
+            if job.state == PAUSED:
+                resume(now, job, docket, "resumed to deliver its model")
+        docket.admit_soon(now)
         if job.serving is not None:
             self._end_superseded(now, job.serving.model)
 
@@ -263,6 +310,20 @@ def _note(known: dict[K, V], key: K, value: V) -> None:
     known[key] = value
     if len(known) > MOST:
         del known[next(iter(known))]
+
+
+def _pause(now: float, job: Job, pause: Pause, docket: Docket) -> None:
+    """Pause a job that has just got its table. The view stays, so that any later table of a node still counts."""
+    if job.under_way:
+        job.started_at, job.paused_s = now - pause.age_s, 0.0
+    job.tops |= {node: max(top, job.tops.get(node, 0)) for node, top in pause.stale.items()}
+    for task, places in pause.saves.items():
+        job.saves[task] = {node: labels for node, labels in places.items() if node not in docket.revocations}
+        for node in job.saves[task]:
+            job.saved_on.setdefault(node, set()).add(task)
+    job.adopted_round = pause.round
+    halt(now, job, pause.why or UNATTENDED)
+    docket.log(now, job, job.why)
 
 
 def _authority(table: DesiredJob) -> tuple[int, bool]:
@@ -294,7 +355,7 @@ def new_job(now: float, table: DesiredJob, file: JobFile, method: Method) -> Job
         submitted_at=table.submitted_at or now,
         order=0,
         replanned=True,
-        sealed=table.grant is not None,
+        sealed=table.grant is not None if table.pause is UNSET else table.pause.sealed,
     )
 
 
@@ -303,9 +364,10 @@ def seat_tasks(now: float, job: Job, table: DesiredJob, file: JobFile, method: M
     told = table.placement
     live = method.serves or any(peer.live for peer in told.tasks)
     if job.state != RUNNING:
+        begun = live or table.pause is not UNSET or any(peer.since for peer in told.tasks)
         job.state, job.since, job.why = (RUNNING if live else PREPARING), now, ""
-        job.started_at = now - table.age_s if live else None
-        job.paused_at, job.paused_s = None, 0.0
+        job.started_at = now - table.age_s if begun else None
+        job.paused_at, job.paused_s = (now if begun and not live else None), 0.0
     index = {task.task: task.index for task in free_tasks(file, method)}
     job.spec, job.settled, job.needs = table.spec, {}, dict(role_needs(file, method))
     job.adopted, job.files = True, table.files

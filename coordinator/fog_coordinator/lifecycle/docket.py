@@ -94,6 +94,7 @@ class Docket:
     def write(self, job: Job) -> None:
         """The job's row; of an ended or paused job those of its sums too."""
         self._unwritten.pop(job.id, None)
+        self.desk.written(job)
         self.out.write(*(self.book[job.id].rows() if job.state in (PAUSED, *ENDED) else [job.row()]))
 
     def write_soon(self, now: float, job: Job) -> None:

@@ -17,20 +17,25 @@ from fog_coordinator.state.rules import READY, Rules
 
 def pause(now: float, job: Job, docket: Docket, user: str) -> None:
     """End the workers of a job that has not ended, free its nodes, and stop its clock."""
+    halt(now, job, f"paused by {user}")
+    job.view += bool(job.seats)
+    docket.log(now, job, job.why)
+    docket.index(now, job)
+    docket.write(job)
+    docket.admit_soon(now)
+
+
+def halt(now: float, job: Job, why: str) -> None:
+    """Make the job a paused one, in which no task is live."""
     if job.state == RUNNING:
         job.paused_at = now
-    job.state, job.since, job.why = PAUSED, now, f"paused by {user}"
+    job.state, job.since, job.why = PAUSED, now, why
     job.stale = dict(job.tops)  # a worker that misses a short pause is replaced like the others
     for seat in job.seats:
         seat.incarnation, seat.successor, seat.wanted = 0, "", ""
         seat.away_since = seat.gone_since = seat.leaves_in = None
         if seat.fetched:
             seat.fetch, seat.fetched = "", False
-    job.view += bool(job.seats)
-    docket.log(now, job, job.why)
-    docket.index(now, job)
-    docket.write(job)
-    docket.admit_soon(now)
 
 
 def resume(now: float, job: Job, docket: Docket, text: str) -> None:

@@ -6,7 +6,7 @@ each table (fog_coordinator.moves.excerpts); a long one as its difference from t
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
@@ -14,13 +14,15 @@ from fog_common.ids import CLOUD_SITE
 from fog_common.sealing.grants import digest_of, terms_of
 from fog_common.wire.api.states import ENDED, PLACED
 from fog_common.wire.devices import DeviceTable
+from fog_common.wire.held import MOST_ENDS, HeldJob, JobEnd
 from fog_common.wire.messages import Desired, DesiredJob, Placement, WorkerState
 from fog_common.wire.parts import smallest
 from fog_common.wire.table_delta import header
-from fog_common.wire.types import LARGEST
+from fog_common.wire.types import FEW, LARGEST
 from fog_coordinator.files.grants import FileGrant
 from fog_coordinator.moves.contacts import Contacts
 from fog_coordinator.moves.excerpts import Excerpt, Excerpts
+from fog_coordinator.moves.paused import PausedTables
 from fog_coordinator.serving.deployment import deployment_of
 from fog_coordinator.state.book import Book, Entry
 from fog_coordinator.state.effects import Tell
@@ -51,6 +53,10 @@ class Desk:
         self._lengths: dict[str, int] = {}  # job -> longest message that passes all brokers on its way
         self._ahead: dict[str, set[str]] = {}  # job -> nodes whose last heartbeat showed more of it than is known here
         self._paused: dict[str, set[str]] = {}  # job -> nodes that keep its Saves
+        self._paused_tables: dict[str, PausedTables] = {}  # by job, from their first use until its row is written again
+        self._held: dict[str, dict[str, HeldJob]] = {}  # node -> job -> table on its disk without a worker, by its last heartbeat
+        self.ended: dict[tuple[str, float], None] = {}
+        """(job, submitted_at) of jobs that are not in the book, and have ended: by the ends that nodes keep, or by an operator's word."""
         self._stale: set[str] = set()  # nodes whose Desired may have changed
         self._renew: set[str] = set()  # nodes that get a Desired although tables and jobs are the same
 
@@ -74,6 +80,7 @@ class Desk:
             if job.serves and (node := self._registry.get(name)) is not None:
                 node.reserved[job.id] = job.serving_bytes(name)
         self._stale |= nodes | self._paused.pop(job.id, set())
+        self.written(job)
         if job.under_way and job.paused_at is not None:
             self._paused[job.id] = job.visited()
             self._stale |= self._paused[job.id]
@@ -84,6 +91,19 @@ class Desk:
             self._lengths.pop(job.id, None)
             self.forget_tables(job)
         return lost
+
+    def written(self, job: Job) -> None:
+        """The job's row has changed, and with it perhaps what its nodes are to store while it is paused."""
+        self._paused_tables.pop(job.id, None)
+
+    def note_held(self, node: Node, held: Iterable[HeldJob]) -> None:
+        self._held.pop(node.node, None)
+        if tables := {each.job: each for each in held}:
+            self._held[node.node] = tables
+
+    def claims(self, node: Node) -> Mapping[str, WorkerState | HeldJob]:
+        """Job -> its worker on the node, or else its table there."""
+        return self._held[node.node] | node.workers if node.node in self._held else node.workers
 
     def has_other_members(self, job: Job, names: Iterable[str]) -> bool:
         """Whether one of these nodes of a sealed job has got or lost the right to its key since `index`."""
@@ -102,26 +122,53 @@ class Desk:
 
     def untouched(self, node: Node) -> tuple[str, ...]:
         """Jobs of which this node knows more than the coordinator: unknown ones, and those with a newer view there. They go on as they are."""
-        book = self._book
-        return tuple(
-            worker.job
-            for worker in node.workers.values()
-            if (worker.job not in book and worker.job not in book.forgotten)
-            or ((entry := book.get(worker.job)) is not None and entry.job.state in ENDED and worker.submitted_at > entry.job.submitted_at)
-            or (
-                (entry := book.get(worker.job)) is not None
-                and entry.job.state not in ENDED
-                and (worker.view > entry.job.view or self.lacks_seat(entry.job, node.node))
-                and node.node not in entry.doubted
-            )
-        )
+        return tuple(claim.job for claim in self.claims(node).values() if self._is_news(node, claim))[:FEW]
+
+    def _is_news(self, node: Node, claim: WorkerState | HeldJob) -> bool:
+        if self._has_ended(node, claim):
+            return False
+        if (entry := self._book.get(claim.job)) is None or entry.job.state in ENDED:
+            return True
+        return (claim.view > entry.job.view or self.lacks_seat(entry.job, node.node)) and node.node not in entry.doubted
+
+    def _has_ended(self, node: Node, claim: WorkerState | HeldJob) -> bool:
+        if (claim.job, claim.submitted_at) in self.ended or self.is_obsolete(node, claim):
+            return True
+        if (entry := self._book.get(claim.job)) is None:
+            return claim.job in self._book.forgotten
+        return entry.job.state in ENDED and claim.submitted_at <= entry.job.submitted_at
+
+    def _ends(self, node: Node) -> tuple[JobEnd, ...]:
+        """Of the jobs that the node has to give up for good."""
+        claimed = ((claim.job, claim.submitted_at) for claim in self.claims(node).values() if self._has_ended(node, claim))
+        return tuple(self.seal.end_of(job, at) for job, at in list(dict.fromkeys((*node.removed.items(), *claimed)))[-MOST_ENDS:] if at)
+
+    def _kept(self, node: Node) -> tuple[str, ...]:
+        """Jobs whose Saves stay on the node: paused ones, and those that wait for an operator to admit the node again."""
+        names = {name for name, nodes in self._paused.items() if node.node in nodes}
+        if self._registry.records.is_unadmitted(node.node):
+            entries = filter(None, map(self._book.get, self.claims(node)))
+            names.update(entry.job.id for entry in entries if entry.job.adopted and entry.job.state not in ENDED)
+        return tuple(sorted(names))
+
+    def _to_store(self, node: str, names: Iterable[str]) -> list[DesiredJob]:
+        """The node's tables of those of the jobs that are paused, or resumed and still queued."""
+        tables = []
+        for name in names:
+            entry = self._book[name]
+            if entry.job.state in PLACED or node not in self._paused.get(name, ()):
+                continue
+            if name not in self._paused_tables:
+                self._paused_tables[name] = PausedTables(entry, self._cut(entry.job, None, None), self.seal, self._rules.inline_rows)
+            tables.append(self._paused_tables[name].of(node))
+        return [table for table in tables if table is not None]
 
     def lacks_seat(self, job: Job, node: str) -> bool:
         """Whether the node's seat may have been lost with the journal: no other node of a serving job knows of it."""
         return job.adopted and job.serves and job.state in PLACED and node not in job.tops and not job.seating.on(node)
 
-    def is_obsolete(self, node: Node, worker: WorkerState) -> bool:
-        """Whether a worker is of a removed job, or of one whose name another job has now. Its reports count nowhere."""
+    def is_obsolete(self, node: Node, worker: WorkerState | HeldJob) -> bool:
+        """Whether a worker or a table is of a removed job, or of one whose name another job has now. Its reports count nowhere."""
         entry = self._book.get(worker.job)
         if entry is None:
             return worker.job in node.removed and worker.submitted_at <= node.removed[worker.job]
@@ -176,11 +223,14 @@ class Desk:
             self._indexed.discard(job.id)
             common = (job.told_spec, job.submitted_at, job.inputs, job.user, epoch.number if (epoch := self.keys.of(job)) else 0)
             if tables is None or not job.view or (tables.whole.view, tables.common) != (job.view, common):
-                entry, whole = self._book[job.id], self.placement(job)
-                cutting = job.serving.cutting if job.serving is not None else None
-                contacts = Contacts(whole, entry.file, entry.method, self._rules.witnesses, {} if cutting is None else cutting.index.partners)
-                tables = self._tables[job.id] = Excerpts(whole, contacts, common, tables)
+                tables = self._tables[job.id] = self._cut(job, common, tables)
         return tables
+
+    def _cut(self, job: Job, common: object, before: Excerpts | None) -> Excerpts:
+        entry, whole = self._book[job.id], self.placement(job)
+        cutting = job.serving.cutting if job.serving is not None else None
+        contacts = Contacts(whole, entry.file, entry.method, self._rules.witnesses, {} if cutting is None else cutting.index.partners)
+        return Excerpts(whole, contacts, common, before)
 
     def lags(self, node: Node) -> bool:
         """Whether the node has not applied its last Desired yet."""
@@ -212,11 +262,12 @@ class Desk:
             self._ahead.setdefault(name, set()).add(node.node)
         jobs = [self._book[name].job for name in self._wanted.get(node.node, ()) if name not in untouched]
         release = node.leaving and not jobs and not untouched
-        paused = tuple(sorted(name for name, nodes in self._paused.items() if node.node in nodes))
+        paused = self._kept(node)
+        stored = self._to_store(node.node, (name for name in paused if name not in untouched))
         excerpts = {job.id: self._excerpts(job).of(node.node) for job in jobs}
         devices = self._devices if untouched or any(job.serves for job in jobs) else None
         views = tuple((job.id, excerpts[job.id].placement.view, deployment_of(job, node.node), self._key_of(job, node.node)) for job in jobs)
-        content = views, release, untouched, paused, devices.digest if devices else ""
+        content = views, release, untouched, paused, tuple(table.seal for table in stored), devices.digest if devices else ""
         if content == node.told and node.node not in self._renew and (not self.lags(node) or now - node.told_at < self._rules.resend_s):
             return None
         sent = self._sent.pop(node.node, {})
@@ -235,7 +286,10 @@ class Desk:
         self._files.pop(node.node, None)
         if digests := {file.digest for table in tables for file in table.all_files}:
             self._files[node.node] = FileGrant(digests, unsealed={file.digest for table in tables if table.grant is None for file in table.all_files})
-        return Tell(node.node, node.profile.site, Desired(node.number, self._nonce, tables, release, untouched, paused, node.removed, devices))
+        there = {each.seal for each in self._held.get(node.node, {}).values()}
+        desired = Desired(node.number, self._nonce, tables, release, untouched, paused, node.removed, devices)
+        desired = replace(desired, held=tuple(table for table in stored if table.seal not in there), ended=self._ends(node))
+        return Tell(node.node, node.profile.site, desired)
 
     def _job(self, now: float, job: Job, node: str, base: Excerpt | None) -> DesiredJob:
         """base: the table of the job that the node is known to have."""

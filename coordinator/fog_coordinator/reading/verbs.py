@@ -11,8 +11,8 @@ from fog_common import config
 from fog_common.errors import ConfigError, FogError, Refused
 from fog_common.ids import checked_id
 from fog_common.wire.api.fleet import Drained, NodeList, NodeRemoved, Pong, TreeEntry, TreeReply
-from fog_common.wire.api.jobs import JobList, JobRemoved, JobResult, Submitted
-from fog_common.wire.api.states import ENDED, FINISHED, OFFLINE
+from fog_common.wire.api.jobs import JobList, JobNow, JobRemoved, JobResult, Submitted
+from fog_common.wire.api.states import CANCELLED, ENDED, FINISHED, OFFLINE
 from fog_common.wire.api.trust import RIGHTS, AuditLog, NodeRecord, NodeRevoked, NodeSet
 from fog_common.wire.api.verbs import (
     QUESTIONS,
@@ -168,6 +168,8 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
             body = status.status(core, now, _job(core, question.job), question.after)
             if core.storage.problem and body.state not in ENDED:
                 body = replace(body, problems=(core.storage.problem, *body.problems))
+        case CancelJob() if core.adoption.dismiss(question.job):
+            body = JobNow(job=question.job, state=CANCELLED)
         case CancelJob():
             body = changes.cancel(core, now, _job(core, question.job), question.keep)
         case StopJob():

@@ -101,6 +101,11 @@ class Entry:
         """The method of the job file. ConfigError as of `file`."""
         return self._checked()[1]
 
+    @property
+    def last_round(self) -> int:
+        """The last round that is known to be closed."""
+        return max(self.history.newest, self.job.adopted_round)
+
     def rows(self) -> list[Row]:
         """The journal's rows of the job and its tally, and those of the usage that have changed; for one transaction."""
         self.kept, self.reported = self._counters(), False

@@ -235,6 +235,8 @@ class Job(Struct, dict=True):
     """None for a job that does not serve, and while it waits for its model's export."""
     sealed: bool = False
     """Its frames are sealed, from its submit to its end."""
+    adopted_round: Whole = 0
+    """Round after which it was paused, by the table from which it was taken over; 0 once its root has reported a round."""
 
     def heed(self, file: JobFile, method: Method) -> None:
         """Note which rows of others its nodes will see, which tasks need no torch, and which model it takes."""

@@ -49,13 +49,17 @@ class Records:
             self._devices = DeviceTable.of({name: record.site for name, record in self._records.items() if "infer" in record.allowed})
         return self._devices
 
+    def is_unadmitted(self, node: str) -> bool:
+        """Whether the node needs a record, and no operator has either admitted or revoked it."""
+        return not (self.open or node in self._records or node in self.revoked)
+
     def lack(self, node: str) -> str:
         """Why a node may run nothing, seen or not; '' if it has the record of a node, or needs none."""
         if node in self.revoked:
             return REVOKED
         if node in self._records and self._records[node].device:
             return "it is registered as a device, which runs no agent; give the node a name of its own"
-        return "" if self.open or node in self._records else "no operator has admitted it (`fogctl node set`)"
+        return "no operator has admitted it (`fogctl node set`)" if self.is_unadmitted(node) else ""
 
     def put(self, node: str, record: NodeRecord) -> Row:
         self._records[node], self._devices = record, None

@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 from blake3 import blake3
 
+from fog_common.wire.held import JobEnd
 from fog_common.wire.messages import DesiredJob
 from fog_common.wire.serving import Deployment
 
@@ -26,13 +27,21 @@ class Seal:
         file = msgspec.msgpack.encode(table.spec)  # it travels unchanged, and its keys need not be sortable
         model = (table.files, _as_told(table.deployment)) if table.files or table.deployment else ()
         sealed = () if table.grant is None else ("sealed",)
-        return str(
-            blake3(_encoder.encode((file, table.submitted_at, table.placement, table.inputs, table.user, *model, *sealed)), key=self._key).hexdigest()
-        )
+        paused = () if table.pause is msgspec.UNSET else (table.pause,)
+        return self._mark((file, table.submitted_at, table.placement, table.inputs, table.user, *model, *sealed, *paused))
 
     def fits(self, table: DesiredJob) -> bool:
         """Whether a coordinator with this secret made the table."""
         return table.job == table.placement.job and hmac.compare_digest(self.of(table).encode(), table.seal.encode())
+
+    def end_of(self, job: str, submitted_at: float) -> JobEnd:
+        return JobEnd(job, submitted_at, self._mark(("ended", job, float(submitted_at))))
+
+    def has_made(self, end: JobEnd) -> bool:
+        return hmac.compare_digest(self.end_of(end.job, end.submitted_at).seal.encode(), end.seal.encode())
+
+    def _mark(self, content: object) -> str:
+        return str(blake3(_encoder.encode(content), key=self._key).hexdigest())
 
 
 def _as_told(deployment: Deployment | None) -> object:

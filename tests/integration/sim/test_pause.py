@@ -116,7 +116,7 @@ def test_a_paused_job_ends_with_its_model_however_long_its_nodes_are_busy(verb: 
 
 
 def test_pauses_break_no_rule_of_the_campaign():
-    assert all("pause" in scenario.kinds for scenario in chaos.SCENARIOS)
+    assert all("pause" in scenario.kinds or scenario.loses_pause for scenario in chaos.SCENARIOS)
     assert not any(played.violations for played in chaos.campaign(6, 2, kinds=("pause",), scenarios=(chaos.LATE, chaos.SIDEWAYS)))
 
 

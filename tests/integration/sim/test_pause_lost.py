@@ -1,0 +1,205 @@
+"""Jobs without workers, and a coordinator that has lost its journal: it takes them over from the tables that nodes store."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+from functools import cache, partial
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from fog_agent import remains
+from fog_common.wire.api.trust import NodeRecord
+from fog_common.wire.held import JobEnd
+from fog_coordinator.core import Core
+from fog_sim import coordinator
+from fog_sim.campaign import chaos
+from fog_sim.disk import SimDisk
+from fog_sim.faults import Fault, Schedule
+from support.operated import spec
+from support.serving import ServingWorld
+
+ROUNDS = 6
+RIGHTS = ("aggregate", "head", "see_samples")
+
+
+@cache
+def undisturbed() -> str:
+    return str(Fleet().begin(spec(rounds=ROUNDS)).finished()["digest"])
+
+
+class Fleet(ServingWorld):
+    def __init__(self, sealed: bool = False) -> None:
+        super().__init__(2, sealed=sealed)
+
+    def paused(self) -> Fleet:
+        self.begin(spec(rounds=ROUNDS)).do("job.pause", job="a")
+        self.wait(3.0)
+        return self
+
+    def lose(self, rows: Any = None, away: Mapping[str, float] = {}) -> None:
+        """away: node -> seconds for which it has no power."""
+        self.coordinator.kill()
+        self.coordinator.rows = rows or {}
+        self.inject(Schedule([Fault(0.0, "power_loss", node, seconds) for node, seconds in away.items()]))
+        self.kernel.run(self.kernel.now + 0.5)
+        self.coordinator.boot()
+
+    def state(self, job: str = "a") -> str:
+        return next((each["state"] for each in self.do("job.list")["jobs"] if each["job"] == job), "")
+
+    @property
+    def root(self) -> str:
+        return next(task["node"] for task in self.status("a")["tasks"] if task["task"] == "server")
+
+    def ends_right(self) -> bool:
+        self.do("job.resume", job="a")
+        return bool(self.finished()["digest"] == undisturbed())
+
+
+@pytest.mark.parametrize(("journal", "restart", "sealed"), [("lost", False, False), ("lost", True, True), ("older", True, False)])
+def test_a_paused_job_is_taken_over_and_finishes(journal: str, restart: bool, sealed: bool, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(remains, "FORGET_S", 10.0)
+    world = Fleet(sealed)
+    world.submit(spec(rounds=ROUNDS))
+    world.until(lambda: world.state() == "running")
+    older = copy.deepcopy(world.coordinator.rows)
+    world.until(lambda: len(world.status("a")["history"]) >= 3)
+    world.do("job.pause", job="a")
+    world.wait(3.0)
+    before, holders = world.status("a"), world.holders()
+    world.lose(older if journal == "older" else None, dict.fromkeys(world.nodes, 3.0) if restart else {})
+    world.wait(30.0)
+    after = world.status("a")
+    for key in ("state", "line", "round", "user", "sealed", "buddies", "submitted_at"):
+        assert after[key] == before[key], key
+    assert after["wall_s"] == pytest.approx(before["wall_s"])
+    assert world.holders() == holders and not any(node.workers for node in world.nodes.values())
+    assert world.ends_right()
+
+
+def test_the_root_waits_for_the_nodes_that_have_its_checkpoints():
+    world = Fleet().paused()
+    keepers = world.root, world.status("a")["buddies"]["server"]
+    world.lose(away=dict.fromkeys(keepers, 120.0))
+    world.until(world.state)
+    assert world.ends_right() and not any("from the beginning" in line for line in world.log())
+
+
+def test_the_replica_counts_if_the_root_has_lost_its_disk_too():
+    world = Fleet().paused()
+    root = world.root
+    world.lose(away={root: 3.0})
+    world.nodes[root].disk = SimDisk()
+    world.until(world.state)
+    assert world.ends_right() and not any("from scratch" in line for line in world.log())
+
+
+def test_a_job_whose_nodes_all_restarted_with_the_coordinator_waits_for_a_person():
+    world = Fleet().begin(spec(rounds=ROUNDS))
+    world.lose(away=dict.fromkeys(world.nodes, 2.0))
+    world.until(world.state)
+    assert world.status("a")["line"].startswith("paused by the coordinator")
+    assert world.ends_right()
+
+
+def test_a_node_that_missed_the_resume_does_not_pause_the_job():
+    world = Fleet()
+    world.begin(spec(rounds=1000)).do("job.pause", job="a")
+    world.wait(3.0)
+    world.strike("power_loss", "node-1", 16.0)
+    world.do("job.resume", job="a")
+    world.until(lambda: world.state() == "running")
+    world.wait(1.0)
+    world.lose()
+    world.wait(20.0)
+    assert world.state() == "running"
+
+
+@pytest.mark.parametrize("removed", [False, True])
+@pytest.mark.parametrize("witnesses_away_s", [0.0, 40.0])
+def test_a_job_that_has_ended_does_not_come_back_through_a_node_that_was_away(removed: bool, witnesses_away_s: float):
+    world = Fleet().paused()
+    root = world.root
+    world.strike("power_loss", root, 6.0)
+    world.do("job.cancel", job="a")
+    if removed:
+        world.do("job.rm", job="a")
+    world.wait(2.0)
+    world.lose(away={name: witnesses_away_s for name in world.nodes if name != root and witnesses_away_s})
+    world.wait(witnesses_away_s + 15.0)
+    assert world.state() == ("cancelled" if witnesses_away_s else "")
+    assert not any(node.disk.tables for node in world.nodes.values())
+
+
+def test_what_a_node_has_altered_or_made_up_counts_for_nothing():
+    world = Fleet().paused()
+    before, liar = world.status("a"), world.nodes[world.root]
+    table = liar.disk.tables["a"]
+    world.lose(away={liar.name: 1.0})
+    liar.disk.tables["a"] = replace(table, pause=replace(table.pause, round=ROUNDS))  # type: ignore[type-var]
+    liar.disk.ends = (JobEnd("a", table.submitted_at, table.seal),)
+    world.nodes["node-1"].disk.tables["b"] = replace(table, job="b")
+    world.wait(30.0)
+    assert [(job["job"], job["state"], job["round"]) for job in world.do("job.list")["jobs"]] == [("a", "paused", before["round"])]
+
+
+def test_a_table_under_another_key_is_kept_until_an_operator_ends_its_job(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(remains, "FORGET_S", 5.0)
+    world = Fleet().paused()
+    holders = world.holders()
+    monkeypatch.setattr(coordinator, "Core", partial(Core, secret="another"))
+    world.lose()
+    world.wait(15.0)
+    assert "holds a, which this coordinator does not know: its table was not made" in world.do("node.show", node="node-1")["note"]
+    assert world.holders() == holders
+    assert world.do("job.cancel", job="a")["state"] == "cancelled"
+    world.wait(15.0)
+    assert not any(node.disk.tables for node in world.nodes.values()) and world.holders() == []
+
+
+def test_a_paused_service_is_taken_over():
+    world = Fleet().serve()
+    world.do("job.pause", job="s")
+    world.wait(3.0)
+    world.lose(away={"node-1": 2.0})
+    world.wait(10.0)
+    assert world.state("s") == "paused" and world.answering() == {}
+    world.do("job.resume", job="s")
+    world.until(lambda: world.answering() == {"node-1": 1, "node-2": 1})
+
+
+@pytest.mark.parametrize("state", ["paused", "running"])
+def test_a_sealed_job_waits_until_its_enrolled_nodes_are_admitted_again(state: str, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(remains, "FORGET_S", 5.0)
+    world = Fleet(sealed=True).paused() if state == "paused" else Fleet(sealed=True).begin(spec(rounds=ROUNDS))
+    holders = world.holders()
+    monkeypatch.setattr(coordinator, "Core", partial(Core, nodes=dict.fromkeys(("cloud-1", "cloud-2"), NodeRecord("cloud", "cloud", RIGHTS))))
+    world.lose()
+    world.wait(20.0)
+    if state == "paused":
+        world.do("job.resume", job="a")
+        assert "node-1, node-2 must be admitted again" in world.status("a")["line"]
+    else:
+        assert "when an operator has admitted or revoked node-1, node-2" in world.do("node.show", node="node-1")["note"]
+    assert world.holders() == holders
+    for node in ("node-1", "node-2"):
+        world.do("node.set", node=node, tier="edge", site="home")
+    world.until(world.state)
+    assert world.finished()["digest"] == undisturbed()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sealed", [False, True])
+def test_the_campaign_finds_nothing(sealed: bool):
+    scenarios = tuple(replace(scenario, sealed=sealed) for scenario in chaos.LOST_PAUSES)
+    assert [played.violations for played in chaos.campaign(5, len(scenarios), scenarios=scenarios) if played.violations] == []
+
+
+@pytest.mark.slow
+def test_the_campaign_notices_a_pause_that_is_not_taken_over(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("fog_coordinator.moves.desired.Desk.note_held", lambda *_: None)
+    monkeypatch.setattr(chaos, "LIMIT_S", 60.0)
+    assert any("not taken over" in str(chaos.play(seed, Schedule(), chaos.LOST_PAUSES[0])[0].violations) for seed in range(3))
