@@ -183,6 +183,11 @@ class Core:
         self.enrolments.renew(now, node)
         self._docket.tell_changed(now)
 
+    def on_broker_users(self, now: float, payload: bytes) -> None:
+        """As BrokerUsers.on_response."""
+        self.broker_users.on_response(now, payload)
+        self._docket.heed_bars()
+
     def on_unsent(self, now: float, name: str, size_bytes: int, limit_bytes: int) -> str | None:
         """A node's Desired is larger than a message may be. Why, for a person, the first time that its content is; else None."""
         return self._docket.unsent(now, name, size_bytes, limit_bytes)

@@ -166,7 +166,7 @@ class Exchange:
                 self._core.broker_users.on_disconnected()
                 self._letters.disconnected(now)
             case Received(broker_users.RESPONSES, payload):
-                self._core.broker_users.on_response(now, payload)
+                self._core.on_broker_users(now, payload)
             case Received(topic, payload):
                 route = topics.parse(topic)
                 if route.sender in self._core.revocations:

@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import Final
 
+from msgspec.structs import replace
+
 from fog_common.wire.api.states import ENDED, FINISHED, PAUSED, PLACED
 from fog_common.wire.api.trust import NodeRecord
 from fog_coordinator.accounts.reports import Ending
@@ -58,7 +60,8 @@ class Docket:
         records = Records(nodes, {str(node): body for (node, *_), body in tables.get("records", [])}, self.revocations)
         keys = {str(node): body for (node, *_), body in tables.get("keys", [])}
         for name in records.askers():
-            self._note_device(name, records.get(name))
+            if (record := records.get(name)) is not None and not (records.is_only_given(name) and "infer" in record.allowed):  # see heed_bars
+                self._note_device(name, record)
         self.registry = Registry(rules.silent_s, [body for _, body in tables.get("nodes", [])], records, credentials, keys)
         self.book = Book(check, tables)
         self.models = ModelRegistry(tables, self.out)
@@ -86,9 +89,16 @@ class Docket:
         self.out.write(self.registry.record(name, record))
         self._note_device(name, record)
 
-    def _note_device(self, name: str, record: NodeRecord | None) -> None:
+    def heed_bars(self) -> None:
+        """A device of the configuration that the broker bars was revoked in a journal that is lost, and stays so."""
+        records = self.registry.records
+        for name in self.broker_users.earlier_bars():
+            if (record := records.get(name)) is not None and record.device and records.is_only_given(name):
+                self.record(name, replace(record, rights=()))
+
+    def _note_device(self, name: str, record: NodeRecord) -> None:
         """The broker bars a device for as long as it may not ask."""
-        if record is not None and record.device:
+        if record.device:
             (self.broker_users.dismiss if "infer" in record.allowed else self.broker_users.bar)(name)
 
     def write(self, job: Job) -> None:

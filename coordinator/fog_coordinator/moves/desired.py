@@ -103,7 +103,7 @@ class Desk:
 
     def claims(self, node: Node) -> Mapping[str, WorkerState | HeldJob]:
         """Job -> its worker on the node, or else its table there."""
-        return self._held[node.node] | node.workers if node.node in self._held else node.workers
+        return {**self._held[node.node], **node.workers} if node.node in self._held else node.workers
 
     def has_other_members(self, job: Job, names: Iterable[str]) -> bool:
         """Whether one of these nodes of a sealed job has got or lost the right to its key since `index`."""

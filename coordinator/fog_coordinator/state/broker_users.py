@@ -104,6 +104,10 @@ class BrokerUsers:
         """Whether the broker has the user as it was last wished."""
         return self._marks is not None and user not in self._changed and self._marks.get(user, "") == self._wanted.get(user, "")
 
+    def earlier_bars(self) -> list[str]:
+        """Users that the broker bars, and for which this core has no wish."""
+        return [user for user, mark in (self._marks or {}).items() if mark == BARRED and user not in self._wanted]
+
     def troubles(self, now: float) -> list[str]:
         if self._behind_since is None or now < self._behind_since + LATE_S:
             return []

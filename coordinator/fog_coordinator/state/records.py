@@ -30,6 +30,7 @@ class Records:
         self.revoked = revoked
         self._given = set(given or ())
         self._records = {**(given or {}), **{name: decode_record(body) for name, body in rows.items()}}
+        self._journalled = set(rows)
         self._devices: DeviceTable | None = None
 
     def __contains__(self, node: object) -> bool:
@@ -37,6 +38,10 @@ class Records:
 
     def get(self, node: str) -> NodeRecord | None:
         return self._records.get(node)
+
+    def is_only_given(self, node: str) -> bool:
+        """Whether the record is that of the configuration, which knows of no revocation."""
+        return node in self._given and node not in self._journalled
 
     def askers(self) -> list[str]:
         """Devices, and nodes with the right `infer`."""
@@ -63,6 +68,7 @@ class Records:
 
     def put(self, node: str, record: NodeRecord) -> Row:
         self._records[node], self._devices = record, None
+        self._journalled.add(node)
         return Row("records", (node,), _encoder.encode(record))
 
     def remove(self, node: str) -> list[Row]:

@@ -11,7 +11,9 @@ from hypothesis import strategies as st
 
 from fog_common.errors import WireError
 from fog_common.wire.api.trust import NodeRecord
+from fog_common.wire.api.verbs import AddDevices
 from fog_coordinator.core import Core
+from fog_coordinator.reading.devices import add_devices, list_devices
 from fog_coordinator.state.broker_users import AGAIN_S, BARRED, LATE_S, BrokerGuest, BrokerUsers
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import EffectQueue, JournalRecord, TellBroker
@@ -103,3 +105,23 @@ def test_a_new_core_bars_revoked_nodes_and_devices_again_whatever_its_file_says(
     assert barred() == ["cam-1", "pi-1"] and core.registry.records.lack("pi-1") == "revoked"
     core.admit(0.0, "cam-1", camera)
     assert barred() == ["pi-1"]
+
+
+def test_a_device_of_the_file_that_the_broker_bars_stays_revoked_without_the_journal():
+    camera = NodeRecord("thing", "home", device=True)
+    core = Core("new", nodes={"cam-1": camera, "cam-2": camera}, credentials=Credentials(dynamic_security=True))
+    clients = {name: {"username": name, "textname": BARRED, "disabled": True} for name in ("cam-1", "pi-1")}
+
+    def turns() -> None:
+        for _ in range(3):
+            core.broker_users.on_timer(0.0)
+            for batch in [effect for effect in core.take() if isinstance(effect, TellBroker)]:
+                core.on_broker_users(0.0, performed(clients, batch))
+
+    core.broker_users.on_connected()
+    turns()
+    assert sorted(clients) == ["cam-1", "pi-1"]
+    assert [(device.name, device.infer) for device in list_devices(core).devices] == [("cam-1", False), ("cam-2", True)]
+    add_devices(core, 0.0, "ada", AddDevices(devices=("cam-1",), site="home"))
+    turns()
+    assert sorted(clients) == ["pi-1"]
