@@ -28,7 +28,7 @@ Ops are exact numbers (fog_sim.campaign.books), so that what is counted can be c
 Scenarios take turns: a star that drops late updates, one with a quorum that takes them and with a second cloud node, trees over sites with
 brokers of their own, once averaged upwards and once from neighbour to neighbour; peers on a ring without a server; sources of one model; rows that move; rows that are shared;
 a star and a tree that sample their clients; asynchronous rounds; stars that compress, whose nodes also lose disks; a Learner under each protocol.
-A job that serves takes its turn too (fog_sim.campaign.serving),
+Four of these are also paused while the journal is lost (fog_sim.campaign.paused). A job that serves takes its turn too (fog_sim.campaign.serving),
 and so does one whose model is split (fog_sim.campaign.split).
 """
 
@@ -66,6 +66,7 @@ from fog_sim.campaign.duals import DualBook
 from fog_sim.campaign.granted import GrantBook
 from fog_sim.campaign.inspector import Inspector, Played
 from fog_sim.campaign.learners import LearnerBook
+from fog_sim.campaign.paused import LostPause
 from fog_sim.campaign.personal import PersonalBook
 from fog_sim.campaign.rows import RowBook
 from fog_sim.campaign.sampled import unlike_the_draw
@@ -128,6 +129,8 @@ class Scenario(Struct, frozen=True):
     """Node -> with whom it shares rows, if not with all."""
     max_bytes: int = MAX_HOST_BYTES
     sealed: bool = False
+    loses_pause: bool = False
+    """The job is paused, and the journal is lost meanwhile."""
 
     @property
     def sites(self) -> list[str]:
@@ -247,6 +250,10 @@ LEARNERS: Final = (
     replace(LEARNER, name="learner-ring-coded", job={**ON_A_RING, "compression": {"up": {"ternary": 0.1}}}),
     replace(LEARNER, name="learner-ring-federated", job={**ON_A_RING, "train": {"rounds": 3}, "evaluation": {"where": "federated"}}),
 )
+UNPAUSED: Final[tuple[Kind, ...]] = (*ON_NODES, "kill_coordinator", "restart_broker")
+LOST_PAUSES: Final = tuple(
+    replace(scenario, name=f"paused-{scenario.name}", kinds=UNPAUSED, loses_pause=True) for scenario in (STAR, UPWARDS, AROUND, JOINED)
+)
 SCENARIOS: Final = (
     *(STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE),
     *(BUFFERED, BUFFERED_CODED, AROUND_CODED, AROUND_BRIEFLY, UPWARDS_CODED, SIDEWAYS_CODED, CODED, CODED_LATE, CODED_SAMPLED, CODED_AUTO),
@@ -257,13 +264,15 @@ SCENARIOS: Final = (
     RELATED,
     *TEAMS,
     *LEARNERS,
+    *LOST_PAUSES,
 )
 SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[..., serving.ServingRun]]]] = {
     serving.NAME: (serving.serving_schedule, serving.ServingRun),
     split.NAME: (split.split_schedule, split.SplitRun),
 }
 """Name -> (the schedule of a seed, its run), of the jobs that serve."""
-REPEATABLE: Final = (STAR.name, SAMPLED.name, LEARNER.name, "learner-sampled", "learner-tree")
+FAMILIES: Final = {"learners": LEARNERS, "paused": LOST_PAUSES}
+REPEATABLE: Final = (STAR.name, SAMPLED.name, LEARNER.name, "learner-sampled", "learner-tree", "paused-star")
 """Scenarios in which a run that counted every update ends with the weights of the undisturbed run."""
 BATCH: Final = 16
 
@@ -287,10 +296,11 @@ def play(seed: int, schedule: Schedule, scenario: Scenario = STAR, reference: by
         look.on_machine = lambda *save: books[-1].saved(*save)  # noqa: PLW0108 (the first worker opens the book)
     began = world.kernel.now
     world.inject(schedule)
-    status = world.run(name, LIMIT_S, look.second)
+    operator = LostPause(world, name, schedule, look.second) if scenario.loses_pause else None
+    status = world.run(name, LIMIT_S, look.second) if operator is None else operator.run(LIMIT_S)
     weights = world.coordinator.results.get(name, b"")
     numbers, rounds = [record["round"] for record in status["history"]], scenario.job["train"]["rounds"]
-    violations, whole = [*look.too_much.values(), *look.unsound.values()], False
+    violations, whole = [*look.too_much.values(), *look.unsound.values(), *(operator.violations if operator else ())], False
     if _one_at_a_time(schedule):  # else both nodes with the newest Save may be away at once
         violations += look.taken_back.values()
     if status["state"] != "finished":
@@ -377,7 +387,7 @@ def campaign(first: int, count: int, *, kinds: tuple[Kind, ...] = (), scenarios:
         schedule = schedule_of(scenario, seed, kinds)
         try:
             if scenario.name in REPEATABLE and scenario.name not in references:
-                references[scenario.name] = play(first, Schedule(), scenario)[1]
+                references[scenario.name] = play(first, Schedule(), replace(scenario, loses_pause=False))[1]
             outcomes.append(play(seed, schedule, scenario, references.get(scenario.name))[0])
         except Exception as error:
             outcomes.append(_crashed(seed, scenario.name, schedule, error))
@@ -442,12 +452,12 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="fog_sim.campaign.chaos", description=str(__doc__).splitlines()[0])
     parser.add_argument("--schedules", type=int, default=5000, help="number of schedules, shared equally by the scenarios")
     parser.add_argument("--first", type=int, default=0, help="seed of each scenario's first schedule")
-    parser.add_argument("--only", choices=[*names, "learners"], help="one kind of job, or all with a Learner")
+    parser.add_argument("--only", choices=[*names, *FAMILIES], help="one kind of job, all with a Learner, or all that are paused")
     parser.add_argument("--sealed", action="store_true", help="all jobs are sealed")
     parser.add_argument("--processes", type=int, default=1, help="number of processes that play schedules at once")
     options = parser.parse_args(arguments)
     began = time.perf_counter()
-    names = [scenario.name for scenario in LEARNERS] if options.only == "learners" else [options.only] if options.only else names
+    names = [scenario.name for scenario in FAMILIES[options.only]] if options.only in FAMILIES else [options.only] if options.only else names
     counts = {name: len(range(turn, options.schedules, len(names))) for turn, name in enumerate(names)}
     batches = [
         (name, options.first + done, min(BATCH, count - done), options.sealed)
