@@ -156,7 +156,7 @@ def _step_bytes(core: Core, job: Job) -> StepBytes | None:
 
 def current_round(core: Core, job: Job) -> int:
     """The round that is open, or the last one that was closed."""
-    newest = core.book[job.id].history.newest
+    newest = core.book[job.id].last_round
     state = root_state(core, job)
     return newest if state is None or job.state != RUNNING else max(newest, state[0].round)
 
