@@ -117,10 +117,13 @@ class Adoption:
             else:
                 docket.end(now, job, CANCELLED, "it had ended before the journal was lost, and was taken over from a node that had missed that")
 
+    def holders(self, name: str) -> list[Node]:
+        """Nodes that run or hold a job that is not taken over."""
+        return [] if name in self._docket.book else [node for node in self._docket.registry if name in self._docket.desk.claims(node)]
+
     def dismiss(self, name: str) -> bool:
         """End a job that nodes have and that is not taken over; False if there is none."""
-        desk = self._docket.desk
-        nodes = [] if name in self._docket.book else [node for node in self._docket.registry if name in desk.claims(node)]
+        desk, nodes = self._docket.desk, self.holders(name)
         for node in nodes:
             _note(desk.ended, (name, desk.claims(node)[name].submitted_at), None)
             desk.changed(node.node)
@@ -248,7 +251,8 @@ class Adoption:
         jobs = [job for job in self._docket.desk.untouched(node) if job not in self._docket.book] if node.online else []
         lines = {job: f"{'runs' if job in node.workers else 'holds'} {job}, which this coordinator does not know" for job in jobs}
         return [
-            f"{line}: {self.strange[job]}; `fogctl job cancel {job}` ends it" if job in self.strange else f"{line} yet" for job, line in lines.items()
+            f"{line}: {self.strange[job]}; `fogctl job cancel {job} --discard` ends it" if job in self.strange else f"{line} yet"
+            for job, line in lines.items()
         ]
 
     def _all_heard(self, table: DesiredJob, idle: bool) -> bool:

@@ -127,7 +127,10 @@ def _admit(core: Core, user: str, request: Request) -> None:
     owned = kind is not None and (kind.needs == "submit" or kind is ReadWorkerLog)
     if owned and (entry := core.book.get(str(request.arguments.get("job")))) is not None:
         owner = entry.job.user
-    if why := core.operators.refusal(user, request.verb, kind.needs if kind is not None else "read", owner):
+    needs = kind.needs if kind is not None else "read"
+    if kind is CancelJob and owner is None and core.adoption.holders(str(request.arguments.get("job"))):
+        needs = "admin"  # it may be anybody's
+    if why := core.operators.refusal(user, request.verb, needs, owner):
         raise Forbidden(why)
 
 
@@ -168,7 +171,7 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
             body = status.status(core, now, _job(core, question.job), question.after)
             if core.storage.problem and body.state not in ENDED:
                 body = replace(body, problems=(core.storage.problem, *body.problems))
-        case CancelJob() if core.adoption.dismiss(question.job):
+        case CancelJob(keep=False) if core.adoption.dismiss(question.job):
             body = JobNow(job=question.job, state=CANCELLED)
         case CancelJob():
             body = changes.cancel(core, now, _job(core, question.job), question.keep)

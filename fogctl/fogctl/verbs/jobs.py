@@ -124,10 +124,18 @@ def cancel(
     discard: Annotated[bool, typer.Option("--discard", help="End the job at once, and discard its model.")] = False,
 ) -> None:
     """Cancel a job. Its latest model is kept for `fogctl job result`."""
+    from fog_common.errors import ConfigError
     from foglearn.following import brief, until_ended
 
     with session.client() as client:
-        now = brief(client, job)
+        try:
+            now = brief(client, job)
+        except ConfigError:
+            if not discard:
+                raise
+            state = client.ask(CancelJob(job)).state  # perhaps only nodes know it
+            session.out.result({"job": job, "state": state, "why": "", "digest": ""}, [f"{job}: ended on the nodes that had it"])
+            return
         if now.state not in ENDED and not yes and not session.out.json and sys.stdin.isatty():
             model = "lose its model" if discard else "keep its newest model"
             question = f"{job}: {now.line}. Cancel it?" if now.serving else f"{job} is in round {now.round} of {now.rounds}. Cancel it and {model}?"

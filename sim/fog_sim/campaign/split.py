@@ -214,7 +214,7 @@ class SplitRun(ServingRun):
             self._older = copy.deepcopy(self.world.coordinator.rows)
 
     def _lose_journal(self) -> None:
-        """The versions are in the registry again at once. No node knows a job that is paused, so it would be lost, too."""
+        """The versions are in the registry again at once. It waits while the job is paused, which nothing here would resume."""
         if self.world.status(self._job)["state"] != RUNNING or not any(self._workers()):
             self._later(5.0, self._lose_journal)
             return

@@ -14,12 +14,14 @@ from fog_agent import remains
 from fog_common.wire.api.trust import NodeRecord
 from fog_common.wire.held import JobEnd
 from fog_coordinator.core import Core
+from fog_coordinator.state.operators import Operators
 from fog_sim import coordinator
 from fog_sim.campaign import chaos
 from fog_sim.disk import SimDisk
 from fog_sim.faults import Fault, Schedule
 from support.operated import spec
 from support.serving import ServingWorld
+from support.terminal import Terminal
 
 ROUNDS = 6
 RIGHTS = ("aggregate", "head", "see_samples")
@@ -155,7 +157,13 @@ def test_a_table_under_another_key_is_kept_until_an_operator_ends_its_job(monkey
     world.wait(15.0)
     assert "holds a, which this coordinator does not know: its table was not made" in world.do("node.show", node="node-1")["note"]
     assert world.holders() == holders
-    assert world.do("job.cancel", job="a")["state"] == "cancelled"
+    terminal, core = Terminal(monkeypatch, 100, world), world.coordinator.core
+    assert core is not None
+    core.operators = Operators({"operator": "submit"})
+    assert "needs the role admin" in world.refused("job.cancel", job="a")
+    core.operators = Operators({"operator": "admin"})
+    terminal.type("job cancel a --yes", "job cancel b --discard", code=2)
+    terminal.type("job cancel a --discard")
     world.wait(15.0)
     assert not any(node.disk.tables for node in world.nodes.values()) and world.holders() == []
 
