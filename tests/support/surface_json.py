@@ -194,7 +194,7 @@ def certificates(operator: Operator) -> None:
     """A simulated coordinator has no CA, so its answers are given."""
     from fog_common.wire.api.verbs import ReadRevoked
 
-    ticket = SimpleNamespace(node="pi-1", tier="edge", site="home", expires_at=0.0)
+    ticket = SimpleNamespace(node="pi-1", tier="edge", site="home", made_at=0.0, expires_at=0.0)
     revoked = ReadRevoked.body(pem="", nodes=(), unknown=())
     operator.client = nullcontext(SimpleNamespace(ask=lambda question: revoked))
     operator.patch.setattr(

@@ -70,7 +70,7 @@ class Journal:
         """url: of SQLAlchemy. An older journal is converted in one transaction. ConfigError if it cannot be opened, FormatError if it is newer."""
         self._copies, self._url, self._shown = copies, url, without_password(url)
         self._unwritten: dict[str, str] = {}
-        self._refused_bytes = 0
+        self._refused_bytes, self.clock = 0, 0.0
         self.problem = ""
         """Not '': the disk was too full to note this start. The journal can only be read until `probe` succeeds."""
         try:

@@ -136,7 +136,7 @@ def test_what_is_impure_is_seen() -> None:
 
 WALL = {"time.time", "time.time_ns", "time.ctime", "time.localtime", "time.gmtime", "time.strftime"}
 ALLOWED = {
-    "coordinator/fog_coordinator/shell/service.py": {"time.time"},  # Clock: read once, at the start, and never believed against the journal
+    "coordinator/fog_coordinator/shell/service.py": {"time.time"},  # Clock: its start, and the offset for certificates and dates
     "fogctl/fogctl/verbs/paper.py": {"time.strftime", "time.gmtime"},  # the date on a report
     "fogctl/fogctl/show/output.py": {"time.strftime", "time.localtime"},  # formats a time of the coordinator
     "fogctl/fogctl/loggers/base.py": {"datetime"},  # the same, in the name of a run
@@ -145,7 +145,11 @@ ALLOWED = {
     "common/fog_common/bus/tls.py": {"time.time", "time.strftime"},  # whether the clock is set; the date in an error
     "common/fog_common/identity/authority.py": {"datetime"},  # the dates in certificates, which are given
     "common/fog_common/identity/findings.py": {"time.time", "time.gmtime", "time.strftime"},  # the end of a certificate, in a check
-    "agent/fog_agent/identity/asking.py": {"time.time", "time.gmtime", "time.strftime"},  # the words for a line that the broker refuses
+    "agent/fog_agent/identity/asking.py": {"time.time"},  # the words for a line that the broker refuses
+    "agent/fog_agent/identity/join.py": {"time.time"},  # whether the new certificate has expired
+    "agent/fog_agent/daemon.py": {"time.time"},  # reported in heartbeats, for `fogctl doctor`
+    "fogctl/fogctl/verbs/doctor.py": {"time.time"},  # compared with the other clocks
+    "fogctl/fogctl/verbs/enroll.py": {"time.time"},  # whether new certificates would have expired
     "api/foglearn/fleet/identities.py": {"time.time"},  # the end of a new certificate
     "fogctl/fogctl/verbs/nodes.py": {"time.gmtime", "time.strftime"},  # formats the end of a certificate
 }
