@@ -22,7 +22,7 @@ def validate(
     name: NameOption = None,
     sets: SetOption = None,
 ) -> None:
-    """Check a job file, as far as that is possible without the nodes, and warn of keys that have no effect."""
+    """Check a job file, as far as that is possible without the nodes."""
     from fog_learning.job.sections import job_spec
     from fog_learning.methods import method_of, rounds_of
     from fog_learning.models import model_name
