@@ -74,7 +74,7 @@ def enroll(
     session.out.result({"lines": shown}, [f"sudo fog-agent join '{invitation.line}' --install" for invitation in invitations], wrap=False)
     places = ", ".join(dict.fromkeys(f"tier {ticket.tier} at site {ticket.site}" for ticket in body.tickets))
     session.out.note(f"{places}; a line works once, within {duration(question.expires_s)}, and must stay secret until then")
-    if body.tickets and abs(lead_s := max(ticket.made_at for ticket in body.tickets) - time.time()) > AGREE_S + client.timeout_s:
+    if body.tickets and abs(lead_s := max(ticket.made_at for ticket in body.tickets) - time.time()) > AGREE_S:
         session.out.note(f"the coordinator's clock is {lead_text(lead_s)} this machine's, and certificates follow it; run `fogctl doctor`")
     if not body.password_port:
         session.out.note("the coordinator cannot create users at this broker: each node needs its own user under `broker:` in its agent.yaml first")
