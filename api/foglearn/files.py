@@ -17,8 +17,8 @@ from fog_common.files.fetch import FileFetch
 from fog_common.files.folder import FileFolder
 from fog_common.files.sealed import PieceOpener, PieceSeal, PieceTerms
 from fog_common.files.sending import PieceSender
-from fog_common.files.sizes import check_size
 from fog_common.files.store import FileStore
+from fog_common.program.sizes import check_size
 from fog_common.wire import topics
 from fog_common.wire.api.files import MOST_FILE_BYTES
 from fog_common.wire.api.verbs import OpenFile, PutFile, ReadUpload

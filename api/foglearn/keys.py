@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from fog_common import signing
 from fog_common.errors import ConfigError
-from fog_common.files.sizes import MOST_SECRET_BYTES, read_at_most
+from fog_common.program.sizes import MOST_SECRET_BYTES, read_at_most
 from foglearn.settings import config_home
 
 if TYPE_CHECKING:

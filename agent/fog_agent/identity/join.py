@@ -17,12 +17,12 @@ from fog_agent.identity.asking import Asking, check_valid, one_time_broker
 from fog_common import config
 from fog_common.editing import keys_in, replaced
 from fog_common.errors import ConfigError, Refused
-from fog_common.files.sizes import read_text
 from fog_common.identity.files import located
 from fog_common.identity.invitation import Invitation
 from fog_common.identity.keys import PrivateKey, certificate_text, key_text, new_key, read_key
 from fog_common.ids import CLOUD_SITE
 from fog_common.program.credentials import write_whole
+from fog_common.program.sizes import read_text
 from fog_common.program.units import SYSTEMD
 from fog_common.wire.enrolment import EnrolAnswer
 

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from fog_common.errors import ConfigError
-from fog_common.files.sizes import MOST_SECRET_BYTES, read_text
+from fog_common.program.sizes import MOST_SECRET_BYTES, read_text
 
 
 def credential_path(name: str) -> Path:

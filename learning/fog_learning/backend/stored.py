@@ -11,8 +11,8 @@ import numpy as np
 from msgspec import Struct
 
 from fog_common.errors import ConfigError, FogError
-from fog_common.files.sizes import check_size
 from fog_common.formats import FormatError
+from fog_common.program.sizes import check_size
 from fog_common.wire import tensors
 from fog_learning.job.weights import local_name
 from fog_learning.models.card import check_mark

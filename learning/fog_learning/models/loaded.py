@@ -11,7 +11,7 @@ from msgspec import UNSET
 from torch import Tensor, nn
 
 from fog_common.errors import ConfigError, Refused, WireError
-from fog_common.files.sizes import read_at_most
+from fog_common.program.sizes import read_at_most
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.inputs import Inputs
 from fog_common.wire.modules import ShippedModule

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError, WireError
-from fog_common.files.sizes import check_size
 from fog_common.formats import check_json_format
 from fog_common.ids import is_id
+from fog_common.program.sizes import check_size
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import ModelCard, Version1Data
 from fog_common.wire.inputs import Inputs

@@ -12,8 +12,8 @@ import pytest
 import foglearn
 from fog_agent.identity.join import _present_text
 from fog_common.errors import ConfigError
-from fog_common.files.sizes import read_at_most
 from fog_common.program.credentials import credential
+from fog_common.program.sizes import read_at_most
 from fog_learning.backend.stored import load_weights
 from fogctl.app import run
 from foglearn.files import upload
