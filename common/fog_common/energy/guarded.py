@@ -15,6 +15,10 @@ class Guarded:
     def __init__(self, reader: Reader, wait_s: float) -> None:
         self.name, self.source, self.covers, self.period_s = reader.name, reader.source, reader.covers, reader.period_s
         self.held, self.why = False, ""
+        self.late = False
+        """The total was asked for at an earlier call, and is that of the time then."""
+        self.asked = False
+        """The last call began a reading."""
         self._reader = reader
         self._errand: Errand[float] = Errand(reader.name, wait_s)
         self._last: tuple[float, float] | None = None
@@ -22,12 +26,13 @@ class Guarded:
         self._total: float | None = None
 
     def read_joules(self, now: float) -> float | None:
-        self._errand.start(partial(self._read, now))
+        self.asked = self._errand.start(partial(self._read, now))
         if (answer := self._errand.answer()) is None:
             # Cards only add to the board, so they catch up later; two readers that hold in turn would never let an interval end.
             self.held = self.covers != "cards"
         else:
             self._total, self.why, self.held = answer.value, answer.failure, answer.value is not None and self._reader.held
+        self.late = not self.asked and answer is not None and answer.value is not None
         return self._total
 
     def _read(self, now: float) -> float:

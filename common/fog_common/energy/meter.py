@@ -6,6 +6,7 @@ from math import inf
 from pathlib import Path
 from typing import Final
 
+from fog_common.energy.guarded import Guarded
 from fog_common.energy.model import EnergyConfig, Parts
 from fog_common.energy.reader import ON_MAINS, Reader
 from fog_common.energy.sensors import Search
@@ -40,6 +41,8 @@ class Meter:
         self._joules: dict[str, float] = {}
         self._uses: dict[str, float] = {}
         self._before: tuple[float, ...] | None = None
+        self._asked: tuple[float, ...] = ()
+        """The time and the totals at which the board's sensor was last asked."""
         self.watts: float | None = None
         """Mean power over the last interval; None if unknown."""
 
@@ -82,15 +85,16 @@ class Meter:
             self._readers = self._search.readers()
         totals = [(reader, reader.read_joules(now)) for reader in self._readers]
         self._watch(now, totals)
+        end = self._end((now, cpu_seconds, sent_bytes, received_bytes, *own))
         if self._before is not None and any(reader.held for reader in self._readers):
             return self.joules  # the interval goes on
-        before, self._before = self._before, (now, cpu_seconds, sent_bytes, received_bytes, *own)
+        before, self._before = self._before, end
         if before is None:
             for reader, total in totals:
                 self._grown(reader, total)
             return self.joules
-        seconds = max(0.0, now - before[0])
-        parts = self._modelled(before[0], seconds, list(map(_growth, before[1:], self._before[1:])))
+        seconds = max(0.0, end[0] - before[0])
+        parts = self._modelled(before[0], seconds, list(map(_growth, before[1:], end[1:])))
         spent, known, board = 0.0, False, False
         for reader, total in totals:
             grown = self._grown(reader, total)
@@ -108,6 +112,16 @@ class Meter:
     @property
     def joules(self) -> dict[str, float]:
         return dict(self._joules)
+
+    def _end(self, present: tuple[float, ...]) -> tuple[float, ...]:
+        """Time and totals at the end of the interval, which is when the board's sensor was asked, however late it answers."""
+        for reader in self._readers:
+            if isinstance(reader, Guarded) and reader.covers != "cards":
+                if reader.late:
+                    return self._asked
+                if reader.asked:
+                    self._asked = present
+        return present
 
     def _watch(self, now: float, totals: list[tuple[Reader, float | None]]) -> None:
         """Note the readers that count nothing, which includes one that answers only every other time."""

@@ -57,10 +57,11 @@ class Errand(Generic[Value]):
         self._name, self._wait_s, self._keeps, self._slow = name, wait_s, keeps, False
         self._call: _Call[Value] | None = None
 
-    def start(self, work: Callable[[], Value | None]) -> None:
-        """Begin a call, unless the last one still runs or its answer is still to be taken."""
+    def start(self, work: Callable[[], Value | None]) -> bool:
+        """Begin a call; False if the last one still runs or its answer is still to be taken."""
         if (call := self._call) is None or (call.given_up and call.done.is_set()):
             self._call = _Call(self._name, work)
+        return self._call is not call
 
     def answer(self) -> Answer[Value] | None:
         """The answer of the call that was begun, once; None if there is none yet. A call that is stuck fails each time it is asked for."""

@@ -14,10 +14,13 @@ from fog_agent.check import energy_source, sampled
 from fog_agent.config import AgentConfig
 from fog_agent.node import probes
 from fog_agent.node.gauges import Gauges
+from fog_common.energy.guarded import Guarded
+from fog_common.energy.ina3221 import Ina3221
 from fog_common.energy.meter import Meter
 from fog_common.energy.model import EnergyConfig
 from fog_common.energy.sensors import AGAIN_S
 from fog_common.program import errand
+from fog_common.telemetry.metrics import joules
 from fog_common.wire.messages import Announce, Heartbeat, decode, encode
 from support.boards import battery_tree, jetson_tree, rapl_tree, tree
 
@@ -190,3 +193,22 @@ def test_a_sensor_that_is_slow_to_be_found_joins_later(tmp_path: Path, driver: D
     finish("temperature")
     assert gauges.sample(2.0, {}).gauges["temperature_celsius"] == 50.0 and gauges.meter.source == "measured ina3221"
     assert not gauges.warnings["energy"] and not gauges.warnings["temperature"]
+
+
+def test_a_reading_that_comes_late_counts_for_the_time_at_which_it_was_asked_for(
+    tmp_path: Path, driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The board rests at 10 W, so none of its joules are a job's."""
+    monkeypatch.setattr(errand, "STUCK_S", float("inf"))
+    reader = Guarded(Ina3221.found(MODEL, jetson_tree(tmp_path)), PATIENCE_S)
+    meter, watts = Meter(EnergyConfig(idle_w=10.0, core_w=0.0), found=[reader]), []
+    for now in range(0, 45, 5):
+        late = now == 10
+        monkeypatch.setattr(reader._errand, "_wait_s", 0.0 if late else PATIENCE_S)
+        if late:
+            driver.faults[tmp_path / CURRENT] = threading.Event()
+        meter.sample(float(now), 0.0)
+        driver.mend()
+        watts.append(meter.watts)
+    assert watts[1:] == pytest.approx([10.0] * 8)
+    assert meter.joules == {"measured": pytest.approx(400.0)} and meter.uses[joules("measured", "idle")] == pytest.approx(400.0)
