@@ -358,7 +358,7 @@ class Worker:
 
 
 def _op_time() -> float:
-    """CPU seconds of this thread, and of a Learner's process for which it waits."""
+    """CPU seconds of this thread, and of the process of a Learner or a provider for which it waits."""
     return time.thread_time() + child.children_time()
 
 

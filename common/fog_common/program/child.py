@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import threading
 import time
 
 _children_s = [0.0]
+_thread = threading.local()
 
 
 def environment(**more: str) -> dict[str, str]:
@@ -17,13 +19,14 @@ def environment(**more: str) -> dict[str, str]:
 def add_cpu(seconds: float) -> None:
     """Count CPU time that a child has reported. The kernel adds it only when the child has ended."""
     _children_s[0] += seconds
+    _thread.children_s = children_time() + seconds
 
 
 def children_time() -> float:
-    """The CPU seconds that children have reported."""
-    return _children_s[0]
+    """The CPU seconds that children have reported to this thread."""
+    return getattr(_thread, "children_s", 0.0)
 
 
 def process_time() -> float:
     """The CPU seconds of this process and of the children that work for it."""
-    return time.process_time() + children_time()
+    return time.process_time() + _children_s[0]
