@@ -42,7 +42,7 @@ def planned(config: AgentConfig, config_path: Path, prefix: Path = Path("/")) ->
 
 def _boards(root: Path) -> list[str]:
     """The drop-ins of `systemd/boards` that this machine needs."""
-    if is_jetson(root):  # Alone, because the list of devices in nvidia.conf would close those of its GPU.
-        return ["jetson"]
+    if is_jetson(root):  # The list of devices in nvidia.conf closes those of its GPU, so this name sorts after one that is left there.
+        return ["nvidia_jetson"]
     needed = {"pi": any((root / "dev" / name).exists() for name in ("vcio_gencmd", "vcio")), "nvidia": has_nvidia_driver(root)}
     return [name for name, is_needed in needed.items() if is_needed]

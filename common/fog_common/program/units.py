@@ -70,13 +70,17 @@ class Unit:
 
     def write(self, files: Mapping[Path, str], prefix: Path) -> list[str]:
         """Write a plan and delete the drop-ins of earlier ones; returns a line for each file. Refused without the right to write."""
+        lines = []
         for path, content in files.items():
+            if path.parent == SYSTEMD / f"{self.file}.d" and (found := present(prefix / path)) and not found.startswith(MARK):
+                _write(old := prefix / f"{path}.old", found, secret=True)
+                lines.append(f"kept the earlier {path.name} as {old}, which has no effect; add your own settings with `systemctl edit {self.name}`")
             certificate = "BEGIN CERTIFICATE" in content and "PRIVATE KEY" not in content
             _write(prefix / path, content, secret=path.parent == ETC and not certificate)
         for path in (prefix / SYSTEMD / f"{self.file}.d").glob("*.conf"):
-            if path.relative_to(prefix) not in files and _text(path).startswith(MARK):
+            if path.relative_to(prefix) not in files and (present(path) or "").startswith(MARK):
                 path.unlink()
-        return [f"wrote {prefix / path}" for path in files]
+        return [*lines, *(f"wrote {prefix / path}" for path in files)]
 
     def start(self) -> str:
         """Enable the service and start it anew; returns a line. Refused if it does not start, ConfigError without systemd."""

@@ -44,7 +44,7 @@ def unit(folder: Path, name: str, *drop_ins: str) -> Path:
         ("fog-agent.service", ()),
         ("fog-agent.service", ("pi.conf",)),
         ("fog-agent.service", ("nvidia.conf",)),
-        ("fog-agent.service", ("jetson.conf",)),
+        ("fog-agent.service", ("nvidia_jetson.conf",)),
         ("fog-agent.service", ("rapl.conf",)),
         ("fog-broker.service", ()),
         ("fog-coordinator.service", ()),
@@ -127,13 +127,19 @@ UVM = {"[Unit]", "Wants=modprobe@nvidia_uvm.service", "After=modprobe@nvidia_uvm
         ({"dev/vcio_gencmd": ""}, "pi", {"DeviceAllow=/dev/vcio_gencmd rw"}),
         ({"dev/nvidiactl": ""}, "nvidia", UVM),
         ({"proc/driver/nvidia/version": ""}, "nvidia", UVM),
-        ({"etc/nv_tegra_release": "# R36 (release)", "dev/nvidiactl": ""}, "jetson", JETSON),
-        ({"sys/firmware/devicetree/base/compatible": "nvidia,p3767-0005\0nvidia,tegra234\0"}, "jetson", JETSON | UVM),
+        ({"etc/nv_tegra_release": "# R36 (release)", "dev/nvidiactl": ""}, "nvidia_jetson", JETSON),
+        ({"sys/firmware/devicetree/base/compatible": "nvidia,p3767-0005\0nvidia,tegra234\0"}, "nvidia_jetson", JETSON | UVM),
     ],
 )
 def test_a_board_gets_its_drop_in_and_no_other(environment, signs, board, lines):
     drop_ins = {path.stem: text for path, text in planned(tree(environment, **signs), "node: pi-1\n").items() if path.suffix == ".conf"}
     assert list(drop_ins) == [board] and lines <= set(drop_ins[board].splitlines())
+
+
+def test_a_jetsons_drop_in_overrides_that_of_cards_but_not_the_operators(environment):
+    """Release 0.1.0 has left an nvidia.conf on Jetsons, whose list of devices closes the GPU. systemd reads drop-ins in the order of their names."""
+    (name,) = [path.name for path in planned(tree(environment, **{"etc/nv_tegra_release": ""}), "node: pi-1\n") if path.suffix == ".conf"]
+    assert "nvidia.conf" < name < "override.conf"
 
 
 @pytest.mark.parametrize(("printed", "refused"), [("systemd 245 (245.4-4ubuntu3.24)", True), ("systemd 247 (247.3-7)", False), (None, False)])

@@ -78,6 +78,18 @@ def test_a_second_install_drops_its_own_drop_ins_only(tmp_path: Path) -> None:
     assert os.listdir(drop_ins) == ["override.conf"]
 
 
+def test_a_drop_in_that_install_has_not_written_is_not_lost(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    config, drop_ins = tmp_path / "a.yaml", tmp_path / units.SYSTEMD / "fog-agent.service.d"
+    config.write_text("node: a\nenergy: {reader: rapl}\n")
+    drop_ins.mkdir(parents=True)
+    (drop_ins / "rapl.conf").write_text("[Service]\nNice=5\n")
+    (drop_ins / "own.conf").write_bytes("# Gerät\n".encode("latin-1"))
+    for _ in range(2):
+        agent.install(config, tmp_path)
+    assert sorted(os.listdir(drop_ins)) == ["own.conf", "rapl.conf", "rapl.conf.old"]
+    assert (drop_ins / "rapl.conf.old").read_text() == "[Service]\nNice=5\n" and capsys.readouterr().out.count("rapl.conf.old") == 1
+
+
 def test_the_unit_of_a_package_is_not_hidden_by_a_copy(tmp_path: Path) -> None:
     (text,) = agent.UNIT.itself(tmp_path).values()
     (tmp_path / units.PACKAGED).mkdir(parents=True)
