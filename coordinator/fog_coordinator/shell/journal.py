@@ -60,7 +60,7 @@ _OFFSET: Final = "offset from "
 
 
 class JournalError(FogError):
-    """The journal cannot be used now (a full disk); nothing of the transaction is in it. Try again."""
+    """The journal cannot be used now (a full disk). It has nothing of the transaction, unless its server was lost in the commit. Try again."""
 
 
 class Journal:
@@ -107,12 +107,16 @@ class Journal:
         return tables
 
     def write(self, rows: tuple[Row, ...], clock: float) -> None:
-        """All of them or none; durable when it returns. JournalError if that is not possible now."""
+        """All of them or none; durable when it returns. JournalError if that is not possible now.
+
+        A failure costs the caller its core, so a write is tried twice: a server may have closed the connection since the last one, or have
+        committed without its answer arriving. Writing the rows again changes nothing.
+        """
         try:
-            with self._engine.begin() as connection:
-                _write(connection, rows)
-                for name, value in {**self._unwritten, "clock": repr(max(clock, self.clock))}.items():
-                    _set(connection, name, value)
+            try:
+                self._commit(rows, clock)
+            except SQLAlchemyError:
+                self._commit(rows, clock)
         except SQLAlchemyError as error:
             self._refused_bytes = sum(len(row.body or b"") for row in rows)
             raise self._error(error, "written") from None
@@ -141,6 +145,12 @@ class Journal:
 
     def close(self) -> None:
         self._engine.dispose()
+
+    def _commit(self, rows: tuple[Row, ...], clock: float) -> None:
+        with self._engine.begin() as connection:
+            _write(connection, rows)
+            for name, value in {**self._unwritten, "clock": repr(max(clock, self.clock))}.items():
+                _set(connection, name, value)
 
     def _begin(self) -> None:
         with self._engine.begin() as connection:

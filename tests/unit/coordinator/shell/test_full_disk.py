@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import sqlite3
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -105,3 +106,22 @@ def test_an_emptied_key_or_certificate_of_the_coordinator_is_named_and_never_rep
     with pytest.raises(ConfigError, match=name):
         machine.start()
     assert path.read_text() == ""
+
+
+@pytest.mark.parametrize("committed", [False, True])
+def test_a_connection_that_is_lost_once_costs_neither_the_change_nor_the_core(machine: Machine, monkeypatch: pytest.MonkeyPatch, committed: bool):
+    machine.start()
+    nonce, dialect = machine.ask(Ping()).body.nonce, machine.service._journal._engine.dialect
+
+    def lose(connection: sqlite3.Connection) -> None:
+        patch.undo()
+        if committed:  # only the server's answer is lost
+            connection.commit()
+        raise sqlite3.ProgrammingError("Cannot operate on a closed database.")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(dialect, "do_commit", lose)
+        assert machine.ask(job("first")).error == ""
+    assert machine.ask(Ping()).body.nonce == nonce
+    machine.start()
+    assert jobs(machine) == ["first"]
