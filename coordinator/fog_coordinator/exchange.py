@@ -55,6 +55,8 @@ class Accept(Struct, frozen=True):
     """Call on_accepted, after the records before this effect are durable."""
 
     came: Came
+    refusal: str = ""
+    """Not '': the answer is a refusal for this reason. It waits too, because the state that it follows from is lost if a write fails."""
 
 
 class Turned(Struct, frozen=True):
@@ -199,31 +201,36 @@ class Exchange:
         why = "revoked" if node in self._core.revocations else self._core.expects(result.job, result.task, node)
         if why is None and (misfit := self._misfit(now, came)):
             self._out.append(Turned(result.job, node, misfit))
-            came.refuse("unfit")
+            self._answer(came, "unfit")
         elif why is None:
             contents = came.contents
             self._out.append(Store(came, tuple(contents[digest] for digest in self._files_of(came).digests)))
         elif why:
             self._out.append(Turned(result.job, node, why))
-            came.refuse(why)
+            self._answer(came, why)
         else:
-            came.accept()  # stored already: the acknowledgement was lost
-        self._letters.pump()
+            self._answer(came)  # stored already: the acknowledgement was lost
 
     def on_stored(self, now: float, came: Came) -> None:
         """The result is durable."""
         result = came.result
         kept = {number: blob.digest for number, blob in came.kept.items()}
         self._core.on_result(now, result.job, result.numbers, came.digest, result.why, result.history, kept, self._files_of(came))
-        self._collect()
-        self._out.append(Accept(came))
+        self._answer(came)
 
-    def on_accepted(self, came: Came) -> None:
-        """The core's record of the result is durable: the node may forget the result."""
-        came.accept()
+    def on_accepted(self, effect: Accept) -> None:
+        """The core's records are durable: the node may forget the result."""
+        if effect.refusal:
+            effect.came.refuse(effect.refusal)
+        else:
+            effect.came.accept()
         self._letters.pump()
 
     # -- inside ------------------------------------------------------------------------------
+
+    def _answer(self, came: Came, refusal: str = "") -> None:
+        self._collect()
+        self._out.append(Accept(came, refusal))
 
     def _collect(self) -> None:
         for effect in self._core.take():

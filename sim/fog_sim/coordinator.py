@@ -158,8 +158,8 @@ class SimCoordinator:
                         self.kept.pop(job, None)
                     case EraseFiles() if self.core is not None:
                         self.core.files.erase(now, effect)
-                    case Accept(came):
-                        exchange.on_accepted(came)
+                    case Accept():
+                        exchange.on_accepted(effect)
                     case ShareResult(job, round=number):
                         self.files.put(self.kept[job][number] if number else self.results[job])
                     case Turned(job, node, reason):

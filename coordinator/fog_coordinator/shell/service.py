@@ -340,8 +340,8 @@ class Service:
                 self._results.forget(job)
             case EraseFiles():
                 self._core.files.erase(now, effect)
-            case Accept(came):
-                self._exchange.on_accepted(came)
+            case Accept():
+                self._exchange.on_accepted(effect)
 
     def _collect(self, now: float) -> None:
         """Results are stored at once; everything else waits its turn."""

@@ -71,6 +71,14 @@ class Sender:
                 self.endpoint.on_frame(now, topics.parse(topic), payload)
         return said
 
+    def answered(self, effects: list[Any]) -> list[type]:
+        """The kinds of answers that the endpoint gets once these effects are performed, and not before."""
+        assert self.pump() == []
+        (accept,) = [effect for effect in effects if isinstance(effect, Accept)]
+        assert not any(isinstance(effect, JournalRecord) for effect in effects[effects.index(accept) :])
+        self.exchange.on_accepted(accept)
+        return [type(said) for said in self.pump()]
+
 
 @pytest.fixture
 def running() -> World:
@@ -206,12 +214,8 @@ def test_a_result_is_stored_then_recorded_then_accepted(running: World):
     assert (bytes(store.came.weights or b""), store.came.digest) == (CONTENT, DIGEST)
     exchange.on_stored(running.now, store.came)
     effects = exchange.take()
-    accept = effects[-1]
-    assert isinstance(accept, Accept)
-    assert any(isinstance(effect, JournalRecord) for effect in effects[:-1])
-    assert sender.pump() == []  # not before the record is durable
-    exchange.on_accepted(accept.came)
-    assert [type(said) for said in sender.pump()] == [Acked]
+    assert any(isinstance(effect, JournalRecord) for effect in effects)
+    assert sender.answered(effects) == [Acked]
     assert running.core is not None
     assert (running.core.book["digits"].job.state, running.core.book["digits"].job.digest) == ("finished", DIGEST)
 
@@ -226,8 +230,9 @@ def test_a_result_that_could_not_be_stored_is_offered_again_and_one_that_is_know
     exchange.on_stored(running.now, store.came)
     exchange.take()
     exchange.on_result(running.now, store.came)  # its acknowledgement was lost
-    assert not any(isinstance(effect, Store) for effect in exchange.take())
-    assert [type(said) for said in sender.pump()] == [Acked]
+    effects = exchange.take()
+    assert not any(isinstance(effect, Store) for effect in effects)
+    assert sender.answered(effects) == [Acked]
 
 
 def test_a_letter_of_a_node_that_is_not_the_root_is_not_taken_in(running: World):
@@ -253,7 +258,8 @@ def test_refused_letters_leave_no_bytes(running: World):
             )
             assert isinstance(sender.pump()[0], LetterRefused)
     sender.send(task="trainer-0")
-    assert isinstance(sender.pump()[0], LetterRefused)
+    assert sender.pump() == []
+    assert sender.answered(exchange.take()) == [LetterRefused]
     assert [len(mailbox.blobs) for mailbox in exchange._letters._mailboxes.values()] == [0]
 
 
@@ -280,12 +286,12 @@ def test_messages_are_no_longer_than_the_brokers_of_the_nodes_pass_on():
 def test_a_result_that_does_not_fit_is_not_stored_and_the_job_fails_with_its_nodes_name(running: World):
     exchange, sender = joined(running)
     sender.send(rounds=0)  # "finished, accuracy 0.9", without one round
-    said = sender.pump()
+    assert sender.pump() == [], "the job's failure may still be lost with a write that fails"
     effects = exchange.take()
     assert not any(isinstance(effect, Store) for effect in effects)
     (turned,) = [effect for effect in effects if isinstance(effect, Turned)]
     assert (turned.node, "it ends after round" in turned.reason) == ("cloud-1", True)
-    assert [type(each) for each in said] == [LetterRefused]
+    assert sender.answered(effects) == [LetterRefused]
     assert running.core is not None
     job = running.core.book["digits"].job
     assert (job.state, "server on cloud-1 delivered an invalid result" in job.why) == ("failed", True)
