@@ -57,8 +57,10 @@ class Member:
 
 def fleet_in(folder: Path) -> str | None:
     """The fleet of earlier runs; None without one."""
-    file = folder / COORDINATOR_FILE
-    return str(_content(file).get("fleet", DEFAULT_FLEET)) if file.exists() else None
+    if (file := folder / COORDINATOR_FILE).exists():
+        return str(_content(file).get("fleet", DEFAULT_FLEET))
+    contents = (_content(path) for path in sorted(folder.glob("fogctl-*.yaml")))
+    return next((str(content["fleet"]) for content in contents if "fleet" in content), None)
 
 
 def members_in(folder: Path) -> list[Member]:
@@ -110,7 +112,7 @@ def write(
     if bridged and not listeners.certificates:
         raise ConfigError("--site: a bridge needs TLS; leave --insecure out")
     folder.mkdir(parents=True, exist_ok=True)
-    users = _Users(folder, fleet, addresses[0], listeners)
+    users, is_new = _Users(folder, fleet, addresses[0], listeners), not (folder / COORDINATOR_FILE).exists()
     new = [member for member in members if not users.has(member)]
     for member in new:
         users.add(member, plain == "open")
@@ -120,7 +122,7 @@ def write(
     upgraded = [member for member in everybody if plain != "open" and member.is_local and users.upgrade(member)]
     if plain == "close":
         users.close_plain(everybody)
-    unrecorded = _record(folder, members)
+    unrecorded = _record(folder, members, is_new)
     operators, devices = ([member.name for member in everybody if member.kind == kind] for kind in ("operator", "device"))
     _for_broker(folder / "passwords", mosquitto.password_file(users.passwords))
     rights = mosquitto.access_list(fleet, operators, [*devices, *removed])  # a user without rules would have a node's rights
@@ -270,12 +272,15 @@ def _write_tls(identities: Identities, addresses: Sequence[str]) -> None:
         _for_broker(own / mosquitto.USERS_FILE, mosquitto.NO_USERS)
 
 
-def _record(folder: Path, members: list[Member]) -> dict[str, dict[str, str]]:
-    """Tell the coordinator's file who its nodes and operators are; returns the entries for which it has no place, by section."""
+def _record(folder: Path, members: list[Member], is_new: bool) -> dict[str, dict[str, str]]:
+    """Tell the coordinator's file who its nodes and operators are; returns the entries for which it has no place, by section.
+
+    is_new: this run has begun the file, so nobody was removed from it.
+    """
     file, unrecorded = folder / COORDINATOR_FILE, {}
     before = text = file.read_text(encoding="utf-8")
     for section, kinds in (("nodes", ("node", "device")), ("operators", ("operator",))):
-        closed = roster.is_closed(text, section)
+        closed = not is_new and roster.is_closed(text, section)
         entries = {member.name: _entry(member) for member in members if member.kind in kinds and not (closed and member.found)}
         text, left = roster.entered(text, section, entries)
         if left and not closed:  # with the section, a user outside it may do nothing any more

@@ -73,3 +73,11 @@ def test_the_fleet_keeps_its_name(tmp_path: Path, capsys: Capture):
     before = files(tmp_path)
     code, _, error = init(capsys, tmp_path, "--fleet", "main")
     assert code == 2 and "belongs to the fleet 007" in error and files(tmp_path) == before
+
+
+def test_a_lost_file_of_the_coordinator_is_written_again_with_the_fleet_and_its_members(tmp_path: Path, capsys: Capture):
+    init(capsys, tmp_path, "--fleet", "plant", "--operator", "ada")
+    (tmp_path / "coordinator.yaml").unlink()
+    assert init(capsys, tmp_path)[0] == 0
+    config = load_config(tmp_path / "coordinator.yaml")
+    assert (config.operators, list(config.nodes or ()), config.fleet) == ({"ada": "admin"}, ["cloud-1"], "plant")
