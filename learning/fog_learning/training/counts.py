@@ -26,7 +26,7 @@ NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,39}")
 RESERVED: Final = frozenset(
     {"round", "wall_s", "updates", "examples", "bytes", "joules", "round_bytes", "round_joules", "counted", "absent", "order", "numbers"}
     | {"cumulative_seconds", "cumulative_bytes", "cumulative_joules", "energy_source"}
-    | {"rated_loss", "consensus_error", "lost_norm", "slots", "mean_staleness", "most_staleness", "evaluated_peer"}
+    | {"rated_loss", "consensus_error", "lost_norm", "slots", "mean_staleness", "most_staleness"}
 )
 """Columns of a job's history, beside which the metrics of an evaluation stand."""
 TRAIN: Final = "train_"

@@ -10,9 +10,11 @@ from msgspec import Struct
 from fog_common.wire.api.fleet import Top, TopJob
 from fog_common.wire.api.jobs import JobResult, JobStatus, RoundShown
 
+YIELDING: Final = frozenset({"evaluated_peer"})
+"""Fields of a round whose names a released program may have given to a metric. Such a metric takes the field's place in JSON."""
 TAKEN: Final = frozenset(
     {
-        *RoundShown.__struct_fields__,
+        *(set(RoundShown.__struct_fields__) - YIELDING),
         *TopJob.__struct_fields__,
         *(
             "broker",
@@ -54,7 +56,7 @@ def shown(body: Struct) -> dict[str, Any]:
 
 
 def shown_round(entry: RoundShown) -> dict[str, Any]:
-    return _beside(_json(entry), "numbers")
+    return _beside({key: value for key, value in _json(entry).items() if not (key in YIELDING and key in entry.numbers)}, "numbers")
 
 
 def _json(body: Struct) -> dict[str, Any]:

@@ -8,12 +8,17 @@ from collections import Counter
 import numpy as np
 import pytest
 import torch
+from msgspec.structs import replace
 
 from fog_common.wire.api.jobs import RoundShown
+from fog_common.wire.api.shown import YIELDING, shown_round
+from fog_common.wire.api.slots import EvaluatedPeer
 from fog_common.wire.types import FEW
+from fog_learning.job.reading import job_from
 from fog_learning.training.counts import MATRIX_CLASSES, MOST_CLASSES, MOST_PER_CALL, RESERVED
 from fog_learning.training.metrics import Count, as_numbers, class_counts
 from fogctl.show.history import COSTS, REMARKS
+from support.learner_jobs import learner_spec
 
 
 @pytest.mark.parametrize("kind", [list, np.array, torch.tensor, lambda values: np.array(values, "f4"), lambda values: np.reshape(values, (2, 2))])
@@ -100,4 +105,13 @@ def test_what_is_no_metric_is_refused(metrics, training, text):
 
 
 def test_no_metric_can_hide_behind_a_column_of_the_history():
-    assert {*RoundShown.__struct_fields__, *COSTS, *REMARKS} <= RESERVED
+    assert {*RoundShown.__struct_fields__, *COSTS, *REMARKS} - YIELDING <= RESERVED
+
+
+def test_a_column_that_is_younger_than_a_learners_metric_gives_way_to_it():
+    assert as_numbers({"evaluated_peer": 0.5}, False) == {"evaluated_peer": 0.5}
+    spec = learner_spec()
+    job_from({**spec, "learner": {**spec["learner"], "metrics": {"evaluated_peer": "max"}}})
+    entry = RoundShown(round=1, wall_s=1.0, updates=1, examples=1, bytes=1, evaluated_peer=EvaluatedPeer(slot=0, node="pi-1", round=1))
+    assert shown_round(entry)["evaluated_peer"]["node"] == "pi-1"
+    assert shown_round(replace(entry, numbers={"evaluated_peer": 0.5}))["evaluated_peer"] == 0.5
