@@ -7,8 +7,9 @@ import warnings
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fog_common.errors import FogError
 from fog_common.wire.api.models import split_reference
-from fog_common.wire.api.verbs import PlanJob, SubmitJob
+from fog_common.wire.api.verbs import PlanJob, ReadJob, SubmitJob
 from foglearn.projects import Note, ship
 
 if TYPE_CHECKING:
@@ -18,10 +19,35 @@ if TYPE_CHECKING:
 
 
 def submit(
-    client: Client, spec: dict[str, Any], token: str | None = None, *, key: Path | None = None, unsigned: bool = False, note: Note = warnings.warn
+    client: Client,
+    spec: dict[str, Any],
+    token: str | None = None,
+    *,
+    key: Path | None = None,
+    unsigned: bool = False,
+    note: Note = warnings.warn,
+    warn: Note = warnings.warn,
 ) -> Submitted:
-    """Ship the project of a checked job, and submit the job. token: one token submits one job. The rest, and the errors, are as in `ship`."""
-    return client.ask(SubmitJob(ship(client, spec, key, unsigned, note), token or secrets.token_hex(16)))
+    """Ship the project of a checked job, and submit the job.
+
+    token: one token submits one job. warn: is told of each key that has no effect on this fleet. The rest, and the errors, are as in `ship`.
+    """
+    submitted = client.ask(SubmitJob(ship(client, spec, key, unsigned, note), token or secrets.token_hex(16)))
+    for text in _idle_on_fleet(client, spec, submitted.job):
+        warn(text)
+    return submitted
+
+
+def _idle_on_fleet(client: Client, spec: dict[str, Any], name: str) -> list[str]:
+    """Warnings that only the job's placement can give; none for a job that waits for nodes."""
+    from fog_learning.job.effects import has_keys_for_heads, warnings_of_tasks
+    from fog_learning.job.reading import job_from
+
+    try:
+        job = job_from(spec)
+        return warnings_of_tasks(job, {task.role for task in client.ask(ReadJob(name)).tasks}) if has_keys_for_heads(job) else []
+    except FogError:  # the job is submitted all the same, and its status has these warnings
+        return []
 
 
 def plan(client: Client, spec: dict[str, Any]) -> DryRun:

@@ -75,6 +75,7 @@ CASES: Final = (
     Case("fedavg", (), ("stragglers.grace_s=1",), "stragglers.quorum=0.5"),
     Case("fedavg", (), ("train.schedule.factor=0.1",)),
     Case("fedavg", (FEDERATED,), ("data.test_limit=5",), "evaluation.where=central"),
+    Case("fedavg", (FEDERATED,), ("data.test_limit=6",), VIEWS),
     Case("fedavg", ("participation.fraction=1",), ("participation.by=fair",), "participation.fraction=0.5"),
     Case("fedavg", ("compression.up=sign",), ("compression.feedback=true",), "compression.up=float16"),
     Case("fedavg", ("compression.up=float16",), ("compression.step=0.001",), "compression.up=sign"),

@@ -16,7 +16,7 @@ from fog_common.wire.api.verbs import CancelJob, ListJobs, PauseJob, ReadJob, Re
 from fogctl.completion import job_names
 from fogctl.jobfile import NameOption, SetOption, read_spec
 from fogctl.session import Session, command
-from fogctl.show.output import duration, number, rounds_text
+from fogctl.show.output import duration, number, rounds_text, write_note
 from fogctl.verbs.key import KeyOption
 
 if TYPE_CHECKING:
@@ -66,7 +66,9 @@ def submit(
     if token is not None and not 0 < len(token) <= 64:
         raise ConfigError("--token: expected 1 to 64 characters")
     with session.client() as client:
-        body = submission.submit(client, spec, token, key=key, unsigned=unsigned, note=session.out.note)
+        body = submission.submit(
+            client, spec, token, key=key, unsigned=unsigned, note=session.out.note, warn=lambda text: write_note(f"warning: {text}")
+        )
         again = " (submitted before, with this token)" if body.repeated else ""
         if not again and body.job != spec["name"]:
             again = f" (an ended job has the name {spec['name']}; the new job is called {body.job})"

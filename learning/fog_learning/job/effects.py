@@ -37,6 +37,11 @@ def warnings_of_tasks(job: JobFile, roles: Collection[str]) -> list[str]:
     return [f"{key}: {text}" for key, text in idle_warnings(method.idle(_as_star(job), plan), written).items() if key not in anyway]
 
 
+def has_keys_for_heads(job: JobFile) -> bool:
+    """Whether the fleet decides if some keys have an effect, so that `warnings_of_tasks` may name them."""
+    return bool(warnings_of_tasks(job, {method_of(job).root}))
+
+
 def _as_star(job: JobFile) -> JobFile:
     """The job without inner nodes, unless it names some."""
     return replace(job, topology=Topology(layers=[])) if job.topology == Topology() else job
@@ -49,7 +54,8 @@ def _idle_keys(job: JobFile) -> Iterator[Idle]:
     yield from _of_placement(job, method, plan)
     if job.nodes.select.names:
         yield Idle("nodes.select", ("tier",), "nodes.select.names chooses the nodes, whatever their tier")
-    if job.evaluation.where != "central":
+    viewed = job.evaluation.where == "federated" and job.data.views and not job.data.local  # each node evaluates on its view of the test part
+    if job.evaluation.where != "central" and not viewed:
         yield Idle("data", ("test_limit",), f"only evaluation.where: central reads the test part, this is {job.evaluation.where}")
     if not method.learners:
         yield Idle("model", ("send_frozen",), f"method {method.name} always sends frozen parameters")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -14,7 +15,12 @@ from fog_learning.job.idle import Idle
 from fog_learning.job.reading import job_in
 from fog_learning.job.sections import job_spec
 from fog_learning.methods import METHODS
+from fog_sim.campaign import chaos
+from fog_sim.costs import standin_backend
+from fog_sim.shape import uniform
+from fog_sim.world import START_S, Simulation
 from fogctl.app import run
+from foglearn import submission
 from foglearn.jobfile import checked_spec
 from support.idle_keys import CASES, Case
 
@@ -45,6 +51,14 @@ def test_a_period_has_no_effect_once_the_fleet_is_known_to_give_a_star():
     (line,) = warnings_of_tasks(job, {"server", "trainer"})
     assert line.startswith("method.period: this key has no effect: the job's tree is a star")
     assert warnings_of_tasks(job, {"server", "aggregator", "trainer"}) == warnings_of_tasks(job, set()) == []
+
+
+@pytest.mark.parametrize(("nodes", "keys"), [(uniform(4), ["method.period"]), (chaos.CAMPUS, [])], ids=["star", "tree"])
+def test_submit_warns_of_a_period_if_the_fleet_gives_a_star(nodes: Any, keys: list[str]):
+    world, said = Simulation(nodes, chaos.SLOW, standin_backend), []
+    world.kernel.run(START_S)
+    submission.submit(world.coordinator, job_spec(job_in(PERIOD.document())), warn=said.append)
+    assert world.status("idle")["tasks"] and [line.partition(":")[0] for line in said] == keys
 
 
 def test_a_plug_in_names_its_own_keys(monkeypatch: pytest.MonkeyPatch):
