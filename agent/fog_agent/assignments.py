@@ -63,7 +63,9 @@ class Assignments:
 
     def on_desired(self, desired: Desired, tables: Collection[DesiredJob], devices: DeviceTable, draining: bool) -> None:
         """tables: those of the Desired, with all their rows. draining: the agent shuts down, so the coordinator takes all jobs from it."""
-        known = {(end.job, end.submitted_at): end for end in (*self.ends, *desired.ended)}
+        living = {(table.job, table.submitted_at) for table in tables}  # also after their end, if the journal is an older one
+        standing = (end for end in self.ends if (end.job, end.submitted_at) not in living)
+        known = {(end.job, end.submitted_at): end for end in (*standing, *desired.ended)}
         if (newest := tuple(known.values())[-MOST_ENDS:]) != self.ends:
             self.ends = newest
             self._effects.append(StoreEnds(newest))
@@ -71,10 +73,10 @@ class Assignments:
         self._keep(tables)
         serving = {job: table for job, table in (self.tables | self._waiting).items() if takes_requests(table)}
         self._keep([replace(table, devices=devices) for job, table in serving.items() if job in desired.untouched])
-        told = {table.job for table in tables}
-        self.drop(job for job in serving if job in desired.paused and job not in told)  # or it would serve after a restart
+        staying = {*(table.job for table in tables), *desired.untouched}
+        self.drop(job for job in serving if job in desired.paused and job not in staying)  # or it would serve after a restart
         if not draining:
-            self.drop(job for job in self.tables if job not in told and job not in desired.paused and job not in desired.untouched)
+            self.drop(job for job in self.tables if job not in staying and job not in desired.paused)
 
     def on_files(self) -> None:
         self._keep(list(self._waiting.values()))

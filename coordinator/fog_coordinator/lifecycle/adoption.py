@@ -76,7 +76,7 @@ class Adoption:
         self._part_since: dict[str, float] = {}
         """Job -> time since which nodes show parts of a newer table, and none the whole."""
         self._since: dict[tuple[str, str], float] = {}
-        """(node, job) -> time of the first question for it, or of the last time that the node showed it."""
+        """(node, job) -> time of the first question for it since the node last showed it."""
         self._showings: dict[str, _Showing] = {}
         self.strange: dict[str, str] = {}
         """Job that cannot be taken over -> reason, for a person."""
@@ -119,7 +119,7 @@ class Adoption:
 
     def holders(self, name: str) -> list[Node]:
         """Nodes that run or hold a job that is not taken over."""
-        return [] if name in self._docket.book else [node for node in self._docket.registry if name in self._docket.desk.claims(node)]
+        return [] if name in self._docket.book else [node for node in self._docket.registry if name in self._docket.desk.untouched(node)]
 
     def dismiss(self, name: str) -> bool:
         """End a job that nodes have and that is not taken over; False if there is none."""
@@ -137,7 +137,7 @@ class Adoption:
             fits = docket.desk.seal.fits(table)
             if fits and entry is not None and table.placement.view > entry.job.view:
                 entry.doubted.discard(node.node)
-                _note(self._since, (node.node, table.job), now)
+                self._since.pop((node.node, table.job), None)
             if table.job not in docket.desk.untouched(node):
                 continue
             if fits and entry is not None and entry.job.state in ENDED:
@@ -160,7 +160,7 @@ class Adoption:
                     entry.doubted.add(node.node)
             elif not (idle := self._is_idle(table)) and (strangers := unadmitted(docket.registry, live)):
                 _note(self.strange, table.job, f"it is taken over when an operator has admitted or revoked {listed(strangers)}")
-                _note(self._since, (node.node, table.job), now)
+                self._since.pop((node.node, table.job), None)
             elif table.deployment is not None and not idle:
                 self._take_row(now, node, table)
             elif entry is not None and table.placement.view <= entry.job.view:  # an old table: what the node says of its view is not true
@@ -171,11 +171,14 @@ class Adoption:
                 self._adopt(now, node.node, table)
 
     def _is_idle(self, table: DesiredJob) -> bool:
-        """Whether the job is to be paused. Without a worker it may have been paused or stopped while this node was away, so a person decides."""
+        """Whether the job is to be paused. Without a worker it may have been paused or stopped while this node was away, so a person decides.
+
+        A job that serves runs on: its entries answer by their stored tables, also if they are away and only a helper shows its own.
+        """
         if table.pause is not UNSET:
             return True
         entry = self._docket.book.get(table.job)
-        if table.placement.stop or (entry is not None and entry.job.state != PAUSED):
+        if table.deployment is not None or table.placement.stop or (entry is not None and entry.job.state != PAUSED):
             return False
         return not any(node.online and not node.held and table.job in node.workers for node in self._docket.registry)
 
@@ -202,7 +205,7 @@ class Adoption:
             if entry is not None:
                 entry.doubted.add(node.node)
             return
-        _note(self._since, (node.node, table.job), now)
+        self._since.pop((node.node, table.job), None)
         if not (tables := self._together(now, node, table)):
             return
         several = len(tables) > 1

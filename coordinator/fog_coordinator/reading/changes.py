@@ -75,9 +75,12 @@ def submit(core: Core, now: float, user: str, id: str, question: SubmitJob) -> S
 
 
 def _free_id(core: Core, name: str, user: str) -> str:
-    """The job's name, or with -2, -3 … where another job has it that is more than a failed try of this user."""
+    """The job's name, or with -2, -3 … where another job has it that is more than a failed try of this user.
+
+    A job that only nodes know has its name too: they would delete its checkpoints.
+    """
     id, number = name, 1
-    while id in core.book and not _is_failed_try(core, core.book[id].job, name, user):
+    while core.adoption.holders(id) or (id in core.book and not _is_failed_try(core, core.book[id].job, name, user)):
         number += 1
         suffix = f"-{number}"
         id = name[: 32 - len(suffix)] + suffix

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
@@ -10,7 +12,10 @@ from msgspec.structs import replace
 from fog_agent.assignments import AGAIN_S
 from fog_agent.policy import Policy
 from fog_common.files.store import stored_file
+from fog_common.wire.api.trust import NodeRecord
+from fog_coordinator.core import Core
 from fog_learning.inference.messages import InferRefusal
+from fog_sim import coordinator
 from support.operated import Operated, spec
 from support.serving import ServingWorld, serving_job
 from support.split import SplitWorld, is_right, picture
@@ -92,6 +97,36 @@ def test_once_it_has_heard_of_the_end_no_restart_brings_the_model_back(ending: s
     cut_off(world)
     power_cut(world)
     assert not world.nodes[NODE].workers
+
+
+def test_a_job_that_an_older_journal_has_brought_back_outlives_a_power_cut():
+    world = serving()
+    older = copy.deepcopy(world.coordinator.rows)
+    world.do("job.stop", job="s")
+    world.until(lambda: world.nodes[NODE].disk.ends)
+    world.coordinator.kill()
+    world.coordinator.rows = older
+    world.coordinator.boot()
+    world.until(lambda: version(world) == 1)
+    cut_off(world)
+    power_cut(world)
+    assert version(world) == 1
+
+
+def test_a_node_that_waits_to_be_admitted_again_serves_through_a_lost_link_and_a_power_cut(monkeypatch: pytest.MonkeyPatch):
+    world = serving(sealed=True, nodes=2)
+    monkeypatch.setattr(coordinator, "Core", partial(Core, nodes={"node-2": NodeRecord("edge", "home")}))
+    world.coordinator.kill()
+    world.coordinator.rows = {}
+    world.coordinator.boot()
+    world.wait(12.0)
+    assert [name for name, server in world.servers().items() if server.state == "answering"] == ["node-2"]
+    world.broker.cut(world.nodes[NODE].port, 20.0)
+    world.wait(50.0)
+    assert world.nodes[NODE].core.connected and version(world) == 1
+    cut_off(world)
+    power_cut(world)
+    assert version(world) == 1
 
 
 def test_a_job_that_has_replaced_the_stored_one_takes_over():
@@ -181,4 +216,18 @@ def test_the_entry_of_a_split_model_answers_alone_if_it_has_the_fallback(fallbac
     assert is_right(picture(), reply) if fallback else isinstance(reply, InferRefusal) and reply.reason == "not_ready"
     world.coordinator.boot()
     world.wait(10.0)
+    assert world.settle().cut().settled and is_right(picture(), world.infer("pi-1", picture()))
+
+
+@pytest.mark.slow
+def test_a_split_model_is_not_paused_if_a_coordinator_without_its_journal_finds_only_a_restarted_helper():
+    world = SplitWorld().split("c1", fallback=True)
+    world.wait(3.0)
+    world.coordinator.kill()
+    world.coordinator.rows = {}
+    world.broker.cut(world.nodes["pi-1"].port, 60.0)
+    for name in sorted(world.nodes.keys() - {"pi-1"}):
+        power_cut(world, name)
+    world.coordinator.boot()
+    world.wait(100.0)
     assert world.settle().cut().settled and is_right(picture(), world.infer("pi-1", picture()))

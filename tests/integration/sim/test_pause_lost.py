@@ -168,6 +168,15 @@ def test_a_table_under_another_key_is_kept_until_an_operator_ends_its_job(monkey
     assert not any(node.disk.tables for node in world.nodes.values()) and world.holders() == []
 
 
+def test_a_new_job_does_not_take_the_name_of_one_that_is_not_taken_over_yet():
+    world = Fleet().paused()
+    world.lose(away=dict.fromkeys((world.root, world.status("a")["buddies"]["server"]), 20.0))
+    world.wait(10.0)
+    assert world.submit(spec(rounds=1)) == "a-2"
+    world.until(world.state)
+    assert world.ends_right()
+
+
 def test_a_paused_service_is_taken_over():
     world = Fleet().serve()
     world.do("job.pause", job="s")
