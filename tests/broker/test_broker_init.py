@@ -72,11 +72,11 @@ def _open_folder(path: Path) -> Path:
 class Someone:
     """A connection of one member; `heard` are the topics that reached it, in order."""
 
-    def __init__(self, folder: Path, file: str, **changes: Any) -> None:
+    def __init__(self, folder: Path, file: str, again_s: float = 30.0, **changes: Any) -> None:
         section = yaml.safe_load((folder / file).read_text())["broker"]
         config = BrokerConfig(**{key: str(folder / value) if key.startswith("tls_") else value for key, value in section.items()} | changes)
         self.events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
-        self.bus = MqttBus(config, "test", self.events.put, backoff=Backoff(first_s=30.0))
+        self.bus = MqttBus(config, "test", self.events.put, backoff=Backoff(first_s=again_s))
 
     def connect(self, *filters: str) -> BusEvent:
         self.bus.subscribe(*filters)
@@ -451,6 +451,27 @@ def test_a_guest_has_its_own_two_topics_until_it_is_dismissed(lan: Path) -> None
         assert isinstance(guest.events.get(timeout=10), Disconnected)
     with Someone(lan, "device-cam-1.yaml", **access) as again:
         assert "Not authorized" in again.connect().why
+
+
+def test_a_user_with_a_password_does_not_take_an_access_list_for_a_bar(lan: Path) -> None:
+    with Manager(lan) as manager, Someone(lan, "device-cam-1.yaml", username="guest", password="secret") as guest:
+        manager.users.invite("guest", BrokerGuest("secret", (), ()))
+        manager.settle()
+        assert (event := guest.connect("fog/a")).refused == ("fog/a",) and not event.barred
+
+
+def test_a_node_that_is_refused_every_subscription_tries_again(lan: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fog_common.bus.connection.DEAF_S", 0.0)
+    with Manager(lan) as manager, Someone(lan, "agent-pi-2.yaml", again_s=0.1) as node:
+        manager.users.bar("pi-2")
+        manager.settle()
+        assert node.connect(topics.from_coordinator("main", "home", "pi-2")).barred
+        assert "refuses" in node.events.get(timeout=60).why
+        manager.users.dismiss("pi-2")
+        manager.settle()
+        while not isinstance(event := node.events.get(timeout=60), Connected) or event.barred:
+            pass
+        assert event.refused == ()
 
 
 @pytest.mark.parametrize(("file", "user"), [("agent-pi-2.yaml", "pi-2"), ("device-cam-1.yaml", "cam-1")])

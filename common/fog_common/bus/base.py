@@ -19,7 +19,7 @@ class Connected:
     refused: tuple[str, ...] = ()
     """Filters that the broker's access list refuses: no message arrives on them."""
     barred: bool = False
-    """The access list refuses every filter, as it does for a revoked node. Only MQTT 5 tells this from a broker that is not ready."""
+    """The access list refuses every filter to a certificate, as it does for a revoked node. Only MQTT 5 tells this from a broker that is not ready."""
 
 
 @dataclass(frozen=True, slots=True)

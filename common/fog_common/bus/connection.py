@@ -49,6 +49,8 @@ TICK_MS: Final = 1000
 CONNECT_S: Final = 10.0  # timeout of TCP, TLS and CONNACK, each
 CLOSE_S: Final = 2.0
 """Time that close() gives the queue to drain."""
+DEAF_S: Final = 30.0
+"""Time after which a connection whose subscriptions were all refused is made anew, because the access list may have been corrected."""
 
 V5, V311 = MQTTProtocolVersion.MQTTv5, MQTTProtocolVersion.MQTTv311
 
@@ -111,6 +113,7 @@ class MqttConnection:
         self._reason = "no reason given"
         self._window = WINDOW
         self._subscriptions = Subscriptions()
+        self._deaf = False
         self._unacknowledged: deque[tuple[paho.MQTTMessageInfo, Queued]] = deque()
         self._close_by = 0.0
         self._where = f"{options.config.host}:{options.config.port}"
@@ -200,6 +203,8 @@ class MqttConnection:
                 return None
             if self.answered_connect and self._end is None:
                 self._renew()
+            if self._deaf and now >= self.up_at + DEAF_S:
+                self._ended(ConnectionEnd("lost", f"{self._where} refuses {self._options.config.login} every subscription"))
             if client.want_write():
                 client.loop_write()
             more = self.up_at > 0 and not client.want_write() and self._feed()
@@ -281,7 +286,9 @@ class MqttConnection:
             if (seat := self._options.seat) is not None:
                 line.publish(seat.topic, seat.claim, 1, False)
             refused = tuple(name for name in subscriptions.refused if seat is None or name != seat.topic)
-            line.emit(Connected(0 if line.max_payload == MQTT_MAX_PAYLOAD else line.max_payload, refused, subscriptions.barred))
+            self._deaf = subscriptions.barred
+            barred = self._deaf and bool(self._options.config.tls_cert)  # a barred password is refused at the login
+            line.emit(Connected(0 if line.max_payload == MQTT_MAX_PAYLOAD else line.max_payload, refused, barred))
 
     def _feed(self) -> bool:
         """Hand messages to paho, up to AHEAD_BYTES, and write them. True if more could be sent at once."""
