@@ -201,8 +201,8 @@ def test_an_op_that_the_method_does_not_name_fails_even_where_the_backend_knows_
     host = ready().host
     assert host is not None
     gossip = JobFile("j", {"name": "gossip"}, JOB.model)
-    with pytest.raises(OpError, match="evaluate_local: method gossip names no op 'evaluate_local', only init, train"):
-        hosting.run(host, gossip, StandinBackend(JOB, {}, 1), Compute(1, "server", 1, "tag", "evaluate_local", {}, {}, {}))
+    with pytest.raises(OpError, match="combine: method gossip names no op 'combine', only init, train"):
+        hosting.run(host, gossip, StandinBackend(JOB, {}, 1), Compute(1, "server", 1, "tag", "combine", {}, {}, {}))
 
 
 # -- reports -------------------------------------------------------------------------------
