@@ -141,7 +141,7 @@ def test_sigterm_on_the_servers_agent_moves_its_tasks_in_order(fleet: Fleet, cli
     assert rounds(status) == list(range(1, 101))
     assert all(record["updates"] == 3 for record in status["history"])
     texts = [event["text"] for event in client.request("job.logs", job=job)["events"]]
-    assert any(text.startswith(f"server moves from {CLOUD_NODE} to") and "drains" in text for text in texts)
+    assert any(text.startswith(f"server moves from {CLOUD_NODE} to") and "is draining" in text for text in texts)
 
 
 @pytest.mark.slow
