@@ -7,6 +7,8 @@ A paused job keeps its table and has no workers. Its tasks go on from their Save
 
 from __future__ import annotations
 
+from typing import Final
+
 from fog_common.wire.api.states import OFFLINE, PAUSED, QUEUED, RUNNING, WAITING
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.lifecycle.preflight import lacking
@@ -14,11 +16,15 @@ from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import READY, Rules
 
+PAUSE_VIEWS: Final = 1000
+"""A pause raises the view by this much. A coordinator with an older journal, in which the job still runs, raises its own view for every node that
+it misses, and must not catch up with the pause before it has read a node's table."""
+
 
 def pause(now: float, job: Job, docket: Docket, user: str) -> None:
     """End the workers of a job that has not ended, free its nodes, and stop its clock."""
     halt(now, job, f"paused by {user}")
-    job.view += bool(job.seats)
+    job.view += PAUSE_VIEWS if job.seats else 0
     docket.log(now, job, job.why)
     docket.index(now, job)
     docket.write(job)
