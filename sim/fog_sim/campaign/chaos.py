@@ -11,7 +11,7 @@ Ops are exact numbers (fog_sim.campaign.books), so that what is counted can be c
 - the result of gossip is the weighted mean of the last models of the peers that the status names, and the final metrics are its own;
 - a row is in the model at most once, and none that arrived is lost;
 - a source of one model that has been back for a minute takes part again;
-- a trainer that has been back for a minute has the shared rows of all owners that consent to it, and of no others;
+- a trainer that has been back for a minute has the shared rows of all owners that consent to it, if the keeper does too, and of no others;
 - with client sampling exactly the slots that the seed chooses train, while no task is given up, and again a minute after the last fault;
 - asynchronous rounds count an update once or refuse it as too stale, and the order in the history gives the final weights, bit for bit;
   with compression a trainer's counted updates and its residual add up to what it has computed;

@@ -51,8 +51,9 @@ class SharedBook(StarBook):
 
         found = []
         for node, slot in slots.items():
-            due = {slots[owner] for owner in slots if owner != node and may_move(owner, keeper) and may_move(owner, node)}
+            reached = may_move(keeper, node)  # if not, it may still have rows from an earlier keeper
+            due = {slots[owner] for owner in slots if owner != node and may_move(owner, node) and (may_move(owner, keeper) or not reached)}
             used = self.used.get((slot, status["history"][-1]["round"]))
-            if used is not None and used != due:
+            if used is not None and not (used == due if reached else used <= due):
                 found.append(f"{node} trained on rows of the slots {sorted(used)}, its due are {sorted(due)}")
         return found
