@@ -139,7 +139,7 @@ class Barrier:
             self._begin(task, msgspec.structs.replace(record), again=True)
 
     def persist(self, record: Record, replica: bool = False, again: bool = False) -> None:
-        self._hosted.persisting[record.task, record.label] = record
+        self._hosted.persisting.append(record)
         self._hosted.emit(Persist(record, replica, again))
 
     def persisted(self, now: float, record: Record) -> None:

@@ -161,7 +161,7 @@ class Host:
         hosted.stimuli.note(now, "replica persisted" if replica else "persisted", record.task, record.label)
         if not replica and hosted.was_undone(record):
             return
-        hosted.persisting.pop((record.task, record.label), None)
+        hosted.release(record)
         if replica:
             self._inbound.replica_persisted(now, record)
         else:
@@ -180,7 +180,7 @@ class Host:
             return not self._hosted.was_undone(persist.record)
         if not self._inbound.outdated(persist.record):
             return True
-        self._hosted.persisting.pop((persist.record.task, persist.record.label), None)
+        self._hosted.release(persist.record)
         return False
 
     def on_unfit(self, now: float, record: Record, replica: bool, why: str) -> None:
@@ -190,7 +190,7 @@ class Host:
         hosted.count("rejected_unfit_save_total")
         if not replica and hosted.was_undone(record):
             return
-        hosted.persisting.pop((record.task, record.label), None)
+        hosted.release(record)
         if replica:
             self._inbound.replica_unfit(now, record)
         elif (task := hosted.tasks.get(record.task)) is not None:

@@ -113,8 +113,8 @@ class Hosted:
         """The same number when the root went back to an older round: until it changes, it says nothing of the rounds that are closed since."""
         self.age = (0.0, 0.0)
         """(host time, job time at that host time)."""
-        self.persisting: dict[tuple[str, int], Record] = {}
-        """(task, label) -> record on its way to the disk."""
+        self.persisting: list[Record] = []
+        """Records on their way to the disk, oldest first. A task may save one label several times."""
         self.undone: list[Record] = []
         """Saves on their way to the disk that a Rewind has undone."""
         self.foreseen: dict[str, set[str]] = {}
@@ -196,8 +196,11 @@ class Hosted:
         for record in [record for record in task.saving if record.label > above]:
             task.saving.remove(record)
             self.undone.append(record)
-            if self.persisting.get((record.task, record.label)) is record:
-                del self.persisting[record.task, record.label]
+            self.release(record)
+
+    def release(self, record: Record) -> None:
+        """The record is no longer on its way to the disk."""
+        self.persisting = [other for other in self.persisting if other is not record]
 
     def was_undone(self, record: Record) -> bool:
         """Whether a Save whose way to the disk ends now was undone on it."""

@@ -247,7 +247,7 @@ class Inbound:
     def _give(self, now: float, letter: Letter, name: str, after: int | None) -> None:
         """Answer a Fetch with the newest Save of the task, one that is on its way to the disk included, or with the next `after` a label."""
         hosted = self._hosted
-        records = [record for record in hosted.persisting.values() if record.task == name]
+        records = [record for record in reversed(hosted.persisting) if record.task == name]
         records += filter(None, [hosted.shelf.newest(name)])
         newest = max(records, key=lambda record: record.label, default=None)
         older = hosted.shelf.following(name, after, newest.label) if newest and after is not None else None

@@ -36,7 +36,7 @@ def sweep(hosted: Hosted) -> None:
             digests.add(ref.digest)
     for letter in [*hosted.parked, *hosted.replica_letters.values()]:
         digests |= {meta.digest for meta in letter.content.blobs}
-    for saving in [record.digests() for record in (*hosted.persisting.values(), *hosted.undone)]:
+    for saving in [record.digests() for record in (*hosted.persisting, *hosted.undone)]:
         digests |= saving
     hosted.foreseen = {task: named for task, named in hosted.foreseen.items() if hosted.table.keeps(task)}
     digests.update(*hosted.foreseen.values())

@@ -132,6 +132,21 @@ FOUND = {
         chaos.AROUND,
         [(5.424, "freeze", "node-2", 6.381), (9.425, "freeze", "node-1", 22.335), (12.139, "kill_worker", "node-4", 5.707)],
     ),
+    "two checkpoints of one label wait for a full disk": (
+        46200056,
+        chaos.PERSONAL[1],
+        [(4.029, "disk_full", "node-2", 14.747), (5.9, "kill_agent", "cloud-1", 20.202), (19.862, "freeze", "cloud-2", 21.744)],
+    ),
+    "an older journal raises its view before it hears of the pause": (
+        46200079,
+        chaos.LOST_PAUSES[0],
+        [(7.077, "slow", "node-3", 14.665), (8.35, "cut", "cloud-1", 12.384), (13.925, "disk_full", "node-2", 2.381)],
+    ),
+    "the keeper moves to a node that sends rows to few": (
+        46200036,
+        chaos.SHARED,
+        [(13.266, "stop", "cloud-1", 21.441), (24.027, "stop", "cloud-2", 5.151)],
+    ),
 }
 
 
