@@ -25,7 +25,7 @@ def test_a_paused_job_outlives_the_journal_and_a_restart_of_every_node(tmp_path:
             fleet.wait_for_nodes(client, 3)
             digest = fleet.finished(client, fleet.submit(client, train=TRAIN))["digest"]
             job = fleet.submit(client, train=TRAIN)
-            fleet.in_round(client, job, 3)
+            fleet.until(client, job, lambda status: len(status["history"]) >= 2, "two closed rounds")
             client.request("job.pause", job=job)
             tables = [tmp_path / node / "assignments" / job for node in nodes]
             fleet.until(client, job, lambda _: all(table.exists() and b"paused by" in table.read_bytes() for table in tables), "stored pause")

@@ -40,5 +40,5 @@ def test_a_team_goes_on_after_a_kill_and_drains_and_gives_the_network_of_each_ag
     assert sum(not record["updates"] for record in final["history"]) == 2  # the first round, and that in which the moved agent had no replay
     first, second = (fog_learning.load(files[name])(torch.ones(1, 6)) for name in ("agent-1", "slot-1"))
     assert first.shape == (1, 5) and not torch.equal(first, second)
-    assert all(words in text for words in ("return of the team", "served fraction", "bytes an update", "if gradients were sent"))
+    assert all(words in text for words in ("return of the team", "served fraction", "bytes per update", "if gradients were sent"))
     assert not any(words in text for words in ("accuracy", "example", "data"))
