@@ -82,14 +82,15 @@ class Adoption:
         """Job that cannot be taken over -> reason, for a person."""
 
     def ask(self, now: float, node: Node) -> None:
-        """Ask the node for the tables of jobs of which it knows more, one node at a time."""
+        """Ask the node for the tables of jobs of which it knows more, one node at a time; of a job that serves, every node."""
         book, rules = self._docket.book, self._docket.rules
         for worker in node.workers.values():
             if worker.phase == READY and (entry := book.get(worker.job)) is not None and 0 < worker.view <= entry.job.view:
                 entry.abreast.add(node.node)
         jobs, claims = [], self._docket.desk.claims(node)
         for job in self._docket.desk.untouched(node):
-            question = (f"{job}/{node.node}" if job in book and book[job].job.serves else job, claims[job].partial)
+            serves = job in self._showings or (job in book and book[job].job.serves)
+            question = (f"{job}/{node.node}" if serves else job, claims[job].partial)
             if now - self._asked.get(question, float("-inf")) < rules.resend_s:
                 continue
             jobs.append(job)
@@ -223,10 +224,14 @@ class Adoption:
         showing = self._showings.get(table.job)
         if showing is None or showing.submitted_at != table.submitted_at:
             showing = self._showings[table.job] = _Showing(now, table.submitted_at)
+        first = not showing.tables
         showing.tables[node.node] = table
         showing.awaited.update(peer.node for peer in table.placement.tasks if peer.live and peer.node not in showing.tables)
         showing.awaited.discard(node.node)
         if now - showing.since <= SHOW_S and any(self._may_show(name, table.job) for name in showing.awaited):
+            for other in self.holders(table.job) if first else ():  # their next heartbeats may come after SHOW_S
+                if other.online and other is not node:
+                    self.ask(now, other)
             return {}
         return self._showings.pop(table.job).tables
 

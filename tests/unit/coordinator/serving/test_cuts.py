@@ -142,6 +142,15 @@ def test_a_lost_journal_takes_neither_chain_nor_fallback_from_an_entry(late_s: f
     assert len(before) == 2 and {job.deployment.active.split.chains for each in told for job in each.jobs} == {before}
 
 
+def test_after_a_lost_journal_a_helper_is_told_of_all_its_entries_at_once():
+    world = split(20)
+    before, world.rows, world.effects = world.nodes["cloud-1"].jobs["s"].placement.tasks, {}, []
+    world.start_core()
+    world.run(15.0, 0.25)
+    told = [each.message for each in world.effects if isinstance(each, Tell) and each.node == "cloud-1" and isinstance(each.message, Desired)]
+    assert {len(job.placement.tasks) for each in told for job in each.jobs} == {len(before)}
+
+
 def costs(entries: int) -> tuple[float, float, float]:
     """For each entry: (calls until it has a chain, also after a lost journal; bytes told meanwhile; calls of five seconds at rest)."""
     with cProfile.Profile() as start:
