@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from math import isfinite
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
@@ -97,6 +97,31 @@ class Scale(Struct, frozen=True):
     divide: Vector
 
 
+ColumnKind = Literal["number", "boolean", "time", "word"]
+PERIODS_S: Final = (86_400.0, 604_800.0)
+"""A day and a week."""
+
+
+class InputColumn(Struct, frozen=True, omit_defaults=True):
+    """A column of the raw rows that a model takes, and how it becomes numbers.
+
+    A number stays as it is, and a boolean is 0 or 1. A time, in seconds since 1970 in UTC, gives the sine and the cosine of its phase in each of
+    PERIODS_S. A word gives one number for each of `words`: 1 at its own place and 0 elsewhere, so an unknown word gives only zeros.
+    """
+
+    name: Text
+    kind: ColumnKind = "number"
+    words: Names = ()
+    """The vocabulary, which travels only sealed."""
+    fill: Finite | None = None
+    """Stands for a missing value other than a word; None: a row must have the value."""
+
+    @property
+    def width(self) -> int:
+        """How many numbers it gives."""
+        return len(self.words) if self.kind == "word" else 2 * len(PERIODS_S) if self.kind == "time" else 1
+
+
 class Inputs(Struct, frozen=True):
     """Meaning of a model's inputs and outputs: fixed when the job begins, the same for all its nodes, and a part of its result."""
 
@@ -118,6 +143,8 @@ class Inputs(Struct, frozen=True):
     """Of a job with a Learner, whose `shape` is ()."""
     frozen: Word | UnsetType = UNSET
     """Digest of the frozen base of the job's module, which all nodes have, and which stays out of messages and checkpoints."""
+    columns: Annotated[tuple[InputColumn, ...], Meta(max_length=MANY)] | UnsetType = UNSET
+    """One for each of `features`, unless all are plain numbers. The first axis of `shape` and the scale are those of the numbers that they give."""
 
     def of(self, data: str) -> Inputs | None:
         """Of a data set as ExampleSet.data names it; None if no source sees it."""
