@@ -14,6 +14,7 @@ from fog_learning.data.public import set_aside, with_named
 from fog_learning.exits.holdout import is_held, training_part
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.sections import Data, JobFile
+from fog_learning.job.table_format import TableFormat
 from fog_learning.methods import method_of, plan_of
 from fog_learning.methods.base import ModelFacts
 from fog_learning.models import ModelSpec, Shape, resolve_model
@@ -41,9 +42,16 @@ def job_dataset(job: JobFile, read: ReadDataset, paths: Mapping[str, str], env: 
 
 def whole_dataset(job: JobFile, read: ReadDataset, paths: Mapping[str, str], env: Mapping[str, str], data: Data) -> Dataset:
     """As job_dataset, with all rows."""
-    dataset = read(
-        data.name, paths, env, Columns(data.label, tuple(data.features), tuple(data.ignore), job.regression, data.id, data.columns == "as_written")
+    columns = Columns(
+        data.label,
+        tuple(data.features),
+        tuple(data.ignore),
+        job.regression,
+        data.id,
+        data.columns == "as_written",
+        format=data.format or TableFormat(),
     )
+    dataset = read(data.name, paths, env, columns)
     return dataset if data.local else dataset.numbered()
 
 

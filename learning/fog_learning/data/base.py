@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from fog_common.errors import ConfigError
 from fog_common.wire.inputs import Scale
 from fog_learning.data.streams import stream
+from fog_learning.job.table_format import TableFormat
 
 if TYPE_CHECKING:
     import numpy as np
@@ -50,6 +51,8 @@ class Columns:
     """Name of the column or array with the ids of the rows; None: one called `id`."""
     as_written: bool = False
     """Every column but the label is a feature, in the file's order; of several usual names for the label the first counts."""
+    format: TableFormat = field(default=TableFormat(), kw_only=True)
+    """How the files of a table are written."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,6 +29,7 @@ from fog_learning.job.participation import Participation
 from fog_learning.job.public import PublicData
 from fog_learning.job.schedule import Kind, Schedule
 from fog_learning.job.shared import SharedData
+from fog_learning.job.table_format import TableFormat
 from fog_learning.job.views import WHOLE, Transform, View
 
 Count = Annotated[int, Meta(ge=1)]
@@ -112,6 +113,8 @@ class Data(Struct, frozen=True, forbid_unknown_fields=True):
     """Uses at most this many training examples, chosen by a seeded shuffle."""
     test_limit: Count | None = None
     """Uses at most this many test examples, chosen by a seeded shuffle."""
+    format: TableFormat | UnsetType = UNSET
+    """How the files of a table are written: separator, decimal mark, encoding and so on. Whatever is left out is inferred from each file."""
 
     @property
     def moves(self) -> bool:
