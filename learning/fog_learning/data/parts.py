@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
+from collections import Counter
 from dataclasses import dataclass
+from functools import reduce
+from operator import and_
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -31,6 +35,22 @@ def visible(folder: Path) -> list[Path]:
     return [folder / name for name in names]
 
 
+def parts_of(entries: list[Path]) -> tuple[list[Path], list[Path], list[Path]]:
+    """(those named as training data, those named as test data, the others). A word that stands in all names, as in `test-rig-1`, says nothing."""
+    stems = [entry.stem.lower().replace("latest", "") for entry in entries]
+    if len(entries) == 2:  # also names that run their words together, such as mytrain and mytest
+        train, test = ([entry for entry, stem in zip(entries, stems, strict=True) if part in stem] for part in ("train", "test"))
+        if len(train) == len(test) == 1 and train != test:
+            return train, test, []
+    words = [Counter(map(str.lower, re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", entry.stem))) for entry in entries]
+    common = reduce(and_, words) if len(words) > 1 else Counter[str]()
+    parts: dict[str, list[Path]] = {"train": [], "test": [], "": []}
+    for entry, own in zip(entries, words, strict=True):
+        said = {found[1] for each in own - common if (found := re.fullmatch(r"(train|test)(ing)?(s|set|data)?", each))}
+        parts[said.pop() if len(said) == 1 else ""].append(entry)
+    return parts["train"], parts["test"], parts[""]
+
+
 def chosen(place: Path, suffix: str) -> tuple[Path, Path | None] | None:
     """(file, None), or (training file, test file), of those with this suffix; None without one. DataError for other numbers of files."""
     files = [file for file in ([place] if place.is_file() else visible(place)) if file.suffix.lower() == suffix and file.is_file()]
@@ -38,8 +58,8 @@ def chosen(place: Path, suffix: str) -> tuple[Path, Path | None] | None:
         return None
     if len(files) == 1:
         return files[0], None
-    train, test = ([file for file in files if kind in file.stem.lower()] for kind in ("train", "test"))
-    if len(files) == 2 and len(train) == len(test) == 1 and train != test:
+    train, test, _ = parts_of(files)
+    if len(files) == 2 and train and test:
         return train[0], test[0]
     names = ", ".join(file.name for file in files[:5])
     raise DataError(

@@ -1,84 +1,149 @@
-"""Data sets from CSV files: columns are known by their names. Only models of format version 1 know them by their places."""
+"""Data sets from tables: columns are known by their names. Only models of format version 1 know them by their places.
+
+The steps: `table_files` finds the files of each part, `choose` says what their columns are for, `read_chosen` reads those, and `labelled` makes
+rows of them. The columns of the features become x in `feature_matrix`.
+"""
 
 from __future__ import annotations
 
-import csv
-import re
-from array import array
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
-from operator import itemgetter
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
-from fog_learning.data.arrays import exact_dtype, holds, unusable
+from fog_common.wire.inputs import ColumnKind
+from fog_learning.data.arrays import MOST, exact_dtype, holds, unusable
 from fog_learning.data.base import Columns, DataError, Dataset, Unclear
-from fog_learning.data.ids import ID, found_ids
-from fog_learning.data.labels import Labels, natural, word
-from fog_learning.data.parts import LabelledRows, assembled, chosen
+from fog_learning.data.choice import LABEL_COLUMNS, Choice, all_places, choose, id_column, listed, named_places
+from fog_learning.data.ids import found_ids
+from fog_learning.data.labels import Labels, word
+from fog_learning.data.parts import LabelledRows, assembled
+from fog_learning.data.table_files import table_files
+from fog_learning.tables import Column, Table, TableFiles, open_table
 
 if TYPE_CHECKING:
     import numpy as np
 
     Array = np.ndarray[Any, Any]
 
-LABEL_COLUMNS: Final = ("label", "class", "target", "y")
-_UNNAMED: Final = re.compile(r"|Unnamed: \d+(\.\d+)?")
-"""Name that an index gets which pandas wrote with the rows."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Choice:
-    """Columns of one file."""
-
-    label: int | None
-    """Place of the column; None: rows without labels."""
-    features: dict[str, int]
-    """Name -> place, in the model's order."""
-    width: int
-    notes: tuple[str, ...]
-    id: int | None = None
-    """Place of the column with the ids; None without one."""
-
 
 def load_csv(name: str, place: Path, columns: Columns) -> Dataset | None:
-    """A data set from a CSV file with a header, numbers, and a label column (words or numbers), or a folder with one such file or with
-    *train*.csv and *test*.csv; None without CSV files. DataError for other contents."""
-    files = chosen(place, ".csv")
+    """A data set from a table with a header and a label column, or a folder of such files; None without tables. DataError for other contents."""
+    files = table_files(place)
     if files is None:
         return None
-    train_file, test_file = files
-    choice = _choice(train_file, columns)
-    train, test = _part(train_file, choice, columns), None
-    if test_file is not None:
-        other = _choice(test_file, columns)
+    source = opened(files.train, columns)
+    choice = choose(files.train[0], source.names, columns)
+    table = read_chosen(source, choice, columns)
+    notes = [*files.notes, *table.notes, *choice.notes]
+    train, test = labelled(source, table, choice, columns), None
+    if files.test:
+        source = opened(files.test, columns)
+        other = choose(files.test[0], source.names, columns)
         if list(other.features) != list(choice.features):
-            ours, theirs = _listed(choice.features), _listed(other.features)
-            raise DataError(f"{test_file} has the features {theirs}, but {train_file.name} {ours}; set data.features or data.ignore")
-        test = _part(test_file, other, columns, train.x.dtype.name)
-    return assembled(name, place, train, test, features=tuple(choice.features), notes=choice.notes)
+            ours, theirs = listed(choice.features), listed(other.features)
+            raise DataError(f"{files.test[0]} has the features {theirs}, but {files.train[0].name} {ours}; set data.features or data.ignore")
+        table = read_chosen(source, other, columns)
+        notes += table.notes
+        test = labelled(source, table, other, columns, train.x.dtype.name)
+    return assembled(name, place, train, test, features=tuple(choice.features), notes=tuple(notes))
+
+
+def opened(files: Sequence[Path], columns: Columns) -> TableFiles:
+    """Find the columns of the files of one part."""
+    return open_table(files, columns.format, (*columns.features, *filter(None, (columns.label, columns.id))))
+
+
+def read_chosen(source: TableFiles, choice: Choice, columns: Columns) -> Table:
+    """Read the features as the kinds that their values have, ids as words, and the label as words or numbers. DataError without rows."""
+    kinds: dict[int, ColumnKind | None] = dict.fromkeys(choice.features.values())
+    if choice.id is not None:
+        kinds[choice.id] = "word"
+    if choice.label is not None:
+        kinds[choice.label] = "number" if columns.numbers else "word"
+    table = source.read(kinds)
+    if not table.rows:
+        raise DataError(f"{source.files[0]} has no rows")
+    return table
+
+
+def labelled(source: TableFiles, table: Table, choice: Choice, columns: Columns, dtype: str = "") -> LabelledRows:
+    """Make rows of what `read_chosen` gave. It takes the features out of `table`; `dtype` is as for `feature_matrix`."""
+    where = source.files[0] if len(source.files) == 1 else source.files[0].parent
+    y = None if choice.label is None else labels_of(table, choice.label, source.names[choice.label])
+    ids, no_ids = None, f"{where} has no column id; set data.id if it has another name"
+    if choice.id is not None:
+        ids, no_ids = found_ids(where, texts_of(table.columns[choice.id]), named=columns.id is not None)
+    return LabelledRows(where, feature_matrix(table, choice.features, dtype), y, ids=ids, no_ids=no_ids)
+
+
+def feature_matrix(table: Table, features: dict[str, int], dtype: str = "") -> Array:
+    """Make x (rows, features). Each column is taken out of `table` as it is copied, so that its memory is freed.
+
+    Args:
+        table: Holds the features.
+        features: Name -> place, in the model's order.
+        dtype: Of x; '' = the smallest that keeps what can be learned from the columns.
+    """
+    import numpy as np
+
+    for name, at in features.items():
+        if (kind := table.columns[at].kind) in ("word", "time"):
+            raise Unclear(f"{table.where(0)}, column {name}: it holds {kind}s, not numbers; leave the column out with data.ignore")
+        check_column(table, at, name)
+    dtype = dtype or max(exact_dtype(table.columns[at].values[:, None]) for at in features.values())
+    x = np.empty((table.rows, len(features)), dtype)
+    for to, at in enumerate(features.values()):
+        x[:, to] = table.columns.pop(at).values
+    return x
+
+
+def check_column(table: Table, at: int, name: str, remedy: str = "correct or remove the row, or leave the column out with data.ignore") -> None:
+    """DataError with the line of the first number of a column that is missing, or that a model cannot hold."""
+    values = table.columns[at].values
+    if not holds(values):
+        row = int((abs(values) <= MOST).argmin())
+        why = "the value is missing" if values[row] != values[row] else f"{values[row]:g} is {unusable(values[row])}"
+        raise DataError(f"{table.where(row)}, column {name}: {why}; {remedy}")
+
+
+def labels_of(table: Table, at: int, name: str) -> Labels | Array:
+    """The classes in a column of words, or the numbers to be learned in another. DataError with the line of a label that is missing."""
+    import numpy as np
+
+    column = table.columns[at]
+    words = tuple(map(word, column.words))
+    missing = np.array([*(not each for each in words), True])[column.values] if column.kind == "word" else column.missing
+    if missing.any():
+        more = f" ({missing.sum()} rows have no label)" if missing.sum() > 1 else ""
+        raise DataError(f"{table.where(int(missing.argmax()))}: the label is empty or marked as missing; complete or remove the row{more}")
+    if column.kind == "word":
+        return Labels(column.values.astype(np.int64), words)
+    check_column(table, at, name, "correct or remove the row")
+    return column.values
+
+
+def texts_of(column: Column) -> tuple[str, ...]:
+    """The word of each row; '' for a missing one."""
+    return tuple(map((*column.words, "").__getitem__, column.values.tolist()))
 
 
 def asked_table(file: Path, columns: Columns) -> tuple[LabelledRows, tuple[str, ...]]:
     """(rows of columns.features, in that order, about which a finished model is asked; with their labels if the file has any; ids or ())."""
     if columns.by_place and not columns.features:
         return table_by_place(file)[0], ()
-    header = _places(file)[1]
-    places = _all_places(header)
+    source = opened([file], columns)
+    named_places(file, source.names)
+    places = all_places(source.names)
     if not columns.features:
         raise DataError(f"{file}: the model was not trained on named columns; put the rows into an npz file (array x)")
     if missing := [column for column in columns.features if column not in places]:
-        raise DataError(f"{file} has no column {_listed(missing)}, on which the model was trained (found: {_listed(header)})")
+        raise DataError(f"{file} has no column {listed(missing)}, on which the model was trained (found: {listed(source.names)})")
     usual = [column for column in places if column.lower() in LABEL_COLUMNS and column not in columns.features]
     label = columns.label if columns.label in places else usual[0] if len(usual) == 1 else None
-    choice = _Choice(None if label is None else places[label], {column: places[column] for column in columns.features}, len(header), ())
-    part = _part(file, choice, columns, "float64")
-    if (column := _id(file, places, label or "", columns)) is None:
-        return part, ()
-    with _rows(file) as rows:
-        next(rows)
-        return part, tuple(row[places[column]].strip() for row in rows if row)
+    ids = places.get(id_column(file, places, label or "", columns) or "")
+    choice = Choice(places.get(label or ""), {column: places[column] for column in columns.features}, id=ids)
+    table = read_chosen(source, choice, columns)
+    return labelled(source, table, choice, columns, "float64"), () if ids is None else texts_of(table.columns[ids])
 
 
 def table_by_place(file: Path) -> tuple[LabelledRows, tuple[str, ...], tuple[str, ...]]:
@@ -87,180 +152,11 @@ def table_by_place(file: Path) -> tuple[LabelledRows, tuple[str, ...], tuple[str
     Returns:
         The rows, the names of their columns, and each row's label as it is written (() without a label column).
     """
-    header = _places(file)[1]
-    label = next((at for name in LABEL_COLUMNS for at, column in enumerate(header) if column.lower() == name), None)
-    features = {column: at for column, at in _all_places(header).items() if at != label}
-    if not features:
+    source = open_table([file])
+    named_places(file, source.names)
+    label = next((at for name in LABEL_COLUMNS for at, column in enumerate(source.names) if column.lower() == name), None)
+    choice = Choice(label, {column: at for column, at in all_places(source.names).items() if at != label})
+    if not choice.features:
         raise DataError(f"{file} has no feature columns beside the label")
-    part = _part(file, _Choice(label, features, len(header), ()), Columns(), "float64")
-    if label is None:
-        return part, tuple(features), ()
-    with _rows(file) as rows:
-        next(rows)
-        return part, tuple(features), tuple(row[label].strip() for row in rows if row)
-
-
-# -- columns -------------------------------------------------------------------------------
-
-
-def _all_places(header: list[str]) -> dict[str, int]:
-    """Name -> place, also of columns without a name, from which a job of format version 1 has learned."""
-    return {column or f"column {at + 1}": at for at, column in enumerate(header)}
-
-
-def _places(file: Path) -> tuple[dict[str, int], list[str], list[str]]:
-    """(name -> place of the columns, header, notes)."""
-    with _rows(file) as rows:
-        written: list[str] = next(rows, [])
-    header = [" ".join(column.split()) for column in written]
-    if not header:
-        raise DataError(f"{file} is empty; its first line must be the names of the columns")
-    if len(header) == 1 and re.search(r"[;\t|]", written[0].strip()):
-        raise DataError(f"{file}: the columns {header[0][:80]!r} must be separated by commas")
-    places = {column: at for at, column in enumerate(header) if not _UNNAMED.fullmatch(column)}
-    named = [column for column in header if not _UNNAMED.fullmatch(column)]
-    if len(named) > len(places):
-        twice = next(column for column in named if named.count(column) > 1)
-        raise DataError(f"{file} has several columns {twice!r}; give each a unique name")
-    notes = []
-    if len(named) < len(header):
-        unnamed = ", ".join(str(at) for at, column in enumerate(header, 1) if _UNNAMED.fullmatch(column))
-        notes.append(f"{file}: no name for column {unnamed}, which is ignored (an index, as pandas writes it)")
-    return places, header, notes
-
-
-def _choice(file: Path, columns: Columns) -> _Choice:
-    places, header, notes = _places(file)
-    if columns.as_written:
-        return _as_written(file, header, columns.label)
-    if unknown := [column for column in columns.ignore if column not in places]:
-        notes.append(f"{file} has no column {', '.join(unknown)} to ignore")
-    usable = {column: at for column, at in places.items() if column not in columns.ignore}
-    label = _label(file, [column for column in usable if columns.label or column not in columns.features], columns.label)
-    ids = _id(file, places, label, columns)
-    features = columns.features or sorted((column for column in usable if column not in (label, ids)), key=natural)
-    if missing := [column for column in features if column not in places]:
-        raise DataError(f"{file} has no column {', '.join(missing)}, which data.features names (found: {_listed(header)})")
-    if label in features:
-        raise DataError(f"data.features names {label}, which is the label")
-    if not features:
-        raise DataError(f"{file} has no feature columns beside the label {label}")
-    if columns.id is None and ids in usable and not columns.features:
-        notes.append(f"{file}: column {ids} is taken as the ids of the rows, and is not used as a feature; list it in data.features if it is one")
-    chosen = {column: places[column] for column in features}
-    return _Choice(places[label], chosen, len(header), tuple(notes), None if ids is None else places[ids])
-
-
-def _as_written(file: Path, header: list[str], wanted: str | None) -> _Choice:
-    usual = (column for name in LABEL_COLUMNS for column in header if column.lower() == name)
-    label = header.index(_label(file, header, wanted or next(usual, None)))
-    return _Choice(label, {column: at for column, at in _all_places(header).items() if at != label}, len(header), ())
-
-
-def _id(file: Path, places: dict[str, int], label: str, columns: Columns) -> str | None:
-    """Name of the column with the ids; None without one. DataError if the job names one that has another use or does not exist."""
-    if columns.id is None:
-        return next((column for column in places if column.lower() == ID and column not in (label, *columns.features)), None)
-    if columns.id not in places:
-        raise DataError(f"{file} has no column {columns.id}, which data.id names (found: {_listed(places)})")
-    if columns.id in (label, *columns.features):
-        raise DataError(f"data.id names {columns.id}, which is {'the label' if columns.id == label else 'in data.features'}")
-    return columns.id
-
-
-def _label(file: Path, columns: list[str], wanted: str | None) -> str:
-    """Name of the label's column. DataError if it is missing or not clear."""
-    if wanted is not None:
-        if wanted not in columns:
-            raise DataError(f"{file} has no column {wanted}, which data.label names (found: {_listed(columns)})")
-        return wanted
-    candidates = [column for column in columns if column.lower() in LABEL_COLUMNS]
-    if not candidates:
-        raise Unclear(
-            f"{file} has no label column; set data.label in the job file, or name one of its columns {', '.join(LABEL_COLUMNS)} (found: "
-            f"{_listed(columns)})"
-        )
-    if len(candidates) > 1:
-        raise Unclear(f"{file}: the label may be {' or '.join(candidates)}; set data.label, and data.ignore for what must not be a feature")
-    if candidates[0].lower() == "y" and len(columns) > 2 and "x" in map(str.lower, columns):
-        raise Unclear(f"{file}: {candidates[0]} may be the label, or a coordinate beside x; set data.label (columns: {_listed(columns)})")
-    return candidates[0]
-
-
-def _listed(columns: Any, most: int = 8) -> str:
-    names = [name[:40] for name in columns]
-    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
-
-
-# -- rows ----------------------------------------------------------------------------------
-
-
-@contextmanager
-def _rows(file: Path) -> Iterator[Any]:
-    """The csv reader of a file. DataError if it is no readable text."""
-    try:
-        with file.open(newline="", encoding="utf-8-sig") as lines:
-            yield csv.reader(lines)
-    except UnicodeDecodeError as error:
-        raise DataError(f"{file} is not UTF-8 text (byte {error.object[error.start]:#04x}); save it as UTF-8") from None
-    except (OSError, csv.Error) as error:
-        raise DataError(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}") from None
-
-
-def _part(file: Path, choice: _Choice, columns: Columns, dtype: str = "") -> LabelledRows:
-    """All rows of a file. dtype: of the features; '' = the smallest that keeps what can be learned from them."""
-    import numpy as np
-
-    numbers, ids = columns.numbers, list[str]()
-    values, indices, measures = array("d"), array("q"), array("d")
-    places = tuple(choice.features.values())
-    pick: Any = itemgetter(*places) if len(places) > 1 else lambda row: (row[places[0]],)
-    label, width, fine = choice.label, choice.width, True
-    words: dict[str, int] = {}
-    with _rows(file) as rows:
-        next(rows)
-        for row in rows:
-            if len(row) != width:
-                if not row:
-                    continue
-                raise DataError(f"{file}, line {rows.line_num}: {len(row)} fields, the header has {width}")
-            try:
-                values.extend(map(float, pick(row)))
-                if choice.id is not None:
-                    ids.append(row[choice.id])
-                if label is None:
-                    continue
-                if numbers:
-                    measures.append(float(row[label]))
-                else:
-                    indices.append(words.setdefault(row[label], len(words)))
-            except ValueError:
-                fine = False
-                break
-    if fine and not len(values):
-        raise DataError(f"{file} has no rows")
-    x, y = np.frombuffer(values), np.frombuffer(measures) if numbers else Labels(np.frombuffer(indices, dtype=np.int64), tuple(map(word, words)))
-    if not (fine and holds(x) and (holds(y) if not isinstance(y, Labels) else "" not in y.words)):
-        raise _first_wrong(file, choice, numbers)
-    x = x.reshape(-1, len(places))
-    known, no_ids = (
-        found_ids(file, ids, named=columns.id is not None) if ids else (None, f"{file} has no column id; set data.id if it has another name")
-    )
-    return LabelledRows(file, x.astype(dtype or exact_dtype(x), copy=False), None if label is None else y, ids=known, no_ids=no_ids)
-
-
-def _first_wrong(file: Path, choice: _Choice, numbers: bool) -> DataError:
-    """The error of the first row with an empty label or a field that is no usable number. A second reading finds it, to keep the first fast."""
-    columns = {**choice.features, **({"of the label": choice.label} if numbers and choice.label is not None else {})}
-    with _rows(file) as rows:
-        next(rows)
-        for row in filter(None, rows):
-            where = f"{file}, line {rows.line_num}"
-            if choice.label is not None and not word(row[choice.label]):
-                return DataError(f"{where}: the label is empty; complete or remove the row")
-            for name, at in columns.items():
-                if why := unusable(row[at]):
-                    return DataError(
-                        f"{where}, column {name}: {row[at][:40]!r} is {why}; correct or remove the row, or leave the column out with data.ignore"
-                    )
-    return DataError(f"{file} changed while it was read; try again")
+    table = read_chosen(source, choice, Columns())
+    return labelled(source, table, choice, Columns(), "float64"), tuple(choice.features), () if label is None else texts_of(table.columns[label])

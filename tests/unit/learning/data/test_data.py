@@ -202,9 +202,9 @@ def test_csv_labels_by_word_and_by_number(tmp_path: Path):
     [
         ("a,b\n1,2\n", r"has no label column; set data.label in the job file, or name one of its columns label, class, target, y \(found: a, b\)"),
         ("a,label\n1,0\n1\n", "line 3: 1 fields, the header has 2"),
-        ("a,label\nx,0\n", "line 2, column a: 'x' is not a number"),
+        ("a,label\n1,0\n2,0\nx,0\n", "line 4, column a: 'x' is not a number"),
         ("a,label\n", "has no rows"),
-        ("a,label\nnan,0\nnan,0\nnan,0\nnan,1\n", "line 2, column a: 'nan' is not a finite number"),
+        ("a,label\nnan,0\nnan,0\nnan,0\nnan,1\n", "line 2, column a: the value is missing"),
     ],
 )
 def test_wrong_csv(tmp_path: Path, text: str, message: str):

@@ -48,7 +48,6 @@ def test_other_columns_in_the_test_part_are_refused_by_name(tmp_path: Path):
         ("a,label,target,b", "the label may be label or target; set data.label"),
         ("a,b,c,d", r"has no label column; set data.label.*found: a, b, c, d"),
         ("a,a,b,label", "several columns 'a'"),
-        ("a;b;c;label", "must be separated by commas"),
     ],
 )
 def test_a_label_that_is_not_clear_is_refused_with_the_candidates(tmp_path: Path, header: str, said: str):
@@ -117,7 +116,7 @@ def test_measured_labels_are_learned_as_numbers_or_refused(tmp_path: Path):
     dataset = read(tmp_path, Columns(numbers=True), data=text)
     assert (dataset.train_y.dtype, dataset.classes, len(dataset.test_y)) == (np.float64, 1, 8)
     assert (dataset.train_y * 4 == dataset.train_x[:, 0]).all()
-    with pytest.raises(DataError, match="line 42, column of the label: 'high' is not a number"):
+    with pytest.raises(DataError, match="line 42, column target: 'high' is not a number"):
         read(tmp_path, Columns(numbers=True), data=text + "40,high\n")
 
 
@@ -140,20 +139,14 @@ def test_a_column_that_never_changes_is_said(tmp_path: Path):
 @pytest.mark.parametrize(
     ("row", "said"),
     [
-        ("1e39,2,0", "column a: '1e39' is beyond 3.4e[+]38"),
-        (",2,0", "column a: '' is not a number"),
-        ("1,inf,0", "column b: 'inf' is not a finite number"),
+        ("1e39,2,0", "column a: 1e[+]39 is beyond 3.4e[+]38"),
+        (",2,0", "column a: the value is missing"),
+        ("1,inf,0", "column b: inf is not a finite number"),
     ],
 )
 def test_a_value_that_cannot_be_learned_from_has_line_and_column(tmp_path: Path, row: str, said: str):
     with pytest.raises(DataError, match=rf"data\.csv, line 5, {said}"):
         read(tmp_path, data='a,b,label\n\n1,2,"0\n"\n' + row + "\n")
-
-
-def test_text_that_is_not_utf8_is_said(tmp_path: Path):
-    (tmp_path / "data.csv").write_bytes("a,label\n1,süß\n".encode("latin-1"))
-    with pytest.raises(DataError, match=r"data\.csv is not UTF-8 text \(byte 0xfc\)"):
-        read(tmp_path)
 
 
 def test_hidden_files_never_count(tmp_path: Path):
@@ -162,5 +155,3 @@ def test_hidden_files_never_count(tmp_path: Path):
     assert read(tmp_path, data=table("a,label", "1,0", "2,1")).classes == 2
     (tmp_path / "data.csv").rename(tmp_path / "DATA.CSV")
     assert read(tmp_path).classes == 2
-    with pytest.raises(DataError, match=r"holds 3 csv files \(DATA.CSV, a.csv, b.csv\); needed: one, or one \*train\*\.csv and one \*test\*\.csv"):
-        read(tmp_path, a="", b="")

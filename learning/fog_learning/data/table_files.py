@@ -1,0 +1,86 @@
+"""Which files of a folder hold the table of a data set, and which of them are its test part."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from fog_learning.data.base import DataError
+from fog_learning.data.choice import listed
+from fog_learning.data.images import images_in
+from fog_learning.data.labels import natural
+from fog_learning.data.parts import parts_of, visible
+from fog_learning.tables import SUFFIXES
+
+_ABOUT: Final = re.compile(r"(read_?me|licen[cs]e|copying|notice|notes|changelog|citation|requirements|(md5|sha\d+)sums?)(\b|_).*", re.IGNORECASE)
+"""Names of text files that describe a data set."""
+
+
+@dataclass(frozen=True, slots=True)
+class Parts:
+    """The files of a table, each part in the natural order of their names."""
+
+    train: tuple[Path, ...]
+    test: tuple[Path, ...] = ()
+    notes: tuple[str, ...] = ()
+
+
+def table_files(place: Path) -> Parts | None:
+    """Find the tables at a place; None if it has none, or if they only accompany folders of images.
+
+    A folder's tables are its files of one format, CSV if it has any. Those of a part may also lie in a folder of their own, such as `train`.
+
+    Raises:
+        DataError: Some files are named as training files, and others neither as training nor as test files.
+    """
+    if place.is_file():
+        return Parts((place,)) if place.suffix.lower() in SUFFIXES else None
+    files = _tables(place)
+    folders = [entry for entry in visible(place) if entry.is_dir()]
+    if _has_classes(folders) and not _is_pair(files):
+        return None
+    entries = _of_one_format(files)
+    inside = {folder: found for folder in folders if (found := _of_one_format(_tables(folder)))}
+    train, test, others = parts_of([*entries, *inside])
+    if test and not (train or {*others} & {*entries}):
+        train, others = others, []
+    elif not (train and test) or _is_pair(entries) or (entries and not {*entries} & {*train, *test}):
+        train, test, others = parts_of(entries)
+    others = [entry for entry in others if entry not in inside]
+    if train and others:
+        raise DataError(
+            f"{place} holds {listed(entry.name for entry in others)} beside {train[0].name}; put `train` or `test` into the name of each "
+            "table, or move it out of the folder"
+        )
+    if not (train or others):
+        train, test = test, []
+    first, second = (tuple(file for entry in part for file in inside.get(entry, [entry])) for part in (train or others, test))
+    if not first:
+        return None
+    notes = [f"{place}: {len(part)} files are read as one table ({listed((file.name for file in part), 3)})" for part in (first, second) if part[1:]]
+    if left := [file.name for file in files if file not in entries]:
+        notes.append(f"{place}: only the {entries[0].suffix} files are read, not {listed(left, 3)}")
+    return Parts(first, second, tuple(notes))
+
+
+def _tables(folder: Path) -> list[Path]:
+    """Without the lock files of Excel, and texts such as README.txt."""
+    files = [file for file in visible(folder) if file.suffix.lower() in SUFFIXES and not file.name.startswith("~$") and file.is_file()]
+    return sorted((file for file in files if file.suffix.lower() != ".txt" or not _ABOUT.fullmatch(file.name)), key=lambda file: natural(file.name))
+
+
+def _of_one_format(files: list[Path]) -> list[Path]:
+    suffix = min((file.suffix.lower() for file in files), key=lambda each: (each != ".csv", each in (".txt", ".json"), each), default="")
+    return [file for file in files if file.suffix.lower() == suffix]
+
+
+def _is_pair(files: list[Path]) -> bool:
+    return all(parts_of(files)[:2])
+
+
+def _has_classes(folders: list[Path]) -> bool:
+    """Whether two or more folders, here or one level down, hold images."""
+    below = (entry for folder in folders for entry in (folder, *visible(folder)) if entry.is_dir() and images_in(entry))
+    return next(below, None) is not None and next(below, None) is not None
