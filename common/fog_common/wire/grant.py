@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from fog_common.sealing.cipher import CipherName
 from fog_common.wire.types import CertificateBytes, ShortBytes, Word
@@ -20,3 +20,5 @@ class KeyGrant(Struct, frozen=True):
     """As the node's worker has reported it last."""
     signature: ShortBytes = b""
     """Of fog_common.sealing.grants.statement."""
+    vocabulary_key: ShortBytes | UnsetType = UNSET
+    """The key of `Inputs.vocabulary`, wrapped like the job's. No other key opens that, so it needs no signature."""

@@ -8,7 +8,8 @@ from typing import Annotated, Final, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.ids import Id
-from fog_common.wire.types import FEW, MANY, Amount, Dims, Finite, IdOrNone, Moment, Names, SlotNumber, Text, Whole, Word
+from fog_common.wire.proofs import SealedParcel
+from fog_common.wire.types import FEW, MANY, Amount, Dims, Finite, IdOrNone, Moment, Names, SlotNumber, Text, Whole, Word, Words
 
 Vector = Annotated[tuple[Finite, ...], Meta(max_length=MANY)]
 """One for each channel, feature or output."""
@@ -17,6 +18,7 @@ MOST_COUNTED: Final = 128
 """Classes up to which a job keeps the class counts of its slots."""
 ClassCounts = Annotated[tuple[Whole, ...], Meta(max_length=MOST_COUNTED)]
 """Rows by label."""
+ColumnKind = Literal["number", "boolean", "time", "word"]
 
 
 class Moments(Struct, frozen=True):
@@ -63,6 +65,16 @@ class LearnerCosts(Struct, frozen=True):
     """Peak of the Learner's process, and the copies of its state that the worker holds."""
 
 
+class NodeColumn(Struct, frozen=True, omit_defaults=True):
+    """A column of one node's training rows."""
+
+    kind: ColumnKind = "number"
+    rows: Whole = 0
+    """Those behind its mean in `ExampleSet.moments`, which leaves out missing values; 0: it has no mean."""
+    words: Words = ()
+    """Those that may join the vocabulary. The worker of a sealed job moves them into `ExampleSet.vocabulary`."""
+
+
 class ExampleSet(Struct, frozen=True):
     """Form and numbers of a worker's examples, from which the job's `Inputs` are made. Told until the worker's tasks are live."""
 
@@ -88,6 +100,10 @@ class ExampleSet(Struct, frozen=True):
     shared: SharedWeights | UnsetType = UNSET
     """Of a job with a Learner, whose `shape` is ()."""
     costs: LearnerCosts | UnsetType = UNSET
+    columns: Annotated[tuple[NodeColumn, ...], Meta(max_length=MANY)] | UnsetType = UNSET
+    """One for each of `features`, unless all are plain numbers. `shape` and `moments` are those of the raw columns."""
+    vocabulary: SealedParcel | UnsetType = UNSET
+    """The words of `columns`, for the coordinator alone (fog_common.sealing.vocabulary)."""
 
 
 class Scale(Struct, frozen=True):
@@ -97,7 +113,6 @@ class Scale(Struct, frozen=True):
     divide: Vector
 
 
-ColumnKind = Literal["number", "boolean", "time", "word"]
 PERIODS_S: Final = (86_400.0, 604_800.0)
 """A day and a week."""
 
@@ -145,6 +160,13 @@ class Inputs(Struct, frozen=True):
     """Digest of the frozen base of the job's module, which all nodes have, and which stays out of messages and checkpoints."""
     columns: Annotated[tuple[InputColumn, ...], Meta(max_length=MANY)] | UnsetType = UNSET
     """One for each of `features`, unless all are plain numbers. The first axis of `shape` and the scale are those of the numbers that they give."""
+    vocabulary: Annotated[bytes, Meta(max_length=1_000_000)] | UnsetType = UNSET
+    """Only in the table of a sealed job: the words of `columns`, encrypted (fog_common.sealing.vocabulary)."""
+
+    @property
+    def raw_shape(self) -> tuple[int, ...]:
+        """Of one example as it is stored."""
+        return self.shape if self.columns is UNSET else (len(self.columns), *self.shape[1:])
 
     def of(self, data: str) -> Inputs | None:
         """Of a data set as ExampleSet.data names it; None if no source sees it."""

@@ -50,6 +50,8 @@ def whole_dataset(job: JobFile, read: ReadDataset, paths: Mapping[str, str], env
         data.id,
         data.columns == "as_written",
         format=data.format or TableFormat(),
+        missing="refuse" if data.missing in (UNSET, "refuse") else "drop" if data.missing == "drop" else "keep",
+        kinds=tuple((data.kinds or {}).items()),
     )
     dataset = read(data.name, paths, env, columns)
     return dataset if data.local else dataset.numbered()

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from fog_common.errors import ConfigError
-from fog_common.wire.inputs import Scale
+from fog_common.wire.inputs import ColumnKind, InputColumn, Scale
 from fog_learning.data.streams import stream
 from fog_learning.job.table_format import TableFormat
 
@@ -51,6 +51,10 @@ class Columns:
     """Name of the column or array with the ids of the rows; None: one called `id`."""
     as_written: bool = False
     """Every column but the label is a feature, in the file's order; of several usual names for the label the first counts."""
+    missing: Literal["refuse", "drop", "keep"] = field(default="refuse", kw_only=True)
+    """What happens to a row of a table that lacks a value; with `keep` the value is NaN."""
+    kinds: tuple[tuple[str, ColumnKind], ...] = field(default=(), kw_only=True)
+    """(name, kind) of the feature columns whose kind is not inferred."""
     format: TableFormat = field(default=TableFormat(), kw_only=True)
     """How the files of a table are written."""
 
@@ -90,6 +94,9 @@ class Dataset:
     """Sentences for a person about what was read otherwise than it may seem: an ignored column, a constant one."""
     public_x: Array | None = None
     """Rows without labels, as stored, of a job with `data.public`."""
+    columns: tuple[InputColumn, ...] = ()
+    """One for each of `features`, with all words of the files; (): all are numbers, of which none is missing. x then holds raw values: the place
+    of a word in its column's `words`, and NaN for a missing value. `fog_learning.data.encoding.encoded_rows` makes a model's numbers of them."""
     input_shape: tuple[int, ...] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -103,7 +110,7 @@ class Dataset:
                 raise DataError(f"data set {self.name}: test examples have shape {tuple(x.shape[1:])}, training {self.input_shape} ({self.origin})")
             if len(y) and y.dtype.kind != "f" and (y.min() < 0 or y.max() >= self.classes):
                 raise DataError(f"data set {self.name}: {part} labels run from {y.min()} to {y.max()}, it has {self.classes} classes ({self.origin})")
-            if x.dtype.kind == "f" and not np.isfinite(x).all():
+            if x.dtype.kind == "f" and (np.isinf(x).any() if self.columns else not np.isfinite(x).all()):
                 raise DataError(f"data set {self.name}: {part} examples hold NaN or infinity ({self.origin})")
         if not len(self.train_y):
             raise DataError(f"data set {self.name} has no training examples ({self.origin})")

@@ -33,3 +33,15 @@ def _encoded(wanted: InputColumn, column: Column) -> Array:
     if wanted.kind != "time":
         return values
     return np.concatenate([wave(values % period * (tau / period)) for period in PERIODS_S for wave in (np.sin, np.cos)], axis=1)
+
+
+def encoded_rows(inputs: Sequence[InputColumn], own: Sequence[InputColumn], x: Array) -> Array:
+    """As `encoded`, of the raw rows x of a data set whose `Dataset.columns` are `own`; with () all its columns are numbers."""
+    import numpy as np
+
+    def column(at: int) -> Column:
+        if own and own[at].kind == "word":
+            return Column("word", np.nan_to_num(x[:, at], nan=-1).astype(np.int32), own[at].words)
+        return Column(inputs[at].kind, x[:, at].astype(np.float64))
+
+    return encoded(inputs, [column(at) for at in range(len(inputs))])

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from fog_common.ids import Id
 from fog_common.wire.consent import Sharing
+from fog_common.wire.inputs import ColumnKind
 from fog_learning.costs.objectives import DEFAULT_OBJECTIVE, OBJECTIVES, Prices
 from fog_learning.job.adaptation import Adaptation
 from fog_learning.job.aggregation import Aggregation, Rule
@@ -113,6 +114,12 @@ class Data(Struct, frozen=True, forbid_unknown_fields=True):
     """Uses at most this many training examples, chosen by a seeded shuffle."""
     test_limit: Count | None = None
     """Uses at most this many test examples, chosen by a seeded shuffle."""
+    missing: Literal["refuse", "drop", "mean"] | Annotated[float, Meta(ge=-1e30, le=1e30)] | UnsetType = UNSET
+    """What happens to a row of a table that lacks a value. `refuse`, the default, stops the job and names the line. `drop` leaves the row out.
+    `mean` fills in the column's mean over all nodes, and a number fills in that number; the model then does the same when it predicts."""
+    kinds: dict[str, ColumnKind] | UnsetType = UNSET
+    """Maps the name of a feature column to `number`, `boolean`, `time` or `word`. The kind of any other column is inferred from its values. Use it
+    for codes that look like numbers, as in `{room: word}`."""
     format: TableFormat | UnsetType = UNSET
     """How the files of a table are written: separator, decimal mark, encoding and so on. Whatever is left out is inferred from each file."""
 

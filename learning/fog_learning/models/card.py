@@ -21,6 +21,7 @@ from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD, FORMAT_KEY, ModelCard, Version1Data
 from fog_common.wire.inputs import Inputs, Scale
 from fog_common.wire.own_models import overlaid
+from fog_learning.data.columns import model_for
 from fog_learning.data.scaling import AS_STORED
 from fog_learning.job.sections import JobFile
 from fog_learning.job.views import View
@@ -60,7 +61,7 @@ def job_card(name: str, job: JobFile, outputs: int | None, inputs: Inputs | None
     method, plan = plan_of(job)
     return ModelCard(
         job=name,
-        model=job.model,
+        model=model_for(job.model, inputs),
         outputs=outputs,
         inputs=inputs and job.data.view(job.data.plain).inputs(inputs),
         scale=job.data.scale if isinstance(job.data.scale, str) else "given",
@@ -86,7 +87,7 @@ def check_base(path: str, card: ModelCard, base: str) -> None:
 
 def own_file(card: ModelCard, node: str, model: dict[str, Any], own: tensors.Buffer, shared: tensors.Buffer | None) -> bytes:
     """The file of a node's whole model, with that node's scale. card: of the job; model: the node's section. WireError without tensors."""
-    scale, card = card.scales.get(node), replace(card, model=model, owner=node, scales={})
+    scale, card = card.scales.get(node), replace(card, model=model_for(model, card.inputs), owner=node, scales={})
     if card.scale == "per_node" and card.inputs is not None and scale is not None:
         card = replace(card, scale="given", inputs=replace(card.inputs, shift=scale.shift, divide=scale.divide))
     return bytes(tensors.pack(overlaid(own, shared), result_metadata(card)))
@@ -242,8 +243,16 @@ def node_inputs(path: str, card: ModelCard, inputs: Inputs, node: str) -> Inputs
         inputs = replace(inputs, shift=card.scales[node].shift, divide=card.scales[node].divide)
     if not min(inputs.shape, default=0):
         raise ConfigError(f"{path}: its examples have shape {inputs.shape}, which holds no values")
-    if {len(inputs.shift), len(inputs.divide), len(inputs.features) or 1} - {1, inputs.shape[0]}:
+    if {len(inputs.shift), len(inputs.divide)} - {1, inputs.shape[0]} or not _columns_fit(inputs):
         raise ConfigError(f"{path}: its scale or its columns are not those of examples of shape {inputs.shape}")
     if 0 in inputs.divide:
         raise ConfigError(f"{path}: its scale divides by 0")
     return inputs
+
+
+def _columns_fit(inputs: Inputs) -> bool:
+    if inputs.columns is msgspec.UNSET:
+        return len(inputs.features) in (0, 1, inputs.shape[0])
+    named = tuple(column.name for column in inputs.columns) == inputs.features
+    distinct = all(0 < len(set(column.words)) == len(column.words) for column in inputs.columns if column.kind == "word")
+    return named and distinct and inputs.shape == (sum(column.width for column in inputs.columns),)
