@@ -4,12 +4,15 @@
     convert(section, Plan, key="method")   # method.local_stepz: unknown key, did you mean 'local_steps'? …
 
 The reader takes a part of YAML: one document, a mapping at the root, no anchors, aliases, tags, merge keys, duplicate keys, NaN
-or infinity. Plain scalars follow YAML 1.2 (`1e-3` is a number, `no` and `on` are text). A deprecated key (`fog_common.aliases`) is read
-as today's, with a FutureWarning.
+or infinity. Plain scalars follow YAML 1.2 (`1e-3` is a number, `no` and `on` are text), except that a key which takes only a boolean
+accepts `on`, `off`, `yes` and `no`, and one which takes only text accepts a number as it is written. A deprecated key (`fog_common.aliases`) is
+read as today's, with a FutureWarning.
 """
 
 from __future__ import annotations
 
+import codecs
+import contextlib
 import copy
 import math
 import re
@@ -22,9 +25,9 @@ import msgspec
 
 from fog_common.deprecation import warn_operator
 from fog_common.errors import ConfigError
-from fog_common.mismatch import Path, describe, problems, sections, shown, suggest
+from fog_common.mismatch import Path, describe, problems, respelt, sections, shown, suggest
 
-__all__ = ["Document", "Path", "assignment", "compose", "convert", "describe", "dotted", "load", "parse", "read", "suggest"]
+__all__ = ["Document", "Path", "assignment", "compose", "convert", "decoded", "describe", "dotted", "load", "parse", "read", "suggest"]
 
 T = TypeVar("T")
 
@@ -51,6 +54,8 @@ class Document:
     """Key -> the option of the command line that gave its value in place of the file."""
     blank: tuple[Path, ...] = ()
     """Keys behind which the file has nothing, or only empty quotes."""
+    written: dict[Path, str] = field(default_factory=dict)
+    """Key -> the text of its number."""
 
     def overridden(self, option: str, key: str, value: Any) -> Document:
         """The document with another value at a key such as `model.hidden[0]`; missing sections are added. option: named in errors about the key.
@@ -72,7 +77,10 @@ class Document:
                 section[part] = {}
             section = section[part]
         added = next((path[:length] for length in range(1, len(path)) if path[:length] not in self.lines), path)
-        return Document(root, self.source, self.lines, {**self.options, added: option}, self.blank)
+        written = {place: text for place, text in self.written.items() if place[: len(path)] != path}
+        if type(value) is int:
+            written[path] = str(value)
+        return Document(root, self.source, self.lines, {**self.options, added: option}, self.blank, written)
 
     def error(self, path: Path, text: str) -> ConfigError:
         """An error `file:line: key: text`, with the line of the nearest enclosing key that is in the file."""
@@ -132,11 +140,20 @@ def read(path: str | FilePath) -> Document:
         raise ConfigError(f"{path}: cannot read: {error.strerror or error}") from None
     if len(raw) > MAX_BYTES:
         raise ConfigError(f"{path}: larger than {MAX_BYTES // 1024} KiB, the limit of a configuration file")
+    return compose(decoded(raw, str(path)), str(path))
+
+
+def decoded(raw: bytes, source: str) -> str:
+    """The text of a file in UTF-8, UTF-16 or Windows-1252. ConfigError for other bytes."""
+    wide = "utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else {0: "utf-16-be", 1: "utf-16-le"}.get(raw[:2].find(0))
     try:
-        text = raw.decode("utf-8-sig")
+        return raw.decode(wide or "utf-8-sig")
     except UnicodeDecodeError as error:
-        raise ConfigError(f"{path}:{raw[: error.start].count(10) + 1}: not UTF-8 text (byte {raw[error.start]:#04x})") from None
-    return compose(text, str(path))
+        if not wide and raw.decode(errors="ignore").isascii():  # with a character of UTF-8 in it, the file is a mix of two encodings
+            with contextlib.suppress(UnicodeDecodeError):
+                return raw.decode("cp1252")
+        line, byte = error.object[: error.start].count(10) + 1, error.object[error.start]
+        raise ConfigError(f"{source}:{line}: not UTF-{16 if wide else 8} text (byte {byte:#04x}); save the file as UTF-8") from None
 
 
 def compose(text: str, source: str = "text") -> Document:
@@ -173,6 +190,7 @@ class _Composer:
         self.source = source
         self.lines: dict[Path, int] = {}
         self.blank: list[Path] = []
+        self.written: dict[Path, str] = {}
 
     def compose(self, text: str) -> Document:
         import yaml  # a worker reads no file, and is smaller without it
@@ -188,7 +206,7 @@ class _Composer:
             raise ConfigError(f"{self.source}:{line}: not text: character {error.character!r} is not allowed") from None
         except (yaml.YAMLError, ValueError, OverflowError) as error:
             raise ConfigError(f"{self.source}: not YAML: {' '.join(str(error).split())[:200]}") from None
-        return Document(root, self.source, self.lines, blank=tuple(self.blank))
+        return Document(root, self.source, self.lines, blank=tuple(self.blank), written=self.written)
 
     def _document(self, events: Iterator[Any]) -> dict[str, Any]:
         import yaml
@@ -256,11 +274,13 @@ class _Composer:
         if _INT.fullmatch(text):
             if len(text) > 20 or not -(2**63) <= int(text) < 2**63:
                 raise self._error(event.start_mark, f"{dotted(path)}: integer of more than 64 bits")
+            self.written[path] = text
             return int(text)
         if _FLOAT.fullmatch(text):
             value = float(text)
             if not math.isfinite(value):
                 raise self._error(event.start_mark, f"{dotted(path)}: expected a finite number, got {text}")
+            self.written[path] = text
             return value
         if _NOT_FINITE.fullmatch(text):
             raise self._error(event.start_mark, f"{dotted(path)}: expected a finite number, got {text}")
@@ -297,7 +317,7 @@ def _converted(document: Document, value: Any, type: type[T], path: Path) -> T:
     if (deep := _too_deep(value)) is not None:
         raise document.error((*path, *deep), f"nested deeper than {DEEPEST} levels")
     if any(problems(value, type, path)):
-        value = _without_old_keys(document, value, type, path)
+        value = respelt(_without_old_keys(document, value, type, path), type, document.written, path)
         for where, text in problems(value, type, path):
             raise document.error(where, text)
     try:

@@ -18,6 +18,7 @@ Path = tuple[str | int, ...]
 """Place of a value: mapping keys and list indices from the root."""
 _SECRET = re.compile("password|secret")
 """In the names of keys whose values no error shows."""
+_SWITCHES = {"on": True, "yes": True, "off": False, "no": False}
 
 
 def problems(value: Any, type: Any, path: Path = ()) -> Iterator[tuple[Path, str]]:
@@ -31,6 +32,14 @@ def problems(value: Any, type: Any, path: Path = ()) -> Iterator[tuple[Path, str
 def sections(value: Any, type: Any, path: Path = ()) -> Iterator[tuple[Path, str, dict[str, Any]]]:
     """(place, full name of the struct, mapping) of each mapping that stands for a struct. The caller may change one before it is entered."""
     return _sections(value, _kind(type), path)
+
+
+def respelt(value: Any, type: Any, written: Mapping[Path, str], path: Path = ()) -> Any:
+    """A copy of the value in which `on`, `off`, `yes` and `no` are booleans, and numbers are text, wherever the type takes only that.
+
+    written: place -> the text of each number in the file, since 1.10 is another name than 1.1.
+    """
+    return _respelt(value, _kind(type), written, path)
 
 
 def suggest(found: str, allowed: list[str], what: str = "key") -> str:
@@ -95,6 +104,29 @@ def _problems(value: Any, kind: kinds.Type, path: Path) -> Iterator[tuple[Path, 
         case _:
             if not _fits(value, kind):
                 yield path, f"expected {_words(kind)}, got {_got(path, value)}"
+
+
+def _respelt(value: Any, kind: kinds.Type, written: Mapping[Path, str], path: Path) -> Any:
+    match kind, value:
+        case kinds.BoolType(), str():
+            return _SWITCHES.get(value.lower(), value)
+        case kinds.StrType(), int() | float():
+            return written.get(path, value)
+        case kinds.StructType(), dict() if kind.tag_field is None or value.get(kind.tag_field) == kind.tag:
+            fields = {entry.encode_name: entry.type for entry in kind.fields}
+            return {key: _respelt(item, fields[key], written, (*path, key)) if key in fields else item for key, item in value.items()}
+        case kinds.DictType(), dict():
+            return {key: _respelt(item, kind.value_type, written, (*path, str(key))) for key, item in value.items()}
+        case kinds.CollectionType(), list() | tuple():
+            return [_respelt(item, kind.item_type, written, (*path, index)) for index, item in enumerate(value)]
+        case kinds.UnionType(), _ if any(_problems(value, kind, path)):
+            if isinstance(value, int | float) and any(isinstance(option, kinds.IntType | kinds.FloatType) for option in kind.types):
+                return value  # a number out of range
+            return next((other for option in kind.types if (other := _respelt(value, option, written, path)) != value), value)
+        case kinds.Metadata(), _:
+            return _respelt(value, kind.type, written, path)
+        case _:
+            return value
 
 
 def _sections(value: Any, kind: kinds.Type, path: Path) -> Iterator[tuple[Path, str, dict[str, Any]]]:
@@ -219,7 +251,7 @@ def _got(path: Path, value: Any) -> str:
     name = next((part for part in reversed(path) if isinstance(part, str)), "")
     if isinstance(value, str) and (name == "broker" or "://" in value):
         value = without_password(value)
-    return "a value that is not shown; a password of digits needs quotes" if _SECRET.search(name) and value is not None else shown(value)
+    return "a value that is not shown; put it in quotes" if _SECRET.search(name) and value is not None else shown(value)
 
 
 def shown(value: Any) -> str:

@@ -18,7 +18,8 @@ INTRODUCTION: Final = """# Job file
 
 Every key of a job file. [Train a model](../how-to/train.md) shows how they work together.
 
-The file is strict: an unknown key or an impossible value is refused with its line. `fogctl validate FILE` checks a file, and
+A file may be in UTF-8, UTF-16 or Windows-1252. A boolean may be written `on`, `off`, `yes` or `no`, and a name may be a number.
+Otherwise the file is strict: an unknown key or an impossible value is refused with its line. `fogctl validate FILE` checks a file, and
 `--set train.lr=0.05` changes a key without editing it. In the tables, `a.b` is the key `b` in the section `a`, `[]` is an item of a list,
 `NAME` is a name that you choose, and `[x]` marks the keys of the variant `x`."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import glob
 import logging
+import re
 import os
 import time
 from collections.abc import Iterator
@@ -22,7 +23,7 @@ from fog_common.identity.invitation import Invitation
 from fog_common.identity.keys import PrivateKey, certificate_text, key_text, new_key, read_key
 from fog_common.ids import CLOUD_SITE
 from fog_common.program.credentials import write_whole
-from fog_common.program.sizes import read_text
+from fog_common.program.sizes import read_at_most
 from fog_common.program.units import SYSTEMD
 from fog_common.wire.enrolment import EnrolAnswer
 
@@ -65,7 +66,7 @@ def join(invitation: Invitation, path: Path, keep_broker: bool = False, prefix: 
 def _present_text(path: Path) -> str:
     with _files(path):
         try:
-            return read_text(path, config.MAX_BYTES)
+            return re.sub(r"\r\n?", "\n", config.decoded(read_at_most(path, config.MAX_BYTES), str(path)))
         except FileNotFoundError:
             return ""
 

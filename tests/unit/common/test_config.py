@@ -120,7 +120,7 @@ def test_plain_scalars_follow_yaml_1_2(text: str, value: object) -> None:
         ("name: a\nnames: [b,\n C]\n", "f.yaml:3: names[1]: expected 1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit, got 'C'"),
         ("name: a\nnames: b\n", "f.yaml:2: names: expected a list of (1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit), got 'b'"),
         ("name: a\ntable: {A.b: x}\n", "f.yaml:2: table.A.b: as a key, expected 1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit"),
-        ("name: a\non: yes\n", "f.yaml:2: on: expected true or false, got 'yes'"),
+        ("name: a\non: yep\n", "f.yaml:2: on: expected true or false, got 'yep'"),
         ('name: a\n"x\\n\\e": 1\n', "f.yaml:2: x\\n\\x1b: unknown key; allowed: free, inner, name, names, on, table"),
         ("name: a\nfree: !%0a [1]\n", "f.yaml:2: tags (!…) are not allowed; write the value in quotes"),
         ('name: "a\\n"\n', "f.yaml:1: name: expected 1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit, got 'a\\n'"),
@@ -147,7 +147,7 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
             config.load(path, Outer)
         assert str(caught.value).startswith(f"{path}: cannot read: ")
     latin = tmp_path / "latin.yaml"
-    latin.write_bytes(b"name: a\nfree: {x: \xe9}\n")
+    latin.write_bytes(b"name: a\nfree: {x: \xe9, y: \xc3\xa9}\n")
     with pytest.raises(ConfigError, match=r"latin\.yaml:2: not UTF-8 text \(byte 0xe9\)"):
         config.load(latin, Outer)
     marked = tmp_path / "bom.yaml"
@@ -210,7 +210,7 @@ def test_any_text_is_a_mapping_or_a_config_error(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["12345678", "[12345678]", "{a: 12345678}", "*x12345678", "&x12345678 a", "!x12345678 a", "123456781234567812345678"]
+    "text", ["[12345678]", "{a: 12345678}", "*x12345678", "&x12345678 a", "!x12345678 a", "123456781234567812345678"]
 )
 def test_no_error_shows_a_password(text: str):
     with pytest.raises(ConfigError) as caught:
@@ -219,7 +219,6 @@ def test_no_error_shows_a_password(text: str):
     assert "12345678" not in str(caught.value)
 
 
-def test_a_password_of_digits_is_told_what_it_needs():
-    with pytest.raises(ConfigError, match="a password of digits needs quotes"):
-        config.parse("password: 12345678\n", BrokerConfig)
+def test_a_password_of_digits_is_taken_as_it_is_written():
+    assert config.parse("password: 1234.5600\n", BrokerConfig).password == "1234.5600"
     assert "hunter2" not in repr(config.parse("password: hunter2\n", BrokerConfig))
