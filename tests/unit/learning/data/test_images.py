@@ -103,8 +103,8 @@ def test_of_other_files_the_message_says_what_is_there(tmp_path: Path):
         read(tmp_path / "rows.parquet")
     for label in "ab":
         (tmp_path / label).mkdir()
-        (tmp_path / label / "1.gif").write_bytes(b"GIF89a")
-    with pytest.raises(DataError, match=r"\(found: a/1\.gif, b/1\.gif, rows\.parquet\)"):
+        (tmp_path / label / "1.heic").write_bytes(b"GIF89a")
+    with pytest.raises(DataError, match=r"\(found: a/1\.heic, b/1\.heic, rows\.parquet\)"):
         read(tmp_path)
 
 
@@ -114,3 +114,52 @@ def test_more_colours_than_the_memory_holds_are_refused_before_they_are_read(tmp
     monkeypatch.setattr(arrays, "memory_bytes", lambda: 2000)
     with pytest.raises(DataError, match=r"10 images of 10 x 10 unpacks to .* this machine has"):
         read(tmp_path)
+
+
+def test_jfif_files_and_subfolders_are_read_and_what_is_left_out_is_counted(tmp_path: Path):
+    pictures(tmp_path, "ant", count=3)
+    pictures(tmp_path / "ant", "day2", count=2)
+    pictures(tmp_path, "bee", suffix="jfif")
+    (tmp_path / "ant" / "up").symlink_to(tmp_path)
+    picture(tmp_path / "stray.png")
+    (tmp_path / "cat").mkdir()
+    for name in ("0.heic", "1.heic", "Thumbs.db"):
+        (tmp_path / "cat" / name).write_bytes(b"?")
+    dataset = read(tmp_path)
+    assert (dataset.class_names, np.bincount([*dataset.train_y, *dataset.test_y]).tolist()) == (("ant", "bee"), [5, 5])
+    assert [note.rpartition(": ")[2] for note in dataset.notes] == ["2 files (cat/0.heic, cat/1.heic)", "1 file (stray.png)"]
+
+
+def test_two_levels_that_could_both_be_the_classes_are_refused(tmp_path: Path):
+    for site in ("north", "south"):
+        pictures(tmp_path / site, "ant", "bee")
+    with pytest.raises(DataError, match="the classes may be north, south or the folders inside them, ant, bee"):
+        read(tmp_path)
+
+
+@pytest.mark.parametrize(("train", "test"), [("Training", "Testing"), ("seg_train", "seg_test"), ("train set", "Validation")])
+def test_the_usual_names_of_the_two_parts(tmp_path: Path, train: str, test: str):
+    pictures(tmp_path / train, "ant", "bee")
+    pictures(tmp_path / test, "ant", "bee", count=4)
+    dataset = read(tmp_path)
+    assert (dataset.class_names, len(dataset.train_y), len(dataset.test_y)) == (("ant", "bee"), 10, 8)
+
+
+@pytest.mark.parametrize("grey", ["ant/0.png", "bee/4.png"])
+def test_a_grey_image_among_coloured_ones_gets_three_channels(tmp_path: Path, grey: str):
+    for name in ("ant", "bee"):
+        for number in range(5):
+            picture(tmp_path / name / f"{number}.png", 200, mode="RGB")
+    picture(tmp_path / grey, 9)
+    dataset = read(tmp_path)
+    assert sorted(np.concatenate([dataset.train_x, dataset.test_x])[:, :, 0, 0].tolist()) == [[9, 9, 9], *[[200, 0, 0]] * 9]
+
+
+@pytest.mark.parametrize(("mode", "stroke", "ground"), [("RGBA", 0, 255), ("LA", 0, 255), ("P", 0, 255), ("RGBA", 255, 0)])
+def test_strokes_on_a_transparent_ground_stay_visible(tmp_path: Path, mode: str, stroke: int, ground: int):
+    image = Image.new("RGBA", (2, 1), (stroke, stroke, stroke, 0))
+    image.putpixel((0, 0), (stroke, stroke, stroke, 255))
+    (tmp_path / "ant").mkdir()
+    image.convert(mode).save(tmp_path / "ant" / "0.png")
+    dataset = read(tmp_path)
+    assert dataset.train_x.tolist() == [[[[stroke, ground]]] * 3] and "transparent" in dataset.notes[0]
