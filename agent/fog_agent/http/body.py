@@ -30,6 +30,10 @@ class BodyBudget:
     def __init__(self, config: HttpConfig) -> None:
         self.config = config
         self.held_bytes = 0
+        self.large: dict[RequestBody, None] = {}
+        """Requests beyond FREE_BYTES, oldest first."""
+        self.freed = asyncio.Event()
+        """Set, and replaced, whenever one of them ends."""
 
 
 class RequestBody:
@@ -39,17 +43,22 @@ class RequestBody:
         self._budget, self._config = budget, budget.config
         self._limit_bytes = budget.config.max_body_bytes
         self._held_bytes = 0
+        self._waits = False
 
     async def read(self, headers: Mapping[bytes, bytes], receive: Receive, arrived: bool = False) -> bytes:
-        """The decompressed body. arrived: all of it, so that it needs no timer. HttpError as soon as it is known to be too long, broken or late."""
+        """The decompressed body. arrived: all of it, so that a small one needs no timer. HttpError as soon as it is known to be too long, broken or late.
+
+        While the budget is used up, a large body is not read on, so its client waits.
+        """
         encoding = headers.get(b"content-encoding", b"identity").lower()
         if encoding != b"identity" and encoding not in WINDOW_BITS:
             raise HttpError("unsupported", "Content-Encoding: expected gzip, deflate or none")
-        self._check(int(headers.get(b"content-length", b"").lstrip(b"0") or 0))
+        self._check(length := int(headers.get(b"content-length", b"").lstrip(b"0") or 0))
         inflater = zlib.decompressobj(WINDOW_BITS[encoding]) if encoding in WINDOW_BITS else None
         body, sent_bytes, more = bytearray(), 0, True
+        small = arrived and inflater is None and 0 < length <= FREE_BYTES
         try:
-            async with contextlib.nullcontext() if arrived else asyncio.timeout(self._config.client_timeout_s):
+            async with contextlib.nullcontext() if small else asyncio.timeout(self._config.client_timeout_s):
                 while more:
                     message = await receive()
                     if message["type"] != "http.request":
@@ -57,36 +66,58 @@ class RequestBody:
                     piece, more = message["body"], message["more_body"]
                     self._check(sent_bytes := sent_bytes + len(piece))
                     if inflater is None:
-                        self._add(body, piece)
+                        await self._add(body, piece)
                         continue
                     while plain := inflater.decompress(piece, PIECE_BYTES):
-                        self._add(body, plain)
+                        await self._add(body, plain)
                         piece = inflater.unconsumed_tail
                     if inflater.unused_data or not (more or inflater.eof):
                         raise zlib.error
         except TimeoutError:
+            if self._waits:
+                raise _full() from None
             raise HttpError("deadline", f"the body did not arrive within {self._config.client_timeout_s:g} s", 408) from None
         except zlib.error:
             raise HttpError("bad_input", f"the body is not one whole {encoding.decode()} stream") from None
         return bytes(body)
 
     def hold(self, size_bytes: int) -> None:
-        """Count further bytes. HttpError if other requests leave no room for them."""
-        budget = self._budget
-        self._held_bytes += size_bytes
-        budget.held_bytes += size_bytes
-        if FREE_BYTES < self._held_bytes < budget.held_bytes and budget.held_bytes > BODIES * self._limit_bytes:
-            raise HttpError("queue_full", "too many large requests are open; try again")
+        """Count the bytes of a response. HttpError if other requests leave no room for them."""
+        self._count(size_bytes)
+        if FREE_BYTES < self._held_bytes < self._budget.held_bytes and self._budget.held_bytes > BODIES * self._limit_bytes:
+            raise _full()
 
     def release(self) -> None:
-        self._budget.held_bytes -= self._held_bytes
-        self._held_bytes = 0
+        budget = self._budget
+        self._count(-self._held_bytes)
+        if self in budget.large:
+            del budget.large[self]
+            budget.freed.set()
+            budget.freed = asyncio.Event()
 
-    def _add(self, body: bytearray, piece: bytes) -> None:
-        self._check(len(body) + len(piece))
-        self.hold(len(piece))
+    def _count(self, size_bytes: int) -> None:
+        self._held_bytes += size_bytes
+        self._budget.held_bytes += size_bytes
+        if self._held_bytes > FREE_BYTES:
+            self._budget.large.setdefault(self)
+
+    async def _add(self, body: bytearray, piece: bytes) -> None:
+        """The oldest large request never waits, or all could wait for each other; half of the budget is left for it and for responses."""
+        budget = self._budget
+        self._check(size_bytes := len(body) + len(piece))
+        if size_bytes > FREE_BYTES:
+            budget.large.setdefault(self)
+            self._waits = True
+            while budget.held_bytes + len(piece) > BODIES // 2 * self._limit_bytes and next(iter(budget.large)) is not self:
+                await budget.freed.wait()
+            self._waits = False
+        self._count(len(piece))
         body += piece
 
     def _check(self, size_bytes: int) -> None:
         if size_bytes > self._limit_bytes:
             raise HttpError("too_large", f"the body is longer than {self._config.max_body_mb:g} MB (http.max_body_mb); send fewer samples at a time")
+
+
+def _full() -> HttpError:
+    return HttpError("queue_full", "too many large requests are open; try again")

@@ -22,7 +22,8 @@ class HttpConfig(Struct, frozen=True, forbid_unknown_fields=True):
     tls_key: str = ""
     """A PEM file with the private key for `tls_cert`. The key must not have a password."""
     max_body_mb: Annotated[float, Meta(ge=0.001, le=1000)] = 4.0
-    """The largest request body in MB, both before and after decompression. All open requests together may use four times as much."""
+    """The largest request body in MB, both before and after decompression. All open requests together may use four times as much, and
+    further large ones wait for their turn, up to `client_timeout_s`."""
     max_connections: Annotated[int, Meta(ge=1, le=900)] = 128
     """The largest number of open connections. Beyond it, a new connection replaces the one that has been idle for longest."""
     client_timeout_s: Annotated[float, Meta(gt=0, le=3600)] = 30.0

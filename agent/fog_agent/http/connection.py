@@ -11,6 +11,7 @@ from collections.abc import Callable
 from http import HTTPStatus
 from typing import Final
 
+from httptools import HttpParserUpgrade, HttpRequestParser
 from uvicorn.config import Config
 from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
@@ -55,6 +56,23 @@ def closing_response(error: HttpError) -> bytes:
     return f"HTTP/1.1 {error.status} {HTTPStatus(error.status).phrase}\r\n".encode() + head + error.body
 
 
+class _Parser(HttpRequestParser):
+    """Keeps the bytes behind a head with `Upgrade`, which httptools takes for another protocol."""
+
+    rest = b""
+
+    def __init__(self, connection: HttpConnection) -> None:
+        super().__init__(connection)
+        if hasattr(self, "set_dangerous_leniencies"):
+            self.set_dangerous_leniencies(lenient_data_after_close=True)  # as uvicorn does, so that a last request gets its answer
+
+    def feed_data(self, data: bytes) -> None:  # type: ignore[override]
+        try:
+            super().feed_data(data)
+        except HttpParserUpgrade as upgrade:
+            self.rest = data[upgrade.args[0] :]
+
+
 class HttpConnection(HttpToolsProtocol):
     def __init__(self, config: Config, state: ServerState, on_error: Callable[[str], None]) -> None:
         """on_error: hears the reason of each request that is refused before the application sees it."""
@@ -66,6 +84,9 @@ class HttpConnection(HttpToolsProtocol):
         self._head_bytes = 0
         """Received since the last whole head or piece of a body; the parser keeps them."""
         self._error: HttpError | None = None
+        self.parser: _Parser = _Parser(self)
+        self._again = b""
+        """The head of a request that offers another protocol, without the offer. It is parsed once more, so that its body is read."""
 
     @property
     def waits(self) -> bool:
@@ -90,6 +111,9 @@ class HttpConnection(HttpToolsProtocol):
     def data_received(self, data: bytes) -> None:
         self._head_bytes += len(data)
         super().data_received(data)
+        while self._again:
+            data, self._again, self.parser = self._again + self.parser.rest, b"", _Parser(self)
+            super().data_received(data)
         if self._head_bytes > HEAD_BYTES or len(self.headers or ()) > HEADERS:
             self._refuse(_long_head())
 
@@ -99,20 +123,23 @@ class HttpConnection(HttpToolsProtocol):
             self._error = _long_head()
         elif len(self.pipeline) >= PIPELINED:
             self._error = HttpError("queue_full", f"more than {PIPELINED} requests wait on this connection")
-        elif self.parser.should_upgrade() and self.parser.get_method() == b"POST":  # the parser would skip its body
-            self._error = HttpError("bad_input", "this server speaks HTTP/1.1 only; send the request without `Upgrade`")
         if self._error is not None:
             raise self._error  # the parser stops, and uvicorn calls send_400_response
         self._head_bytes = 0
-        super().on_headers_complete()
+        if self.parser.should_upgrade() and self.parser.get_method() != b"CONNECT":
+            first = b"%b %b HTTP/%b" % (self.parser.get_method(), self.url, self.parser.get_http_version().encode())
+            self._again = b"\r\n".join([first, *(b"%b: %b" % header for header in self.headers if header[0] != b"upgrade"), b"\r\n"])
+        else:
+            super().on_headers_complete()
 
     def on_body(self, body: bytes) -> None:
         self._head_bytes = 0
         super().on_body(body)
 
     def on_message_complete(self) -> None:
-        self.scope["state"][ARRIVED] = True
-        super().on_message_complete()
+        if not self._again:
+            self.scope["state"][ARRIVED] = True
+            super().on_message_complete()
 
     def on_response_complete(self) -> None:
         self.since = time.monotonic()

@@ -5,6 +5,7 @@ import select
 import threading
 import tracemalloc
 import zlib
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -61,12 +62,11 @@ def test_a_gigabyte_is_refused_without_being_held(way):
         (b"\x16\x03\x01 hello", 400),
         (head("Content-Length: -1"), 400),
         (head("Transfer-Encoding: chunked") + b"zz\r\n", 400),
-        (head("Connection: Upgrade", "Upgrade: h2c"), 400),
         (b"GET /" + b"a" * 20_000, 431),
         (head("a: " + "b" * 20_000), 431),
         (head(*["a: b"] * 200), 431),
     ],
-    ids=range(8),
+    ids=range(7),
 )
 def test_errors_of_http_itself_are_json_and_counted(content, status, caplog):
     with mirror() as served:
@@ -104,23 +104,58 @@ def test_silent_connections_give_way_and_busy_ones_do_not():
             assert heard(connection)[0] == 200
 
 
-def test_all_bodies_share_a_budget_that_keeps_no_small_one_out():
-    with mirror(max_body_mb=0.1) as served:
-        busy = [(posted(served.url, HOLD.ljust(100_000)), served.held.get(timeout=60)) for _ in range(4)]
-        assert [fetch(served.url, INFER, body().ljust(size))[0] for size in (100_000, 1000)] == [503, 200]
+@pytest.mark.parametrize("chunked", [False, True])
+def test_an_offer_of_another_protocol_is_ignored(chunked):
+    offer, content = ("Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAMAAABkAAQCAAAAAAIAAAAA"), body()
+    first = head(*offer, "Transfer-Encoding: chunked" if chunked else f"Content-Length: {len(content)}")
+    rest = b"%x\r\n%b\r\n0\r\n\r\n" % (len(content), content) if chunked else content
+    with mirror() as served:
+        plain = heard(posted(served.url, content))
+        assert plain[0] == 200 and heard(sent(served.url, first + rest)) == plain
+        late = sent(served.url, first)
+        assert fetch(served.url, "/v2/health/live")[0] == 200  # by now the server has read the head
+        late.sendall(rest)
+        assert heard(late) == plain
+
+
+def test_a_body_may_begin_with_a_byte_order_mark():
+    with mirror() as served:
+        assert heard(posted(served.url, b"\xef\xbb\xbf" + body())) == heard(posted(served.url, body()))
+
+
+def test_large_bodies_wait_for_the_budget_and_keep_no_small_one_out():
+    with mirror(max_body_mb=0.1, client_timeout_s=600) as served:
+        busy = [(posted(served.url, HOLD.ljust(100_000)), served.held.get(timeout=60)) for _ in range(2)]
+        waiting = posted(served.url, body().ljust(100_000))
+        assert fetch(served.url, INFER, body().ljust(1000))[0] == 200 and not select.select([waiting], [], [], 0)[0]
         for connection, reply in busy:
             reply()
             heard(connection)
-        assert fetch(served.url, INFER, body().ljust(100_000))[0] == 200
+        assert heard(waiting)[0] == 200
+
+
+def test_sixteen_large_requests_at_once_are_all_answered():
+    with mirror(client_timeout_s=600) as served, ThreadPoolExecutor(16) as clients:
+        assert list(clients.map(lambda _: fetch(served.url, INFER, body().ljust(1_200_000))[0], range(32))) == [200] * 32
 
 
 def test_an_unread_answer_counts_against_the_budget_until_its_connection_ends(monkeypatch):
     monkeypatch.setattr("fog_agent.http.app.encode_answer", lambda *parts: (bytes(40_000_000) if parts[2].id else b"{}", []))
-    with mirror() as served:
+    with mirror(client_timeout_s=600) as served:
         with posted(served.url, body({"id": "long"})) as deaf:
             deaf.recv(1)
-            assert fetch(served.url, INFER, body().ljust(100_000))[0] == 503
-        assert any(fetch(served.url, INFER, body().ljust(100_000))[0] == 200 for _ in range(100))
+            waiting = posted(served.url, body().ljust(100_000))
+            assert fetch(served.url, INFER, body())[0] == 200 and not select.select([waiting], [], [], 0)[0]
+        assert heard(waiting)[0] == 200
+
+
+def test_a_request_that_gets_no_turn_in_time_may_be_repeated():
+    with mirror(max_body_mb=0.1, client_timeout_s=1) as served:
+        busy = [(posted(served.url, HOLD.ljust(100_000)), served.held.get(timeout=60)) for _ in range(2)]
+        assert fetch(served.url, INFER, body().ljust(100_000))[0] == 503
+        for connection, reply in busy:
+            reply()
+            heard(connection)
 
 
 def test_an_open_request_is_answered_while_the_server_closes(monkeypatch):
