@@ -156,6 +156,7 @@ def test_errors_reach_the_operator_with_their_exit_code(scene: Scene):
     assert caught.value.exit_code == 2
 
 
+@pytest.mark.slow
 def test_kill_9_of_the_coordinator_changes_nothing_for_the_job(scene: Scene):
     scene.ask("job.submit", spec=SPEC)
     before = scene.running()
@@ -169,6 +170,7 @@ def test_kill_9_of_the_coordinator_changes_nothing_for_the_job(scene: Scene):
     assert scene.running()["view"] == before["view"]
 
 
+@pytest.mark.slow
 def test_a_will_makes_a_task_leave(scene: Scene):
     scene.ask("job.submit", spec=SPEC)
     view = scene.running()["view"]
@@ -189,6 +191,7 @@ def test_sigterm_ends_it_in_order(scene: Scene):
 # -- brokers that take small packets only ----------------------------------------------------
 
 
+@pytest.mark.slow
 def test_two_thousand_rounds_are_reported_and_read_over_a_broker_with_small_packets(tmp_path: Path):
     """The root's heartbeat goes in parts, and so does the status with the whole history."""
     with Broker.start("mosquitto", config="max_packet_size 131072", log=tmp_path / "small.log") as broker:

@@ -107,6 +107,7 @@ def watched(broker: Broker, tmp_path: Path) -> Iterator[Watched]:
         scene.close()
 
 
+@pytest.mark.slow
 def test_restarts_reset_no_counter_and_a_node_that_left_is_down(watched: Watched, tmp_path: Path):
     with shipped(tmp_path, watched.port) as server:
         energy = 'fog_node_energy_joules_total{node="pi-1"}'
@@ -143,6 +144,7 @@ def counters(text: str) -> dict[tuple[str, ...], float]:
 
 
 @pytest.mark.parametrize("number", few([signal.SIGKILL, signal.SIGTERM], 1, 1))
+@pytest.mark.slow
 def test_a_coordinator_that_comes_back_shows_no_counter_lower_than_before(watched: Watched, number: signal.Signals):
     before = counters(watched.page("/metrics")[1])
     ours = {key for key in before if not key[0].startswith("fog_node")}  # a node's are shown once it has reported again
@@ -196,6 +198,7 @@ def test_ready_means_that_the_broker_is_there(watched: Watched, broker: Broker):
         assert time.monotonic() < end
 
 
+@pytest.mark.slow
 def test_a_port_that_is_taken_is_said_in_one_line(watched: Watched, tmp_path: Path):
     import subprocess
     import sys

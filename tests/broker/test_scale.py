@@ -10,6 +10,7 @@ from support.broker import needs
 
 
 @pytest.mark.parametrize("nodes", [20, pytest.param(2500, marks=pytest.mark.slow)])
+@pytest.mark.slow
 def test_a_swarm_starts_a_job_and_outlives_the_coordinator(nodes: int):
     needs("mosquitto", find_mosquitto())
     with live_fleet(nodes) as live:

@@ -15,6 +15,7 @@ from support.broker import needs
 FAULTS = ("worker killed", "broker killed", "rollout", "rollback")
 
 
+@pytest.mark.slow
 def test_every_request_gets_its_own_answer_or_an_error_through_kills_and_rollouts(tmp_path: Path):
     needs("mosquitto", find_mosquitto())
     played = list(episodes(tmp_path, FAULTS, away_s=0.0, shadowed=5, pause_s=0.03))

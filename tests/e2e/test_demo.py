@@ -64,6 +64,7 @@ def test_the_default_demo_says_all_that_its_users_parse(commands: Commands):
     assert list((commands.home / "tmp").iterdir()) == [], "the demo's folder is still there"
 
 
+@pytest.mark.slow
 def test_the_demo_on_the_embedded_broker_shows_its_rounds_and_a_table(commands: Commands):
     (commands.home / "short.yaml").write_text(SHORT)
     ended = commands.run("fogctl demo --broker embedded --agents 2 --job short.yaml")
@@ -130,6 +131,7 @@ def begun(commands: Commands) -> subprocess.Popen[str]:
     return demo
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_the_demo_and_all_that_it_started(commands: Commands):
     demo = begun(commands)
     os.killpg(demo.pid, signal.SIGINT)  # a terminal tells the whole group
@@ -229,6 +231,7 @@ def test_a_model_that_does_not_fit_the_classes_is_refused(uneven: Commands):
     assert "7" in message
 
 
+@pytest.mark.slow
 def test_a_network_with_tls_runs_by_the_lines_that_broker_init_prints(commands: Commands):
     needs("mosquitto", find_mosquitto())
     home = commands.home

@@ -29,6 +29,7 @@ def live(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Live]:
 @pytest.mark.parametrize(
     ("reference", "nodes"), [("simulated", 1), *(pytest.param(kind, 2, marks=pytest.mark.slow) for kind in ("simulated", "live"))]
 )
+@pytest.mark.slow
 def test_killed_workers_change_no_bit_of_the_photo_classifier(
     live: Live, reference: str, nodes: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):
@@ -51,6 +52,7 @@ def test_killed_workers_change_no_bit_of_the_photo_classifier(
     assert status["digest"] == expected and status["metrics"]["macro_f1"] > 0.8
 
 
+@pytest.mark.slow
 def test_scikit_learn_trains_without_torch_in_any_process(live: Live, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     fleet, client = live
     fogctl(capsys, "new", tmp_path / "linear", "--template", "sklearn")

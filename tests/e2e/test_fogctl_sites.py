@@ -26,6 +26,7 @@ def command(capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, An
     return data
 
 
+@pytest.mark.slow
 def test_the_demo_with_sites_counts_bytes_by_plane_and_broker(capsys: pytest.CaptureFixture[str]) -> None:
     data = command(capsys, "demo", "--agents", "4", "--sites", "2")
     assert data["accuracy"] > 0.8

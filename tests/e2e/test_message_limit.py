@@ -14,6 +14,7 @@ from support.broker import needs
 
 
 @pytest.mark.parametrize("limit", [200_000, pytest.param(20_000, marks=pytest.mark.slow)])
+@pytest.mark.slow
 def test_a_job_ends_behind_a_broker_that_drops_long_messages(limit: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     needs("mosquitto", find_mosquitto())
     with Fleet(tmp_path, 2, broker="mosquitto", backend="torch", broker_lines=f"message_size_limit {limit}") as fleet, fleet.client() as client:

@@ -11,6 +11,7 @@ from fog_sim.experiments.split_setting import CLOUD, LINKS, WAN, ServedWay
 from foglearn.fleet.testbed import on_this_machine
 
 
+@pytest.mark.slow
 def test_a_request_takes_its_cut_over_both_shaped_links() -> None:
     (figures,) = in_turns(on_this_machine, "lenet5", ["lte"], [ServedWay("c1", CLOUD)], 3)
     assert (figures.taken, figures.wrong) == ("c1 on device, c2 to head on cloud-1", 0)

@@ -77,6 +77,7 @@ def on(*nodes: str) -> dict[str, Any]:
     return {"select": {"names": nodes}}
 
 
+@pytest.mark.slow
 def test_both_versions_work_together_until_a_job_is_sealed(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     needs("mosquitto", find_mosquitto())
     with MixedFleet(tmp_path, 3, broker="mosquitto", backend="standin", sealed=True, start_agents=False) as fleet:

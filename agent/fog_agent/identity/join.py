@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 import glob
 import logging
-import re
 import os
+import re
 import time
 from collections.abc import Iterator
 from pathlib import Path

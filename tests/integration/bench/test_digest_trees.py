@@ -32,6 +32,7 @@ def test_a_job_without_a_model_is_an_error(tmp_path: Path) -> None:
     assert run(tree_with(tmp_path, "pass"), ["fedavg"])["fedavg"].error == "the result has no model"
 
 
+@pytest.mark.slow
 def test_a_job_gives_its_shared_and_personalised_models() -> None:
     outcome = run(ROOT, ["ditto"])["ditto"]
     assert outcome.error == "" and outcome.shared and len(set(outcome.digests)) == 4

@@ -96,6 +96,7 @@ def test_tensorboard_gets_each_round_once(status: JobStatus, capsys: Capture, tm
     assert events.SummaryMetadata("accuracy").plugin_data.plugin_name == "scalars"
 
 
+@pytest.mark.slow
 def test_mlflow_gets_one_run_with_the_file_each_round_once_and_the_end(
     status: JobStatus, capsys: Capture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):

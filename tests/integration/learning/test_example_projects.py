@@ -31,6 +31,7 @@ def photos(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
         sys.modules.pop(name, None)
 
 
+@pytest.mark.slow
 def test_one_node_with_kept_state_equals_the_plain_script(photos: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any):
     def seeded_train(*arguments: Any) -> float:
         seed_all(round_seed(SEED, 0, next(epochs)))

@@ -31,6 +31,7 @@ def finished(world: Simulation, rounds: int = 2) -> dict[str, Any]:
     return status
 
 
+@pytest.mark.slow
 def test_the_work_per_node_does_not_grow_with_the_fleet():
     def work(nodes: int) -> Counter[str]:
         with lines_by_file("fog_sim", "fog_agent/worker", "fog_common/runtime", "fog_common/transfer", "fog_learning/star") as lines:

@@ -130,6 +130,7 @@ def test_trainers_spools_stay_small_while_the_roots_copy_cannot_be_made(away: in
         pytest.param({"method": {"name": "fog", "local_steps": 1, "mode": "d2d"}, "stragglers": QUORUM}, id="mixing", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.slow
 def test_a_site_is_cut_off_while_the_other_goes_on(spec: dict[str, Any], away: int):
     watched = Watched(shares_backend, away + MORE, **spec)
     watched.rounds_of("server", 40)

@@ -223,6 +223,7 @@ def test_a_rollout_of_a_split_model_loses_no_request(fallback: bool) -> None:
     assert segment is not None and segment.loaded == (2,)
 
 
+@pytest.mark.slow
 def test_a_coordinator_without_its_journal_takes_the_chains_over() -> None:
     world = SplitWorld().split("c1,f1", fallback=False)
     world.load()

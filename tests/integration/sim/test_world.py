@@ -151,6 +151,7 @@ FOUND = {
 
 
 @pytest.mark.parametrize("case", FOUND)
+@pytest.mark.slow
 def test_what_long_campaigns_found_does_not_come_back(case: str):
     seed, scenario, faults = FOUND[case]
     reference = undisturbed() if scenario is chaos.STAR else None

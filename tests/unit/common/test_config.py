@@ -209,9 +209,7 @@ def test_any_text_is_a_mapping_or_a_config_error(text: str) -> None:
     assert isinstance(got, Outer) or (said.isprintable() and said)
 
 
-@pytest.mark.parametrize(
-    "text", ["[12345678]", "{a: 12345678}", "*x12345678", "&x12345678 a", "!x12345678 a", "123456781234567812345678"]
-)
+@pytest.mark.parametrize("text", ["[12345678]", "{a: 12345678}", "*x12345678", "&x12345678 a", "!x12345678 a", "123456781234567812345678"])
 def test_no_error_shows_a_password(text: str):
     with pytest.raises(ConfigError) as caught:
         config.parse(f"host: a\npassword: {text}\n", BrokerConfig, "f.yaml")

@@ -176,6 +176,7 @@ def own_result(factory: str, shape: tuple[int, ...]) -> bytes:
     return with_card({name: tensor.numpy() for name, tensor in build(resolve_model(card.model, shape, 10)).state_dict().items()}, card)
 
 
+@pytest.mark.slow
 def test_a_module_of_ones_own_is_exported_on_a_node_and_cut_where_that_is_exact(fleet: Fleet):
     fleet.push(own_result("support.own_models:Skipping", (1, 8, 8)))
     assert "`fogctl model export m:1 --precision float32`" in fleet.type("serve m", 4)

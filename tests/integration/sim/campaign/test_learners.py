@@ -26,6 +26,7 @@ def violations(name: str, *faults: Fault, reference: bytes | None = None, **keys
 
 
 @pytest.mark.parametrize("name", few(["learner-coded", "learner-buffered", "learner-blocks", "learner-ring-coded", *REST], 0, 4))
+@pytest.mark.slow
 def test_restarts_of_the_root_and_of_a_trainer_break_no_rule(name: str):
     node = BY_NAME[name].nodes[0].name
     assert not violations(name, Fault(9.0, "kill_worker", "cloud-1"), Fault(15.0, "kill_worker", node), train={"rounds": 8})

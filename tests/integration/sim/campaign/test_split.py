@@ -31,6 +31,7 @@ DEFECTS: dict[str, tuple[int, Schedule, Callable[[pytest.MonkeyPatch], None]]] =
 
 
 @pytest.mark.parametrize("seed", few([79, 9, 30, 67, 210, 1036], 1, 1))
+@pytest.mark.slow
 def test_a_split_model_serves_and_rolls_out_under_faults(seed: int):
     (played,) = chaos.serving_campaign(seed, 1, split.NAME)
     assert played.violations == () and played.requests[1] > 100
