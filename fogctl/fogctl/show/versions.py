@@ -82,6 +82,8 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
     yield "model", "" if "module" in card.model else model_name(card.model)
     named = card.inputs.classes if card.inputs is not None else ()
     yield "classes", _some(named) or (f"0 to {card.outputs - 1}" if card.outputs and card.loss == "cross_entropy" else "")
+    if (threshold := card.threshold) is not UNSET:
+        yield "threshold", f"{number(threshold.score)}, for {100 * threshold.false_alarms:g} % false alarms, from round {threshold.round}"
     scale = card.scale
     if card.version1 and scale == "shared":
         scale = "never stored" + (f"; assumed from the usual files of {card.version1.name}" if card.inputs is not None else "")

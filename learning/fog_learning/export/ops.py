@@ -42,6 +42,8 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
     source = load_file(inputs["files"], backend.source)
     if card.learner is not msgspec.UNSET:
         return {"converted": msgspec.msgpack.encode(learner_files(backend, source))}, {}
+    if card.loss == "reconstruction" and precision != "float32":
+        raise ConfigError(f"the threshold of an autoencoder holds for its exact weights, and {precision} would change its scores; use float32")
     model = _float32(backend, source)
     session = held = None
     if precision != "float32" and not (why := _unrated(backend)):
@@ -53,7 +55,9 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
         raise ConfigError(f"int8 needs rows to calibrate and evaluate it, but {why}; use float16")
     elif precision == "float16":
         model = with_float16(model)
-    as_written = bool(card.sources) or (precision == "float32" and bool(model.heads))  # the coordinator compares the latter with its own files
+    as_written = (
+        bool(card.sources) or not model.borders or (precision == "float32" and bool(model.heads))
+    )  # the coordinator compares the latter with its own files
     files = model_files(model if as_written else exactly_cut(model), precision)
     figures = {}
     if session is not None and held is not None:

@@ -14,13 +14,14 @@ from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.inputs import Inputs
 from fog_common.wire.tensors import Buffer
 from fog_common.wire.types import FEW, MANY
+from fog_learning.export.anomalies import write_scores
 from fog_learning.export.graph import INPUT, BlockModel, GraphWriter
 from fog_learning.export.heads import side_models
 from fog_learning.export.scale import write_input, write_output
 from fog_learning.export.zoo import joint_flops, write_blocks, write_joint
 from fog_learning.job.registered import card_learner
 from fog_learning.models import resolve_model
-from fog_learning.models.card import check_shapes, check_whole, class_names, joint_spec, node_inputs, read_card, source_inputs
+from fog_learning.models.card import anomaly_threshold, check_shapes, check_whole, class_names, joint_spec, node_inputs, read_card, source_inputs
 from fog_learning.models.spec import ModelSpec
 from fog_learning.ops.arrays import Array, Arrays, widened
 
@@ -46,7 +47,7 @@ def result_model(content: Buffer, card: ModelCard | None = None, write_module: M
         spec, flops, features = joint.whole, joint_flops(joint), next(iter(sources.values())).features
         value = write_joint(writer, [write_input(writer, name, [each]) for name, each in sources.items()], joint, _float32(arrays))
     else:
-        value = write_input(writer, INPUT, _scales(card, inputs), card.scale == "per_node")
+        value = scaled = write_input(writer, INPUT, _scales(card, inputs), card.scale == "per_node")
         spec, features = resolve_model(card.model, inputs.shape, card.outputs), inputs.features
         if spec.input_shape != inputs.shape:
             raise ConfigError(f"{SUBJECT}: its model takes examples of shape {spec.input_shape}, its rows have {inputs.shape}")
@@ -60,11 +61,15 @@ def result_model(content: Buffer, card: ModelCard | None = None, write_module: M
             raise Refused(f"model {spec.factory} is a custom module, which only a node with torch can export")
         else:
             value, flops = write_module(writer, value, spec, content)
-    if not 0 < spec.classes <= MANY or len(writer.borders) > FEW:
+    threshold = None if sources else anomaly_threshold(SUBJECT, card, spec)
+    if (threshold is None and not 0 < spec.classes <= MANY) or len(writer.borders) > FEW:
         raise ConfigError(f"{SUBJECT} has {spec.classes} outputs and {len(writer.borders)} blocks; allowed are 1 to {MANY} and {FEW}")
     if heads and (card.loss != "cross_entropy" or inputs.target_shift):
         raise ConfigError(f"{SUBJECT} has side heads, which only a classifier can have")
-    write_output(writer, value, inputs, spec.classes)
+    if threshold is None:
+        write_output(writer, value, inputs, spec.classes)
+    else:
+        write_scores(writer, scaled, value, inputs.shape, threshold)
     if classes := class_names(msgspec.structs.replace(card, outputs=spec.classes), inputs):
         classes += tuple(map(str, range(len(classes), spec.classes)))  # model.classes may exceed those of the data
     for key, names in (("classes", classes), ("features", features)):

@@ -56,7 +56,7 @@ def job_card(name: str, job: JobFile, outputs: int | None, inputs: Inputs | None
         plain = Inputs(tuple(job.model["input_shape"]), AS_STORED.shift, AS_STORED.divide)
         return ModelCard(job=name, model=job.model, outputs=job.model["classes"], inputs=plain, scale="none")
     measured = job.data.scale in ("shared", "per_node")
-    if inputs is None and outputs is not None and measured and "registry" not in job.model and not (job.regression or job.data.views):
+    if inputs is None and outputs is not None and measured and "registry" not in job.model and job.loss == "cross_entropy" and not job.data.views:
         return version1.job_card(name, job.model, outputs, Version1Data(job.data.name, job.data.local, classes))
     method, plan = plan_of(job)
     return ModelCard(
@@ -181,6 +181,19 @@ def card_for(card: ModelCard, node: str) -> ModelCard:
 def class_names(card: ModelCard, inputs: Inputs) -> tuple[str, ...]:
     """Names of the classes, in the order of the outputs; () for a regression."""
     return inputs.classes or tuple(str(number) for number in range(card.outputs or 0 if card.loss == "cross_entropy" else 0))
+
+
+def anomaly_threshold(path: str, card: ModelCard, spec: ModelSpec) -> float | None:
+    """The score above which an example is an anomaly; None for other models than autoencoders. ConfigError if the job has found none."""
+    if card.loss != "reconstruction":
+        return None
+    if spec.name != "autoencoder":
+        raise ConfigError(f"{path}: its loss is reconstruction, but its model {spec.name} is no autoencoder")
+    if card.threshold is msgspec.UNSET:
+        raise ConfigError(
+            f"{path} has no threshold, because no round of {card.job} was evaluated on held-out examples; train it again, see `fogctl docs anomalies`"
+        )
+    return card.threshold.score
 
 
 def joint_spec(path: str, card: ModelCard, sources: Mapping[str, Inputs], weights: Mapping[str, Any]) -> JointSpec:

@@ -9,6 +9,7 @@ from typing import Any, Final, Literal
 
 from msgspec import UNSET, Struct, UnsetType
 
+from fog_common.wire.anomalies import Threshold
 from fog_common.wire.api.classes import ClassMetrics
 from fog_common.wire.api.plans import PlanReport, RowsStay, StepBytes
 from fog_common.wire.api.rows import RowsMoved
@@ -364,6 +365,8 @@ class ModelCard(Struct, frozen=True, kw_only=True):
     """With `learner`: its digest of the frozen weights, which the result lacks; '': it gave none."""
     seed: Whole | UnsetType = UNSET
     """With `learner`, or with `method.layers` and a frozen base (`inputs.frozen`): the job's seed, with which the base is built again."""
+    threshold: Threshold | UnsetType = UNSET
+    """With `loss: reconstruction`, unless no round of the job was evaluated."""
 
 
 class JobResult(Struct, frozen=True, kw_only=True):
