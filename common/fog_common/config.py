@@ -39,6 +39,8 @@ DEEPEST: Final = MAX_DEPTH + 4
 _INT = re.compile(r"[-+]?(0|[1-9][0-9]*)")
 _FLOAT = re.compile(r"[-+]?(\.[0-9]+|[0-9]+\.[0-9]*)([eE][-+]?[0-9]+)?|[-+]?[0-9]+[eE][-+]?[0-9]+")
 _NOT_FINITE = re.compile(r"[-+]?\.(inf|Inf|INF)|\.(nan|NaN|NAN)")
+_PASTED = re.compile(r"^[ \xa0-]*([\w.-]+:\xa0+)?", re.MULTILINE)
+"""Where text that was copied from a web page has no-break spaces, which YAML takes for letters."""
 _WORDS: Final[dict[str, Any]] = {"": None, "~": None, "null": None, "Null": None, "NULL": None}
 _WORDS.update({"true": True, "True": True, "TRUE": True, "false": False, "False": False, "FALSE": False})
 
@@ -143,7 +145,7 @@ def read(path: str | FilePath) -> Document:
     return compose(decoded(raw, str(path)), str(path))
 
 
-def decoded(raw: bytes, source: str) -> str:
+def decoded(raw: bytes | bytearray, source: str) -> str:
     """The text of a file in UTF-8, UTF-16 or Windows-1252. ConfigError for other bytes."""
     wide = "utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else {0: "utf-16-be", 1: "utf-16-le"}.get(raw[:2].find(0))
     try:
@@ -196,11 +198,13 @@ class _Composer:
         import yaml  # a worker reads no file, and is smaller without it
 
         try:
+            text = _PASTED.sub(lambda found: found[0].replace("\xa0", " "), text)
             events = yaml.parse(text, Loader=yaml.SafeLoader)
             root = self._document(events)
         except yaml.MarkedYAMLError as error:
             mark = error.problem_mark or error.context_mark
-            raise self._error(mark, f"not YAML: {' '.join(str(error.problem or error.context).split())}") from None
+            hint = "; indent with spaces, not tabs" if "character '\\t'" in str(error.problem) else ""
+            raise self._error(mark, f"not YAML: {' '.join(str(error.problem or error.context).split())}{hint}") from None
         except yaml.reader.ReaderError as error:
             line = text.count("\n", 0, error.position) + 1
             raise ConfigError(f"{self.source}:{line}: not text: character {error.character!r} is not allowed") from None
@@ -267,7 +271,9 @@ class _Composer:
         text = event.value
         if not text:
             self.blank.append(path)
-        if not event.implicit[0]:  # quoted: always text
+        if not event.implicit[0]:  # quoted: text, unless the key takes only numbers
+            if len(text) < 19 and (_INT.fullmatch(text) or _FLOAT.fullmatch(text)):
+                self.written[path] = text
             return text
         if text in _WORDS:
             return _WORDS[text]

@@ -35,7 +35,8 @@ def sections(value: Any, type: Any, path: Path = ()) -> Iterator[tuple[Path, str
 
 
 def respelt(value: Any, type: Any, written: Mapping[Path, str], path: Path = ()) -> Any:
-    """A copy of the value in which `on`, `off`, `yes` and `no` are booleans, and numbers are text, wherever the type takes only that.
+    """A copy of the value in which `on`, `off`, `yes` and `no` are booleans, numbers are text, and numbers in quotes are numbers,
+    wherever the type takes only that.
 
     written: place -> the text of each number in the file, since 1.10 is another name than 1.1.
     """
@@ -110,6 +111,8 @@ def _respelt(value: Any, kind: kinds.Type, written: Mapping[Path, str], path: Pa
     match kind, value:
         case kinds.BoolType(), str():
             return _SWITCHES.get(value.lower(), value)
+        case kinds.IntType() | kinds.FloatType(), str() if path in written:
+            return int(value) if value.lstrip("+-").isdecimal() else float(value)
         case kinds.StrType(), int() | float():
             return written.get(path, value)
         case kinds.StructType(), dict() if kind.tag_field is None or value.get(kind.tag_field) == kind.tag:

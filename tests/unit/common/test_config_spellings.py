@@ -34,3 +34,10 @@ def test_a_value_that_is_wrong_in_either_spelling_is_refused():
 
 def test_an_option_replaces_the_number_in_the_file():
     assert config.compose("node: 101\n").overridden("--set", "node", 102).to(AgentConfig).node == "102"
+
+
+def test_a_file_from_a_template_or_a_web_page():
+    agent = config.parse('node:\xa0pi\nbroker:\n\xa0\xa0port: "1884"\nlabels: {room: "12", place: "a\xa0b"}\n', AgentConfig)
+    assert (agent.node, agent.broker.port, agent.labels) == ("pi", 1884, {"room": "12", "place": "a\xa0b"})
+    with pytest.raises(ConfigError, match=r"text:2: .*indent with spaces, not tabs"):
+        config.parse("broker:\n\tport: 1884\n", AgentConfig)
