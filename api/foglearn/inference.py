@@ -27,7 +27,7 @@ from fog_common.wire.parts import smallest
 from fog_common.wire.serving import Signature
 from fog_common.wire.text import printable
 from fog_common.wire.types import LARGEST
-from fog_learning.inference.checks import ITEM_BYTES
+from fog_learning.inference.checks import data_problem
 from fog_learning.inference.messages import MAX_TENSOR_BYTES, InferAnswer, InferRefusal, InferReply, InferRequest, InferTensor
 from foglearn.client import Client
 
@@ -231,5 +231,5 @@ class _Call:
         except (msgspec.MsgspecError, ValueError, RecursionError):
             return None
         tensors = reply.outputs if isinstance(reply, InferAnswer) else ()
-        whole = all(len(each.data) == math.prod(each.shape) * ITEM_BYTES[each.datatype] for each in tensors)
+        whole = not any(map(data_problem, tensors))
         return reply if whole and (reply.id, reply.digest) == self._wanted else None

@@ -9,8 +9,11 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 
 from fog_common.errors import ConfigError, WireError
-from fog_common.wire.serving import Signature, TensorSpec
+from fog_common.wire.serving import ServedColumn, Signature, TensorSpec
+from fog_learning.inference.arrays import array_tensor, values_problem
+from fog_learning.inference.arrays import tensor_array as tensor_array  # noqa: PLC0414
 from fog_learning.inference.checks import DTYPES, fits
+from fog_learning.inference.columns import cells, column_inputs, is_by_name, lacking_columns, some_names
 from fog_learning.inference.messages import InferAnswer, InferTensor
 from foglearn.inference import InferenceClient
 
@@ -51,31 +54,28 @@ class Prediction:
     def labels(self) -> list[str] | None:
         """The name of the most likely class of each sample; None without `classes`."""
         scores = self.output.reshape(len(self.output), -1) if self.output.ndim else None
-        if scores is None or not self.classes or scores.shape[1] != len(self.classes):
+        if scores is None or scores.dtype == object or not self.classes or scores.shape[1] != len(self.classes):
             return None
         return [self.classes[number] for number in scores.argmax(1).tolist()]
 
 
 def input_arrays(rows: Any, signature: Signature) -> list[Array]:
-    """The array of each input, from one array or a dict of them by name. ConfigError if they do not fit."""
+    """The array of each input, from one array, a dict of them by name, or a DataFrame or dict of columns. ConfigError if they do not fit."""
     names = [spec.name for spec in signature.inputs]
+    if is_by_name(rows, signature) if isinstance(rows, Mapping) else signature.features and hasattr(rows, "columns"):
+        rows = _from_columns(rows, signature)
     given = rows if isinstance(rows, Mapping) else {names[0]: rows}
     if set(given) != set(names):
-        raise ConfigError(f"rows: expected a dict with an array for each of the model's inputs: {', '.join(names)}")
+        or_columns = f"; or for each of its columns: {some_names(signature.features)}" if signature.features else ""
+        raise ConfigError(f"rows: expected a dict with an array for each of the model's inputs: {', '.join(names)}" + or_columns)
     arrays = []
     for spec in signature.inputs:
         value, where = given[spec.name], f"rows[{spec.name!r}]" if given is rows else "rows"
-        if spec is signature.inputs[0] and signature.features and hasattr(value, "columns"):  # a DataFrame, whose columns may be in any order
-            if lacking := [name for name in signature.features if name not in value.columns]:
-                raise ConfigError(f"{where} has no column {', '.join(lacking[:8])}, which the model takes")
-            value = value[list(signature.features)]
-        try:
-            x = np.asarray(value.detach().cpu() if hasattr(value, "detach") else value)
-            x = x.astype(float) if x.dtype == object else x
-        except (TypeError, ValueError) as error:
-            raise ConfigError(f"{where}: expected an array of numbers: {error}") from None
-        if x.dtype.kind not in "biuf":
-            raise ConfigError(f"{where}: expected an array of numbers, got {x.dtype}")
+        if hasattr(value, "columns") and (columns := dict(column_inputs(signature)).get(spec)):  # a DataFrame, whose columns may be in any order
+            if lacking := [column.name for column in columns if column.name not in value.columns]:
+                raise ConfigError(f"{where} has no column {some_names(lacking)}, which the model takes")
+            value = _stacked(value, spec, columns)
+        x = _strings(where, value) if spec.datatype == "BYTES" else _numbers(where, value)
         if x.ndim == 2 and min(spec.shape[1:], default=0) > 0 and x.shape[1] == np.prod(spec.shape[1:]):
             x = x.reshape(len(x), *spec.shape[1:])  # flat rows, as a table holds images
         if not fits(x.shape, spec.shape) or not x.size:
@@ -83,9 +83,64 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
                 f"{where} has shape {x.shape}, the model takes {spec.shape}; -1 stands for any length above 0, such as the number of rows"
             )
         arrays.append(cast(where, x, spec))
+        if signature.columns and (problem := values_problem(signature, spec.name, arrays[-1])):  # a node would count the rows of one request
+            raise ConfigError(f"rows: {problem}")
     if signature.batches and len({len(x) for x in arrays}) > 1:
         raise ConfigError(f"rows: the inputs have different numbers of rows: {', '.join(str(len(x)) for x in arrays)}")
     return arrays
+
+
+def _from_columns(table: Any, signature: Signature) -> dict[str, Any]:
+    """The inputs by name. Columns that the model does not take are left out."""
+    given = set(table if isinstance(table, Mapping) else table.columns)
+    if why := lacking_columns(given, signature):
+        raise ConfigError(f"rows {why}")
+    others = {spec.name: table[spec.name] for spec in signature.inputs if spec.name in given}
+    return others | {spec.name: _stacked(table, spec, columns) for spec, columns in column_inputs(signature)}
+
+
+def _stacked(table: Any, spec: TensorSpec, columns: tuple[ServedColumn, ...]) -> Array:
+    try:
+        arrays = [_column(table[column.name], column, len(spec.shape), spec.datatype == "BYTES") for column in columns]
+    except ValueError as error:
+        raise ConfigError(f"rows: {error}") from None
+    for column, x in zip(columns, arrays, strict=True):
+        if x.shape != arrays[0].shape:
+            raise ConfigError(f"rows: column {column.name!r} has shape {x.shape}, but {columns[0].name!r} has {arrays[0].shape}")
+    return np.stack(arrays, axis=1)
+
+
+def _column(values: Any, column: ServedColumn, axes: int, strings: bool) -> Array:
+    """(rows, …) without the axis of the columns. axes: of the input. A single value is one row."""
+    x = np.atleast_1d(np.asarray(values, object) if isinstance(values, list | tuple) else np.asarray(values))
+    x = x[:, 0] if x.ndim == axes and x.shape[1:2] == (1,) else x
+    if x.dtype.kind == "M":
+        x = x.astype("datetime64[us]")  # `tolist` gives these as datetime
+    if x.dtype.kind in "biuf" and not strings:
+        return x
+    if hasattr(values, "isna"):  # pandas has marks of its own
+        x = np.where(np.asarray(values.isna()).reshape(x.shape), np.array(None), x.astype(object))
+    flat = [value.item() if isinstance(value, np.generic) and value.dtype.kind != "M" else value for value in x.ravel().tolist()]
+    flat = [value.astype("datetime64[us]").item() if isinstance(value, np.datetime64) else value for value in flat]
+    return np.array(cells(flat, column), object if strings else float).reshape(x.shape)
+
+
+def _numbers(where: str, value: Any) -> Array:
+    try:
+        x = np.asarray(value.detach().cpu() if hasattr(value, "detach") else value)
+        x = x.astype(float) if x.dtype == object else x
+    except (TypeError, ValueError) as error:
+        raise ConfigError(f"{where}: expected an array of numbers: {error}") from None
+    if x.dtype.kind not in "biuf":
+        raise ConfigError(f"{where}: expected an array of numbers, got {x.dtype}")
+    return x
+
+
+def _strings(where: str, value: Any) -> Array:
+    x = np.asarray(value, object)
+    if not all(isinstance(text, str) for text in x.flat):
+        raise ConfigError(f"{where}: expected an array of strings")
+    return x
 
 
 def predict(model: InferenceClient, arrays: list[Array], id: str, deadline_s: float) -> Prediction:
@@ -100,6 +155,8 @@ def predict(model: InferenceClient, arrays: list[Array], id: str, deadline_s: fl
 
 def cast(file: str, x: Array, spec: TensorSpec) -> Array:
     """The array in the input's type. ConfigError, which names `file`, for a value that the type cannot hold."""
+    if spec.datatype == "BYTES":
+        return _strings(file, x)
     with np.errstate(all="ignore"):
         values = x.astype(DTYPES[spec.datatype])
     if (np.isfinite(values) != np.isfinite(x) if values.dtype.kind == "f" else values != x).any():
@@ -113,7 +170,7 @@ def _requests(arrays: list[Array], signature: Signature) -> Iterator[list[InferT
         step = max(1, min(REQUEST_ROWS, REQUEST_BYTES // sum(x[:1].nbytes for x in arrays)))
         parts = [[x[first : first + step] for x in arrays] for first in range(0, len(arrays[0]), step)]
     for part in parts:
-        yield [InferTensor(spec.name, spec.datatype, x.shape, x.tobytes()) for spec, x in zip(signature.inputs, part, strict=True)]
+        yield [array_tensor(spec, x) for spec, x in zip(signature.inputs, part, strict=True)]
 
 
 def _joined(replies: list[tuple[str, InferAnswer]], signature: Signature) -> dict[str, Array]:
@@ -126,7 +183,3 @@ def _joined(replies: list[tuple[str, InferAnswer]], signature: Signature) -> dic
                 raise WireError(f"the answer of {node} does not fit the model's output {spec.name!r}; ask another node with --node")
             parts[spec.name].append(tensor_array(tensors[spec.name]))
     return {name: np.concatenate(each) if len(each) > 1 else each[0] for name, each in parts.items()}
-
-
-def tensor_array(tensor: InferTensor) -> Array:
-    return np.frombuffer(tensor.data, DTYPES[tensor.datatype]).reshape(tensor.shape)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from codecs import BOM_UTF8
 from math import prod
 from typing import Final
 
@@ -42,7 +43,7 @@ class JsonForm(Struct, frozen=True, gc=False):
 
     def read(self, payload: bytes, signature: Signature, limit_bytes: int) -> tuple[JsonForm, InferRequest]:
         """(the form of the answer, the request). limit_bytes: of the tensors. HttpError."""
-        posted = parse_request(payload, None, limit_bytes)
+        posted = parse_request(payload, None, limit_bytes, signature)
         if posted.binary or any(posted.outputs.values()):
             raise HttpError("bad_input", "a JSON request over MQTT has no binary outputs; send it in the binary form")
         if len(posted.id) > ID_CHARS:  # the form stays in memory while the request is open
@@ -66,7 +67,7 @@ class BinaryForm(Struct, frozen=True, gc=False):
         spec = signature.inputs[0]
         if len(payload) < REQUEST_HEAD.size:
             raise HttpError("bad_input", f"a binary request begins with a header of {REQUEST_HEAD.size} bytes, got {len(payload)}")
-        if len(signature.inputs) > 1 or not spec.shape or min(spec.shape[1:], default=1) < 1:
+        if len(signature.inputs) > 1 or spec.datatype == "BYTES" or not spec.shape or min(spec.shape[1:], default=1) < 1:
             raise HttpError("bad_input", "the binary form is for models with one input whose samples have a fixed size; send JSON")
         _, coding, deadline_ms, _ = REQUEST_HEAD.unpack_from(payload)
         if coding != AS_MODEL and (coding, spec.datatype) != (AS_BYTES, "FP32"):
@@ -96,7 +97,7 @@ def form_of(payload: bytes) -> RequestForm:
     if payload[0] == BINARY:
         return BinaryForm(REQUEST_HEAD.unpack_from(payload)[3] if len(payload) >= REQUEST_HEAD.size else 0)
     try:
-        return JsonForm(_IDENTIFIED.decode(payload).id or "")
+        return JsonForm(_IDENTIFIED.decode(payload.removeprefix(BOM_UTF8)).id or "")
     except (msgspec.MsgspecError, RecursionError, UnicodeError):
         return JsonForm()
 

@@ -31,8 +31,8 @@ from fog_common.program.version import version
 from fog_common.runtime.requests import Offering
 from fog_common.telemetry.requests import count_request, observe
 from fog_common.wire.serving import Signature
+from fog_learning.inference.arrays import tensor_array
 from fog_learning.inference.messages import InferRefusal, InferReply, InferRequest, InferTensor
-from fog_learning.inference.session import feed_of
 
 log = logging.getLogger(__name__)
 
@@ -139,7 +139,7 @@ class InferenceApp:
         content = await body.read(headers, receive, arrived)
         offering = self._worker.offering
         number, signature = _chosen(offering, names)
-        posted = parse_request(content, headers.get(_JSON_LENGTH), offering.request_bytes)
+        posted = parse_request(content, headers.get(_JSON_LENGTH), offering.request_bytes, signature)
         del content
         reply = await self._ask(InferRequest(posted.inputs, posted.short_id, number, needed_outputs(posted, signature), posted.deadline_s))
         if isinstance(reply, InferRefusal):
@@ -212,5 +212,5 @@ def _refusal(error: HttpError) -> Response:
 
 
 def _best_columns(scores: InferTensor) -> list[int]:
-    columns: list[int] = feed_of([scores])[scores.name].argmax(1).tolist()
+    columns: list[int] = tensor_array(scores).argmax(1).tolist()
     return columns

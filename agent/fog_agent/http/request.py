@@ -6,6 +6,7 @@ docs/protocol/extension_binary_data.md.
 
 from __future__ import annotations
 
+from codecs import BOM_UTF8
 from hashlib import sha256
 from math import prod
 from typing import Annotated, Final
@@ -13,12 +14,15 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Raw, Struct
 
+from fog_agent.http.columns import MOST_CELLS, PostedColumn, joined_columns
 from fog_agent.http.errors import HttpError
-from fog_agent.http.values import from_json
-from fog_common.wire.serving import Datatype
+from fog_agent.http.values import binary_values, from_json, json_values
+from fog_common.wire.serving import Datatype, Signature
 from fog_common.wire.types import FEW, LARGEST, Dims, Whole, Word
 from fog_learning.inference.checks import ITEM_BYTES
+from fog_learning.inference.columns import column_inputs, is_by_name, lacking_columns
 from fog_learning.inference.messages import MAX_TENSOR_BYTES, InferTensor
+from fog_learning.inference.texts import MOST_TEXTS, packed_texts
 
 JSON_LENGTH: Final = "Inference-Header-Content-Length"
 MAX_STRINGS: Final = 20_000
@@ -69,6 +73,8 @@ class PostedRequest(Struct, frozen=True, gc=False):
     binary: bool
     deadline_s: float
     """0: the job's."""
+    by_name: bool = False
+    """It had an input for each column, of which `inputs` were made."""
 
     @property
     def short_id(self) -> str:
@@ -82,39 +88,81 @@ _SHAPE: Final = msgspec.json.Decoder(Dims)
 _DATATYPES: Final[dict[str, Datatype]] = {name: name for name in ITEM_BYTES}
 
 
-def parse_request(body: bytes, json_length: bytes | None = None, limit_bytes: int = MAX_TENSOR_BYTES) -> PostedRequest:
-    """json_length: the header JSON_LENGTH, if there is one. limit_bytes: of all tensors. HttpError (400, 413) without a value of a tensor in it."""
+def parse_request(
+    body: bytes, json_length: bytes | None = None, limit_bytes: int = MAX_TENSOR_BYTES, signature: Signature | None = None
+) -> PostedRequest:
+    """json_length: the header JSON_LENGTH, if there is one. limit_bytes: of all tensors. signature: of the model, whose columns may be named.
+
+    HttpError (400, 413) without a value of a tensor in it.
+    """
     if json_length is not None and not (json_length.isdigit() and len(json_length) < 20 and 0 < int(json_length) <= len(body)):
         raise _bad(f"{JSON_LENGTH} must be the length of the JSON with which the body of {len(body)} bytes begins")
     at = len(body) if json_length is None else int(json_length)
-    request, inputs, total_bytes = _decoded(body[:at]), [], 0
+    request, inputs, total_bytes, total_cells = _decoded(body[:at]), [], 0, 0
+    named, columns = _named_columns(request, signature), {}
     for given in request.inputs:
         try:
             datatype, shape = _form(given)
             size = prod(shape) * ITEM_BYTES[datatype]
             if (total_bytes := total_bytes + size) > limit_bytes:
                 raise HttpError("too_large", f"the shapes of the inputs need more than {limit_bytes} bytes; send fewer samples at a time")
-            if _is_binary(given, size, len(body) - at):
-                data, at = body[at : at + size], at + size
-            else:
-                data = from_json(bytes(given.data), datatype, shape)
+            data = None
+            if (declared := _binary_bytes(given, size, len(body) - at)) is not None:
+                data, at = body[at : at + declared], at + declared
+            if signature is not None and given.name in named:
+                if (total_cells := total_cells + prod(shape)) > MOST_CELLS:
+                    raise HttpError("too_large", f"columns by name may have {MOST_CELLS} values; send fewer samples at a time")
+                values = json_values(bytes(given.data), shape) if data is None else binary_values(data, datatype, prod(shape))
+                columns[given.name] = PostedColumn(shape, values)
+            elif signature is None or not named or any(spec.name == given.name for spec in signature.inputs[len(column_inputs(signature)) :]):
+                missing = signature is not None and bool(signature.columns)
+                inputs.append(InferTensor(given.name, datatype, shape, _json_data(given, datatype, shape, missing) if data is None else data))
         except ValueError as error:
             raise _bad(f"input {given.name!r}: {error}") from None
-        inputs.append(InferTensor(given.name, datatype, shape, data))
+    if signature is not None and named:
+        try:
+            inputs[:0] = [joined_columns(spec, own, columns) for spec, own in column_inputs(signature)]
+        except ValueError as error:
+            raise _bad(str(error)) from None
     if at < len(body):
         raise _bad(f"the body has {len(body) - at} bytes more than the binary_data_size of its inputs")
     parameters = request.parameters or {}
     if not isinstance(binary := parameters.get("binary_data_output", False), bool):
         raise _bad("parameter binary_data_output must be true or false")
     deadline_s = _amount(parameters, "deadline_s") or _amount(parameters, "timeout") / 1e6
-    return PostedRequest(tuple(inputs), request.id or "", parameters, _outputs(request, binary), binary, deadline_s)
+    return PostedRequest(tuple(inputs), request.id or "", parameters, _outputs(request, binary), binary, deadline_s, bool(named))
+
+
+def _named_columns(request: _Request, signature: Signature | None) -> frozenset[str]:
+    """The model's columns, if the request gives them by name. Its further inputs, such as a label, are then left out."""
+    if signature is None or not signature.features or not is_by_name(names := {given.name for given in request.inputs}, signature):
+        return frozenset()
+    if len(names) < len(request.inputs):
+        raise _bad("two inputs of the request have the same name")
+    if why := lacking_columns(names, signature):
+        raise _bad(f"the request {why}")
+    return frozenset(signature.features)
+
+
+def _json_data(given: _Input, datatype: Datatype, shape: tuple[int, ...], missing: bool) -> bytes:
+    """missing: null stands for a missing value. ValueError."""
+    if datatype == "FP16":
+        raise ValueError("FP16 must be sent as binary data")
+    if datatype != "BYTES":
+        return from_json(bytes(given.data), datatype, shape, missing)
+    if prod(shape) > MOST_TEXTS:
+        raise HttpError("too_large", f"an input may have {MOST_TEXTS} strings; send fewer samples at a time")
+    texts = ["" if text is None and missing else text for text in json_values(bytes(given.data), shape)]
+    if not all(isinstance(text, str) for text in texts):
+        raise ValueError("`data` has a value that is not a string")
+    return packed_texts(texts)
 
 
 def _decoded(text: bytes) -> _Request:
     if len(text) > 2 * MAX_STRINGS and text.count(b'"') > 2 * MAX_STRINGS:
-        raise _bad(f"the request has more than {MAX_STRINGS} keys and strings; tensors hold numbers only")
+        raise _bad(f"the request has more than {MAX_STRINGS} keys and strings; send fewer samples at a time, or strings as binary data")
     try:
-        return _REQUEST.decode(text)
+        return _REQUEST.decode(text.removeprefix(BOM_UTF8))
     except msgspec.ValidationError as error:
         raise _bad(f'{error}; a request is {{"inputs": [{{"name": …, "shape": […], "datatype": …, "data": […]}}]}}') from None
     except (RecursionError, UnicodeError):
@@ -139,20 +187,18 @@ def _form(given: _Input) -> tuple[Datatype, tuple[int, ...]]:
     return _DATATYPES[given.datatype], shape
 
 
-def _is_binary(given: _Input, size_bytes: int, left_bytes: int) -> bool:
-    """size_bytes: by its shape. left_bytes: of the body's binary data. ValueError."""
+def _binary_bytes(given: _Input, size_bytes: int, left_bytes: int) -> int | None:
+    """None if the input has `data`. size_bytes: by its shape. left_bytes: of the body's binary data. ValueError."""
     declared = given.parameters.binary_data_size if given.parameters else None
     if (declared is None) == (given.data in _NO_DATA):
         raise ValueError("expected either `data` or the parameter binary_data_size")
     if declared is None:
-        if given.datatype == "FP16":
-            raise ValueError("FP16 must be sent as binary data")
-        return False
-    if declared != size_bytes:
+        return None
+    if declared < size_bytes if given.datatype == "BYTES" else declared != size_bytes:
         raise ValueError(f"binary_data_size is {declared}, its shape and datatype need {size_bytes}")
     if declared > left_bytes:
         raise ValueError(f"the binary data is truncated: {left_bytes} of {declared} bytes")
-    return True
+    return declared
 
 
 def _outputs(request: _Request, binary: bool) -> dict[str, bool]:

@@ -15,14 +15,18 @@ from fog_agent.http.request import PostedRequest
 from fog_agent.http.values import best_columns, to_json
 from fog_common.runtime.requests import Offering
 from fog_common.wire.serving import Signature
+from fog_learning.inference.columns import column_order
 from fog_learning.inference.messages import InferAnswer, InferTensor
+from fog_learning.inference.texts import packed_texts
 
 CLASS: Final = "class"
+ORDER: Final = "column_order"
+"""Parameter of an answer to values without names."""
 
 
 def model_metadata(offering: Offering, signature: Signature) -> dict[str, Any]:
     named = [{"name": CLASS, "datatype": "BYTES", "shape": signature.outputs[0].shape[:1]}] if _names_classes(signature) else []
-    names = {"classes": signature.classes, "features": signature.features}
+    names = {"classes": signature.classes, "features": signature.features, "columns": signature.columns}
     return {
         "name": offering.model,
         "versions": [str(version) for version in sorted(offering.signatures)],
@@ -58,7 +62,7 @@ def encode_answer(
         else:
             names = [signature.classes[column] for column in best(tensors[signature.outputs[0].name])]
             output = {"name": name, "datatype": "BYTES", "shape": [len(names)]}
-            data = b"".join(len(text).to_bytes(4, "little") + text for text in map(str.encode, names)) if binary else names
+            data = packed_texts(names) if binary else names
         if binary:
             output["parameters"] = {"binary_data_size": len(data)}
             parts.append(data)
@@ -66,10 +70,13 @@ def encode_answer(
             output["data"] = data
         outputs.append(output)
     response: dict[str, Any] = {"model_name": model, "model_version": str(answer.version), "id": request.id, "outputs": outputs}
-    if request.parameters:
+    if signature.features and not request.by_name:
+        response["parameters"] = request.parameters | {ORDER: column_order(signature)}
+    elif request.parameters:
         response["parameters"] = request.parameters
     return msgspec.json.encode(response), parts
 
 
 def _names_classes(signature: Signature) -> bool:
-    return signature.outputs[0].shape[1:] == (len(signature.classes),) and all(spec.name != CLASS for spec in signature.outputs)
+    first = signature.outputs[0]
+    return first.datatype != "BYTES" and first.shape[1:] == (len(signature.classes),) and all(spec.name != CLASS for spec in signature.outputs)

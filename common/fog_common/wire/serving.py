@@ -9,14 +9,14 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
 from fog_common.ids import Id
-from fog_common.wire.inputs import Scale
+from fog_common.wire.inputs import ColumnKind, Scale
 from fog_common.wire.split import NodeSplit, SplitState
 from fog_common.wire.types import FEW, MANY, Amount, Finite, Hash, Label, Names, Ratio, Task, TaskOrNone, Text, Whole, Word
 
 Precision = Literal["float32", "float16", "int8"]
 """Type of a file's weights. Inputs and outputs are the same for all."""
-Datatype = Literal["BOOL", "UINT8", "UINT16", "UINT32", "UINT64", "INT8", "INT16", "INT32", "INT64", "FP16", "FP32", "FP64"]
-"""As the Open Inference Protocol names them."""
+Datatype = Literal["BOOL", "UINT8", "UINT16", "UINT32", "UINT64", "INT8", "INT16", "INT32", "INT64", "FP16", "FP32", "FP64", "BYTES"]
+"""As the Open Inference Protocol names them. BYTES are strings in UTF-8."""
 Provider = Literal["tensorrt", "cuda", "openvino", "cpu"]
 """The execution providers of ONNX Runtime that a node may use. All compute on the node itself, which that of Azure does not."""
 ACCELERATORS: Final = ("tensorrt", "cuda", "openvino")
@@ -62,6 +62,15 @@ class TensorSpec(Struct, frozen=True):
         return [size if size >= 0 else length if axis else rows for axis, size in enumerate(self.shape)]
 
 
+class ServedColumn(Struct, frozen=True):
+    """A column of the raw rows that a model takes. The broker can read it, so it has neither vocabulary nor statistics."""
+
+    name: Text
+    kind: ColumnKind = "number"
+    optional: bool = False
+    """Its value may be missing: NaN, or '' for a word."""
+
+
 class Signature(Struct, frozen=True):
     """What a model takes and gives."""
 
@@ -70,15 +79,22 @@ class Signature(Struct, frozen=True):
     classes: Names = ()
     """Names of the first output's columns; () for a regression, or if they are unknown."""
     features: Names = ()
-    """Names of the first input's columns; () for arrays and images."""
+    """Names of the first input's columns, or of `columns`; () for arrays and images."""
     finite: bool = True
-    """Inputs with NaN or infinity are refused."""
+    """Inputs with NaN or infinity are refused, but for NaN in a column that is optional."""
     batches: bool = True
     """Rows along the first axis are independent, so that requests may be joined."""
     own_scale: bool = False
     """The graph has the further inputs `shift` and `divide` (FP64, one axis), which the node fills with `Release.scale`."""
     trial_length: Annotated[int, Meta(ge=1, le=1024)] = 1
     """A length at which the model runs, for all free axes of its inputs but the first."""
+    columns: Annotated[tuple[ServedColumn, ...], Meta(max_length=MANY)] | UnsetType = UNSET
+    """One for each of `features`, unless all are plain numbers. In this order, the words lie along the second axis of one input of BYTES, and the
+    others along that of one of FP64: a boolean as 0 or 1, a time as seconds since 1970 in UTC. The model has no further inputs."""
+
+    @property
+    def has_strings(self) -> bool:
+        return any(spec.datatype == "BYTES" for spec in (*self.inputs, *self.outputs))
 
 
 class Border(Struct, frozen=True):

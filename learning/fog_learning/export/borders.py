@@ -15,7 +15,7 @@ class Chain:
 
     def __init__(self, signature: Signature) -> None:
         self._signature = signature
-        self._plain = signature.batches and len(signature.inputs) == len(signature.outputs) == 1
+        self._plain = signature.batches and len(signature.inputs) == len(signature.outputs) == 1 and not signature.has_strings
         self._tensors: dict[str, TensorSpec] = {}
 
     def add(self, name: str, block: TrialSession) -> None:

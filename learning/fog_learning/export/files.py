@@ -20,6 +20,7 @@ from fog_learning.export.borders import Chain
 from fog_learning.export.graph import BlockModel
 from fog_learning.export.heads import head_model
 from fog_learning.export.screening import screen
+from fog_learning.export.strings import check_strings
 from fog_learning.export.trial import TrialSession, tried_signature
 
 COPIES: Final = 2
@@ -54,6 +55,8 @@ def checked_file(content: bytes) -> ExportFiles:
     constant_bytes, row_bytes = screen(content)
     before = psutil.Process().memory_info().rss
     session = TrialSession(content)
+    if any(spec.datatype == "BYTES" for spec in session.inputs):
+        check_strings(content)
     signature = tried_signature(session)
     grown = psutil.Process().memory_info().rss - before
     estimate = COPIES * (len(content) + max(constant_bytes, len(content))) + row_bytes * (BATCH_ROWS if signature.batches else 1)

@@ -5,21 +5,25 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from math import prod
-from typing import Any, Final, get_args
+from typing import Annotated, Any, Final, get_args
 
 import msgspec
 import numpy as np
+from msgspec import Meta
+from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.wire.serving import Datatype, Signature, TensorSpec
-from fog_common.wire.types import Names
+from fog_common.wire.serving import Datatype, ServedColumn, Signature, TensorSpec
+from fog_common.wire.types import MANY, Names
 from fog_learning.backend.onnx import runtime_session
 from fog_learning.export.scale import SCALE_INPUTS
 from fog_learning.inference.checks import DTYPES
+from fog_learning.inference.columns import column_inputs
 from fog_learning.inference.messages import MAX_TENSOR_BYTES
+from fog_learning.inference.session import TRIAL_WORD
 from fog_learning.ops.arrays import Array
 
-_RENAMED: Final = {"FP16": "float16", "FP32": "float", "FP64": "double"}
+_RENAMED: Final = {"FP16": "float16", "FP32": "float", "FP64": "double", "BYTES": "string"}
 _TYPES: Final[dict[str, Datatype]] = {f"tensor({_RENAMED.get(name, name.lower())})": name for name in get_args(Datatype)}
 """By onnxruntime's names."""
 ROWS: Final = 5
@@ -45,9 +49,9 @@ class TrialSession:
         except Exception as error:  # those of onnxruntime have no common base
             raise ConfigError(f"onnxruntime cannot load the model: {error}") from None
         self.dtypes = {spec.name: np.dtype(DTYPES[spec.datatype]) for spec in self.inputs}
-        self.own_scale = self.inputs[1:] == tuple(TensorSpec(name, "FP64", (-1,)) for name in SCALE_INPUTS)
+        self.own_scale = len(self.inputs) > 2 and self.inputs[-2:] == tuple(TensorSpec(name, "FP64", (-1,)) for name in SCALE_INPUTS)
         if self.own_scale:
-            self.inputs = self.inputs[:1]
+            self.inputs = self.inputs[:-2]
 
     def run(self, values: Mapping[str, Any]) -> list[Array]:
         """All outputs. values: at least the inputs, by name, of any type of numbers."""
@@ -71,7 +75,7 @@ def tried_signature(session: TrialSession) -> Signature:
         raise ConfigError("the model needs at least one input and one output")
     length, results = _first_run(session)
     for spec, result, again in zip(session.outputs, results, _run_at(session, 1, length), strict=True):
-        if not np.array_equal(result, again, equal_nan=True):
+        if not np.array_equal(result, again, equal_nan=result.dtype != object):
             raise ConfigError(f"output {spec.name!r} of the model differs from run to run; export the model in evaluation mode")
     batches = all(spec.shape[:1] == (-1,) and -1 not in spec.shape[1:] for spec in inputs) and _batches(session)
     runs = [results]
@@ -81,7 +85,19 @@ def tried_signature(session: TrialSession) -> Signature:
                 runs.append(_run_at(session, *sizes))
     outputs = tuple(_observed(spec, seen, batches) for spec, *seen in zip(session.outputs, *runs, strict=True))
     classes, features = _names(session, "classes", outputs[0].shape[-1:]), _names(session, "features", inputs[0].shape[1:2])
-    return Signature(inputs, outputs, classes, features, batches=batches, own_scale=session.own_scale, trial_length=length)
+    return _with_columns(session, Signature(inputs, outputs, classes, features, batches=batches, own_scale=session.own_scale, trial_length=length))
+
+
+def _with_columns(session: TrialSession, signature: Signature) -> Signature:
+    """With the raw columns that the export of a result has noted in the file. Another program's note of that name is ignored."""
+    try:
+        columns = msgspec.json.decode(session.metadata.get("columns", ""), type=Annotated[tuple[ServedColumn, ...], Meta(max_length=MANY)])
+    except msgspec.MsgspecError:
+        return signature
+    named = replace(signature, features=tuple(column.name for column in columns), columns=columns)
+    inputs = column_inputs(named)
+    fitting = all(spec.datatype in ("FP64", "BYTES") and spec.shape[1:2] == (len(own),) for spec, own in inputs)
+    return named if columns and fitting and sum(len(own) for _, own in inputs) == len(columns) else signature
 
 
 def _first_run(session: TrialSession) -> tuple[int, list[Array]]:
@@ -102,7 +118,7 @@ def _run_at(session: TrialSession, rows: int, length: int) -> list[Array]:
         raise ConfigError(f"the model's inputs have more than the {MAX_TENSOR_BYTES >> 20} MB of a request")
     results = session.run(drawn_inputs(session, rows, 0, length))
     for spec, result in zip(session.outputs, results, strict=True):
-        if result.size and not np.isfinite(result).any():
+        if result.size and result.dtype != object and not np.isfinite(result).any():
             raise ConfigError(f"output {spec.name!r} of the model is not finite on a trial input")
     return results
 
@@ -110,7 +126,9 @@ def _run_at(session: TrialSession, rows: int, length: int) -> list[Array]:
 def _spec(kind: str, argument: Any) -> TensorSpec:
     if argument.type not in _TYPES:
         hint = ": convert it with the option zipmap=False" if kind == "output" and argument.type.startswith("seq(map(") else ""
-        raise ConfigError(f"{kind} {argument.name!r} of the model is a {argument.type}; only tensors of numbers or booleans can be served{hint}")
+        raise ConfigError(
+            f"{kind} {argument.name!r} of the model is a {argument.type}; only tensors of numbers, booleans or strings can be served{hint}"
+        )
     if not (argument.name.isprintable() and len(argument.name) <= 128):
         raise ConfigError(f"{kind} {argument.name[:128]!r} of the model needs a name of at most 128 printable characters")
     return TensorSpec(argument.name, _TYPES[argument.type], tuple(n if isinstance(n, int) and n >= 0 else -1 for n in argument.shape))
@@ -130,7 +148,10 @@ def drawn_inputs(session: TrialSession, rows: int, seed: int, length: int = 1) -
     values: dict[str, Array] = dict(zip(SCALE_INPUTS, (np.zeros(1), np.ones(1)), strict=True))
     for spec in session.inputs:
         drawn = random.random(spec.sized(rows, length), np.float32)
-        values[spec.name] = drawn * 4**seed if session.dtypes[spec.name].kind == "f" else drawn > 0.5
+        if spec.datatype == "BYTES":
+            values[spec.name] = np.where(drawn > 0.5, TRIAL_WORD, "0").astype(object)
+        else:
+            values[spec.name] = drawn * 4**seed if session.dtypes[spec.name].kind == "f" else drawn > 0.5
     return values
 
 
@@ -149,7 +170,10 @@ def _batches(session: TrialSession) -> bool:
             for joined, alone, among in zip(together, single, session.run(others), strict=True):
                 if alone.shape != joined[at].shape or not np.array_equal(joined[at], among[at]):
                     return False
-                if not np.allclose(joined[at], alone, rtol=0, atol=1e-3 * float(np.abs(joined).max(initial=0))):
+                if joined.dtype == object:
+                    if not np.array_equal(joined[at], alone):
+                        return False
+                elif not np.allclose(joined[at], alone, rtol=0, atol=1e-3 * float(np.abs(joined).max(initial=0))):
                     return False
     except ConfigError:
         return False

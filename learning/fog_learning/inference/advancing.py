@@ -13,6 +13,7 @@ from fog_common.files.store import load_file
 from fog_common.wire.serving import Export, Release, StoredFile
 from fog_learning.backend.base import OpResult
 from fog_learning.backend.sessions import SessionBackend
+from fog_learning.inference.arrays import values_problem
 from fog_learning.inference.computing import load_failure
 from fog_learning.inference.joining import joined_blocks
 from fog_learning.inference.ops import Advance
@@ -89,7 +90,7 @@ def advance(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbe
 
 def _together(session: SegmentSession, parts: Sequence[Rows], options: Terminable) -> Advanced:
     rows, end = parts[0] if len(parts) == 1 else np.concatenate(parts), FAILED
-    if session.blocks.start == 0 and session.signature.finite and np.count_nonzero(np.isfinite(rows)) < rows.size:
+    if session.blocks.start == 0 and values_problem(session.signature, session.signature.inputs[0].name, rows):
         end = NOT_FINITE
     else:
         with suppress(Exception):  # a runtime's message may quote an input

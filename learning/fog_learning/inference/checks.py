@@ -9,6 +9,7 @@ from typing import Final
 from fog_common.wire.serving import Datatype, Signature, TensorSpec
 from fog_common.wire.text import printable
 from fog_learning.inference.messages import InferRequest, InferTensor
+from fog_learning.inference.texts import LENGTH_BYTES, MOST_TEXTS, unpacked_texts
 
 DTYPES: Final[dict[Datatype, str]] = {
     "BOOL": "|b1",
@@ -23,9 +24,11 @@ DTYPES: Final[dict[Datatype, str]] = {
     "FP16": "<f2",
     "FP32": "<f4",
     "FP64": "<f8",
+    "BYTES": "|O",
 }
 """As numpy names them."""
-ITEM_BYTES: Final = {datatype: int(dtype[2]) for datatype, dtype in DTYPES.items()}
+ITEM_BYTES: Final = {datatype: LENGTH_BYTES if datatype == "BYTES" else int(dtype[2]) for datatype, dtype in DTYPES.items()}
+"""Of BYTES, the least."""
 
 
 def request_problem(request: InferRequest, signature: Signature) -> str:
@@ -58,7 +61,19 @@ def _tensor_problem(tensor: InferTensor, spec: TensorSpec) -> str:
         return f"has shape {list(tensor.shape)}, the model takes {list(spec.shape)}"
     if tensor.shape and min(tensor.shape) < 1:
         return f"has shape {list(tensor.shape)}, which holds no values"
-    if len(tensor.data) != (size := prod(tensor.shape) * ITEM_BYTES[spec.datatype]):
+    if spec.datatype == "BYTES" and prod(tensor.shape) > MOST_TEXTS:
+        return f"has more than {MOST_TEXTS} strings; send fewer samples at a time"
+    return data_problem(tensor)
+
+
+def data_problem(tensor: InferTensor) -> str:
+    """Why the data is not that of the tensor's shape and datatype, as the end of a sentence; '' if it is."""
+    if tensor.datatype == "BYTES":
+        try:
+            unpacked_texts(tensor.data, prod(tensor.shape))
+        except ValueError as error:
+            return str(error)
+    elif len(tensor.data) != (size := prod(tensor.shape) * ITEM_BYTES[tensor.datatype]):
         return f"has {len(tensor.data)} bytes, its shape {list(tensor.shape)} needs {size}"
     return ""
 

@@ -15,8 +15,9 @@ from fog_common.wire.serving import Release, Signature
 from fog_common.wire.text import printable
 from fog_learning.backend.base import OpResult
 from fog_learning.backend.sessions import SessionBackend
+from fog_learning.inference.arrays import array_tensor, holds_nan, values_problem
 from fog_learning.inference.checks import request_problem
-from fog_learning.inference.messages import InferRefusal, InferRequest, InferTensor, InferTensors
+from fog_learning.inference.messages import InferRefusal, InferRequest, InferTensors
 from fog_learning.inference.ops import ShadowResult, ShadowTrial
 from fog_learning.inference.session import BadRun, Feed, ModelSession, Terminable, feed_of, scale_feed
 from fog_learning.ops.row import Arguments
@@ -60,7 +61,7 @@ def infer(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers
         with suppress(Exception):
             joined = {name: np.concatenate([feed[name] for feed in feeds]) for name in feeds[0]}
             outputs, answers, end = session.run(joined, options), [], 0
-            if _not_finite(session.signature, joined) is None:
+            if not _problem(session.signature, joined):
                 for request in inputs["argument"]:
                     first, end = end, end + request[0].shape[0]
                     answers.append(_tensors(session.signature, [output[first:end] for output in outputs]))
@@ -79,21 +80,21 @@ def _alone(session: ModelSession, feed: Feed, options: Terminable) -> InferTenso
         result: InferTensors | InferRefusal = _tensors(session.signature, session.run(feed, options))
     except Exception as error:
         result = InferRefusal("failed", f"the model failed on this request: {error if isinstance(error, BadRun) else type(error).__name__}")
-    if (name := _not_finite(session.signature, feed)) is not None:
-        return InferRefusal("bad_input", f"input {name!r} holds NaN or infinity, the model takes finite values only")
+    if problem := _problem(session.signature, feed):
+        return InferRefusal("bad_input", problem)
     return result
 
 
-def _not_finite(signature: Signature, feed: Feed) -> str | None:
-    """Name of an input with values that the signature forbids."""
+def _problem(signature: Signature, feed: Feed) -> str:
+    """Which values the signature forbids; '' if none."""
     for name, array in feed.items():
-        if signature.finite and array.dtype.kind == "f" and np.count_nonzero(np.isfinite(array)) < array.size:
-            return name
-    return None
+        if problem := values_problem(signature, name, array):
+            return problem
+    return ""
 
 
 def _tensors(signature: Signature, outputs: Sequence[NDArray[Any]]) -> InferTensors:
-    return tuple(InferTensor(spec.name, spec.datatype, array.shape, array.tobytes()) for spec, array in zip(signature.outputs, outputs, strict=True))
+    return tuple(array_tensor(spec, array) for spec, array in zip(signature.outputs, outputs, strict=True))
 
 
 def shadow(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
@@ -118,10 +119,10 @@ def shadow(backend: SessionBackend, task: str, inputs: Mapping[str, Any], number
 
 def _tried(session: ModelSession, trial: ShadowTrial, feed: Feed) -> NDArray[Any] | None:
     """The first output, with at least two axes; None if the version refuses the request, fails, or gives NaN."""
-    if not request_problem(InferRequest(trial.inputs), session.signature) and _not_finite(session.signature, feed) is None:
+    if not request_problem(InferRequest(trial.inputs), session.signature) and not _problem(session.signature, feed):
         with suppress(Exception):
             output = session.run(feed)[0]
-            return None if np.isnan(output).any() else output if output.ndim > 1 else output.reshape(-1, 1)
+            return None if holds_nan(output) else output if output.ndim > 1 else output.reshape(-1, 1)
     return None
 
 
@@ -129,7 +130,8 @@ def _agreement(trial: ShadowTrial, old: NDArray[Any], new: NDArray[Any], was: Si
     """Share of the rows in which the versions agree. Classes count by their names where both have some."""
     if not (old.size and new.size) or (len(old), old.shape[2:]) != (len(new), new.shape[2:]):
         return float(old.shape == new.shape)
-    if trial.agree_by != "value" and (trial.agree_by == "class" or was.classes or now.classes) and old.shape[1] > 1:
+    scores = object not in (old.dtype, new.dtype)
+    if scores and trial.agree_by != "value" and (trial.agree_by == "class" or was.classes or now.classes) and old.shape[1] > 1:
         before, after = old.argmax(axis=1), new.argmax(axis=1)
         if was.classes != now.classes and (len(was.classes), len(now.classes)) == (old.shape[1], new.shape[1]):
             before, after = np.array(was.classes, object)[before], np.array(now.classes, object)[after]
@@ -137,5 +139,5 @@ def _agreement(trial: ShadowTrial, old: NDArray[Any], new: NDArray[Any], was: Si
     if old.shape != new.shape:
         return 0.0
     with np.errstate(all="ignore"):
-        close = np.isclose(new, old, trial.rtol, trial.atol) if old.dtype.kind == "f" else new == old
+        close = np.isclose(new, old, trial.rtol, trial.atol) if scores and old.dtype.kind == "f" else new == old
     return float(close.reshape(len(old), -1).all(axis=1).mean())

@@ -31,7 +31,7 @@ STATUS: Final[dict[RefusalReason, int]] = {
 
 
 class InferTensor(Struct, frozen=True, gc=False):
-    """data: the values in row-major order, little endian; BOOL takes a byte."""
+    """data: the values in row-major order, little endian; BOOL takes a byte, and BYTES is as `texts` writes it."""
 
     name: Word
     datatype: Datatype

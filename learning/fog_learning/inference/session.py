@@ -4,18 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import prod
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fog_common.errors import OpError
 from fog_common.wire.serving import Release
+from fog_learning.inference.arrays import holds_nan, tensor_array
 from fog_learning.inference.checks import DTYPES, ITEM_BYTES, fits
 from fog_learning.inference.messages import MAX_TENSOR_BYTES, InferTensor
 
 Feed = dict[str, NDArray[Any]]
 """Inputs by name."""
+TRIAL_WORD: Final = "1"
+"""A made-up string, which also suits a model that reads it as a number."""
 
 
 class Terminable(Protocol):
@@ -40,8 +43,8 @@ class BadRun(OpError):
 
 
 def feed_of(inputs: Sequence[InferTensor]) -> Feed:
-    """Views of tensors that were checked."""
-    return {tensor.name: np.ndarray(tensor.shape, DTYPES[tensor.datatype], tensor.data) for tensor in inputs}
+    """Of tensors that were checked."""
+    return {tensor.name: tensor_array(tensor) for tensor in inputs}
 
 
 def scale_feed(release: Release) -> Feed:
@@ -88,8 +91,8 @@ class ModelSession:
                 shape = (_rows(piece), *spec.shape[1:]) if self.signature.batches else spec.shape
                 if output.dtype != DTYPES[spec.datatype] or (output.shape != shape and not fits(output.shape, shape)):
                     raise BadRun(f"output {spec.name!r} is {output.dtype} {list(output.shape)}, the signature says {spec.datatype} {list(shape)}")
-                size += output.nbytes
-            if self.signature.classes and np.count_nonzero(np.isnan(outputs[0])):
+                size += output.nbytes + (sum(len(text.encode()) for text in output.flat) if spec.datatype == "BYTES" else 0)
+            if self.signature.classes and holds_nan(outputs[0]):
                 raise BadRun("its outputs hold NaN, so that they name no class")
             if size > MAX_TENSOR_BYTES:
                 raise BadRun(f"the outputs have more than {MAX_TENSOR_BYTES >> 20} MB")
@@ -116,8 +119,9 @@ class ModelSession:
             if self.signature.batches:
                 shape[:1] = [2]
             # From 1 towards 0: valid as indices, and as floats also for a logarithm or a division.
-            feed[spec.name] = np.linspace(1.0, 0.1, prod(shape), dtype=np.float32).astype(DTYPES[spec.datatype]).reshape(shape)
-        if any(np.isnan(output).any() for output in self.run(feed)):
+            values = np.linspace(1.0, 0.1, prod(shape), dtype=np.float32).reshape(shape)
+            feed[spec.name] = np.full(shape, TRIAL_WORD, object) if spec.datatype == "BYTES" else values.astype(DTYPES[spec.datatype])
+        if any(map(holds_nan, self.run(feed))):
             raise OpError("its outputs hold NaN")
 
 

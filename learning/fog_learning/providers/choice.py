@@ -58,7 +58,7 @@ class Providers:
 
     def offer(self, cpu: Runnable, source: Source) -> Runnable:
         """A graph that answers at once, and moves to a provider later."""
-        if not self.usable:
+        if not self.usable or source.export.signature.has_strings:  # the pipe to a provider's process carries numbers only
             return cpu
         graph = ChosenGraph(cpu, source, self.usable, self._enqueue)
         with self._changed:

@@ -57,7 +57,7 @@ def converse(address: str) -> None:
     words = http.InferInput("FP32", [1], "BYTES").set_data_from_numpy(np.array([b"word"], object))
     for change, status, text in (
         ({"model_name": "dogs"}, "404", "unknown model"),
-        ({"inputs": [words]}, "400", "'BYTES' is not supported"),
+        ({"inputs": [words]}, "400", "the model takes the inputs"),
         ({"outputs": [http.InferRequestedOutput("FP16", False)]}, "400", "binary data only"),
         ({"outputs": [http.InferRequestedOutput("FP32", class_count=1)]}, "400", "output 'class'"),
         ({"request_id": "refuse deadline"}, "504", "as asked"),

@@ -69,7 +69,7 @@ HOSTILE = {
     "endless loop": (model(f'y = Loop{BODY}("", "", x)'), "loop without a constant bound"),
     "long loop": (model(loop(10**15)), "loop without a constant bound"),
     "loop by request": (model(f"{FROM_VALUES} y = Loop{BODY}(n, , x)"), "loop without a constant bound"),
-    "strings": (model("y = Identity(x)", "(string[N] x) => (string[N] y)"), r"input 'x' of the model is a tensor\(string\)"),
+    "strings": (model("y = Concat<axis=0>(x, x)", "(string[N] x) => (string[M] y)"), "hands strings of a request to Concat"),
     "sequence": (model("y = SequenceLength(x)", "(seq(float[N]) x) => (int64 y)"), "input 'x' of the model is a seq"),
     "random": (model("y = RandomUniformLike(x)"), "draws random numbers"),
     "no input": (model("y = Constant<value = float {1}>()", "() => (float y)"), "at least one input"),
