@@ -10,6 +10,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from fog_common.ids import Id
 from fog_common.wire.proofs import SealedParcel
 from fog_common.wire.types import FEW, MANY, Amount, Dims, Finite, IdOrNone, Moment, Names, SlotNumber, Text, Whole, Word, Words
+from fog_common.wire.windows import Windowing
 
 Vector = Annotated[tuple[Finite, ...], Meta(max_length=MANY)]
 """One for each channel, feature or output."""
@@ -104,6 +105,8 @@ class ExampleSet(Struct, frozen=True):
     """One for each of `features`, unless all are plain numbers. `shape` and `moments` are those of the raw columns."""
     vocabulary: SealedParcel | UnsetType = UNSET
     """The words of `columns`, for the coordinator alone (fog_common.sealing.vocabulary)."""
+    windows: Windowing | UnsetType = UNSET
+    """As Inputs.windows."""
 
 
 class Scale(Struct, frozen=True):
@@ -162,6 +165,8 @@ class Inputs(Struct, frozen=True):
     """One for each of `features`, unless all are plain numbers. The first axis of `shape` and the scale are those of the numbers that they give."""
     vocabulary: Annotated[bytes, Meta(max_length=1_000_000)] | UnsetType = UNSET
     """Only in the table of a sealed job: the words of `columns`, encrypted (fog_common.sealing.vocabulary)."""
+    windows: Windowing | UnsetType = UNSET
+    """How the rows of a table become examples, for a job with `data.windows`."""
 
     @property
     def raw_shape(self) -> tuple[int, ...]:

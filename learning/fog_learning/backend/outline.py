@@ -11,7 +11,7 @@ from fog_common.wire.tensors import layout
 from fog_learning.data import Columns, Dataset
 from fog_learning.data.known import known_shape
 from fog_learning.data.public import set_aside, with_named
-from fog_learning.exits.holdout import is_held, training_part
+from fog_learning.exits.holdout import exit_split
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.sections import Data, JobFile
 from fog_learning.job.table_format import TableFormat
@@ -32,7 +32,7 @@ def job_dataset(job: JobFile, read: ReadDataset, paths: Mapping[str, str], env: 
     """
     dataset, keys = whole_dataset(job, read, paths, env, data), exit_keys(job.model)
     if keys.exits:
-        dataset = training_part(dataset, ~is_held(dataset.train_x, keys.exit_holdout))
+        dataset = dataset.training_part(exit_split(dataset, keys.exit_holdout)[0])
     if data.public is not UNSET and data.public.name is not None:
         dataset = with_named(dataset, data.public.name, data.public.rows, paths, env, job.seed)
     elif data.public is not UNSET:
@@ -50,6 +50,7 @@ def whole_dataset(job: JobFile, read: ReadDataset, paths: Mapping[str, str], env
         data.id,
         data.columns == "as_written",
         format=data.format or TableFormat(),
+        windows=data.windows.windowing if data.windows else None,
         missing="refuse" if data.missing in (UNSET, "refuse") else "drop" if data.missing == "drop" else "keep",
         kinds=tuple((data.kinds or {}).items()),
     )

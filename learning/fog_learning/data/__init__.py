@@ -24,6 +24,7 @@ from fog_learning.data.partition import check_partition, partition
 from fog_learning.data.parts import visible
 from fog_learning.data.shipped import load_diabetes, load_digits
 from fog_learning.data.tables import load_csv
+from fog_learning.data.windows import load_windows
 
 __all__ = [
     "DATASETS",
@@ -71,6 +72,8 @@ def load_dataset(name: str, paths: Mapping[str, str], env: Mapping[str, str], co
         except OSError as error:
             raise DataError(f"data set {name}: {error.filename or place} cannot be read: {error.strerror or error}") from None
     if name in _BUILT_IN and name not in paths:
+        if columns.windows is not None:
+            raise DataError(f"data set {name} is no time series; name your table in data.name, or remove data.windows")
         return _BUILT_IN[name](columns)
     where = (
         f"not found in {', '.join(map(str, searched))}"
@@ -82,6 +85,8 @@ def load_dataset(name: str, paths: Mapping[str, str], env: Mapping[str, str], co
 
 def _read(name: str, place: Path, columns: Columns) -> Dataset:
     folder = _unpacked(place)
+    if columns.windows is not None:
+        return load_windows(name, folder, columns)
     for reader in _READERS:
         if (dataset := reader(name, folder, columns)) is not None:
             return replace(dataset, scale=_constants(dataset))

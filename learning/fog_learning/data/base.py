@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from fog_common.errors import ConfigError
 from fog_common.wire.inputs import ColumnKind, InputColumn, Scale
+from fog_common.wire.windows import Windowing
 from fog_learning.data.streams import stream
 from fog_learning.job.table_format import TableFormat
 
@@ -57,6 +58,8 @@ class Columns:
     """(name, kind) of the feature columns whose kind is not inferred."""
     format: TableFormat = field(default=TableFormat(), kw_only=True)
     """How the files of a table are written."""
+    windows: Windowing | None = field(default=None, kw_only=True)
+    """How the rows of a table become examples; None: each is one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +100,11 @@ class Dataset:
     columns: tuple[InputColumn, ...] = ()
     """One for each of `features`, with all words of the files; (): all are numbers, of which none is missing. x then holds raw values: the place
     of a word in its column's `words`, and NaN for a missing value. `fog_learning.data.encoding.encoded_rows` makes a model's numbers of them."""
+    windows: Windowing | None = None
+    """How the rows of a table became the examples; None: each is one."""
+    train_spans: Array | None = None
+    """Of windows, int64 (training examples, 3): the number of its group, its first row and the end of its rows, those of a forecast included. Rows
+    are counted by group, then by time. Whoever holds some of them out does so with `fog_learning.data.by_time`."""
     input_shape: tuple[int, ...] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -127,13 +135,16 @@ class Dataset:
         train, test = np.split(np.arange(len(self.train_y) + len(self.test_y)), [len(self.train_y)])
         return replace(self, ids=train if self.ids is None else self.ids, test_ids=test if self.test_ids is None else self.test_ids)
 
+    def training_part(self, chosen: Array) -> Dataset:
+        """The set with these of its training rows. DataError if there is none."""
+        groups, ids, spans = (None if each is None else each[chosen] for each in (self.train_groups, self.ids, self.train_spans))
+        return replace(self, train_x=self.train_x[chosen], train_y=self.train_y[chosen], train_groups=groups, ids=ids, train_spans=spans)
+
     def limited(self, train_limit: int | None, test_limit: int | None, seed: int) -> Dataset:
         """The set with the first examples after a seeded shuffle, up to each limit; None: all, in their order."""
         changed = self
         if train_limit is not None and train_limit < len(self.train_y):
-            rows = stream("train_limit", seed).permutation(len(self.train_y))[:train_limit]
-            groups, ids = (None if each is None else each[rows] for each in (self.train_groups, self.ids))
-            changed = replace(changed, train_x=self.train_x[rows], train_y=self.train_y[rows], train_groups=groups, ids=ids)
+            changed = self.training_part(stream("train_limit", seed).permutation(len(self.train_y))[:train_limit])
         if test_limit is not None and test_limit < len(self.test_y):
             rows = stream("test_limit", seed).permutation(len(self.test_y))[:test_limit]
             ids = None if self.test_ids is None else self.test_ids[rows]

@@ -57,7 +57,7 @@ def choose(file: Path, header: tuple[str, ...], columns: Columns) -> Choice:
     if unknown := [column for column in columns.ignore if column not in places]:
         notes.append(f"{file} has no column {', '.join(unknown)} to ignore")
     usable = {column: at for column, at in places.items() if column not in columns.ignore}
-    label = _label(file, [column for column in usable if columns.label or column not in columns.features], columns.label)
+    label = label_column(file, [column for column in usable if columns.label or column not in columns.features], columns.label)
     ids = id_column(file, places, label, columns)
     features = columns.features or sorted((column for column in usable if column not in (label, ids)), key=natural)
     if missing := [column for column in features if column not in places]:
@@ -74,7 +74,7 @@ def choose(file: Path, header: tuple[str, ...], columns: Columns) -> Choice:
 
 def _as_written(file: Path, header: tuple[str, ...], wanted: str | None) -> Choice:
     usual = (column for name in LABEL_COLUMNS for column in header if column.lower() == name)
-    label = header.index(_label(file, list(header), wanted or next(usual, None)))
+    label = header.index(label_column(file, list(header), wanted or next(usual, None)))
     return Choice(label, {column: at for column, at in all_places(header).items() if at != label})
 
 
@@ -89,7 +89,7 @@ def id_column(file: Path, places: dict[str, int], label: str, columns: Columns) 
     return columns.id
 
 
-def _label(file: Path, columns: list[str], wanted: str | None) -> str:
+def label_column(file: Path, columns: list[str], wanted: str | None) -> str:
     """Name of the label's column. DataError if it is missing or not clear."""
     if wanted is not None:
         if wanted not in columns:

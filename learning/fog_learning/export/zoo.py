@@ -53,11 +53,12 @@ def _write_layer(writer: GraphWriter, value: str, layer: Layer, shape: Shape, na
         array = weights[f"{name}.{key}"]
         return writer.constant(f"{name}.{key}", array.reshape(*array.shape, *axes))
 
+    sides = len(shape) - 1
     match layer:
         case Linear():
             return writer.node("Gemm", [value, parameter("weight"), parameter("bias")], name, transB=1)
         case Conv():
-            window = {"kernel_shape": [layer.kernel] * 2, "strides": [layer.stride] * 2, "pads": [layer.padding] * 4}
+            window = {"kernel_shape": [layer.kernel] * sides, "strides": [layer.stride] * sides, "pads": [layer.padding] * 2 * sides}
             return writer.node("Conv", [value, parameter("weight"), parameter("bias")], name, **window)
         case GroupNorm():  # the operator GroupNormalization has weights by channel only from opset 21 on
             groups, places = writer.reshape(value, (layer.groups, prod(shape) // layer.groups), f"{name}.groups"), (1,) * (len(shape) - 1)
@@ -66,7 +67,7 @@ def _write_layer(writer: GraphWriter, value: str, layer: Layer, shape: Shape, na
             value = writer.node("Mul", [writer.reshape(value, shape, f"{name}.channels"), parameter("weight", *places)], f"{name}.weighted")
             return writer.node("Add", [value, parameter("bias", *places)], name)
         case MaxPool():
-            return writer.node("MaxPool", [value], name, kernel_shape=[layer.kernel] * 2, strides=[layer.kernel] * 2)
+            return writer.node("MaxPool", [value], name, kernel_shape=[layer.kernel] * sides, strides=[layer.kernel] * sides)
         case Relu():
             return writer.node("Relu", [value], name)
         case Flatten():

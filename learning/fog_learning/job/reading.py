@@ -26,6 +26,7 @@ from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import GivenScale, JobFile, Nodes, Partition, Select
 from fog_learning.job.startable import check_startable
 from fog_learning.job.views import unequal
+from fog_learning.job.window_checks import with_windows
 from fog_learning.methods import resolve_method
 from fog_learning.methods.base import Method
 from fog_learning.models import check_model, resolve_model
@@ -66,7 +67,7 @@ def job_from(spec: Mapping[str, Any], source: str = "") -> JobFile:
 
 def _checked(document: config.Document) -> JobFile:
     try:
-        job = _with_slots(document.to(JobFile))
+        job = with_windows(_with_slots(document.to(JobFile)))
         if job.learner is not UNSET:
             check_learner(job)
         check(job)

@@ -32,6 +32,7 @@ from fog_learning.job.schedule import Kind, Schedule
 from fog_learning.job.shared import SharedData
 from fog_learning.job.table_format import TableFormat
 from fog_learning.job.views import WHOLE, Transform, View
+from fog_learning.job.windows import Windows
 
 Count = Annotated[int, Meta(ge=1)]
 Positive = Annotated[float, Meta(gt=0)]
@@ -122,6 +123,9 @@ class Data(Struct, frozen=True, forbid_unknown_fields=True):
     for codes that look like numbers, as in `{room: word}`."""
     format: TableFormat | UnsetType = UNSET
     """How the files of a table are written: separator, decimal mark, encoding and so on. Whatever is left out is inferred from each file."""
+    windows: Windows | UnsetType = UNSET
+    """For a time series: each example is a window of consecutive rows of the table, and examples are held out by time. If the section is left out,
+    each row is an example."""
 
     @property
     def moves(self) -> bool:

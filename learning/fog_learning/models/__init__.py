@@ -50,7 +50,7 @@ class ModelEntry(Struct, frozen=True):
 
 MODELS: dict[str, ModelEntry] = {
     "mlp": ModelEntry("multilayer perceptron, for any input", MlpParameters, mlp),
-    "cnn": ModelEntry("two convolutions, for images of 4x4 or more", CnnParameters, cnn),
+    "cnn": ModelEntry("two convolutions, for images or time series", CnnParameters, cnn),
     "lenet5": ModelEntry("LeNet-5, for images of 12x12 or more", NoParameters, lenet5),
     "leaf_cnn": ModelEntry("the CNN of the LEAF benchmark", LeafParameters, leaf_cnn),
     "alexnet": ModelEntry("narrow AlexNet, for images of 32x32 or more", NoParameters, alexnet, (3, 96, 96)),

@@ -56,11 +56,11 @@ def _module(layer: Layer, shape: Shape, dtype: torch.dtype) -> nn.Module:
         case Linear():
             return nn.Linear(shape[0], layer.features, dtype=dtype)
         case Conv():
-            return nn.Conv2d(shape[0], layer.channels, layer.kernel, layer.stride, layer.padding, dtype=dtype)
+            return (nn.Conv1d if len(shape) == 2 else nn.Conv2d)(shape[0], layer.channels, layer.kernel, layer.stride, layer.padding, dtype=dtype)
         case GroupNorm():
             return nn.GroupNorm(layer.groups, shape[0], dtype=dtype)
         case MaxPool():
-            return nn.MaxPool2d(layer.kernel)
+            return (nn.MaxPool1d if len(shape) == 2 else nn.MaxPool2d)(layer.kernel)
         case Relu():
             return nn.ReLU()
         case Flatten():

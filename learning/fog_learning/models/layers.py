@@ -36,7 +36,7 @@ class Linear(Struct, frozen=True, tag="linear"):
 
 
 class Conv(Struct, frozen=True, tag="conv"):
-    """Two-dimensional convolution, square kernel."""
+    """Convolution over the length of a signal, or with a square kernel over an image."""
 
     name: str
     channels: int
@@ -49,10 +49,10 @@ class Conv(Struct, frozen=True, tag="conv"):
         return (self.channels, *_window(shape, self.kernel, self.stride, self.padding, f"a {self.kernel}x{self.kernel} convolution"))
 
     def parameters(self, shape: Shape) -> dict[str, Shape]:
-        return {"weight": (self.channels, shape[0], self.kernel, self.kernel), "bias": (self.channels,)}
+        return {"weight": (self.channels, shape[0], *(self.kernel,) * (len(shape) - 1)), "bias": (self.channels,)}
 
     def flops(self, shape: Shape) -> int:
-        return 2 * shape[0] * self.kernel**2 * prod(self.output(shape))
+        return 2 * shape[0] * self.kernel ** (len(shape) - 1) * prod(self.output(shape))
 
 
 class MaxPool(Struct, frozen=True, tag="max_pool"):
@@ -117,8 +117,12 @@ Layer = Linear | Conv | MaxPool | GroupNorm | Relu | Flatten
 
 
 def _window(shape: Shape, kernel: int, stride: int, padding: int, what: str) -> Shape:
+    if len(shape) == 2:
+        if shape[1] + 2 * padding < kernel:
+            raise ConfigError(f"{what.replace(f'{kernel}x{kernel}', f'{kernel}-wide')} does not fit into a signal of length {shape[1]}")
+        return ((shape[1] + 2 * padding - kernel) // stride + 1,)
     if len(shape) != 3:
-        raise ConfigError(f"{what} needs images (channels, height, width), not shape {shape}")
+        raise ConfigError(f"{what} needs images (channels, height, width) or signals (channels, length), not shape {shape}")
     _, height, width = shape
     if min(height, width) + 2 * padding < kernel:
         raise ConfigError(f"{what} does not fit into {height}x{width} pixels")

@@ -47,7 +47,7 @@ class CnnParameters(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def cnn(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
-    """Two convolutions with pooling, two fully connected layers. Blocks c1 c2 f1 head; for images of at least 4x4 pixels."""
+    """Two convolutions with pooling, two fully connected layers. Blocks c1 c2 f1 head; for images of at least 4x4 pixels, or signals of 4 values."""
     conv = [
         Block(f"c{i}", (Conv("conv", width, parameters.kernel, padding=parameters.kernel // 2), Relu(), MaxPool("pool", 2)))
         for i, width in enumerate(parameters.channels, 1)

@@ -189,7 +189,11 @@ def test_a_bad_job_from_the_wire_is_told_the_same_way(tmp_path: Path, change: di
         ),
         ({"model": "model: {name: mlp, input_shape: [64], classes: 10}"}, 3, "model.input_shape: [64], but examples of digits have shape [1, 8, 8]"),
         ({"model": "model: {name: lenet5}"}, 3, "model: model lenet5, block c2: a 5x5 convolution does not fit"),
-        ({"model": "model: {name: cnn}", "data": "data: {name: uci-har}"}, 3, "model: model cnn, block c1: a 3x3 convolution needs images"),
+        (
+            {"model": "model: {name: cnn}", "data": "data: {name: diabetes}\nloss: mse"},
+            3,
+            "model: model cnn, block c1: a 3x3 convolution needs images",
+        ),
     ],
 )
 def test_a_model_that_does_not_fit_a_known_data_set_is_told_without_nodes(

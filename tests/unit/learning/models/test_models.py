@@ -94,8 +94,10 @@ def test_wrong_model_section(model: dict[str, object], message: str):
 
 
 def test_images_are_needed_where_they_are():
-    with pytest.raises(ConfigError, match=r"block c1: a 3x3 convolution needs images \(channels, height, width\), not shape \(9, 128\)"):
-        resolve_model({"name": "cnn"}, (9, 128), 6)
+    with pytest.raises(
+        ConfigError, match=r"block c1: a 3x3 convolution needs images \(channels, height, width\) or signals \(channels, length\), not shape \(9,\)"
+    ):
+        resolve_model({"name": "cnn"}, (9,), 6)
 
 
 def test_the_leaf_cnn_may_be_narrower():

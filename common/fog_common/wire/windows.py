@@ -1,0 +1,56 @@
+"""How the rows of a table become the windows that a model takes."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from fog_common.wire.types import MANY, Text
+
+Rows = Annotated[int, Meta(ge=1, le=MANY)]
+Duration = Annotated[float, Meta(ge=0, le=1e300)]
+"""In seconds, or in the unit of a time column that holds plain numbers."""
+SAME_RATE: Final = 1.25
+"""Two periods count as the same up to this ratio."""
+
+
+class Windowing(Struct, frozen=True, omit_defaults=True):
+    """The job's `data.windows`, completed by what its table shows. An example has the shape (columns, length), with the oldest row first."""
+
+    length: Rows
+    step: Rows
+    time: Text = ""
+    """Name of the column; '': the rows follow each other as in the file."""
+    group: Text = ""
+    """Name of the column; '': all rows are one series."""
+    forecast: Annotated[int, Meta(ge=0, le=MANY)] = 0
+    """The outputs are so many next values of `label`."""
+    gap: Duration = 0.0
+    """The longest time between two rows of a window; 0: it follows from `period`."""
+    label: Text = ""
+    """Name of the column that is learned; '' without one."""
+    period: Duration = 0.0
+    """The usual time between two rows; 0: not measured, as without `time` or with `gap`."""
+    skips_missing: bool = False
+    """A row that lacks a value leaves a gap; False: it is refused."""
+
+    def fits(self, other: Windowing) -> bool:
+        """Whether the windows of both are cut alike, from rows at the same rate."""
+        return replace(self, period=0.0, label="") == replace(other, period=0.0, label="") and same_rate(self.period, other.period)
+
+    def __str__(self) -> str:
+        parts = (
+            f"{self.length} rows, step {self.step}",
+            self.time and f"time {self.time}" + (f" (period {self.period:.4g})" if self.period else ""),
+            self.gap and f"gap {self.gap:g}",
+            self.group and f"group {self.group}",
+            self.forecast and f"forecast {self.forecast} of {self.label}",
+        )
+        return ", ".join(part for part in parts if isinstance(part, str) and part)
+
+
+def same_rate(period: float, other: float) -> bool:
+    """Whether two periods count as the same; one that is not measured (0) fits any."""
+    return not (period and other) or max(period, other) <= SAME_RATE * min(period, other)

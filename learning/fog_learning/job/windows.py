@@ -1,0 +1,42 @@
+"""The section `data.windows` of a job file: examples that are stretches of a time series."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from fog_common.wire.windows import Rows, Windowing
+
+ColumnName = Annotated[str, Meta(min_length=1, max_length=1000)]
+
+
+class Windows(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Each example is a window of consecutive rows of a table, with the shape (columns, length). No window crosses a gap or a group."""
+
+    length: Rows
+    """The number of rows in a window."""
+    step: Rows | None = None
+    """The number of rows from the start of one window to the start of the next. If it is left out, it is `length`, or 1 with `forecast`."""
+    time: ColumnName | None = None
+    """The column with the time of each row, as a timestamp or a plain number. Rows are sorted by it, and it is not a feature. If it is left out, rows
+    are taken in the order of the file, and gaps go unnoticed."""
+    group: ColumnName | None = None
+    """The column that tells several series in one table apart, such as the machine or the person. It is not a feature."""
+    forecast: Rows | None = None
+    """Makes the model predict this many next values of the column `data.label`, whose past values are among the features. It needs `loss: mse`."""
+    gap: Annotated[float, Meta(gt=0, le=1e300)] | None = None
+    """The longest time between two rows of a window, in seconds, or in the unit of `time` if that holds plain numbers. If it is left out, it is 1.5
+    times the usual time between rows, and all rows must come at the same rate. Set it for rows that come irregularly."""
+
+    def __post_init__(self) -> None:
+        if self.gap is not None and self.time is None:
+            raise ValueError("gap: gaps are found by the time of each row; name its column with `time`, or remove the key")
+        if self.time is not None and self.time == self.group:
+            raise ValueError(f"group: {self.group} is the time; name the column that tells the series apart, or remove the key")
+
+    @property
+    def windowing(self) -> Windowing:
+        """The section with its defaults, before a table is read."""
+        step = self.step or (1 if self.forecast else self.length)
+        return Windowing(self.length, step, self.time or "", self.group or "", self.forecast or 0, self.gap or 0.0)
