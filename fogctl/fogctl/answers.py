@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -16,6 +16,7 @@ from fog_learning.data.arrays import for_torch, holds
 from fog_learning.data.asked import Asked, load_asked, matched
 from fog_learning.models.loaded import LoadedModel, load
 from fog_learning.models.result_file import Supplied, assumptions
+from fog_learning.tables import SUFFIXES
 from fogctl.rows import WHOLE, fitting_rows, posted_inputs, row_answers, source_files
 from foglearn.prediction import tensor_array
 
@@ -31,31 +32,31 @@ def answers(
     node: str = "",
     allow_models: Collection[str] = (),
     supplied: Supplied = Supplied(),
-    note: Callable[[str], None] = lambda text: None,
 ) -> dict[str, Any]:
     """The data of --json: `answers`, one per row, and `accuracy` (of a regression `rmse`), null without labels.
 
     result: JOB.safetensors. words: a file with rows; or, for a model over several sources, a file for each: NAME=FILE. ConfigError if the
-    model cannot be loaded here, or the rows do not fit it. note: takes sentences about what a result of format version 1 never stored.
+    model cannot be loaded here, or the rows do not fit it. `notes` also say what a result of format version 1 never stored.
     """
     model = load(result, node, allow_models, supplied)
     places = source_files(words, model.sources)
     every = {name: _asked(place, model, name) for name, place in places.items()}
     files = {f"{name}={place}" if name else str(place): every[name] for name, place in places.items()}
     asked, rows = matched(files)
-    for text in assumptions(model.card):
-        note(text)
-    if model.card.version1 and not model.features and any(each.suffix.lower() == ".csv" for each in places.values()):
-        note(f"{result} stores no column names, so they are taken in the order of the file, which must be that of the training data")
+    notes = [*assumptions(model.card), *asked.notes]
+    if model.card.version1 and not model.features and any(each.suffix.lower() in SUFFIXES for each in places.values()):
+        notes.append(f"{result} stores no column names, so they are taken in the order of the file, which must be that of the training data")
     if model.card.version1 and not (model.card.inputs and model.card.inputs.classes) and not all(map(str.isdecimal, filter(None, asked.labels))):
-        note(f"{result} stores no class names, so the answers are their numbers, in alphabetical order; --trained-on gives the names")
+        notes.append(f"{result} stores no class names, so the answers are their numbers, in alphabetical order; --trained-on gives the names")
         asked = replace(asked, labels=())
     outputs = _outputs(model, {name: each.x for name, each in every.items()}, dict(zip(every, rows, strict=True)))
-    return {"result": str(result), "file": " ".join(files), **row_answers(asked, outputs.numpy(), model.classes)}
+    return {"result": str(result), "file": " ".join(files), **row_answers(replace(asked, notes=tuple(notes)), outputs.numpy(), model.classes)}
 
 
 def _asked(place: Path, model: LoadedModel, source: str) -> Asked:
     shape, features = (model.shape, model.features) if source == WHOLE else (model.sources[source].shape, model.sources[source].features)
+    inputs = model.card.inputs if source == WHOLE else model.sources[source]
+    raw = (inputs and inputs.columns) or ()
     if (posted := posted_inputs(place)) is not None:
         tensor = next((each for each in posted if each.name == source), posted[0] if len(posted) == 1 else None)
         if tensor is None:
@@ -64,13 +65,13 @@ def _asked(place: Path, model: LoadedModel, source: str) -> Asked:
             raise ConfigError(
                 f"{place} has an input of shape {list(tensor.shape)}, but {source or 'the model'} takes one or more samples of shape {shape}"
             )
-        return _finite(place, Asked(for_torch(place, tensor_array(tensor).copy()), ()))
+        return _finite(place, Asked(for_torch(place, tensor_array(tensor).copy()), (), order=features))
     columns = Columns(model.card.label, features, numbers=not model.classes, by_place=bool(model.card.version1))
     if model.card.version1 and model.card.model.get("name") == "mlp" and len(shape) == 1:  # the weights give only the number of values
         asked = load_asked(place, columns, shape)
         if asked.x[0].size == shape[0]:
             return _finite(place, replace(asked, x=asked.x.reshape(-1, *shape)))
-    return _finite(place, fitting_rows(place, columns, shape, source))
+    return _finite(place, fitting_rows(place, columns, shape, source, raw))
 
 
 def _finite(place: Path, asked: Asked) -> Asked:

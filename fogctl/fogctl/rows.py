@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Collection, Sequence
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, Final
@@ -13,8 +17,10 @@ import numpy as np
 from fog_agent.http.errors import HttpError
 from fog_agent.http.request import parse_request
 from fog_common.errors import ConfigError
+from fog_common.wire.inputs import InputColumn
 from fog_learning.data import Columns
 from fog_learning.data.asked import Asked, load_asked
+from fog_learning.data.choice import listed
 from fog_learning.inference.checks import fits
 from fog_learning.inference.messages import InferTensors
 
@@ -23,6 +29,35 @@ if TYPE_CHECKING:
 
 WHOLE: Final = ""
 """In place of a source: rows that all sources see."""
+SUFFIXES: Final = {
+    rb"\x89PNG": ".png",
+    rb"\xff\xd8": ".jpg",
+    rb"\x93NUMPY": ".npy",
+    rb"(?s)PK\x03\x04.*xl/workbook": ".xlsx",
+    rb"PK\x03\x04": ".npz",
+    rb"PAR1": ".parquet",
+    rb"(\xef\xbb\xbf)?\s*\{[^\n]*\}\s*\n\s*\{": ".jsonl",
+    rb"(\xef\xbb\xbf|\xff\xfe|\xfe\xff)?[\s\0]*[\[{]": ".json",
+    rb"": ".csv",
+}
+"""Pattern of the first bytes of standard input -> its format."""
+
+
+def with_input(words: Sequence[str], answer: Callable[[Sequence[str]], dict[str, Any]]) -> dict[str, Any]:
+    """Call `answer` with the words of the command; for `-` with a file that holds standard input, whose name no message shows."""
+    if list(words) != ["-"]:
+        return answer(words)
+    content = sys.stdin.buffer.read()
+    if not content.strip():
+        raise ConfigError("standard input is empty; pipe samples into it, or name a FILE")
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder, "stdin" + next(suffix for pattern, suffix in SUFFIXES.items() if re.match(pattern, content)))
+        file.write_bytes(content)
+        try:
+            found = answer([str(file)])
+        except ConfigError as error:
+            raise ConfigError(str(error).replace(str(file), "standard input")) from None
+    return found | {"notes": [note.replace(str(file), "standard input") for note in found["notes"]]} | ({"file": "-"} if "file" in found else {})
 
 
 def source_files(words: Sequence[str], sources: Collection[str]) -> dict[str, Path]:
@@ -40,9 +75,9 @@ def source_files(words: Sequence[str], sources: Collection[str]) -> dict[str, Pa
     return places
 
 
-def fitting_rows(place: Path, columns: Columns, shape: tuple[int, ...], source: str) -> Asked:
+def fitting_rows(place: Path, columns: Columns, shape: tuple[int, ...], source: str, inputs: Sequence[InputColumn] = ()) -> Asked:
     """As `load_asked`; ConfigError for rows of another shape."""
-    asked = load_asked(place, columns, shape)
+    asked = load_asked(place, columns, shape, inputs)
     if not fits(asked.x.shape[1:], shape):
         raise ConfigError(f"{place} has samples of shape {asked.x.shape[1:]}, but {source or 'the model'} takes {shape}")
     return asked
@@ -52,6 +87,7 @@ def posted_inputs(file: Path) -> InferTensors | None:
     """The inputs of a file that holds the body of an HTTP request; None for any other file. ConfigError for a malformed body."""
     try:
         content = file.read_bytes() if file.suffix.lower() == ".json" else b""
+        content = content.decode(json.detect_encoding(content), errors="replace").encode()
         return parse_request(content).inputs if re.search(rb'"inputs"\s*:\s*\[', content) else None
     except OSError:  # the reader of samples says what is wrong
         return None
@@ -60,9 +96,26 @@ def posted_inputs(file: Path) -> InferTensors | None:
 
 
 def row_answers(asked: Asked, outputs: Array, classes: tuple[str, ...]) -> dict[str, Any]:
-    """`rows`, `answers` with one for each, and `accuracy` (without classes `rmse`), null without labels. outputs: (rows, outputs)."""
+    """`rows`, `answers` with one for each, and `accuracy` (without classes `rmse`) on the rows that are `labelled`, null without any.
+
+    `column_order` is that in which values without names were taken, and `notes` are for a person. outputs: (rows, outputs).
+    """
     with np.errstate(all="ignore"):
-        return {"rows": len(outputs), **(_classes(asked, outputs.astype(float), classes) if classes else _values(asked, outputs))}
+        found = _classes(asked, outputs.astype(float), classes) if classes else _values(asked, outputs)
+    return {"rows": len(outputs), **found, "column_order": list(asked.order) or None, "notes": [*asked.notes, *found.get("notes", ())]}
+
+
+def _known(labels: Sequence[str], classes: tuple[str, ...]) -> tuple[dict[str, str], list[str]]:
+    """(label -> the class from which it differs only in case, sentences about the labels that are no classes)."""
+    folded = Counter(map(str.casefold, classes))
+    alike = {name.casefold(): name for name in classes if folded[name.casefold()] == 1}
+    others = sorted({*labels} - {"", *classes})
+    same, notes = {label: alike[label.casefold()] for label in others if label.casefold() in alike}, []
+    if same:
+        notes.append(f"the labels are taken whatever their letter case: {listed((f'{label} as {name}' for label, name in same.items()), 3)}")
+    if unknown := [repr(label) for label in others if label not in same]:
+        notes.append(f"the model does not know the labels {listed(unknown)}, whose rows count as wrong; its classes are {listed(classes)}")
+    return same, notes
 
 
 def _classes(asked: Asked, outputs: Array, classes: tuple[str, ...]) -> dict[str, Any]:
@@ -73,8 +126,9 @@ def _classes(asked: Asked, outputs: Array, classes: tuple[str, ...]) -> dict[str
         {"row": row, "answer": name, "scores": dict(zip(classes, scores, strict=True))}
         for row, name, scores in zip(asked.names, names, (odds / odds.sum(1, keepdims=True)).tolist(), strict=True)
     ]
-    right = [name == label for name, label in zip(names, asked.labels, strict=False) if label]
-    return {"answers": found, "accuracy": fmean(right) if right else None}
+    same, notes = _known(asked.labels, classes)
+    right = [name == same.get(label, label) for name, label in zip(names, asked.labels, strict=False) if label]
+    return {"answers": found, "accuracy": fmean(right) if right else None, "labelled": len(right), "notes": notes}
 
 
 def _values(asked: Asked, outputs: Array) -> dict[str, Any]:
@@ -82,7 +136,8 @@ def _values(asked: Asked, outputs: Array) -> dict[str, Any]:
     values = outputs[:, 0] if outputs.shape[1] == 1 else outputs
     found = [{"row": row, "answer": value} for row, value in zip(asked.names, values.tolist(), strict=True)]
     if asked.targets is None:
-        return {"answers": found, "rmse": None}
+        return {"answers": found, "rmse": None, "labelled": 0}
     if asked.targets.size != values.size:
         raise ConfigError(f"the file has {asked.targets[0].size} target values per sample, but the model outputs {outputs.shape[1]}; leave them out")
-    return {"answers": found, "rmse": float(np.sqrt(np.nanmean(np.square(values - asked.targets.reshape(values.shape)))))}
+    labelled = int((~np.isnan(asked.targets.reshape(len(values), -1))).any(1).sum())
+    return {"answers": found, "rmse": float(np.sqrt(np.nanmean(np.square(values - asked.targets.reshape(values.shape))))), "labelled": labelled}

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
-import re
-import sys
-import tempfile
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -25,20 +22,17 @@ from foglearn.prediction import cast, predict, tensor_array
 if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]
 
-SUFFIXES: Final = {rb"\x89PNG": ".png", rb"\xff\xd8": ".jpg", rb"\x93NUMPY": ".npy", rb"PK\x03\x04": ".npz", rb"\s*[\[{]": ".json", rb"": ".csv"}
-"""Pattern of the first bytes of standard input -> its format."""
-
 
 def served_answers(model: InferenceClient, words: Sequence[str], id: str, deadline_s: float) -> dict[str, Any]:
     """The data of --json: that of `row_answers` for the first output, all `outputs`, and which version and nodes gave them.
 
-    words: FILE, `-`, or NAME=FILE for each input. deadline_s: of each request. ConfigError if the rows do not fit; errors of `infer`.
+    words: FILE, or NAME=FILE for each input. deadline_s: of each request. ConfigError if the rows do not fit; errors of `infer`.
     """
-    asked, arrays = _piped(model.signature) if list(words) == ["-"] else _read(words, model.signature)
+    asked, arrays = _read(words, model.signature)
     found = predict(model, arrays, id, deadline_s)
     first = found.output
     if first.shape[:1] != (len(asked.names),):  # not one answer for each row
-        asked, first = Asked(asked.x, ("all",)), first[None]
+        asked, first = Asked(asked.x, ("all",), notes=asked.notes, order=asked.order), first[None]
     first = first.reshape(len(first), -1)
     if asked.targets is not None and asked.targets.size != first.size:  # classes of a model that does not name them
         asked = dataclasses.replace(asked, targets=None)
@@ -52,25 +46,12 @@ def served_answers(model: InferenceClient, words: Sequence[str], id: str, deadli
     }
 
 
-def _piped(signature: Signature) -> tuple[Asked, list[Array]]:
-    content = sys.stdin.buffer.read()
-    if not content.strip():
-        raise ConfigError("standard input is empty; pipe samples into it, or name a FILE")
-    with tempfile.TemporaryDirectory() as folder:
-        file = Path(folder, "stdin" + next(suffix for pattern, suffix in SUFFIXES.items() if re.match(pattern, content)))
-        file.write_bytes(content)
-        try:
-            return _read([str(file)], signature)
-        except ConfigError as error:
-            raise ConfigError(str(error).replace(str(file), "standard input")) from None
-
-
 def _read(words: Sequence[str], signature: Signature) -> tuple[Asked, list[Array]]:
     """(names and labels of the rows, the array of each input)."""
     specs = signature.inputs
     places = source_files(words, [spec.name for spec in specs] if len(specs) > 1 else ())
     if WHOLE in places and (arrays := _posted(places[WHOLE], signature)):
-        return matched({WHOLE: Asked(np.atleast_1d(arrays[0]), ())})[0], arrays
+        return matched({WHOLE: Asked(np.atleast_1d(arrays[0]), (), order=signature.features)})[0], arrays
     if len(places) != len(specs):
         raise ConfigError(f"the model takes a file for each input: {' '.join(f'{spec.name}=FILE' for spec in specs)}")
     files = {}

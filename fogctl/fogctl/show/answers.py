@@ -10,7 +10,9 @@ from fogctl.show.output import number, whole_table
 
 def answer_lines(found: dict[str, Any]) -> list[Any]:
     """found: as `fogctl.rows.row_answers` gives it."""
-    rated = [f"{name} {number(found[name])} on {found['rows']} samples" for name in ("accuracy", "rmse") if found.get(name) is not None]
+    rated = [f"{name} {number(found[name])} on {found['labelled']} samples" for name in ("accuracy", "rmse") if found.get(name) is not None]
+    if order := found["column_order"]:
+        rated.append(printable(f"the values have no names, and were taken in the order {', '.join(order)}"))
     return [*whole_table(("row", "answer", "probability") if "accuracy" in found else ("row", "answer"), [*map(_cells, found["answers"])]), *rated]
 
 

@@ -26,7 +26,8 @@ def infer(
         list[str],
         typer.Argument(
             metavar="FILE",
-            help="Raw samples: an image, a folder of images, npy, npz, JSON, or CSV with or without a header. Use - for standard input. "
+            help="Raw samples: an image, a folder of images, npy, npz, JSON, or a table (CSV, Parquet, JSON Lines, xlsx). "
+            "Use - for standard input. "
             "For a model with several inputs, give NAME=FILE for each.",
         ),
     ],
@@ -44,6 +45,7 @@ def infer(
         raise ConfigError(f"--id: expected at most {ID_LENGTH} printable characters")
     if find_spec("numpy") is None:
         raise ConfigError("reading samples needs numpy, and for images pillow: pip install numpy pillow")
+    from fogctl.rows import with_input
     from fogctl.served_answers import served_answers
     from foglearn.inference import InferenceClient
 
@@ -54,5 +56,7 @@ def infer(
                 f"{model} scales its inputs differently on each node (data.scale: per_node); pass --node to name the node that these samples come "
                 "from"
             )
-        found = served_answers(served, files, id, deadline or session.timeout)
+        found = with_input(files, lambda words: served_answers(served, words, id, deadline or session.timeout))
+    for note in found["notes"]:
+        session.out.note(note)
     session.out.result(found, [*answer_lines(found), f"answered by {found['model']}:{found['version']} on {', '.join(found['nodes'])}"])

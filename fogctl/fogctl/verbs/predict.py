@@ -24,7 +24,8 @@ def predict(
         list[str],
         typer.Argument(
             metavar="FILE",
-            help="Raw samples: CSV, JSON, npy, npz, an image, a folder of images or the body of an HTTP request. Labels are not needed. "
+            help="Raw samples: a table (CSV, Parquet, JSON Lines, xlsx), JSON, npy, npz, an image, a folder of images or the body of an HTTP request. "
+            "Use - for standard input. Labels are not needed. "
             "For a model with several sources, give one file for all of them or NAME=FILE for each. The features of a source without a file are 0.",
         ),
     ],
@@ -52,6 +53,9 @@ def predict(
     if find_spec("torch") is None:
         raise ConfigError("running a model needs torch: pip install 'foglearn[torch]'")
     from fogctl.answers import answers
+    from fogctl.rows import with_input
 
-    found = answers(result.expanduser(), files, node, allow_model or (), supplied(trained_on, scale, model), session.out.note)
+    found = with_input(files, lambda words: answers(result.expanduser(), words, node, allow_model or (), supplied(trained_on, scale, model)))
+    for note in found["notes"]:
+        session.out.note(note)
     session.out.result(found, answer_lines(found))

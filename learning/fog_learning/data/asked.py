@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+import json
+import tempfile
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from itertools import chain, repeat
 from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Any
 
+from fog_common.wire.inputs import InputColumn
 from fog_learning.data.arrays import for_torch
-from fog_learning.data.bare import bare_rows, is_bare
+from fog_learning.data.asked_tables import Asked, asked_table
+from fog_learning.data.bare import json_rows, npy_rows, shaped
 from fog_learning.data.base import Columns, DataError
+from fog_learning.data.choice import listed
 from fog_learning.data.ids import found_ids
 from fog_learning.data.images import IMAGE_SUFFIXES, asked_images
 from fog_learning.data.labels import Labels
 from fog_learning.data.npz import asked_arrays
-from fog_learning.data.tables import asked_table
+from fog_learning.tables import SUFFIXES
 
 if TYPE_CHECKING:
     import numpy as np
@@ -23,44 +28,65 @@ if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]
 
 
-@dataclass(frozen=True, slots=True)
-class Asked:
-    """x: (rows, *shape), as stored."""
-
-    x: Array
-    names: tuple[str, ...]
-    """Of the rows: files of images, or ids; () if they have none."""
-    labels: tuple[str, ...] = ()
-    """Names of classes, '' for a row without one; () if the file has none."""
-    targets: Array | None = None
-    """Of a regression: float64 (rows,) or (rows, outputs), NaN for a row without one; None if the file has none."""
-    ids: Array | None = None
-    """int64 (rows,), each once; None if the rows have none."""
+__all__ = ["Asked", "asked_values", "load_asked", "matched"]
 
 
-def load_asked(place: Path, columns: Columns, shape: tuple[int, ...]) -> Asked:
-    """The rows of a CSV, JSON, npy or npz file, an image or a folder of images. DataError for others.
+def load_asked(place: Path, columns: Columns, shape: tuple[int, ...], inputs: Sequence[InputColumn] = ()) -> Asked:
+    """The rows of a table, a JSON, npy or npz file, an image or a folder of images. DataError for others.
 
-    columns: features, label and kind of the model. shape: of its rows, as for `bare_rows`.
+    columns: features, label and kind of the model. shape: of its rows, as for `shaped`. inputs: its raw columns, if it has any.
     """
+    suffix = place.suffix.lower()
+    images = place.is_dir() or suffix in IMAGE_SUFFIXES
     try:
-        images = place.is_dir() or place.suffix.lower() in IMAGE_SUFFIXES
-        if images:
-            part, names = asked_images(place, columns)
-        elif is_bare(place, columns.features):
-            return Asked(for_torch(place, bare_rows(place, columns.features, shape)), ())
-        elif place.suffix.lower() == ".npz":
-            part, names = asked_arrays(place, columns)
-        elif place.suffix.lower() == ".csv":
-            part, names = asked_table(place, columns)
+        if not images and suffix == ".json":
+            return asked_values(place, *json_rows(place, columns.features), columns, shape, inputs)
+        if not images and suffix in SUFFIXES:
+            asked = asked_table(place, columns, inputs)
+            asked = replace(asked, x=shaped(place, asked.x, shape))
+        elif inputs:
+            raise DataError(f"{place}: the model takes the columns {listed(columns.features)}, not an array; give a table or JSON")
         else:
-            raise DataError(f"{place} is neither a CSV, JSON, npy or npz file nor an image or a folder of images")
+            asked = _arrays(place, images, columns, shape)
     except OSError as error:
         raise DataError(f"{error.filename or place} cannot be read: {error.strerror or error}") from None
+    texts = [PurePath(name).stem if images else name for name in asked.names]
+    return replace(asked, ids=found_ids(place, texts, named=False)[0] if texts else None)
+
+
+def asked_values(place: Path, rows: Any, named: bool, columns: Columns, shape: tuple[int, ...], inputs: Sequence[InputColumn] = ()) -> Asked:
+    """As `load_asked`, for the values of JSON: a row, or a list of rows. named: the file gave the names of the values."""
+    order = () if named else columns.features
+    if not inputs:
+        return Asked(for_torch(place, shaped(place, rows, shape)), (), order=order)
+    rows = rows if isinstance(rows, list) and rows and isinstance(rows[0], list) else [rows]
+    if not all(isinstance(row, list) and len(row) == len(inputs) for row in rows):
+        raise DataError(f"{place}: each row needs {len(inputs)} values ({listed(columns.features)})")
+    with tempfile.TemporaryDirectory() as folder:  # the reader of tables knows the spellings of times, booleans and missing values
+        file = Path(folder, "rows.jsonl")
+        file.write_text("".join(json.dumps(dict(zip(columns.features, row, strict=True))) + "\n" for row in rows))
+
+        def own(text: str) -> str:
+            return text.replace(f"{file}, line", f"{place}, row").replace(str(file), str(place))
+
+        try:
+            asked = asked_table(file, Columns(features=columns.features), inputs)
+        except DataError as error:
+            raise DataError(own(str(error))) from None
+    return replace(asked, notes=tuple(map(own, asked.notes)), order=order)
+
+
+def _arrays(place: Path, images: bool, columns: Columns, shape: tuple[int, ...]) -> Asked:
+    if images:
+        part, names = asked_images(place, columns)
+    elif place.suffix.lower() == ".npz":
+        part, names = asked_arrays(place, columns)
+    elif place.suffix.lower() == ".npy":
+        return Asked(for_torch(place, shaped(place, npy_rows(place), shape)), (), order=columns.features)
+    else:
+        raise DataError(f"{place} is neither a table ({', '.join(SUFFIXES)}), a JSON, npy or npz file nor an image or a folder of images")
     labels = tuple(part.y.words[at] for at in part.y.index.tolist()) if isinstance(part.y, Labels) else ()
-    targets = None if isinstance(part.y, Labels) else part.y
-    texts = [PurePath(name).stem if images else name for name in names]
-    return Asked(part.x, names, labels, targets, found_ids(place, texts, named=False)[0] if texts else None)
+    return Asked(part.x, names, labels, None if isinstance(part.y, Labels) else part.y, order=columns.features)
 
 
 def matched(files: Mapping[str, Asked]) -> tuple[Asked, list[Array]]:
@@ -96,7 +122,9 @@ def matched(files: Mapping[str, Asked]) -> tuple[Asked, list[Array]]:
             if told.shape[1] != targets.shape[1]:
                 raise DataError(f"{file} has {told.shape[1]} numbers to learn per row, another file {targets.shape[1]}")
             targets[places] = told
-    return Asked(np.empty(0), tuple(names), tuple(labels), targets), found
+    notes = tuple(note for each in files.values() for note in each.notes)
+    taken = tuple(column for each in files.values() for column in each.order)
+    return Asked(np.empty(0), tuple(names), tuple(labels), targets, notes=notes, order=taken), found
 
 
 def _check_rows(files: Mapping[str, Asked]) -> None:
