@@ -214,10 +214,9 @@ def test_wrong_arguments_are_explained(options: list[str], said: str, capsys: py
     assert said in " ".join(capsys.readouterr().err.split())
 
 
-def test_a_table_with_tabs_is_refused_with_the_cause(tmp_path: Path):
-    (tmp_path / "tabs.csv").write_text("width\tlabel\n1\toak\n")
-    with pytest.raises(ConfigError, match="must be separated by commas"):
-        measured_inputs("tabs", tmp_path)
+def test_a_table_with_tabs_is_measured_like_one_with_commas(tmp_path: Path):
+    (tmp_path / "plants.csv").write_text((DATA / "plants/plants.csv").read_text().replace(",", "\t"))
+    assert measured_inputs("plants", tmp_path) == measured_inputs("plants", DATA / "plants")
 
 
 def test_a_result_of_version_1_is_still_a_file_of_first_weights():

@@ -77,8 +77,9 @@ def asked_values(place: Path, rows: Any, named: bool, columns: Columns, shape: t
 
 
 def _arrays(place: Path, images: bool, columns: Columns, shape: tuple[int, ...]) -> Asked:
+    notes: tuple[str, ...] = ()
     if images:
-        part, names = asked_images(place, columns)
+        part, names, notes = asked_images(place, columns, colour=len(shape) == 3 and shape[0] == 3)
     elif place.suffix.lower() == ".npz":
         part, names = asked_arrays(place, columns)
     elif place.suffix.lower() == ".npy":
@@ -86,7 +87,7 @@ def _arrays(place: Path, images: bool, columns: Columns, shape: tuple[int, ...])
     else:
         raise DataError(f"{place} is neither a table ({', '.join(SUFFIXES)}), a JSON, npy or npz file nor an image or a folder of images")
     labels = tuple(part.y.words[at] for at in part.y.index.tolist()) if isinstance(part.y, Labels) else ()
-    return Asked(part.x, names, labels, None if isinstance(part.y, Labels) else part.y, order=columns.features)
+    return Asked(part.x, names, labels, None if isinstance(part.y, Labels) else part.y, notes=notes, order=columns.features)
 
 
 def matched(files: Mapping[str, Asked]) -> tuple[Asked, list[Array]]:

@@ -52,15 +52,19 @@ def load_folders(name: str, place: Path, columns: Columns) -> Dataset | None:
     return assembled(name, place, parts[0], parts[1] if len(parts) > 1 else None, notes=tuple(notes))
 
 
-def asked_images(place: Path, columns: Columns) -> tuple[LabelledRows, tuple[str, ...]]:
-    """(images about which a finished model is asked, their files): one file, those of a folder, or of folders whose names are the labels."""
+def asked_images(place: Path, columns: Columns, colour: bool) -> tuple[LabelledRows, tuple[str, ...], tuple[str, ...]]:
+    """(images about which a finished model is asked, their files, notes): one file, those of a folder, or of folders whose names are the labels.
+    colour: the model takes 3 channels, which grey images are then given."""
     classes = _classes(place) if place.is_dir() and not images_in(place) else {}
     files = [file for images in classes.values() for file in images] or (images_in(place) if place.is_dir() else [place])
     if not files:
         raise DataError(f"{place} holds no image ({', '.join(IMAGE_SUFFIXES)}); if it has a CSV or npz file, name that file")
     labels = _labels(place, classes) if classes else None
-    part = LabelledRows(place, _pixels(files, *_form(files), []), values_of(place, labels) if labels is not None and columns.numbers else labels)
-    return part, tuple(str(file.relative_to(place)) if place.is_dir() else file.name for file in files)
+    notes = _left_out(place, files, "in a folder that is not read") if place.is_dir() else []
+    part = LabelledRows(
+        place, _pixels(files, *_form(files, colour), notes), values_of(place, labels) if labels is not None and columns.numbers else labels
+    )
+    return part, tuple(str(file.relative_to(place)) if place.is_dir() else file.name for file in files), tuple(notes)
 
 
 def images_in(folder: Path) -> list[Path]:
@@ -104,13 +108,13 @@ def _classes(root: Path) -> dict[str, list[Path]]:
     return classes
 
 
-def _left_out(place: Path, images: list[Path]) -> list[str]:
-    """Sentences about the files below the place that are not among the images."""
+def _left_out(place: Path, images: list[Path], apart: str = "in no class of the training or test part") -> list[str]:
+    """Sentences about the files below the place that are not among the images. apart: why an image is not."""
     taken = set(images)
     others = [file for file in _below(place) if file not in taken and file.name.lower() not in OF_VIEWERS]
     reasons = {
         f"not {', '.join(suffix[1:] for suffix in IMAGE_SUFFIXES)}": [file for file in others if not _is_image(file)],
-        "in no class of the training or test part": [file for file in others if _is_image(file)],
+        apart: [file for file in others if _is_image(file)],
     }
     return [f"{place}: left out, as {why}: {_counted([file.relative_to(place) for file in files])}" for why, files in reasons.items() if files]
 
@@ -169,13 +173,13 @@ def _is_grey(file: Path) -> bool:
         return image.mode in GREY
 
 
-def _form(files: list[Path]) -> tuple[tuple[int, ...], np.dtype[Any]]:
-    """Shape and dtype of all images: those of the first one, in colour if any has colour."""
+def _form(files: list[Path], colour: bool = False) -> tuple[tuple[int, ...], np.dtype[Any]]:
+    """Shape and dtype of all images: those of the first one, in colour if any has colour or `colour` asks for it."""
     file, count = files[0], len(files)
     with _opened(file) as image:
         where = f"{file.parent.parent} with {count} images of {image.width} x {image.height}"
         check_room(where, count * image.width * image.height)  # a byte per pixel at least, before this one is unpacked
-        pixels = for_torch(file, _upright(image, not all(map(_is_grey, files)))[0])
+        pixels = for_torch(file, _upright(image, colour or not all(map(_is_grey, files)))[0])
     check_room(where, count * pixels.nbytes)
     return pixels.shape, pixels.dtype
 

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import re
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from fog_learning.data.base import DataError
-from fog_learning.data.choice import listed
-from fog_learning.data.images import images_in
+from fog_learning.data.base import Columns, DataError
+from fog_learning.data.choice import LABEL_COLUMNS, listed
+from fog_learning.data.images import IMAGE_SUFFIXES, images_in
 from fog_learning.data.labels import natural
 from fog_learning.data.parts import parts_of, visible
 from fog_learning.tables import SUFFIXES
@@ -27,7 +28,7 @@ class Parts:
     notes: tuple[str, ...] = ()
 
 
-def table_files(place: Path) -> Parts | None:
+def table_files(place: Path, columns: Columns = Columns()) -> Parts | None:
     """Find the tables at a place; None if it has none, or if they only accompany folders of images.
 
     A folder's tables are its files of one format, CSV if it has any. Those of a part may also lie in a folder of their own, such as `train`.
@@ -38,9 +39,9 @@ def table_files(place: Path) -> Parts | None:
     if place.is_file():
         return Parts((place,)) if place.suffix.lower() in SUFFIXES else None
     files = _tables(place)
-    folders = [entry for entry in visible(place) if entry.is_dir()]
-    if _has_classes(folders) and not _is_pair(files):
-        return None
+    folders = [entry for entry in visible(place) if entry.is_dir() and os.access(entry, os.R_OK)]
+    if _has_classes(folders):
+        files, folders = [file for file in files if not _describes_images(file, columns)], []
     entries = _of_one_format(files)
     inside = {folder: found for folder in folders if (found := _of_one_format(_tables(folder)))}
     train, test, others = parts_of([*entries, *inside])
@@ -80,7 +81,17 @@ def _is_pair(files: list[Path]) -> bool:
     return all(parts_of(files)[:2])
 
 
+def _describes_images(file: Path, columns: Columns) -> bool:
+    """Whether a table beside folders of images is about them: by its name, because it names images, or because it has nothing to learn."""
+    if columns.label or columns.features or columns.ignore:
+        return False
+    with file.open("rb") as content:
+        head = content.read(1 << 16).replace(b"\0", b"").decode("latin-1").lower()
+    named = re.search(r"meta|label|annotation|class|index|manifest", file.stem.lower())
+    return bool(named) or any(suffix in head for suffix in IMAGE_SUFFIXES) or not {*re.findall(r"\w+", head)} & {*LABEL_COLUMNS}
+
+
 def _has_classes(folders: list[Path]) -> bool:
     """Whether two or more folders, here or one level down, hold images."""
-    below = (entry for folder in folders for entry in (folder, *visible(folder)) if entry.is_dir() and images_in(entry))
+    below = (entry for folder in folders for entry in (folder, *visible(folder)) if entry.is_dir() and os.access(entry, os.R_OK) and images_in(entry))
     return next(below, None) is not None and next(below, None) is not None

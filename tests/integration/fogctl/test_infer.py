@@ -98,6 +98,20 @@ def test_a_row_in_each_format_from_a_file_and_from_a_pipe(infer, model, suffix, 
         assert (found["outputs"]["output"], found["answers"][0]["answer"], found["id"]) == (scores, "abc"[np.argmax(scores)], "mine")
 
 
+@pytest.mark.parametrize(("content", "named"), [(each[2], b"label" in each[2] or b'"p"' in each[2]) for each in FORMATS if each[0] == "m"])
+def test_an_answer_to_values_without_names_says_their_order(infer, content, named):
+    assert ("were taken in the order p, q, r, s" in infer("m -", content)[1]) != named
+    assert data_of(infer("m - --json", content)[1])["column_order"] == (None if named else ["p", "q", "r", "s"])
+
+
+def test_notes_go_to_standard_error_and_name_standard_input(infer):
+    content = b"0,1,2,3\n1,2,3,4\n"
+    found = data_of(infer("m - --json", content)[1])
+    assert found["outputs"]["output"] == right("m", ROW)
+    assert "standard input: the first line (0, 1, 2 and 1 more) is taken as the header" in found["notes"][-1]
+    assert infer("m -", content)[2].splitlines() == found["notes"]
+
+
 def test_long_files_for_two_inputs_keep_their_order(infer):
     left, other = np.arange(1200, dtype="f4").reshape(-1, 4), np.arange(300.0)[:, None]
     np.save("a.npy", left)
@@ -108,8 +122,9 @@ def test_long_files_for_two_inputs_keep_their_order(infer):
 @pytest.mark.parametrize(
     ("words", "piped", "text"),
     [
-        ("m -", b"1,2,3", "standard input has samples of shape (3,), but the model takes (4,)"),
-        ("m -", b"1,2,3,nan", "NaN"),
+        ("m -", b"1,2,3", "standard input has 3 columns without names, but the model takes 4 (p, q, r, s)"),
+        ("m -", b"1,2,3,nan", "standard input, line 1, column s: the value is missing"),
+        ("m -", b"[1,2,3,NaN]", "NaN"),
         ("m -", b"", "is empty"),
         ("m -", b"[[1], [1, 2]]", "equal length"),
         ("m -", b'{"p": 1}', "no key 'q'"),

@@ -3,51 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
-import msgspec
 import numpy as np
 import pytest
-import torch
 from PIL import Image
 
-from fog_common.wire import tensors
-from fog_common.wire.api.jobs import CARD, ModelCard
 from fog_common.wire.inputs import Inputs
-from fog_learning.models import resolve_model
-from fog_learning.models.build import build
-from fog_learning.ops.values import Weights, encode
-from support.cli import data_of, error_of, run
+from support.cli import run
 from support.paths import ROOT
-
-WARM = Inputs((2,), (1e8, 0.0), (1.0, 1.0), features=("at", "noise"), classes=("cold", "warm"))
-
-
-def result(folder: Path, inputs: Inputs = WARM, outputs: int = 2, **card: Any) -> str:
-    """A model whose second output (of one: the only) rises with the first input, or the brightness of a picture."""
-    model = {"name": "mlp", "hidden": [1]}
-    module = build(resolve_model(model, inputs.shape, outputs))
-    weights = Weights({name: torch.zeros_like(tensor) for name, tensor in module.state_dict().items()})
-    weights["fc1.linear.weight"][0, 0] = 1.0
-    weights["fc1.linear.bias"] += 10
-    weights["head.linear.weight"][-1, 0] = 1.0
-    weights["head.linear.bias"][-1] = -10.0
-    text = msgspec.json.encode(ModelCard(job="j", model=model, outputs=outputs, inputs=inputs, **card)).decode()
-    file = folder / "j.safetensors"
-    file.write_bytes(b"".join(tensors.labelled(encode(weights), {CARD: text})))
-    return str(file)
-
-
-def asked(capsys: pytest.CaptureFixture[str], *words: str | Path) -> dict[str, Any]:
-    code, said, _ = run(capsys, "predict", *map(str, words), "--json")
-    assert code == 0, said
-    return data_of(said)
-
-
-def refused(capsys: pytest.CaptureFixture[str], *words: str | Path) -> str:
-    code, said, _ = run(capsys, "predict", *map(str, words), "--json")
-    assert code == 2, said
-    return str(error_of(said)["message"])
+from support.predicting import asked, refused, result
 
 
 def test_columns_are_found_by_name_and_labels_are_not_needed(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
@@ -103,10 +67,10 @@ def test_a_regression_answers_in_its_unit_and_says_its_error(tmp_path: Path, cap
 
 
 def test_files_of_other_kinds_and_missing_ones_are_refused_in_a_sentence(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
-    (tmp_path / "notes.txt").write_text("hello")
-    assert "neither a CSV, JSON, npy or npz file nor an image" in refused(capsys, result(tmp_path), tmp_path / "notes.txt")
+    (tmp_path / "notes.pdf").write_text("hello")
+    assert "a JSON, npy or npz file nor an image" in refused(capsys, result(tmp_path), tmp_path / "notes.pdf")
     assert "none.csv cannot be read" in refused(capsys, result(tmp_path), tmp_path / "none.csv")
-    assert "none.safetensors cannot be read" in refused(capsys, tmp_path / "none.safetensors", tmp_path / "notes.txt")
+    assert "none.safetensors cannot be read" in refused(capsys, tmp_path / "none.safetensors", tmp_path / "notes.pdf")
     assert "if it has a CSV or npz file, name that file" in refused(capsys, result(tmp_path), tmp_path)
 
 

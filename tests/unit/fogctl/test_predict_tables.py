@@ -1,0 +1,119 @@
+"""`fogctl predict` on tables and JSON as people have them: what is assumed is said."""
+
+from __future__ import annotations
+
+import io
+import json
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from PIL import Image
+
+from fog_common.wire.inputs import Inputs
+from support.cli import run
+from support.predicting import asked, refused, result
+
+PUMP = Inputs((3,), (1200.0, 0.0, 0.0), (100.0, 1.0, 1.0), features=("pressure", "speed", "temperature"), classes=("idle", "worn bearing"))
+BOTH = ["idle", "worn bearing"]
+BODY = '{"inputs": [{"name": "input", "shape": [2, 3], "datatype": "FP32", "data": [1034, 1296, 17.8, 1400, 1800, 50]}]}'
+BY_COLUMNS = {"temperature": [17.8, 50], "pressure": [1034, 1400], "speed": [1296, 1800]}
+
+
+@pytest.fixture
+def ask(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    def answers(content: str | bytes, suffix: str = "csv", inputs: Inputs = PUMP, outputs: int = 2, **card: Any) -> dict[str, Any]:
+        (file := tmp_path / f"new.{suffix}").write_bytes(content.encode() if isinstance(content, str) else content)
+        found = asked(capsys, result(tmp_path, inputs, outputs, **card), file)
+        return found | {"said": [answer["answer"] for answer in found["answers"]], "told": "\n".join(found["notes"])}
+
+    return answers
+
+
+def labelled(first: str, second: str) -> str:
+    return f"date,temperature,pressure,speed,label\n2026-03-01,17.8,1034,1296,{first}\n2026-03-02,50,1400,1800,{second}\n"
+
+
+@pytest.mark.parametrize(
+    ("content", "suffix"),
+    [
+        ("1034,1296,17.8\n1400,1800,50\n", "csv"),
+        ("0,1,2\n1034,1296,17.8\n1400,1800,50\n", "csv"),
+        (",0,1,2\n0,1034,1296,17.8\n1,1400,1800,50\n", "csv"),
+        ("[[1034, 1296, 17.8], [1400, 1800, 50]]", "json"),
+        (BODY, "json"),
+        (BODY.encode("utf-8-sig"), "json"),
+        (BODY.encode("utf-16"), "json"),
+    ],
+    ids=["no header", "pandas", "pandas with index", "lists", "body", "BOM", "UTF-16"],
+)
+def test_values_without_names_are_answered_with_the_order_taken(ask, content: str | bytes, suffix: str):
+    found = ask(content, suffix)
+    assert (found["said"], found["column_order"]) == (BOTH, ["pressure", "speed", "temperature"])
+
+
+def test_the_order_is_printed_with_the_answers_also_from_standard_input(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch):
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"0,1,2\n1034,1296,17.8\n")))
+    code, out, notes = run(capsys, "predict", result(tmp_path, PUMP), "-")
+    assert (code, out.splitlines()[2:]) == (0, ["the values have no names, and were taken in the order pressure, speed, temperature"])
+    assert "standard input: the first line (0, 1, 2) is taken as the header that pandas writes" in notes
+
+
+def test_a_first_line_that_may_be_a_sample_is_answered_and_the_doubt_is_said(ask):
+    two = ask("0,1\n1,0\n", inputs=Inputs((2,), (0.0,), (1.0,), features=("a", "b"), classes=("off", "on")))
+    assert two["rows"] == 2 and "the first line (0, 1) is taken as a sample" in two["told"]
+    assert ask("0,1,2\n")["rows"] == 1
+    assert ask("0.0,1,2\n1,2,3\n")["rows"] == 2
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        BY_COLUMNS,
+        {name: dict(enumerate(values)) for name, values in BY_COLUMNS.items()},
+        {"columns": [*BY_COLUMNS], "index": [0, 1], "data": [*zip(*BY_COLUMNS.values(), strict=True)]},
+        {str(row): {name: values[row] for name, values in BY_COLUMNS.items()} for row in range(2)},
+    ],
+    ids=["lists", "columns", "split", "index"],
+)
+def test_json_by_columns_and_in_the_forms_of_pandas(ask, value: Any):
+    found = ask(json.dumps(value), "json")
+    assert (found["said"], found["column_order"]) == (BOTH, None)
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "said"),
+    [
+        ("a.json", json.dumps(BY_COLUMNS | {"speed": [1]}), "the columns have different lengths"),
+        ("a.json", json.dumps(BY_COLUMNS | {"speed": [1, None]}), "a.json, row 2: a value is missing"),
+        ("a.csv", "1,2,3,4\n", "has 4 columns without names, but the model takes 3 (pressure, speed, temperature)"),
+        ("a.csv", "pressure,speed,temperature\n1,2,3\n1,,3\n", "a.csv, line 3, column speed: the value is missing"),
+    ],
+)
+def test_rows_that_do_not_fit_are_refused_with_their_place(tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str, content: str, said: str):
+    (tmp_path / name).write_text(content)
+    assert said in refused(capsys, result(tmp_path, PUMP), tmp_path / name)
+
+
+def test_rows_with_empty_labels_are_answered_and_not_rated(ask):
+    none, one = ask(labelled("", "")), ask(labelled("idle", ""))
+    assert (none["said"], none["accuracy"]) == (BOTH, None)
+    assert (one["said"], one["accuracy"], one["labelled"]) == (BOTH, 1.0, 1)
+    regression = {"inputs": Inputs((3,), (0.0,), (1.0,), (0.0,), (1.0,), PUMP.features), "outputs": 1, "loss": "mse"}
+    assert [ask(labelled(first, ""), **regression)["rmse"] for first in ("1036", "")] == [2.0, None]
+
+
+def test_labels_and_columns_in_another_case_count_and_unknown_labels_are_named(ask):
+    cased = ask(labelled("Idle", "WORN bearing").replace("pressure", "Pressure"))
+    assert cased["accuracy"] == 1.0 and "Idle as idle" in cased["told"] and "Pressure as pressure" in cased["told"]
+    unknown = ask(labelled("idle", "broken"))
+    assert unknown["accuracy"] == 0.5 and "does not know the labels 'broken'" in unknown["told"]
+
+
+def test_a_grey_image_gets_the_channels_of_the_model_and_other_files_are_counted(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    (tmp_path / "new").mkdir()
+    Image.new("L", (2, 2), 200).save(tmp_path / "new/a.png")
+    (tmp_path / "new/b.heic").touch()
+    found = asked(capsys, result(tmp_path, Inputs((3, 2, 2), (100.0,), (10.0,), classes=("dark", "light"))), tmp_path / "new")
+    assert found["answers"][0]["answer"] == "light" and "1 file (b.heic)" in found["notes"][0]
