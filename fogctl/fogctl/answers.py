@@ -66,7 +66,9 @@ def _asked(place: Path, model: LoadedModel, source: str) -> Asked:
                 f"{place} has an input of shape {list(tensor.shape)}, but {source or 'the model'} takes one or more samples of shape {shape}"
             )
         return _finite(place, Asked(for_torch(place, tensor_array(tensor).copy()), (), order=features))
-    columns = Columns(model.card.label, features, numbers=not model.classes, by_place=bool(model.card.version1))
+    columns = Columns(
+        model.card.label, features, numbers=not model.classes, by_place=bool(model.card.version1), windows=(inputs and inputs.windows) or None
+    )
     if model.card.version1 and model.card.model.get("name") == "mlp" and len(shape) == 1:  # the weights give only the number of values
         asked = load_asked(place, columns, shape)
         if asked.x[0].size == shape[0]:

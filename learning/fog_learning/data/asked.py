@@ -20,6 +20,7 @@ from fog_learning.data.ids import found_ids
 from fog_learning.data.images import IMAGE_SUFFIXES, asked_images
 from fog_learning.data.labels import Labels
 from fog_learning.data.npz import asked_arrays
+from fog_learning.data.windows import asked_windows, series_files
 from fog_learning.tables import SUFFIXES
 
 if TYPE_CHECKING:
@@ -39,6 +40,8 @@ def load_asked(place: Path, columns: Columns, shape: tuple[int, ...], inputs: Se
     suffix = place.suffix.lower()
     images = place.is_dir() or suffix in IMAGE_SUFFIXES
     try:
+        if columns.windows is not None and (files := series_files(place)):
+            return asked_windows(files, columns, shape)
         if not images and suffix == ".json":
             return asked_values(place, *json_rows(place, columns.features), columns, shape, inputs)
         if not images and suffix in SUFFIXES:

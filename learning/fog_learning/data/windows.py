@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -12,11 +13,12 @@ import msgspec
 from fog_common.wire.inputs import ColumnKind
 from fog_common.wire.windows import Windowing
 from fog_learning.data.arrays import exact_dtype
+from fog_learning.data.asked_tables import Asked
 from fog_learning.data.base import Columns, DataError, Dataset, Unclear
 from fog_learning.data.by_time import split_by_time
 from fog_learning.data.choice import id_column, label_column, listed, named_places
 from fog_learning.data.labels import Labels, natural, numbered, word
-from fog_learning.data.parts import HOLDOUT, LabelledRows
+from fog_learning.data.parts import HOLDOUT
 from fog_learning.data.series import SEE, Series, moment, series_of
 from fog_learning.data.table_files import table_files
 from fog_learning.data.tables import check_column
@@ -78,17 +80,28 @@ def load_windows(name: str, place: Path, columns: Columns) -> Dataset:
     return Dataset(name, train_x, y[0], test_x, y[1], outputs, class_names=names, windows=how, train_spans=spans, **told)
 
 
-def asked_windows(files: Sequence[Path], columns: Columns) -> tuple[LabelledRows, tuple[str, ...], tuple[str, ...]]:
+def series_files(place: Path) -> tuple[Path, ...]:
+    """Find the tables at a place about which a model of windows is asked; () if it holds arrays, which are windows already."""
+    if place.is_file() and place.suffix.lower() == ".json":
+        with place.open("rb") as file:
+            return (place,) if re.match(rb"[^\[{]*\[?[\s\0]*\{", file.read(4096)) else ()
+    files = table_files(place)
+    return () if files is None else (*files.train, *files.test)
+
+
+def asked_windows(files: Sequence[Path], columns: Columns, shape: tuple[int, ...]) -> Asked:
     """Cut a table as a finished model's was cut. A forecast also gets the last window before each gap and end, whose targets are NaN.
 
     Returns:
-        The windows, the name of each (its group and the time of its last row), and sentences for a person.
+        The windows, each named by its group and the time of its last row.
 
     Raises:
         DataError: The table lacks a column, has another rate, or gives no window.
     """
     how = columns.windows
     assert how is not None
+    if shape != (len(columns.features), how.length):
+        raise DataError(f"the model takes examples of shape {shape}, which are not its windows of {how}; export it again")
     source = _opened(files, columns, how)
     signals = _signals(source, columns.features, columns, how, asked=True)
     starts, ends = signals.series.starts(how.length, how.step, to_the_end=bool(how.forecast))
@@ -97,7 +110,10 @@ def asked_windows(files: Sequence[Path], columns: Columns) -> tuple[LabelledRows
     names = [f"row {row + 1}" if signals.time is None else moment(signals.time, row) for row in last]
     if signals.group is not None:
         names = [f"{signals.group.words[signals.group.values[row]]} {name}" for row, name in zip(last, names, strict=True)]
-    return LabelledRows(signals.where, _cut(signals, starts, how.length, "float64"), _targets(signals, starts, ends, how)), tuple(names), notes
+    asked, y = Asked(_cut(signals, starts, how.length, "float64"), tuple(names), notes=notes), _targets(signals, starts, ends, how)
+    if isinstance(y, Labels):
+        return replace(asked, labels=tuple(y.words[at] for at in y.index.tolist()))
+    return asked if y is None or (y != y).all() else replace(asked, targets=y)
 
 
 # -- columns -------------------------------------------------------------------------------

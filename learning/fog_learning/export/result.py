@@ -72,7 +72,7 @@ def result_model(content: Buffer, card: ModelCard | None = None, write_module: M
         write_scores(writer, scaled, value, inputs.shape, threshold)
     if classes := class_names(msgspec.structs.replace(card, outputs=spec.classes), inputs):
         classes += tuple(map(str, range(len(classes), spec.classes)))  # model.classes may exceed those of the data
-    for key, names in (("classes", classes), ("features", features)):
+    for key, names in (("classes", classes), ("features", features), ("windows", inputs.windows)):
         if names:
             writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(names).decode())
     return BlockModel(writer.proto, writer.borders, flops, writer.block_flops, heads)

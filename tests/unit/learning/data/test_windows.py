@@ -13,9 +13,8 @@ import pytest
 from fog_common.errors import ConfigError
 from fog_common.wire.windows import Windowing
 from fog_learning.data import Columns, DataError, Dataset, load_dataset, windows
+from fog_learning.data.asked import Asked, load_asked
 from fog_learning.data.by_time import split_by_time
-from fog_learning.data.labels import Labels
-from fog_learning.data.windows import asked_windows
 from fog_learning.exits.holdout import exit_split
 from fog_learning.job.reading import job_from
 
@@ -36,15 +35,15 @@ def loaded(place: Path, how: Windowing = HOW, **columns: Any) -> Dataset:
     return load_dataset("log", {"log": str(place)}, {}, Columns(windows=how, **columns))
 
 
-def asked(file: Path, how: Windowing = HOW, **columns: Any) -> Any:
-    return asked_windows([file], Columns(features=("v",), windows=how, **columns))
+def asked(file: Path, how: Windowing = HOW, **columns: Any) -> Asked:
+    return load_asked(file, Columns(features=("v",), windows=how, **columns), (1, 4))
 
 
 def test_windows_cross_neither_a_gap_nor_a_group(tmp_path: Path):
-    rows, names, notes = asked(table(tmp_path, log([0, 1, 2, 3, 4, 5, 7, 8, 9, 10, 20, 21]) + log(range(22, 27), "b", 100)))
+    rows = asked(table(tmp_path, log([0, 1, 2, 3, 4, 5, 7, 8, 9, 10, 20, 21]) + log(range(22, 27), "b", 100)))
     assert rows.x[:, 0].tolist() == [[0, 1, 2, 3], [2, 3, 4, 5], [7, 8, 9, 10], [122, 123, 124, 125]]
-    assert names == ("a 3", "a 5", "a 10", "b 25")
-    assert "4 windows from 17 rows in 2 series with 2 gaps, at a period of 1; 2 rows are in no stretch" in notes[-1]
+    assert rows.names == ("a 3", "a 5", "a 10", "b 25")
+    assert "4 windows from 17 rows in 2 series with 2 gaps, at a period of 1; 2 rows are in no stretch" in rows.notes[-1]
 
 
 def test_shuffled_interleaved_and_repeated_rows_give_the_same_windows(tmp_path: Path):
@@ -59,23 +58,23 @@ def test_shuffled_interleaved_and_repeated_rows_give_the_same_windows(tmp_path: 
 
 
 def test_jitter_is_no_gap_and_the_key_gap_joins_irregular_rows(tmp_path: Path):
-    assert len(asked(table(tmp_path, log([0, 1.2, 1.9, 3.1, 4, 5.1])))[1]) == 2
+    assert len(asked(table(tmp_path, log([0, 1.2, 1.9, 3.1, 4, 5.1]))).names) == 2
     file = table(tmp_path, log([0, 1, 2, 6, 7, 8, 20]))
-    assert asked(file, Windowing(4, 2, "t", gap=4))[1] == ("6", "8")
+    assert asked(file, Windowing(4, 2, "t", gap=4)).names == ("6", "8")
     with pytest.raises(DataError, match="gives no window: one needs 4 rows, and the longest stretch has 3"):
         asked(file)
 
 
 def test_without_a_time_rows_follow_each_other_as_in_the_file(tmp_path: Path):
     file = table(tmp_path, [[0, "ab"[at % 2], at, "up"] for at in range(8)])
-    rows, names, _ = asked(file, Windowing(4, 4, group="unit"))
-    assert rows.x[:, 0].tolist() == [[0, 2, 4, 6], [1, 3, 5, 7]] and names == ("a row 7", "b row 8")
+    rows = asked(file, Windowing(4, 4, group="unit"))
+    assert rows.x[:, 0].tolist() == [[0, 2, 4, 6], [1, 3, 5, 7]] and rows.names == ("a row 7", "b row 8")
 
 
 def test_a_window_has_its_most_frequent_class_and_the_latest_of_equals(tmp_path: Path):
     labels = ["on", "on", "on", "off", "off", "off", "07", "7.0"]
-    y = asked(table(tmp_path, [[at, "a", at, label] for at, label in enumerate(labels)]), Windowing(4, 2, "t", label="label"))[0].y
-    assert isinstance(y, Labels) and [y.words[at] for at in y.index] == ["on", "off", "7"]
+    rows = asked(table(tmp_path, [[at, "a", at, label] for at, label in enumerate(labels)]), Windowing(4, 2, "t", label="label"))
+    assert rows.labels == ("on", "off", "7")
 
 
 def test_a_regression_learns_the_value_in_the_last_row(tmp_path: Path):
@@ -88,9 +87,9 @@ def test_a_forecast_learns_the_next_values_and_is_asked_about_the_last_window_to
     found = loaded(file, Windowing(4, 2, "t", "unit", forecast=2), label="v", numbers=True)
     assert found.classes == 2 and np.array_equal(found.train_y, found.train_x[:, 0, -1:] + [1, 2])
     assert found.train_y.max() < found.test_x.min() and found.test_y.max() == 69
-    rows, names, _ = asked(file, found.windows, numbers=True)
-    assert names[-3:] == ("a 67", "a 69", "a 70") and "a 29" in names
-    assert np.array_equal(rows.y[-3:], [[68, 69], [70, np.nan], [np.nan, np.nan]], equal_nan=True)
+    rows = asked(file, found.windows, numbers=True)
+    assert rows.names[-3:] == ("a 67", "a 69", "a 70") and "a 29" in rows.names
+    assert np.array_equal(rows.targets[-3:], [[68, 69], [70, np.nan], [np.nan, np.nan]], equal_nan=True)
 
 
 def test_a_missing_value_is_refused_or_leaves_a_gap(tmp_path: Path):
@@ -101,7 +100,7 @@ def test_a_missing_value_is_refused_or_leaves_a_gap(tmp_path: Path):
     found = loaded(table(tmp_path, rows), missing="drop")
     every = np.concatenate([found.train_x, found.test_x])[:, 0]
     assert (np.diff(every) == 1).all() and not {5, 12, 20} & set(every.flat)
-    assert asked(table(tmp_path, rows), found.windows)[1][:4] == ("a 3", "a 9", "a 11", "a 16")
+    assert asked(table(tmp_path, rows), found.windows).names[:4] == ("a 3", "a 9", "a 11", "a 16")
 
 
 @pytest.mark.parametrize(
@@ -119,6 +118,14 @@ def test_a_missing_value_is_refused_or_leaves_a_gap(tmp_path: Path):
 def test_a_table_that_gives_no_sound_windows_is_refused(tmp_path: Path, rows: list[list[object]], how: Windowing, message: str):
     with pytest.raises(DataError, match=message):
         loaded(table(tmp_path, rows), how, features=("v",))
+
+
+def test_a_model_takes_a_folder_of_daily_files_and_arrays_that_are_windows_already(tmp_path: Path):
+    table(tmp_path, log(range(3)), name="day-9.csv")
+    table(tmp_path, log(range(3, 6)), name="day-10.csv")
+    assert asked(tmp_path).x[:, 0].tolist() == [[0, 1, 2, 3], [2, 3, 4, 5]]
+    (tmp_path / "one.json").write_text("[[[0, 1, 2, 3]]]")
+    assert asked(tmp_path / "one.json").x.tolist() == [[[0, 1, 2, 3]]]
 
 
 def test_a_model_refuses_rows_at_another_rate(tmp_path: Path):
