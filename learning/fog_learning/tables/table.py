@@ -39,6 +39,6 @@ class Table:
     columns: dict[int, Column]
     """By their places in `TableFiles.names`."""
     where: Callable[[int], str]
-    """Row -> its place for a person, such as 'data.csv, line 11'. It may read the file again."""
+    """Row -> its place for a person, such as 'data.csv, line 11'."""
     notes: tuple[str, ...] = ()
     """Sentences for a person about what was inferred or left out."""

@@ -1,0 +1,51 @@
+"""What the readers of the several file formats have in common."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+Arrow = Any
+"""An array of pyarrow, which has no types."""
+
+
+@dataclass(frozen=True, slots=True)
+class Batch:
+    """Some rows of a file."""
+
+    lines: Sequence[int]
+    """The line or row on which each begins."""
+    columns: list[Arrow]
+    """Of text; or of float64, for a column that was asked for as numbers."""
+
+
+@dataclass(slots=True)
+class Findings:
+    """What one reading of a file has noticed."""
+
+    left_out: Counter[str] = field(default_factory=Counter)
+    notes: list[str] = field(default_factory=list)
+    open_end: bool = False
+    """The last row has no line end."""
+
+
+class Source:
+    """One file, of which the beginning has been read."""
+
+    where: str
+    names: tuple[str, ...]
+    has_header: bool = True
+    numbers: Collection[int] = ()
+    """Places of the columns that are worth trying as plain numbers."""
+    decimal: str | None = "."
+    """The decimal mark of a number such as `1,500`; None if nothing shows it."""
+    plain_decimal: str = "."
+    """The decimal mark of the columns in `numbers`."""
+    notes: tuple[str, ...] = ()
+    unit: str = "line"
+
+    def batches(self, places: Sequence[int], numbers: Collection[int], findings: Findings) -> Iterator[Batch]:
+        """The columns at these places. Those that are in `numbers` when a batch is made may come as float64."""
+        raise NotImplementedError
