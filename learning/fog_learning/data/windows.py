@@ -98,6 +98,8 @@ def asked_windows(files: Sequence[Path], columns: Columns, shape: tuple[int, ...
     Raises:
         DataError: The table lacks a column, has another rate, or gives no window.
     """
+    import numpy as np
+
     how = columns.windows
     assert how is not None
     if shape != (len(columns.features), how.length):
@@ -113,7 +115,7 @@ def asked_windows(files: Sequence[Path], columns: Columns, shape: tuple[int, ...
     asked, y = Asked(_cut(signals, starts, how.length, "float64"), tuple(names), notes=notes), _targets(signals, starts, ends, how)
     if isinstance(y, Labels):
         return replace(asked, labels=tuple(y.words[at] for at in y.index.tolist()))
-    return asked if y is None or (y != y).all() else replace(asked, targets=y)
+    return asked if y is None or np.isnan(y).all() else replace(asked, targets=y)
 
 
 # -- columns -------------------------------------------------------------------------------
