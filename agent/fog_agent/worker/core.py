@@ -141,7 +141,7 @@ class WorkerCore:
         if not self._warrant.believes(now, desired):
             self.phase, self._urgent = PHASES.get((self.phase, "doubted"), self.phase), True
             return
-        self.desired = desired
+        self.desired = desired = self._warrant.opened(desired)
         self.figures.roles |= {peer.task: peer.role for peer in desired.placement.tasks if peer.node == self.setup.node}
         self._live = any(peer.node == self.setup.node and peer.incarnation == self.setup.incarnation for peer in desired.placement.tasks)
         self._named |= self._live
@@ -393,7 +393,7 @@ class WorkerCore:
             waited_s=waited_s,
             retry_s=retry_s,
             classes=classes,
-            examples=hosting.disclosed(backend.examples, self.setup, self.desired) if backend and not self._live else None,
+            examples=self._warrant.sealed(hosting.disclosed(backend.examples, self.setup, self.desired)) if backend and not self._live else None,
             blocks=backend.blocks if backend else (),
             weights=backend.weights if backend else "",
             layout=backend.layout if backend else "",

@@ -5,14 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from msgspec import UNSET
+from msgspec.structs import replace
+
 from fog_agent.worker.frames import WorkerSetup
 from fog_common.errors import ConfigError, FogError, WireError
 from fog_common.identity.roles import Keys
 from fog_common.program.version import VERSION
 from fog_common.sealing.grants import WRAPPING, check_grant, digest_of, terms_of
 from fog_common.sealing.sealer import Sealer, job_key
+from fog_common.sealing.vocabulary import KEY_WRAPPING, opened_inputs, sealed_examples
 from fog_common.wire import topics
 from fog_common.wire.grant import KeyGrant
+from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_common.wire.messages import DesiredJob
 from fog_common.wire.versions import SEALS_SINCE
 
@@ -43,6 +48,10 @@ class Warrant:
         """(wrapped key, cipher) that the sealer has."""
         self._keys: Keys | None = None
         self._digested: tuple[tuple[object, ...], bytes] = ((), b"")
+        self._opened: tuple[Inputs | None, Inputs | None] = (None, None)
+        """(as told, with the words)"""
+        self._sealed: tuple[object, ExampleSet | None] = (None, None)
+        """((examples, coordinator's certificate), sealed for it)"""
 
     def believes(self, now: float, table: DesiredJob) -> bool:
         """Whether the worker may act on the table; if so, its key is the sealer's, unless the table may be older than this worker."""
@@ -80,4 +89,19 @@ class Warrant:
         if key is not None and (self.sealer.has_key or grant.challenge == self.challenge):  # later tables are ordered by their views
             self.sealer.use(key, grant.cipher, now + EARLIER_S)
             self._taken = (grant.wrapped, grant.cipher)
+        if table.inputs is not None and table.inputs.vocabulary is not UNSET and table.inputs != self._opened[0]:
+            self._opened = table.inputs, opened_inputs(keys.primitives, keys.unwrap(grant.vocabulary_key or b"", KEY_WRAPPING), table.inputs)
         self._keys = keys
+
+    def opened(self, table: DesiredJob) -> DesiredJob:
+        """A table that was believed, with its vocabulary in the clear."""
+        return replace(table, inputs=self._opened[1]) if table.inputs is not None and table.inputs == self._opened[0] else table
+
+    def sealed(self, examples: ExampleSet | None) -> ExampleSet | None:
+        """The examples as a heartbeat may carry them: in a sealed job only the coordinator can read their words."""
+        table, keys = self._believed, self._keys
+        if examples is None or table is None or table.grant is None or keys is None or all(each.kind != "word" for each in examples.columns or ()):
+            return examples
+        if (told := (examples, table.grant.certificate)) != self._sealed[0]:
+            self._sealed = told, sealed_examples(keys, keys.holder(table.grant.certificate), (table.job, table.submitted_at), examples)
+        return self._sealed[1]

@@ -22,7 +22,7 @@ from typing import Final, TypeVar
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_common.errors import ConfigError
+from fog_common.errors import ConfigError, WireError
 from fog_common.runtime.machine import Peer
 from fog_common.wire.api.states import CANCELLED, ENDED, PAUSED, PREPARING, RUNNING, UNKNOWN
 from fog_common.wire.held import JobEnd, Pause
@@ -32,6 +32,7 @@ from fog_coordinator.lifecycle.admission import mark_heirs, unadmitted
 from fog_coordinator.lifecycle.alike import agree
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.lifecycle.pausing import halt, resume
+from fog_coordinator.lifecycle.vocabulary import note_layout
 from fog_coordinator.placement.eligible import role_needs
 from fog_coordinator.placement.free import free_tasks
 from fog_coordinator.serving.adopted import adopt_cuts, adopted_serving
@@ -275,6 +276,11 @@ class Adoption:
         except ConfigError as error:
             _note(self.strange, name, f"this version cannot read its job file: {error}")
             return
+        try:
+            table = replace(table, inputs=docket.desk.keys.opened(table))
+        except WireError:
+            _note(self.strange, name, "its vocabulary was sealed by a coordinator with another key")
+            return
         self.strange.pop(name, None)
         self._part_since.pop(name, None)
         entry, idle = docket.book.get(name), self._is_idle(table)
@@ -296,6 +302,7 @@ class Adoption:
             if other.online and name in other.workers:
                 note_saves(entry, other.node, None, other.workers[name])
         agree(job, docket.registry)
+        note_layout(entry)
         docket.desk.forget_tables(job)
         docket.index(now, job)
         docket.write(job)

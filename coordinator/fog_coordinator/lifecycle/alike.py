@@ -19,6 +19,7 @@ from fog_coordinator.lifecycle.learners import agree_on_learner, misfit_learner,
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.troubles import listed
+from fog_learning.data.columns import kinds_of
 from fog_learning.data.scaling import drowned, inputs_of
 from fog_learning.job.sections import Data
 
@@ -42,8 +43,18 @@ def agree(job: Job, registry: Registry) -> None:
     for _, worker in _workers(job, registry):
         job.classes, job.weights = job.classes or worker.classes, job.weights or worker.weights
     job.layout = job.layout or _layout({name: worker.layout for name, worker in _workers(job, registry)}, root.node if root is not None else "")
-    if job.inputs is None and (sets := _sets(job, registry)):
-        job.inputs = _inputs(job, sets)
+    if job.inputs is None and (sets := _sets(job, registry)) and not any(each.columns for each in sets.get("", {}).values()):
+        job.inputs = _inputs(job, sets)  # those with columns need a vocabulary: see lifecycle.vocabulary
+
+
+def own_examples(job: Job, registry: Registry) -> dict[str, ExampleSet]:
+    """Node -> what it has told of the job's `data.name`."""
+    return _sets(job, registry).get("", {})
+
+
+def raw_inputs(job: Job, registry: Registry) -> Inputs:
+    """The job's inputs without a vocabulary. ConfigError as of `_inputs`."""
+    return _inputs(job, _sets(job, registry))
 
 
 def _inputs(job: Job, sets: Mapping[str, Mapping[str, ExampleSet]]) -> Inputs:
@@ -112,8 +123,10 @@ def _misfit_examples(examples: ExampleSet, inputs: Inputs) -> str:
     same = inputs.of(examples.data)
     if same is None:
         return f"its data set {examples.data} is not one that the job uses; restart its agent"
-    if (examples.shape, examples.features) == (same.shape, same.features):
-        return ""
+    if (examples.shape, examples.features) == (same.raw_shape, same.features):
+        kinds = zip(same.features, kinds_of(examples), kinds_of(same), strict=False)
+        other = (f"its column {name} holds {own}s, but that of the job holds {common}s" for name, own, common in kinds if own != common)
+        return next((f"{text}; correct its files and restart its agent" for text in other), "")
     own, common = _formed(examples, same), _formed(same, examples)
     return f"its examples have {own}, but those of the job have {common}; give it the same columns and restart its agent"
 
@@ -138,6 +151,11 @@ def _unequal_forms(data: str, examples: Mapping[str, ExampleSet]) -> str:
         every = [examples[nodes[0]] for nodes in forms]
         groups = "; ".join(f"{_have(nodes)} {_formed(examples[nodes[0]], *every)}" for nodes in forms)
         return f"the nodes' examples differ: {groups}; give every node the same columns, or choose common ones with data.features"
+    kinds = {name: dict(zip(each.features, kinds_of(each), strict=False)) for name, each in examples.items()}
+    for column in examples[forms[0][0]].features if any(each.columns for each in examples.values()) else ():
+        if len(alike := _alike({name: own.get(column) for name, own in kinds.items()})) > 1:
+            groups = "; ".join(f"{_have(nodes)} {kinds[nodes[0]].get(column)}s" for nodes in alike)
+            return f"column {column} is not of one kind on all nodes: {groups}; name its kind in data.kinds, or leave it out with data.ignore"
     usual = _alike({name: each.shift for name, each in examples.items()})
     if len(usual) > 1:
         groups = "; ".join(f"{_have(nodes)} {'bytes' if examples[nodes[0]].shift else 'other values'}" for nodes in usual)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from itertools import chain
 
+from fog_common.errors import ConfigError
 from fog_common.wire.api.states import FAILED, PLACED, PREPARING, RUNNING
 from fog_common.wire.types import FEW
 from fog_coordinator.lifecycle import admission
@@ -14,6 +15,7 @@ from fog_coordinator.lifecycle.frozen import agree_on_base
 from fog_coordinator.lifecycle.pausing import go_on
 from fog_coordinator.lifecycle.preflight import deserted, missing, preflight
 from fog_coordinator.lifecycle.replan import replan
+from fog_coordinator.lifecycle.vocabulary import encoded_inputs, note_layout
 from fog_coordinator.moves.view import settle
 from fog_coordinator.placement.eligible import occupied
 from fog_coordinator.serving.life import admit_services, begin_service
@@ -73,6 +75,12 @@ class Settling:
         node = self._docket.registry.get(name)
         return node is not None and node.leaving
 
+    def _refuse(self, now: float, entry: Entry, problems: list[str]) -> bool:
+        """End a job that cannot begin; returns False, as `_preflight` does then."""
+        entry.job.problems, entry.job.refused = [cut(text) for text in problems[:FEW]], True
+        self._docket.end(now, entry.job, FAILED, "; ".join(problems))
+        return False
+
     def _preflight(self, now: float, entry: Entry) -> bool:
         """False if the job ended here."""
         job, docket = entry.job, self._docket
@@ -83,18 +91,21 @@ class Settling:
             return True
         pending, problems = preflight(job, self._docket.registry)
         if problems and not any(item.online for item in pending):
-            job.problems, job.refused = [cut(text) for text in problems[:FEW]], True
-            docket.end(now, job, FAILED, "; ".join(problems))
-            return False
+            return self._refuse(now, entry, problems)
         without = missing(now, job, entry.file, pending, docket.rules)
         if without is not None and not problems:
             taken = occupied(self._docket.book.jobs, self._docket.rules, but=job.id)
             if text := replan(job, entry.file, entry.method, self._docket.registry, taken):
                 docket.raise_view(now, job, text)  # the workers' job file has changed, if not their table
                 return True
+            try:
+                job.inputs = job.inputs or encoded_inputs(job, docket.registry, docket.credentials.keys)
+            except ConfigError as error:
+                return self._refuse(now, entry, [str(error)])
             job.state, job.since, job.started_at, job.why = RUNNING, now, now, ""
             job.ends = {}
             agree(job, self._docket.registry)
+            note_layout(entry)
             if (text := agree_on_base(job, docket.registry)) and not entry.method.shared(plan_of(entry.file)[1]):
                 docket.log(now, job, text)  # with `method.layers` the base decides nothing about what travels
             for text in lost_columns(job, self._docket.registry):

@@ -159,7 +159,8 @@ class Desk:
             if entry.job.state in PLACED or node not in self._paused.get(name, ()):
                 continue
             if name not in self._paused_tables:
-                self._paused_tables[name] = PausedTables(entry, self._cut(entry.job, None, None), self.seal, self._rules.inline_rows)
+                excerpts, inputs = self._cut(entry.job, None, None), self.keys.told_inputs(entry.job)
+                self._paused_tables[name] = PausedTables(entry, excerpts, self.seal, self._rules.inline_rows, inputs)
             tables.append(self._paused_tables[name].of(node))
         return [table for table in tables if table is not None]
 
@@ -303,7 +304,7 @@ class Desk:
             stale=job.stale.get(node, 0),
             history_seen=history.seen if root is not None and root.node == node else history.newest,
             age_s=job.age_s(now),
-            inputs=job.inputs,
+            inputs=self.keys.told_inputs(job),
             submitted_at=job.submitted_at,
             light=job.is_light(node, [peer.role for peer in tables.own(node)]),
             payload_bytes=self._lengths[job.id],

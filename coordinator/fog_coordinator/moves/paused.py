@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.states import PAUSED
 from fog_common.wire.held import Pause
+from fog_common.wire.inputs import Inputs
 from fog_common.wire.messages import DesiredJob
 from fog_common.wire.table_delta import header
 from fog_coordinator.moves.excerpts import Excerpts
@@ -17,7 +18,9 @@ from fog_coordinator.state.seal import Seal
 class PausedTables:
     """Of one job, as its row in the journal is now. They carry no key, also if the job is sealed."""
 
-    def __init__(self, entry: Entry, excerpts: Excerpts, seal: Seal, inline_rows: int) -> None:
+    def __init__(self, entry: Entry, excerpts: Excerpts, seal: Seal, inline_rows: int, inputs: Inputs | None) -> None:
+        """inputs: of the job, as its nodes are told them."""
+        self._inputs = inputs
         job = self._job = entry.job
         self._excerpts, self._seal, self._inline_rows = excerpts, seal, inline_rows
         self._short = Pause(entry.last_round, job.why if job.state == PAUSED else "", job.sealed, job.age_s(job.since))
@@ -36,7 +39,7 @@ class PausedTables:
                 job=job.id,
                 spec=job.told_spec,
                 placement=excerpt.placement,
-                inputs=job.inputs,
+                inputs=self._inputs,
                 submitted_at=job.submitted_at,
                 user=job.user,
                 files=job.files,

@@ -7,11 +7,13 @@ from typing import Final
 import msgspec
 
 from fog_common.errors import ConfigError, Refused
+from fog_common.sealing.vocabulary import words_of
 from fog_common.wire.api.jobs import JobNow, Submitted
 from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, FINISHED, PAUSED
 from fog_common.wire.api.verbs import (
     SubmitJob,
 )
+from fog_common.wire.inputs import Inputs
 from fog_coordinator.core import Core
 from fog_coordinator.lifecycle.pinning import pin, unpinned
 from fog_coordinator.models.projects import check_files
@@ -67,6 +69,8 @@ def submit(core: Core, now: float, user: str, id: str, question: SubmitJob) -> S
     job.heed(file, method)
     if method.gives_exports and job.pinned is not None and (version := core.models.get(*job.pinned)) is not None:
         check_owner(core, user, version.ref, version.user)
+        if version.card is not None and version.card.inputs is not None and any(words_of(inputs := version.card.inputs)):
+            job.inputs = Inputs(inputs.shape, columns=inputs.columns)  # the way on which the words reach the node sealed
     earlier = core.book.get(job.id)
     if earlier is not None:
         core.remove_job(now, earlier.job)

@@ -6,9 +6,13 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from typing import Final
 
+from msgspec.structs import replace
+
 from fog_common.errors import Refused, WireError
 from fog_common.identity.calls import StampedReply, is_signed_by, sealed_reply
 from fog_common.identity.roles import Holder
+from fog_common.wire.api.jobs import JobResult
+from fog_common.wire.api.models import ModelDetails
 from fog_common.wire.api.verbs import QUESTIONS, OpenFile
 from fog_common.wire.clocks import utc
 from fog_common.wire.messages import Reply, Request
@@ -16,6 +20,7 @@ from fog_common.wire.proofs import CoordinatorStamp
 from fog_common.wire.versions import SEALS_SINCE
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.wall import WallClock
+from fog_learning.models.card import without_words
 
 FRESH_S: Final = 300.0
 """Age of its stamp up to which a request counts."""
@@ -77,7 +82,7 @@ class Callers:
         """The reply as it travels."""
         call, keys = self._calls.get((user, reply.id)), self._credentials.keys
         if call is None or keys is None or reply.parcel is not None:
-            return reply
+            return _without_words(reply) if self._credentials.seals else reply
         reply = sealed_reply(keys, call.operator, session, reply.id, StampedReply(self._stamp, reply))
         if call.changes:
             call.reply = reply
@@ -86,6 +91,16 @@ class Callers:
     @property
     def _stamp(self) -> CoordinatorStamp:
         return CoordinatorStamp(self._nonce, self._now)
+
+
+def _without_words(reply: Reply) -> Reply:
+    """A reply that the broker can read carries no vocabulary."""
+    body = reply.body
+    if isinstance(body, JobResult) and body.model is not None:
+        return replace(reply, body=replace(body, model=without_words(body.model)))
+    if isinstance(body, ModelDetails) and body.version.card is not None:
+        return replace(reply, body=replace(body, version=replace(body.version, card=without_words(body.version.card))))
+    return reply
 
 
 def _refusal(request: Request, why: str, user: str) -> Reply:

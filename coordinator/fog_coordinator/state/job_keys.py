@@ -9,16 +9,20 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
+from fog_common.errors import WireError
 from fog_common.identity.roles import Holder, Keys
 from fog_common.ids import COORDINATOR
 from fog_common.sealing.cipher import CipherName, cipher_for
 from fog_common.sealing.grants import USER_WRAPPING, WRAPPING, statement
 from fog_common.sealing.sealer import FrameKey, Sealer, job_key, user_key
+from fog_common.sealing.vocabulary import KEY_WRAPPING, opened_inputs, sealed_inputs, vocabulary_key, with_words, words_of
 from fog_common.wire import topics
 from fog_common.wire.api.inference import IngressKey
 from fog_common.wire.grant import KeyGrant
+from fog_common.wire.inputs import Inputs
 from fog_common.wire.messages import DesiredJob
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
@@ -39,6 +43,8 @@ class KeyEpoch:
     members: dict[str, Holder] = field(default_factory=dict)
     wrapped: dict[str, bytes] = field(default_factory=dict)
     """Member -> the key for it, once it was told."""
+    vocabulary_keys: dict[str, bytes] = field(default_factory=dict)
+    """As `wrapped`, of the key of the job's vocabulary."""
     told_view: int = -1
     """Newest view of the job under which a member was told."""
 
@@ -79,7 +85,25 @@ class JobKeys:
         if node not in epoch.wrapped:
             epoch.wrapped[node] = self._keys.wrap(epoch.key.secret, epoch.members[node], WRAPPING)
         epoch.told_view = job.view
-        return KeyGrant(epoch.cipher, epoch.wrapped[node], self._keys.certificate, challenge)
+        if node not in epoch.vocabulary_keys and job.inputs is not None and any(words_of(job.inputs)):
+            epoch.vocabulary_keys[node] = self._keys.wrap(vocabulary_key(self._keys, (job.id, job.submitted_at)), epoch.members[node], KEY_WRAPPING)
+        return KeyGrant(epoch.cipher, epoch.wrapped[node], self._keys.certificate, challenge, vocabulary_key=epoch.vocabulary_keys.get(node, UNSET))
+
+    def told_inputs(self, job: Job) -> Inputs | None:
+        """The job's inputs for its tables, in which the words of a sealed job are encrypted."""
+        if not job.sealed or job.inputs is None or not any(words_of(job.inputs)):
+            return job.inputs
+        if self._keys is None:
+            return with_words(job.inputs, None)
+        return sealed_inputs(self._keys.primitives, vocabulary_key(self._keys, (job.id, job.submitted_at)), job.inputs)
+
+    def opened(self, table: DesiredJob) -> Inputs | None:
+        """Undo `told_inputs`. WireError unless a coordinator with this private key has made the table."""
+        if table.inputs is None or table.inputs.vocabulary is UNSET:
+            return table.inputs
+        if self._keys is None:
+            raise WireError("the coordinator has no identity", "wrong_seal")
+        return opened_inputs(self._keys.primitives, vocabulary_key(self._keys, (table.job, table.submitted_at)), table.inputs)
 
     def signed(self, table: DesiredJob, digest: bytes, node: str, grant: KeyGrant) -> KeyGrant:
         """digest: of the table's terms."""

@@ -101,7 +101,9 @@ class ExportBackend:
         return Speed()
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
-        """The one task has all rows of its node."""
+        """The one task has all rows of its node. The inputs bring the words, which the card in the job file lacks."""
+        if inputs is not None and self.card.inputs is not None:
+            self.card = replace(self.card, inputs=replace(self.card.inputs, columns=inputs.columns))
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
         result: OpResult = function_of(self._method.op(op).function)(self, task, inputs, numbers)

@@ -14,8 +14,9 @@ from fog_common.wire.inputs import Inputs
 from fog_learning.backend.dense import DenseNetwork
 from fog_learning.backend.device import Device
 from fog_learning.backend.frozen import NO_BASE, FrozenBase, frozen_base, may_have_base
-from fog_learning.backend.outline import model_spec
+from fog_learning.backend.outline import encoded_spec, model_spec
 from fog_learning.backend.stored import fitted, load_weights
+from fog_learning.data.columns import is_widened
 from fog_learning.data.streams import stream
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
@@ -54,6 +55,7 @@ class Models:
         self._allow = tuple(allow)
         self._files, self._env = dict(files or {}), env or {}
         self._spec: ModelSpec | None = None
+        self._widened: Inputs | None = None
         self._modules: dict[tuple[int, int | None], nn.Module] = {}
         self._tensors: dict[nn.Module, ModuleTensors] = {}
         self._first: Weights | None = None
@@ -70,7 +72,7 @@ class Models:
     def spec(self) -> ModelSpec:
         """Of the job's model on the job's data, as its first plain view has it. ConfigError or Refused."""
         if self._spec is None:
-            self._spec = model_spec(self._job, self._shape, self._allow)
+            self._spec = encoded_spec(self._job, model_spec(self._job, self._shape, self._allow), self._widened)
         return self._spec
 
     def branch(self, slot: int, first: int) -> ModelSpec:
@@ -149,6 +151,11 @@ class Models:
     def use(self, inputs: Inputs) -> None:
         """Leave the frozen base out of all weights from now on, if the job's inputs name it."""
         self.omitted = self.base.omitted(inputs) if inputs.frozen else frozenset()
+
+    def widen(self, inputs: Inputs) -> None:
+        """Build the model anew if the job's columns give more numbers than the raw row with which the preflight has tried it."""
+        if is_widened(inputs) and self._widened is None:
+            self._widened, self._spec, self._first, self._modules, self._tensors = inputs, None, None, {}, {}
 
     def tensors(self, module: nn.Module) -> ModuleTensors:
         """Those of the zoo's modules are looked up once; a user's own module may replace its tensors at any time."""

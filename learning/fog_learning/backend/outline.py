@@ -7,8 +7,10 @@ from typing import Final
 
 from msgspec import UNSET
 
+from fog_common.wire.inputs import Inputs
 from fog_common.wire.tensors import layout
 from fog_learning.data import Columns, Dataset
+from fog_learning.data.columns import is_widened, model_for
 from fog_learning.data.known import known_shape
 from fog_learning.data.public import set_aside, with_named
 from fog_learning.exits.holdout import exit_split
@@ -67,6 +69,11 @@ def model_spec(job: JobFile, shape: Callable[[int], tuple[Shape, int]], allow: S
     if known is None and job.shape_said:
         return resolve_model(job.model, None, 1 if job.regression else None, allow)
     return resolve_model(job.model, *(known or shape(job.data.plain)), allow)
+
+
+def encoded_spec(job: JobFile, raw: ModelSpec, inputs: Inputs | None) -> ModelSpec:
+    """The job's model on the numbers that its columns give. raw: as of `model_spec`."""
+    return resolve_model(model_for(job.model, inputs), None, raw.classes) if is_widened(inputs) else raw
 
 
 def shared_layout(job: JobFile, tensors: Mapping[str, tuple[str, Iterable[int]]]) -> str:

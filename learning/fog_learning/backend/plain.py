@@ -18,7 +18,7 @@ from fog_common.wire.tensors import Buffer
 from fog_learning.backend.arrays import run_plain
 from fog_learning.backend.base import Backend, OpResult, open_backend
 from fog_learning.backend.frozen import NO_BASE, frozen_base, may_have_base, without
-from fog_learning.backend.outline import SAY_SHAPE, job_dataset, method_problems, model_spec, shared_layout
+from fog_learning.backend.outline import SAY_SHAPE, encoded_spec, job_dataset, method_problems, model_spec, shared_layout
 from fog_learning.backend.stored import StoredWeights, fitted, load_weights
 from fog_learning.data import NoData, load_dataset
 from fog_learning.job.groups import GROUP
@@ -113,7 +113,7 @@ class PlainBackend:
     def _first(self) -> Arrays:
         """Of the whole model. Made anew each time, since a job asks once."""
         stored = self._stored
-        drawn = stored.arrays if stored is not None and is_own(self.job.model) else first_weights(self._spec, seed=self.job.seed)
+        drawn = stored.arrays if stored is not None and is_own(self.job.model) else first_weights(self._encoded_spec, seed=self.job.seed)
         state = Arrays.packed({name: (self.dtype_of(name), array.shape) for name, array in drawn.items()})
         for name, array in drawn.items():
             state[name][...] = array
@@ -135,6 +135,10 @@ class PlainBackend:
     @cached_property
     def _spec(self) -> ModelSpec:
         return model_spec(self.job, self._shape, None)
+
+    @property
+    def _encoded_spec(self) -> ModelSpec:
+        return encoded_spec(self.job, self._spec, self._assigned[2])
 
     @cached_property
     def _stored(self) -> StoredWeights | None:

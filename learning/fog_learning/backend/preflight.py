@@ -14,9 +14,11 @@ from msgspec.structs import replace
 from torch import nn
 
 from fog_common.errors import ConfigError, FogError
+from fog_common.sealing.vocabulary import with_words
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import MOST_COUNTED, ExampleSet
 from fog_common.wire.tensors import layout
+from fog_learning.backend.columns import column_problems
 from fog_learning.backend.device import Device
 from fog_learning.backend.frozen import NO_BASE, FrozenBase
 from fog_learning.backend.outline import SAY_SHAPE, method_problems, shared_layout
@@ -181,6 +183,8 @@ def _data_set(backend: TensorBackend, found: Findings, name: str, rows: FileRows
             raise
         hint = "this node needs it only to evaluate the model; set `evaluation: {where: federated}` to leave that to the nodes with data"
         raise DataError(f"{error}; {hint}") from None
+    if dataset.columns and (unfit := column_problems(job, dataset, rows.examples())):
+        return unfit
     spec, problems = backend.models.spec, []
     if not method_of(job).branches and (shapes := unequal(job.data.seen, dataset.input_shape)):
         problems.append(f"data.views: the nodes train one model, so their examples need one shape ({shapes})")
@@ -237,8 +241,10 @@ def _step(backend: TensorBackend, slots: set[int]) -> list[str]:
 
 
 def _told(examples: ExampleSet, data: Data, owns: bool) -> ExampleSet:
-    """The examples without moments that say much of single rows, or are of rows on which nobody trains."""
+    """The examples without moments that say much of single rows, and without moments and words of rows on which nobody trains."""
     moments = examples.moments
+    if data.local and not owns:
+        examples = with_words(examples, None)
     if data.local and moments is not None and (not owns or moments.rows < data.min_rows):
         return replace(examples, moments=None)
     return examples

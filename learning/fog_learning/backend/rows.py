@@ -8,12 +8,15 @@ from typing import Any, Final, Protocol
 
 import numpy as np
 import torch
+from msgspec import UNSET
+from msgspec.structs import replace
 from torch import Tensor
 
 from fog_common.errors import OpError
-from fog_common.wire.inputs import ExampleSet, Inputs, Scale
+from fog_common.wire.inputs import ExampleSet, InputColumn, Inputs, Scale
 from fog_learning.backend.device import Device
 from fog_learning.data import DataError, Dataset, partition
+from fog_learning.data.encoding import encoded_rows, trial_rows
 from fog_learning.data.moments import examples_of
 from fog_learning.data.scaling import inputs_of, own_scale
 from fog_learning.data.streams import stream
@@ -42,6 +45,8 @@ class Examples:
     """(shift, divide) of the targets of a regression."""
     device: torch.device = HOST
     """Where the model is."""
+    raw: Index | None = None
+    """Raw rows (`Dataset.columns`) that wait for the job's vocabulary. Until then x only serves the preflight."""
 
     def __len__(self) -> int:
         return len(self.y)
@@ -144,6 +149,8 @@ class FileRows:
         """(input shape, classes, test rows, why rows have no ids) of the data set."""
         self._examples: ExampleSet | None = None
         self._told: Inputs | None = None
+        self._columns: tuple[InputColumn, ...] = ()
+        """Of the data set as it was last read."""
         self._scales: dict[Hashable, tuple[Tensor, Tensor, tuple[Tensor, Tensor] | None]] = {}
         """Kind of rows -> (shift, divide, targets) as in Examples, which all slots without views share."""
         self._parts: list[Index] | None = None
@@ -192,6 +199,7 @@ class FileRows:
         if self._dataset is None:
             self._dataset = found = self._read()
             self._facts = (found.input_shape, found.classes, len(found.test_y), found.no_ids)
+            self._columns = found.columns
         return self._dataset
 
     def shape(self, slot: int = 0) -> tuple[Shape, int]:
@@ -214,7 +222,11 @@ class FileRows:
         """Scale all rows as the job says."""
         if inputs != self._told:
             self._told, self._scales = inputs, {}
-            self._rows = {key: self._scaled(rows.x, rows.y, key[1]) for key, rows in self._rows.items()}
+            self._rows = {
+                key: self._scaled(rows.x, rows.y, key[1]) if rows.raw is None else self._examples_of(rows.raw, rows.y.numpy(), key[1])
+                for key, rows in self._rows.items()
+                if self._has_columns()
+            }
 
     def assign(self, slots: Collection[int], roster_size: int) -> None:
         """Drop rows of other slots; of all slots if the roster has another size. Views of the test part stay: the root rates with all of them."""
@@ -302,15 +314,29 @@ class FileRows:
         return np.sort(shuffled[held:]), np.sort(shuffled[:held])
 
     def _examples_of(self, x: Index, y: Index, slot: int) -> Examples:
+        if not self._has_columns():
+            raise DataError(
+                f"the columns of data set {self._job.data.name} are not of the kinds with which the job began: either its files have changed, or "
+                "the coordinator is too old for words, booleans, times and data.missing"
+            )
+        raw = x if self._columns and self._told is None else None
+        if self._columns:
+            x = trial_rows(self._columns, x) if self._told is None else encoded_rows(self._told.columns or (), self._columns, x, x.dtype)
         inputs, targets = (torch.from_numpy(part if part.flags.writeable else part.copy()) for part in (x, y))
-        return self._scaled(inputs, targets, slot)
+        examples = self._scaled(inputs, targets, slot)
+        examples.raw = raw
+        return examples
+
+    def _has_columns(self) -> bool:
+        """Whether the rows here have the kinds of columns that the job expects, as far as it has told them."""
+        return self._told is None or [each.kind for each in self._told.columns or ()] == [each.kind for each in self._columns]
 
     def _scaled(self, x: Tensor, y: Tensor, slot: int) -> Examples:
         """slot: whose view the rows are; -1: all views, one after another."""
         kind = (x.dtype, x.dim(), y.dtype, y.dim())
         if (known := self._scales.get(kind)) is not None:
             return Examples(x, y, known[0], known[1], self._device.dtype, known[2], self._device.place)
-        told, job, data = self._told or inputs_of(self._job.data, [self.examples()]), self._device, self._job.data
+        told, job, data = self._told or inputs_of(self._job.data, [replace(self.examples(), columns=UNSET)]), self._device, self._job.data
         scale = Scale(told.shift, told.divide) if told.shift else own_scale(self.examples())
         views = list(data.seen.values()) if slot < 0 and data.views else [data.view(slot)]
         shift, divide = (_columns([view.of(values) for view in views], x, exact(x.dtype, job.dtype)) for values in (scale.shift, scale.divide))

@@ -119,6 +119,8 @@ class TorchBackend:
         """Rows of slots that left are dropped."""
         if inputs is not None:
             self.rows.use(inputs)
+            for models in (self.models, *self._models.values()):
+                models.widen(inputs)
             self.models.use(inputs)
         if roster_size != self.roster_size:
             self.batches.forget()

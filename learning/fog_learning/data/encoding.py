@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import tau
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from fog_common.wire.inputs import PERIODS_S, InputColumn
+from fog_learning.data.columns import UNSCALED
 from fog_learning.tables.table import Column
 
 if TYPE_CHECKING:
     import numpy as np
 
     Array = np.ndarray[Any, Any]
+
+BLOCK_ROWS: Final = 16_384
+"""Rows that are encoded at a time, so that no second copy of all is needed."""
 
 
 def encoded(inputs: Sequence[InputColumn], columns: Sequence[Column]) -> Array:
@@ -35,13 +39,23 @@ def _encoded(wanted: InputColumn, column: Column) -> Array:
     return np.concatenate([wave(values % period * (tau / period)) for period in PERIODS_S for wave in (np.sin, np.cos)], axis=1)
 
 
-def encoded_rows(inputs: Sequence[InputColumn], own: Sequence[InputColumn], x: Array) -> Array:
+def encoded_rows(inputs: Sequence[InputColumn], own: Sequence[InputColumn], x: Array, dtype: Any = "float64") -> Array:
     """As `encoded`, of the raw rows x of a data set whose `Dataset.columns` are `own`; with () all its columns are numbers."""
     import numpy as np
 
-    def column(at: int) -> Column:
+    def column(rows: Array, at: int) -> Column:
         if own and own[at].kind == "word":
-            return Column("word", np.nan_to_num(x[:, at], nan=-1).astype(np.int32), own[at].words)
-        return Column(inputs[at].kind, x[:, at].astype(np.float64))
+            return Column("word", np.nan_to_num(rows[:, at], nan=-1).astype(np.int32), own[at].words)
+        return Column(inputs[at].kind, rows[:, at].astype(np.float64))
 
-    return encoded(inputs, [column(at) for at in range(len(inputs))])
+    numbers = np.empty((len(x), sum(wanted.width for wanted in inputs)), dtype)
+    for first in range(0, len(x), BLOCK_ROWS):
+        numbers[first : first + BLOCK_ROWS] = encoded(inputs, [column(x[first : first + BLOCK_ROWS], at) for at in range(len(inputs))])
+    return numbers
+
+
+def trial_rows(own: Sequence[InputColumn], x: Array) -> Array:
+    """Raw rows with zeros for words, times and missing values, on which the preflight tries a model as wide as they are."""
+    import numpy as np
+
+    return np.where(np.isnan(x) | np.array([column.kind in UNSCALED for column in own]), 0, x)

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from fog_common.wire.inputs import ExampleSet, Moments
+from msgspec.structs import replace
+
+from fog_common.wire.inputs import ExampleSet, Moments, NodeColumn
 from fog_learning.data.base import Dataset
+from fog_learning.data.columns import LEAST_ROWS, UNSCALED
 from fog_learning.job.sections import Data
 
 if TYPE_CHECKING:
@@ -21,9 +24,35 @@ def examples_of(dataset: Dataset, data: Data) -> ExampleSet:
     """Form and numbers of a data set's training part, as far as the job's `data` section needs them for its scale."""
     constant = dataset.scale if data.scale == "shared" else None
     measured = constant is None and data.scale in ("shared", "per_node")
+    if dataset.columns:
+        return _raw_examples(dataset, data, measured or data.missing == "mean")
     found = moments(dataset.train_x if measured else None, dataset.train_y) if measured or dataset.train_y.dtype.kind == "f" else None
     shift, divide = (constant.shift, constant.divide) if constant is not None else ((), ())
     return ExampleSet(dataset.input_shape, dataset.features, dataset.class_names, shift, divide, found)
+
+
+def _raw_examples(dataset: Dataset, data: Data, measured: bool) -> ExampleSet:
+    """As `examples_of`, of a data set with `columns`. Words and times are not measured."""
+    import numpy as np
+
+    columns, means, squares = [], [], []
+    for at, column in enumerate(dataset.columns):
+        values = dataset.train_x[:, at].astype(np.float64)
+        if isinstance(data.missing, float | int) and column.kind not in UNSCALED:
+            values[np.isnan(values)] = data.missing
+        present = values[~np.isnan(values)]
+        counts = np.bincount(present.astype(np.int64)) if column.kind == "word" else np.empty(0)
+        words = tuple(sorted(column.words[place] for place in np.flatnonzero(counts >= LEAST_ROWS)))
+        few = data.local and len(present) < min(len(values), data.min_rows)  # their mean would say much of single rows
+        rows = len(present) if measured and column.kind not in UNSCALED and not few else 0
+        (mean,), (m2,) = _moments(present[:, None]) if rows else ((0.0,), (0.0,))
+        columns.append(NodeColumn(column.kind, rows, words))
+        means.append(mean)
+        squares.append(m2)
+    found = moments(None, dataset.train_y) if measured or dataset.train_y.dtype.kind == "f" else None
+    if found is not None and measured:
+        found = replace(found, mean=tuple(means), m2=tuple(squares))
+    return ExampleSet(dataset.input_shape, dataset.features, dataset.class_names, moments=found, columns=tuple(columns))
 
 
 def moments(x: Array | None, y: Array) -> Moments:

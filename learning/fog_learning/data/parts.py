@@ -11,6 +11,7 @@ from operator import and_
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from fog_common.wire.inputs import InputColumn
 from fog_learning.data.arrays import check_values, divided
 from fog_learning.data.base import Columns, DataError, Dataset, stratified_split
 from fog_learning.data.ids import mixed
@@ -88,6 +89,8 @@ class LabelledRows:
     """int64, each once; None: see `no_ids`."""
     no_ids: str = ""
     """Why the rows have no ids, for a person."""
+    columns: tuple[InputColumn, ...] = ()
+    """As `Dataset.columns`; those of a test part also have the words of the training part."""
 
     def __post_init__(self) -> None:
         if self.x.ndim < 2 or 0 in self.x.shape[1:]:
@@ -95,7 +98,8 @@ class LabelledRows:
         labels = len(self.x) if self.y is None else len(self.y.index if isinstance(self.y, Labels) else self.y)
         if len(self.x) != labels:
             raise DataError(f"{self.where} has {len(self.x)} rows, but {labels} labels")
-        check_values(f"{self.where}: x", self.x)
+        if not self.columns:
+            check_values(f"{self.where}: x", self.x)
 
 
 def assembled(
@@ -132,6 +136,7 @@ def assembled(
         origin=str(place),
         features=features,
         notes=notes,
+        columns=(test or train).columns,
     )
 
 

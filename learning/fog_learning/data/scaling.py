@@ -7,8 +7,11 @@ from functools import reduce
 from math import sqrt
 from typing import Final
 
+from msgspec.structs import replace
+
 from fog_common.errors import ConfigError
-from fog_common.wire.inputs import ExampleSet, Inputs, Moments, Scale
+from fog_common.wire.inputs import ExampleSet, InputColumn, Inputs, Moments, Scale
+from fog_learning.data.columns import UNSCALED, kinds_of
 from fog_learning.job.sections import Data, GivenScale
 
 AS_STORED = Scale((0.0,), (1.0,))
@@ -17,7 +20,10 @@ FLOAT32_STEP: Final = 2.0**-23
 
 
 def inputs_of(data: Data, examples: Iterable[ExampleSet]) -> Inputs:
-    """Inputs of a job whose nodes have these examples, at least one. ConfigError if none of them may tell its moments, and one must."""
+    """Inputs of a job whose nodes have these examples, at least one. ConfigError if none of them may tell its moments, and one must.
+
+    With `columns`, they are the inputs of raw rows, which `fog_learning.data.columns.widened` completes.
+    """
     sets = list(examples)
     first, told = sets[0], [each.moments for each in sets if each.moments is not None]
     total = reduce(merged, told) if told else None
@@ -40,7 +46,31 @@ def inputs_of(data: Data, examples: Iterable[ExampleSet]) -> Inputs:
             scale = scale_of(total)
     targets = target_scale(total) if total is not None else Scale((), ())
     classes = max((each.classes for each in sets), key=len)  # numbers are names, too, and a node may lack the highest ones
-    return Inputs(first.shape, scale.shift, scale.divide, targets.shift, targets.divide, first.features, classes)
+    inputs = Inputs(first.shape, scale.shift, scale.divide, targets.shift, targets.divide, first.features, classes)
+    return _with_columns(inputs, data, sets) if any(each.columns for each in sets) else inputs
+
+
+def _with_columns(inputs: Inputs, data: Data, sets: list[ExampleSet]) -> Inputs:
+    """Add the columns with what fills their gaps. Each column has its own count of values, so its scale is merged by itself."""
+    width = len(inputs.features)
+    if any((len(each.columns or ()), *each.shape) != (width, width) or (each.moments and len(each.moments.mean) not in (0, width)) for each in sets):
+        raise ConfigError("the nodes describe their columns in different ways; give all of them the same version of foglearn")
+    columns, shift, divide = [], [], []
+    for at, (name, kind) in enumerate(zip(inputs.features, kinds_of(sets[0]), strict=True)):
+        told = ((each.columns[at].rows, each.moments) for each in sets if each.columns)
+        parts = [(rows, own.mean[at : at + 1], own.m2[at : at + 1]) for rows, own in told if rows and own is not None and own.mean]
+        if not parts and kind not in UNSCALED and (data.missing == "mean" or data.scale == "shared"):
+            raise ConfigError(
+                f"column {name[:80]} has no mean, because no node has the {data.min_rows if data.local else 1} values of it that it needs to share "
+                "one; lower data.min_rows, or leave the column out with data.ignore"
+            )
+        count, mean, m2 = reduce(lambda one, other: (one[0] + other[0], *_merged(one, other)), parts) if parts else (1, (0.0,), (0.0,))
+        fill = mean[0] if data.missing == "mean" else float(data.missing) if isinstance(data.missing, float | int) else None
+        columns.append(InputColumn(name, kind, fill=None if kind in UNSCALED else fill))
+        shift += mean
+        divide += _standard(mean, m2, count).divide
+    inputs = replace(inputs, columns=tuple(columns))
+    return replace(inputs, shift=tuple(shift), divide=tuple(divide)) if data.scale == "shared" else inputs
 
 
 def drowned(examples: ExampleSet, inputs: Inputs) -> tuple[str, ...]:

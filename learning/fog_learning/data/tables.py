@@ -7,13 +7,15 @@ rows of them. The columns of the features become x in `feature_matrix`.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fog_common.wire.inputs import ColumnKind
+from fog_common.wire.inputs import ColumnKind, InputColumn
 from fog_learning.data.arrays import MOST, exact_dtype, holds, unusable
 from fog_learning.data.base import Columns, DataError, Dataset, Unclear
-from fog_learning.data.choice import LABEL_COLUMNS, Choice, all_places, choose, id_column, listed, named_places
+from fog_learning.data.choice import LABEL_COLUMNS, Choice, all_places, choose, listed, named_places
+from fog_learning.data.features import check_complete, complete_rows, kinds_note, own_columns, raw_matrix
 from fog_learning.data.ids import found_ids
 from fog_learning.data.labels import Labels, word
 from fog_learning.data.parts import LabelledRows, assembled
@@ -33,19 +35,29 @@ def load_csv(name: str, place: Path, columns: Columns) -> Dataset | None:
         return None
     source = opened(files.train, columns)
     choice = choose(files.train[0], source.names, columns)
-    table = read_chosen(source, choice, columns)
-    notes = [*files.notes, *table.notes, *choice.notes]
-    train, test = labelled(source, table, choice, columns), None
+    if unknown := [column for column, _ in columns.kinds if column not in choice.features]:
+        raise DataError(f"{files.train[0]} has no feature {listed(unknown)}, which data.kinds names (features: {listed(choice.features)})")
+    (train, read), test = _part(source, choice, columns), None
+    notes = [*files.notes, *read, *kinds_note(train.columns), *choice.notes]
     if files.test:
         source = opened(files.test, columns)
         other = choose(files.test[0], source.names, columns)
         if list(other.features) != list(choice.features):
             ours, theirs = listed(choice.features), listed(other.features)
             raise DataError(f"{files.test[0]} has the features {theirs}, but {files.train[0].name} {ours}; set data.features or data.ignore")
-        table = read_chosen(source, other, columns)
-        notes += table.notes
-        test = labelled(source, table, other, columns, train.x.dtype.name)
+        kinds = tuple((column.name, column.kind) for column in train.columns or map(InputColumn, choice.features))
+        test, read = _part(source, other, replace(columns, kinds=kinds), train)
+        notes += read
     return assembled(name, place, train, test, features=tuple(choice.features), notes=tuple(notes))
+
+
+def _part(source: TableFiles, choice: Choice, columns: Columns, train: LabelledRows | None = None) -> tuple[LabelledRows, tuple[str, ...]]:
+    """(rows, notes) of the training part, or of the test part that goes with `train`."""
+    table = read_chosen(source, choice, columns)
+    if columns.missing == "drop":
+        table = complete_rows(source.files[0], table, [at for at in (*choice.features.values(), choice.label) if at is not None])
+    own = own_columns(table, choice.features, columns, train.columns if train else ())
+    return labelled(source, table, choice, columns, train.x.dtype.name if train else "", own), table.notes
 
 
 def opened(files: Sequence[Path], columns: Columns) -> TableFiles:
@@ -55,7 +67,8 @@ def opened(files: Sequence[Path], columns: Columns) -> TableFiles:
 
 def read_chosen(source: TableFiles, choice: Choice, columns: Columns) -> Table:
     """Read the features as the kinds that their values have, ids as words, and the label as words or numbers. DataError without rows."""
-    kinds: dict[int, ColumnKind | None] = dict.fromkeys(choice.features.values())
+    named = dict(columns.kinds)
+    kinds: dict[int, ColumnKind | None] = {at: named.get(name) for name, at in choice.features.items()}
     if choice.id is not None:
         kinds[choice.id] = "word"
     if choice.label is not None:
@@ -66,14 +79,15 @@ def read_chosen(source: TableFiles, choice: Choice, columns: Columns) -> Table:
     return table
 
 
-def labelled(source: TableFiles, table: Table, choice: Choice, columns: Columns, dtype: str = "") -> LabelledRows:
-    """Make rows of what `read_chosen` gave. It takes the features out of `table`; `dtype` is as for `feature_matrix`."""
+def labelled(source: TableFiles, table: Table, choice: Choice, columns: Columns, dtype: str = "", own: tuple[InputColumn, ...] = ()) -> LabelledRows:
+    """Make rows of what `read_chosen` gave. It takes the features out of `table`. dtype: as for `feature_matrix`. own: as `Dataset.columns`."""
     where = source.files[0] if len(source.files) == 1 else source.files[0].parent
     y = None if choice.label is None else labels_of(table, choice.label, source.names[choice.label])
     ids, no_ids = None, f"{where} has no column id; set data.id if it has another name"
     if choice.id is not None:
         ids, no_ids = found_ids(where, texts_of(table.columns[choice.id]), named=columns.id is not None)
-    return LabelledRows(where, feature_matrix(table, choice.features, dtype), y, ids=ids, no_ids=no_ids)
+    x = raw_matrix(table, choice.features, own, columns, dtype) if own else feature_matrix(table, choice.features, dtype)
+    return LabelledRows(where, x, y, ids=ids, no_ids=no_ids, columns=own)
 
 
 def feature_matrix(table: Table, features: dict[str, int], dtype: str = "") -> Array:
@@ -89,6 +103,7 @@ def feature_matrix(table: Table, features: dict[str, int], dtype: str = "") -> A
     for name, at in features.items():
         if (kind := table.columns[at].kind) in ("word", "time"):
             raise Unclear(f"{table.where(0)}, column {name}: it holds {kind}s, not numbers; leave the column out with data.ignore")
+        check_complete(table, at, name)
         check_column(table, at, name)
     dtype = dtype or max(exact_dtype(table.columns[at].values[:, None]) for at in features.values())
     x = np.empty((table.rows, len(features)), dtype)
@@ -125,25 +140,6 @@ def labels_of(table: Table, at: int, name: str) -> Labels | Array:
 def texts_of(column: Column) -> tuple[str, ...]:
     """The word of each row; '' for a missing one."""
     return tuple(map((*column.words, "").__getitem__, column.values.tolist()))
-
-
-def asked_table(file: Path, columns: Columns) -> tuple[LabelledRows, tuple[str, ...]]:
-    """(rows of columns.features, in that order, about which a finished model is asked; with their labels if the file has any; ids or ())."""
-    if columns.by_place and not columns.features:
-        return table_by_place(file)[0], ()
-    source = opened([file], columns)
-    named_places(file, source.names)
-    places = all_places(source.names)
-    if not columns.features:
-        raise DataError(f"{file}: the model was not trained on named columns; put the rows into an npz file (array x)")
-    if missing := [column for column in columns.features if column not in places]:
-        raise DataError(f"{file} has no column {listed(missing)}, on which the model was trained (found: {listed(source.names)})")
-    usual = [column for column in places if column.lower() in LABEL_COLUMNS and column not in columns.features]
-    label = columns.label if columns.label in places else usual[0] if len(usual) == 1 else None
-    ids = places.get(id_column(file, places, label or "", columns) or "")
-    choice = Choice(places.get(label or ""), {column: places[column] for column in columns.features}, id=ids)
-    table = read_chosen(source, choice, columns)
-    return labelled(source, table, choice, columns, "float64"), () if ids is None else texts_of(table.columns[ids])
 
 
 def table_by_place(file: Path) -> tuple[LabelledRows, tuple[str, ...], tuple[str, ...]]:

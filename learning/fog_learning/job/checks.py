@@ -35,6 +35,8 @@ def check(job: JobFile) -> None:
         )
     if job.data.scale == "per_node" and not job.data.local:
         raise ConfigError("data.scale: per_node needs nodes that own their data (data.local: true); the parts of one data set have one scale")
+    if job.data.scale == "per_node" and job.data.missing == "mean":
+        raise ConfigError("data.missing: the mean over all nodes does not go with data.scale: per_node; give a number, or set data.missing: drop")
     if isinstance(job.data.scale, GivenScale) and not (job.data.scale.shift and job.data.scale.divide):
         raise ConfigError("data.scale: shift and divide each need one number, or one per channel or column")
     if job.data.local and job.data.partition != Partition():

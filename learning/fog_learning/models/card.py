@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, WireError
 from fog_common.formats import FORMAT, check_format
+from fog_common.sealing.vocabulary import with_words
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD, FORMAT_KEY, ModelCard, Version1Data
 from fog_common.wire.inputs import Inputs, Scale
@@ -167,11 +168,17 @@ def needs_float64(scale: Inputs | Scale) -> bool:
     return any(abs(shift) / LARGEST_OFFSET > abs(divide) for shift, divide in columns)
 
 
+def without_words(card: ModelCard) -> ModelCard:
+    """The card as it may travel unsealed."""
+    return replace(card, inputs=card.inputs and with_words(card.inputs, None))
+
+
 def card_for(card: ModelCard, node: str) -> ModelCard:
     """The card as a node that exports the model gets it: one made-up scale, which needs the same type of input, stands for those of the others.
 
-    A model over several sources keeps all scales, since they are a part of its graph.
+    A model over several sources keeps all scales, since they are a part of its graph. The words are left out, since a job file is not sealed.
     """
+    card = without_words(card)
     if card.sources or not card.scales:
         return card
     others = Scale((2 * LARGEST_OFFSET if any(map(needs_float64, card.scales.values())) else 0.0,), (1.0,))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Collection, Mapping
 from pathlib import Path
+from typing import Any
 
 import torch
 from msgspec import UNSET
@@ -13,11 +14,12 @@ from torch import Tensor, nn
 from fog_common.errors import ConfigError, Refused, WireError
 from fog_common.program.sizes import read_at_most
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.inputs import Inputs
+from fog_common.wire.inputs import InputColumn, Inputs
 from fog_common.wire.modules import ShippedModule
 from fog_common.wire.tensors import TensorLimits
 from fog_learning.backend.frozen import FrozenBase
 from fog_learning.backend.stored import fitted, load_weights, places
+from fog_learning.data.given import encoded_columns
 from fog_learning.job.weights import local_name
 from fog_learning.models import is_allowed, resolve_model
 from fog_learning.models.build import build
@@ -96,6 +98,8 @@ class LoadedModel(nn.Module):
 
     The model of a job over several sources takes what every source sees, or rows by source: {"camera-1": (B, *shape of camera-1)}. Features of
     a source that is not given count as 0.
+
+    A model of a table also takes raw columns by name, in a dict or a DataFrame. If it has `columns`, a tensor holds rows that are encoded already.
     """
 
     target_shift: Tensor
@@ -108,6 +112,8 @@ class LoadedModel(nn.Module):
         self.shape = inputs.shape
         self.features = inputs.features
         """Names of the columns, in the order in which the model takes them; () for arrays and images."""
+        self.columns = inputs.columns or ()
+        """How each of `features` becomes numbers, of which `shape` counts all; () if they are plain numbers."""
         self.sources = dict(sources)
         """Name -> inputs of each source; {}: the model takes no rows by source."""
         self.classes = class_names(card, inputs)
@@ -115,10 +121,15 @@ class LoadedModel(nn.Module):
         for name, values in (("target_shift", inputs.target_shift), ("target_divide", inputs.target_divide)):
             self.register_buffer(name, torch.tensor(values, dtype=torch.float64))
 
-    def forward(self, rows: Tensor | Mapping[str, Tensor]) -> Tensor:
-        """ValueError for rows of another shape, an unknown source, no source, and unequal numbers of rows."""
+    def forward(self, rows: Tensor | Mapping[str, Any]) -> Tensor:
+        """ValueError for rows of another shape, an unknown source, no source, unequal numbers of rows, and a column or value that does not fit."""
         if not (self.sources or isinstance(rows, Tensor)):
-            raise ValueError("the model has no sources; give it a tensor of rows")
+            if not (self.features and len(self.shape) == 1 and hasattr(rows, "keys")):
+                raise ValueError("the model has no sources; give it a tensor of rows")
+            columns = self.columns or tuple(map(InputColumn, self.features))
+            rows = torch.from_numpy(encoded_columns(columns, rows)).to(self.target_shift.device)
+        elif self.columns and isinstance(rows, Tensor) and tuple(rows.shape[1:]) != self.shape:
+            raise ValueError(f"the model takes its columns by name, in a dict or a DataFrame: {', '.join(self.features)}")
         outputs: Tensor = self.model(self.scaling(rows))
         if not len(self.target_shift):
             return outputs

@@ -1,0 +1,92 @@
+"""Raw rows that a program hands to a model: a mapping of names to columns, or a DataFrame."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, date, datetime, time
+from typing import TYPE_CHECKING, Any, Final
+
+from fog_common.wire.inputs import InputColumn
+from fog_learning.data.encoding import encoded
+from fog_learning.tables.table import Column
+
+if TYPE_CHECKING:
+    import numpy as np
+
+    Array = np.ndarray[Any, Any]
+
+_BOOLEANS: Final = {"true": 1.0, "yes": 1.0, "on": 1.0, "false": 0.0, "no": 0.0, "off": 0.0}
+
+
+def encoded_columns(inputs: Sequence[InputColumn], given: Any) -> Array:
+    """As `encoded`, of the columns that `given` has under the names of `inputs`. ValueError names a column or a value that does not fit."""
+    if lacking := [wanted.name for wanted in inputs if wanted.name not in given]:
+        raise ValueError(f"the rows have no column {', '.join(lacking[:8])}, on which the model was trained")
+    columns = [_column(wanted, given[wanted.name]) for wanted in inputs]
+    if len(lengths := {len(column.values): wanted.name for wanted, column in zip(inputs, columns, strict=True)}) > 1:
+        raise ValueError(f"the columns need the same number of rows ({', '.join(f'{name}: {rows}' for rows, name in lengths.items())})")
+    return encoded(inputs, columns)
+
+
+def _column(wanted: InputColumn, given: Any) -> Column:
+    import numpy as np
+
+    values = np.atleast_1d(np.asarray(given, dtype=None if hasattr(given, "dtype") else object))
+    if values.ndim != 1:
+        raise ValueError(f"column {wanted.name} has shape {values.shape}; give one value for each row")
+    if values.dtype.kind == "M":
+        values = values.astype("datetime64[us]").astype(object)
+    if wanted.kind == "word":
+        words: dict[str, int] = {}
+        places = [-1 if _is_missing(value) else words.setdefault(_word(value), len(words)) for value in values.tolist()]
+        return Column("word", np.array(places, np.int32), tuple(words))
+    plain = values.dtype.kind in "biuf" and wanted.kind != "boolean"
+    numbers = values.astype(np.float64) if plain else np.array([_number(wanted, row, value) for row, value in enumerate(values.tolist())], np.float64)
+    if (wrong := np.isinf(numbers) if wanted.fill is not None else ~np.isfinite(numbers)).any():
+        row = int(wrong.argmax())
+        why = "infinite" if np.isinf(numbers[row]) else "missing, and the model has nothing to fill in (data.missing)"
+        raise ValueError(f"column {wanted.name}, row {row}: the value is {why}")
+    return Column(wanted.kind, numbers)
+
+
+def _is_missing(value: Any) -> bool:
+    try:
+        return value is None or bool(value != value) or (isinstance(value, str) and not value.strip())  # noqa: PLR0124 (NaN, NaT)
+    except TypeError:  # pandas.NA is neither true nor false
+        return True
+
+
+def _word(value: Any) -> str:
+    """pandas holds whole numbers as floats if one of them is missing."""
+    return str(int(value)) if isinstance(value, float) and value.is_integer() else str(value).strip()
+
+
+def _number(wanted: InputColumn, row: int, value: Any) -> float:
+    if _is_missing(value):
+        return float("nan")
+    try:
+        if wanted.kind == "time":
+            return _seconds(value)
+        if wanted.kind == "number":
+            return float(value)
+        number = _BOOLEANS[text] if (text := str(value).strip().lower()) in _BOOLEANS else float(value)
+        if number in (0.0, 1.0):
+            return number
+    except (TypeError, ValueError, OverflowError):
+        pass
+    hint = "; give a datetime, ISO 8601 text, or seconds since 1970" if wanted.kind == "time" else ""
+    raise ValueError(f"column {wanted.name}, row {row}: {str(value)[:40]!r} is not a {wanted.kind}{hint}")
+
+
+def _seconds(value: Any) -> float:
+    """A time without a zone counts as UTC, as it does in a table."""
+    import numpy as np
+
+    if isinstance(value, np.datetime64):
+        value = value.astype("datetime64[us]").item()
+    if isinstance(value, str):
+        value = datetime.fromisoformat(value.strip())
+    if not isinstance(value, date):
+        return float(value)
+    moment = value if isinstance(value, datetime) else datetime.combine(value, time())
+    return (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()
