@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
-from msgspec import UNSET
+from collections.abc import Iterable
+
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
+from fog_common.runtime.machine import RoundRecord
+from fog_common.wire.anomalies import Threshold
 from fog_common.wire.api.jobs import ModelCard, SourceInputs
+from fog_common.wire.types import LARGEST
 from fog_coordinator.state.book import Entry
 from fog_learning.data.scaling import scale_of
 from fog_learning.job.views import WHOLE
 from fog_learning.methods import own_terms
 from fog_learning.models.card import job_card
+from fog_learning.rounds.scores import THRESHOLD
 
 
-def card(entry: Entry) -> ModelCard:
-    """Of a job that has begun."""
+def card(entry: Entry, kept: int = 0, last: Iterable[RoundRecord] = ()) -> ModelCard:
+    """Of a job that has begun. kept: the earlier round whose model it describes; 0: the last one. last: rounds that its history lacks so far."""
     job, file = entry.job, entry.file
     sources = _sources(entry) if entry.method.branches else {}
     names = job.classes.names if job.classes is not None and len(job.classes.names) == job.classes.outputs else ()
@@ -26,7 +32,17 @@ def card(entry: Entry) -> ModelCard:
         scales={node: scale_of(moments) for node, moments in sorted(job.own_moments.items())},
         versions=job.versions,
         owner=UNSET if own_terms(file) is None else "",
+        threshold=_threshold(entry, kept, last) if file.finds_anomalies else UNSET,
     )
+
+
+def _threshold(entry: Entry, kept: int, last: Iterable[RoundRecord]) -> Threshold | UnsetType:
+    """That of the newest evaluated round up to the model's own."""
+    records = {record.round: record for record in (*(item.record for item in entry.history.rounds.values()), *last)}
+    for number in sorted(records, reverse=True):
+        if number <= (kept or number) and 0 < (score := records[number].numbers.get(THRESHOLD, 0.0)) <= LARGEST:
+            return Threshold(score, entry.file.evaluation.false_alarm_share, number)
+    return UNSET
 
 
 def _sources(entry: Entry) -> dict[str, SourceInputs]:

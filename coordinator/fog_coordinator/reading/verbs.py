@@ -300,7 +300,7 @@ def _result(core: Core, now: float, job: Job, wanted: str) -> JobResult:
         digest=job.kept[round_] if round_ else job.digest,
         round=round_,
         status=status.status(core, now, job),
-        model=card(core.book[job.id]),
+        model=card(core.book[job.id], round_),
         overlaid=bool(job.own) and core.book[job.id].method.gives_model,
     )
 

@@ -367,7 +367,7 @@ class Service:
             "digest": came.digest,
             "history": [{name: getattr(history[number], name) for name in ROUND} for number in sorted(history)],
             "spec": entry.job.spec,
-            "model": msgspec.to_builtins(card(entry)),
+            "model": msgspec.to_builtins(card(entry, last=result.history)),
         }
         try:
             for number, blob in came.kept.items():

@@ -51,6 +51,7 @@ def whole_dataset(job: JobFile, read: ReadDataset, paths: Mapping[str, str], env
         job.regression,
         data.id,
         data.columns == "as_written",
+        labelled=not job.finds_anomalies,
         format=data.format or TableFormat(),
         windows=data.windows.windowing if data.windows else None,
         missing="refuse" if data.missing in (UNSET, "refuse") else "drop" if data.missing == "drop" else "keep",

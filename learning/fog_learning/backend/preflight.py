@@ -252,7 +252,7 @@ def _told(examples: ExampleSet, data: Data, owns: bool) -> ExampleSet:
 
 def _class_counts(job: JobFile, rows: FileRows, slots: set[int]) -> dict[int, tuple[int, ...]]:
     """As ExampleSet.counts; without a node's own rows if they are so few that the counts say much of single ones."""
-    if job.regression or rows.shape(job.data.plain)[1] > MOST_COUNTED:
+    if job.regression or job.finds_anomalies or rows.shape(job.data.plain)[1] > MOST_COUNTED:
         return {}
     least = job.data.min_rows if job.data.local else 1
     return {slot: tuple(rows.train(slot).y.bincount().tolist()) for slot in sorted(slots) if len(rows.train(slot)) >= least}

@@ -23,6 +23,7 @@ from fog_learning.backend import standin_joint
 from fog_learning.job.sections import JobFile
 from fog_learning.rounds.batching import add_each
 from fog_learning.rounds.rating import regression_part
+from fog_learning.rounds.scores import scores_part
 
 MAGIC: Final = b"standin1"
 _HEAD: Final = struct.Struct("<8sqq")
@@ -158,6 +159,7 @@ class StandinBackend:
                 first = self._weights(inputs, "weights").numbers[0]
                 wrong = 1000.0 / (first + 1000.0)
                 scores = regression_part([wrong], [0.0], [1.0]) if self.job.regression else {"accuracy": first / (first + 1000.0)}
+                scores = scores_part([wrong] * 100) if self.job.finds_anomalies else scores
                 return {}, {**scores, "loss": wrong, "examples": 100.0}
             case _ if op in standin_joint.OPS:
                 parts, gives = standin_joint.run(op, {name: value.numbers for name, value in inputs.items()}, numbers, self.roster_size)

@@ -52,6 +52,8 @@ class Columns:
     """Name of the column or array with the ids of the rows; None: one called `id`."""
     as_written: bool = False
     """Every column but the label is a feature, in the file's order; of several usual names for the label the first counts."""
+    labelled: bool = field(default=True, kw_only=True)
+    """False: the rows need no labels, and all get the class 0."""
     missing: Literal["refuse", "drop", "keep"] = field(default="refuse", kw_only=True)
     """What happens to a row of a table that lacks a value; with `keep` the value is NaN."""
     kinds: tuple[tuple[str, ColumnKind], ...] = field(default=(), kw_only=True)

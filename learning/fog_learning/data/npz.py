@@ -32,11 +32,13 @@ def load_npz(name: str, place: Path, columns: Columns) -> Dataset | None:
     train, test = _part(files[0], "train", columns), None
     if train is None:
         y = columns.label or "y"
-        raise DataError(f"{files[0]} needs the arrays x and {y}, or x_train and {y}_train; it has {', '.join(_names(files[0])[:8]) or 'none'}")
+        needed = f"the arrays x and {y}, or x_train and {y}_train" if columns.labelled else "the array x or x_train"
+        raise DataError(f"{files[0]} needs {needed}; it has {', '.join(_names(files[0])[:8]) or 'none'}")
     if files[1] is None:
         test = _part(files[0], "test", columns)
     elif (test := _part(files[1], "test", columns) or _part(files[1], "", columns)) is None:
-        raise DataError(f"{files[1]} needs the arrays x and {columns.label or 'y'}; it has {', '.join(_names(files[1])[:8]) or 'none'}")
+        needed = f"the arrays x and {columns.label or 'y'}" if columns.labelled else "the array x"
+        raise DataError(f"{files[1]} needs {needed}; it has {', '.join(_names(files[1])[:8]) or 'none'}")
     return assembled(name, place, train, test)
 
 
@@ -68,17 +70,20 @@ def _part(file: Path, kind: str, columns: Columns) -> LabelledRows | None:
     label, names = columns.label or "y", _names(file)
     exact = {name.lower(): name for name in names} | {name: name for name in names}
     for suffix in (f"_{kind}", "") if kind == "train" else (f"_{kind}" if kind else "",):
-        x, y = exact.get(f"x{suffix}"), exact.get(f"{label}{suffix}")
-        if x is not None and y is not None:
-            inputs, labels = _array(file, x, number=True), _array(file, y)
-            if not inputs.shape or labels.shape[:1] != inputs.shape[:1]:
+        x, y = exact.get(f"x{suffix}"), exact.get(f"{label}{suffix}") if columns.labelled else None
+        if x is not None and (y is not None or not columns.labelled):
+            inputs, labels = _array(file, x, number=True), None if y is None else _array(file, y)
+            if labels is None and not inputs.shape:
+                raise DataError(f"{file}: {x} is a single number; it needs a row for each example")
+            if labels is not None and (not inputs.shape or labels.shape[:1] != inputs.shape[:1]):
                 raise DataError(f"{file}: {x} has shape {inputs.shape} and {y} {labels.shape}; they need the same number of rows")
             groups = next((_array(file, key) for key in GROUP_KEYS if key in names), None) if kind == "train" else None
-            if groups is not None and groups.shape != labels.shape[:1]:
+            if groups is not None and groups.shape != inputs.shape[:1]:
                 groups = None
             inputs = channels_first(for_torch(f"{file}, array {x}", inputs))
             ids, no_ids = _ids(file, exact.get(f"{columns.id or ID}{suffix}"), len(inputs), columns) if columns.with_ids else (None, "")
-            return LabelledRows(file, inputs, of_array(f"{file}, array {y}", labels, columns.numbers), groups, ids, no_ids)
+            targets = None if labels is None else of_array(f"{file}, array {y}", labels, columns.numbers)
+            return LabelledRows(file, inputs, targets, groups, ids, no_ids)
     return None
 
 

@@ -108,7 +108,9 @@ def assembled(
     """The data set of these parts. Without a test part, whole groups are held out if the rows have any (windows of one person overlap), otherwise a fifth
     of each class, chosen by the ids if the rows have any, so that nodes with the same examples hold the same ones out."""
     given = [part.y for part in (train, test) if part is not None and part.y is not None]
-    if classes := [y for y in given if isinstance(y, Labels)]:
+    if not given:
+        labels, outputs, names = [no_labels(len(part.x)) for part in (train, test) if part is not None], 1, tuple[str, ...]()
+    elif classes := [y for y in given if isinstance(y, Labels)]:
         labels, outputs, names = numbered(train.where, classes)
     else:
         labels, names = [y for y in given if not isinstance(y, Labels)], ()
@@ -138,6 +140,13 @@ def assembled(
         notes=notes,
         columns=(test or train).columns,
     )
+
+
+def no_labels(rows: int) -> Array:
+    """The labels of rows that have none: all are of class 0."""
+    import numpy as np
+
+    return np.zeros(rows, np.int64)
 
 
 def _split(name: str, y: Array, groups: Array | None, ids: Array | None) -> tuple[Array, Array]:

@@ -44,7 +44,7 @@ def load_diabetes(columns: Columns = Columns()) -> Dataset:
 
     refuse_columns(ORIGIN, columns)
     table = _table("diabetes", ("diabetes_data_raw.csv.gz", "diabetes_target.csv.gz"), None, scaled=False)
-    x, y = table[:, :-1].astype(np.float32), of_array(ORIGIN, table[:, -1], columns.numbers)
+    x, y = table[:, :-1].astype(np.float32), of_array(ORIGIN, table[:, -1], columns.numbers or not columns.labelled)
     return assembled("diabetes", ORIGIN, LabelledRows(ORIGIN, x, y), None, features=PATIENT).numbered()
 
 

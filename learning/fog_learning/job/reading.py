@@ -55,7 +55,7 @@ def job_in(document: config.Document, fit: bool = False) -> JobFile:
 def shape_unsaid(job: JobFile) -> str:
     """Lack of a model shape, for a person; '' unless each node has files of its own and neither their name nor the job gives the shape."""
     if job.data.local and known_shape(job.data.name) is None and not job.shape_said and "registry" not in job.model:
-        keys = "model.input_shape" if job.regression else "model.input_shape and model.classes"
+        keys = "model.input_shape" if job.regression or job.finds_anomalies else "model.input_shape and model.classes"
         return f"each node has its own {job.data.name}, so the model's shape cannot be read from the data; set {keys}"
     return ""
 

@@ -271,6 +271,14 @@ class Evaluation(Struct, frozen=True, forbid_unknown_fields=True):
     metrics: Annotated[tuple[ClassMetric, ...], Meta(min_length=1, max_length=20)] | UnsetType = UNSET
     """For a classifier, the metrics to follow, with the most important first: any of `accuracy`, `macro_f1`, `loss`, and `recall_K` for class number
     K. `keep_best` uses the first. With this key, the job also computes a confusion matrix."""
+    false_alarms: Annotated[float, Meta(gt=0, le=0.5)] | UnsetType = UNSET
+    """With `loss: reconstruction`, the share of normal examples that may be reported as anomalies. The threshold is set from the scores of the held-out
+    examples so that this holds. If it is left out, it is 0.01."""
+
+    @property
+    def false_alarm_share(self) -> float:
+        """The key `false_alarms`, or its default."""
+        return 0.01 if self.false_alarms is UNSET else self.false_alarms
 
     @property
     def at_root(self) -> bool:
@@ -430,9 +438,10 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     train: Train = Train()
     """The length of the job and the settings of the training loop. A job with `learner` reads only `rounds`. If the method does not support a key,
     `fogctl validate` rejects it and gives the reason."""
-    loss: Literal["cross_entropy", "mse"] = "cross_entropy"
+    loss: Literal["cross_entropy", "mse", "reconstruction"] = "cross_entropy"
     """The loss for training and evaluation. `cross_entropy` is for classification, and the job reports accuracy. `mse` is for regression, and the job
-    reports `rmse`, in the unit of the target, and `r2`."""
+    reports `rmse`, in the unit of the target, and `r2`. `reconstruction` trains the model `autoencoder` without labels to find anomalies, and the job
+    reports `mean_score` and `threshold`."""
     nodes: Nodes = Nodes()
     """The nodes that hold the job's data, one for each slot. They are chosen when the job is submitted."""
     participation: Participation | None = None
@@ -488,9 +497,14 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
         return self.loss == "mse"
 
     @property
+    def finds_anomalies(self) -> bool:
+        """The job reads no labels, and its model learns to reproduce its inputs."""
+        return self.loss == "reconstruction"
+
+    @property
     def shape_said(self) -> bool:
         """The job gives the shape of its model. A regression has one output unless it says more."""
-        return {"input_shape"} | (set() if self.regression else {"classes"}) <= set(self.model)
+        return {"input_shape"} | (set() if self.regression or self.finds_anomalies else {"classes"}) <= set(self.model)
 
 
 NEWER_SECTIONS: Final = ("models", "compression", "rounds", "adaptation", "own_models")

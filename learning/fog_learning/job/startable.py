@@ -91,7 +91,7 @@ def _check_data(job: JobFile) -> None:
     if (known := known_shape(data.name, job.regression, data.view(data.plain))) is None:
         return
     shape, classes = known
-    if not classes:
+    if not (classes or job.finds_anomalies):
         raise ConfigError(f"loss: {data.name} has numeric targets, not classes; set `loss: mse`")
     said, wanted = job.model.get("input_shape"), job.model.get("classes")
     if said is not None and tuple(said) != shape:

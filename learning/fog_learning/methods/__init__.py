@@ -20,6 +20,7 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.collecting import OwnTerms
 from fog_common.telemetry.metrics import METRICS
 from fog_common.wire.api.shown import TAKEN
+from fog_learning.job.anomalies import check_anomalies
 from fog_learning.job.own_models import OwnModels
 from fog_learning.job.sections import JobFile
 from fog_learning.job.train_options import check_train_options
@@ -118,6 +119,7 @@ def resolve_method(job: JobFile) -> tuple[Method, Struct]:
     """The job's method and its checked plan. ConfigError names the key, the found value and the allowed ones."""
     method, plan = plan_of(job)
     _check_model_source(job, method)
+    check_anomalies(job, method, plan)
     _refuse_unread(job, method)
     _check_exits(job, method, plan)
     if job.own_models is not None and method.own(plan) == "none":

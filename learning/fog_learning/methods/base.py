@@ -24,6 +24,7 @@ from fog_learning.ops.row import Op
 from fog_learning.rounds.granting import GRANT
 from fog_learning.rounds.ledger import Ledger
 from fog_learning.rounds.metrics import EVALUATION_LOSS, JobMetrics, named_metrics
+from fog_learning.rounds.scores import MEAN_SCORE, THRESHOLD
 from fog_learning.training.counts import TRAIN
 
 AUTO: Final = "auto"
@@ -56,10 +57,12 @@ class Headline(Struct, frozen=True):
 ACCURACY: Final = Headline("accuracy", "accuracy on held-out data", most=1.0, metric="fog_job_accuracy")
 RMSE: Final = Headline("rmse", "rmse (root mean squared error) on held-out data", better="less")
 R2: Final = Headline("r2", "r2 (share of the variance that is explained) on held-out data", most=1.0)
+SCORE: Final = Headline(MEAN_SCORE, "mean anomaly score on held-out data", better="less")
+ALARM: Final = Headline(THRESHOLD, "score above which an example is an anomaly", better="less")
 LOSS: Final = Headline("loss", "training loss", better="less", metric="fog_job_loss")
 RATING: Final = Headline("rating", "metrics of the job's loss on held-out data")
 """Stands in `Method.headline` for the numbers of BY_LOSS; see `Method.headline_of`."""
-BY_LOSS: Final[dict[str, tuple[Headline, ...]]] = {"cross_entropy": (ACCURACY,), "mse": (RMSE, R2)}
+BY_LOSS: Final[dict[str, tuple[Headline, ...]]] = {"cross_entropy": (ACCURACY,), "mse": (RMSE, R2), "reconstruction": (SCORE, ALARM)}
 """The job's key `loss` -> the metrics that a rating gives with it, the most important first."""
 HELD_OUT_LOSS: Final = Headline(EVALUATION_LOSS, "evaluation loss", better="less")
 
@@ -265,6 +268,8 @@ class Method(Struct, frozen=True):
     """No weights travel between its slots, so that these may have different models (the section `models`)."""
     rates_at_slots: bool = False
     """There is no common model: with `evaluation.where: central` each task with data rates its own on the test part, and the root needs no rows."""
+    autoencoders: bool = False
+    """It trains with `loss: reconstruction`: by the ops for whole models, to one model, whose evaluations pass its Ledger."""
     side_heads: bool = False
     """Its ops train the whole model on one node by `Loss.of_batch`, so that side heads (`model.exits`) learn with it."""
     summed: str = ""
@@ -301,7 +306,7 @@ class Method(Struct, frozen=True):
 
     def judged_by(self, *losses: str) -> tuple[Headline, ...]:
         """The headline of jobs with one of these losses; without any: of all jobs."""
-        rated = [metric for loss in losses or BY_LOSS for metric in BY_LOSS[loss]]
+        rated = [metric for loss in losses or BY_LOSS if self.autoencoders or loss != "reconstruction" for metric in BY_LOSS[loss]]
         return tuple(dict.fromkeys(figure for each in self.headline for figure in (rated if each == RATING else [each])))
 
     def headline_of(self, job: JobFile) -> tuple[Headline, ...]:

@@ -21,12 +21,14 @@ from fog_learning.models.exits import EXIT_KEYS, exit_keys, with_exits
 from fog_learning.models.layers import Shape
 from fog_learning.models.spec import Block, BlockFacts, ModelSpec
 from fog_learning.models.zoo import (
+    AutoencoderParameters,
     CnnParameters,
     LeafParameters,
     MlpParameters,
     NoParameters,
     VggParameters,
     alexnet,
+    autoencoder,
     cnn,
     leaf_cnn,
     lenet5,
@@ -46,6 +48,8 @@ class ModelEntry(Struct, frozen=True):
     spec: Callable[[Any, Shape, int], ModelSpec]
     example: Shape = (1, 28, 28)
     """Input shape for which the model is made; default of `fogctl models show`."""
+    reconstructs: bool = False
+    """Its outputs are its inputs again, whatever classes the data has."""
 
 
 MODELS: dict[str, ModelEntry] = {
@@ -55,6 +59,7 @@ MODELS: dict[str, ModelEntry] = {
     "leaf_cnn": ModelEntry("the CNN of the LEAF benchmark", LeafParameters, leaf_cnn),
     "alexnet": ModelEntry("narrow AlexNet, for images of 32x32 or more", NoParameters, alexnet, (3, 96, 96)),
     "vgg16": ModelEntry("VGG-16 with GroupNorm, for images of 32x32 or more", VggParameters, vgg16, (3, 32, 32)),
+    "autoencoder": ModelEntry("finds anomalies, for any input", AutoencoderParameters, autoencoder, (10,), reconstructs=True),
 }
 
 _FACTORY = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
@@ -87,7 +92,7 @@ def resolve_model(model: dict[str, Any], input_shape: Shape | None, classes: int
     ConfigError: unknown name or parameter, a shape that does not fit or is unknown. Refused: import not on the list.
     """
     entry, parameters, own_shape, own_classes = _parse(model)
-    shape, outputs = own_shape or input_shape, own_classes or classes
+    shape, outputs = own_shape or input_shape, 1 if entry is not None and entry.reconstructs else own_classes or classes
     if shape is None or outputs is None:
         raise ConfigError("the shape of the data is not known here; set model.input_shape and model.classes in the job file")
     if "module" in model:  # whether it may run is asked when it is built

@@ -22,10 +22,12 @@ from fog_learning.backend.stored import fitted, load_weights, places
 from fog_learning.data.given import encoded_columns
 from fog_learning.job.weights import local_name
 from fog_learning.models import is_allowed, resolve_model
+from fog_learning.models.anomalies import anomaly_scores
 from fog_learning.models.build import build
 from fog_learning.models.card import (
     ON_NODES,
     OWN_HINT,
+    anomaly_threshold,
     check_shapes,
     check_whole,
     class_names,
@@ -96,6 +98,8 @@ class SourceScaling(nn.Module):
 class LoadedModel(nn.Module):
     """A model of a job, in evaluation mode: rows as stored (B, *shape) -> (B, outputs) scores, or targets of a regression in their own unit.
 
+    An autoencoder gives the (B,) anomaly scores; see `is_anomaly`.
+
     The model of a job over several sources takes what every source sees, or rows by source: {"camera-1": (B, *shape of camera-1)}. Features of
     a source that is not given count as 0.
 
@@ -118,6 +122,8 @@ class LoadedModel(nn.Module):
         """Name -> inputs of each source; {}: the model takes no rows by source."""
         self.classes = class_names(card, inputs)
         """Names of the classes, in the order of the outputs; () for a regression."""
+        self.threshold: float | None = None
+        """The score above which an example is an anomaly; None unless the model is an autoencoder."""
         for name, values in (("target_shift", inputs.target_shift), ("target_divide", inputs.target_divide)):
             self.register_buffer(name, torch.tensor(values, dtype=torch.float64))
 
@@ -130,10 +136,21 @@ class LoadedModel(nn.Module):
             rows = torch.from_numpy(encoded_columns(columns, rows)).to(self.target_shift.device)
         elif self.columns and isinstance(rows, Tensor) and tuple(rows.shape[1:]) != self.shape:
             raise ValueError(f"the model takes its columns by name, in a dict or a DataFrame: {', '.join(self.features)}")
-        outputs: Tensor = self.model(self.scaling(rows))
+        x = self.scaling(rows)
+        outputs: Tensor = self.model(x)
+        if self.threshold is not None:
+            return anomaly_scores(outputs, x)
         if not len(self.target_shift):
             return outputs
         return outputs.reshape(len(outputs), len(self.target_shift)) * self.target_divide + self.target_shift  # a module may give (B,)
+
+    def is_anomaly(self, scores: Tensor) -> Tensor:
+        """bool (B,): whether each of an autoencoder's scores is above its threshold, or is NaN. ValueError for other models."""
+        if self.threshold is None:
+            raise ValueError("the model does not find anomalies; that takes a job with `loss: reconstruction`")
+        if scores.dim() > 1:
+            raise ValueError(f"expected the scores that the model gives, one for each example, got shape {tuple(scores.shape)}")
+        return ~(scores <= self.threshold)
 
     def save(self, path: str | Path) -> None:
         """Write the weights as they are now, with the description that they came with; `load` reads the file.
@@ -175,16 +192,19 @@ def load(
     except WireError as error:
         raise ConfigError(f"{path} is not the result of a job: {error}") from None
     dtype = _dtype(weights)
-    sources = source_inputs(path, card, inputs, node)
+    sources, threshold = source_inputs(path, card, inputs, node), None
     if sources:
         module = network(joint_spec(path, card, sources, weights), dtype)
     else:
         spec = resolve_model(card.model, inputs.shape, card.outputs)
         check_whole(path, card, spec, weights)
+        threshold = anomaly_threshold(path, card, spec)
         weights = with_base(path, card, spec, weights, allow_models, files or {})
         module, inputs = built_module(path, spec, weights, dtype, allow_models), node_inputs(path, card, inputs, node)
     module.load_state_dict(weights)
-    return LoadedModel(module, card, inputs, sources, dtype).eval()
+    model = LoadedModel(module, card, inputs, sources, dtype).eval()
+    model.threshold = threshold
+    return model
 
 
 def _own(file: Path, node: str) -> Path:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import prod
 from typing import Any, Literal
 
 from msgspec import Struct
@@ -29,6 +30,34 @@ def mlp(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
     blocks.append(Block("head", (Linear("linear", classes),)))
     blocks[0] = Block(blocks[0].name, (Flatten(), *blocks[0].layers))
     return ModelSpec("mlp", input_shape, classes, tuple(blocks))
+
+
+class AutoencoderParameters(Struct, frozen=True, forbid_unknown_fields=True):
+    hidden: tuple[int, ...] = (32,)
+    """The width of each hidden layer of the encoder. The decoder has the same ones in reverse order. An empty list gives a linear model."""
+    bottleneck: int | None = None
+    """How many numbers the encoder makes of an example. It must be fewer than an example has, or the model could copy anomalies too. If it is left
+    out, it is a third of that, but at least 1 and at most 8."""
+
+    def __post_init__(self) -> None:
+        _positive("model.hidden", *self.hidden)
+        _positive("model.bottleneck", 1 if self.bottleneck is None else self.bottleneck)
+
+
+def autoencoder(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
+    """A fully connected model with one output for each value of its input. Blocks enc1 .. encN, code, dec1 .. decN, head."""
+    values = prod(input_shape)
+    width = parameters.bottleneck or max(1, min(8, values // 3))
+    if values == 1:
+        raise ConfigError("model autoencoder needs examples of at least 2 values; give it more columns, or windows (data.windows)")
+    if width >= values:
+        raise ConfigError(f"model.bottleneck must be less than the {values} values of an example, or the model can copy anomalies too; got {width}")
+    encoder, decoder = (
+        [Block(f"{name}{i}", (Linear("linear", each), Relu())) for i, each in enumerate(widths, 1)]
+        for name, widths in (("enc", parameters.hidden), ("dec", parameters.hidden[::-1]))
+    )
+    first, *rest = *encoder, Block("code", (Linear("linear", width),)), *decoder, Block("head", (Linear("linear", values),))
+    return ModelSpec("autoencoder", input_shape, values, (Block(first.name, (Flatten(), *first.layers)), *rest))
 
 
 class CnnParameters(Struct, frozen=True, forbid_unknown_fields=True):

@@ -12,8 +12,10 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from fog_common.runtime.machine import Numbers
+from fog_learning.models.anomalies import anomaly_scores
 from fog_learning.models.branched import BranchedNetwork
 from fog_learning.rounds.rating import regression_part
+from fog_learning.rounds.scores import MEAN_SCORE, THRESHOLD, scores_part
 
 Measure = Callable[[Tensor, Tensor], Tensor]
 """(outputs (B, K), targets (B,) or (B, K)) -> a scalar with a gradient."""
@@ -29,12 +31,18 @@ class Loss:
     """Names of the metrics that `rounds.rating` derives from the scores."""
     score: Callable[[Tensor, Tensor], Numbers]
     """Means over the B > 0 rows, whose outputs and targets have their own unit: a part in the sense of `rounds.rating`."""
+    reconstructs: bool = False
+    """The targets of `mean` and `total` are the model's inputs, and `score` takes the anomaly scores as its outputs."""
 
     def of_batch(self, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
         """The mean loss that a training step lowers; with side heads the weighted sum over all heads (BranchyNet, section III-B)."""
         if not isinstance(module, BranchedNetwork):
-            return self.mean(module(x), y)
+            return self.mean(module(x), x if self.reconstructs else y)
         return torch.stack([weight * self.mean(scores, y) for weight, scores in module.weighted_outputs(x)]).sum()
+
+    def evaluated(self, output: Tensor, x: Tensor, y: Tensor) -> tuple[float, Tensor]:
+        """(the total loss of a batch, what `score` needs of its outputs)."""
+        return (float(self.total(output, x)), anomaly_scores(output, x)) if self.reconstructs else (float(self.total(output, y)), output)
 
 
 def hits(outputs: Tensor, targets: Tensor) -> Numbers:
@@ -62,5 +70,6 @@ def deviations(outputs: Tensor, targets: Tensor) -> Numbers:
 LOSSES: Final = {
     "cross_entropy": Loss(cross_entropy, partial(cross_entropy, reduction="sum"), ("accuracy",), hits),
     "mse": Loss(squared_error, squared_total, ("rmse", "r2"), deviations),
+    "reconstruction": Loss(squared_error, squared_total, (MEAN_SCORE, THRESHOLD), lambda scores, _: scores_part(scores.tolist()), reconstructs=True),
 }
 """By the job's key `loss`."""

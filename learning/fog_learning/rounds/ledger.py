@@ -16,6 +16,7 @@ from fog_common.runtime.machine import Close, Command, Finish, Measure, Numbers,
 from fog_common.wire.types import FEW
 from fog_learning.job.sections import Evaluation
 from fog_learning.rounds.metrics import COUNTED_ROUND, JobMetrics
+from fog_learning.rounds.scores import with_threshold
 from fog_learning.rounds.worth import without_parts
 from fog_learning.training.counts import as_counts, counts_of, in_one_form
 
@@ -97,6 +98,7 @@ class Ledger(Struct):
 
     def rate(self, number: int, numbers: Numbers = {}, weights: Ref | None = None) -> list[Command]:  # noqa: B006 - never changed
         """Add the rating of a closed round, and measure it; [] for a round that does not wait for one. weights: its model, if it was not held."""
+        numbers = with_threshold(numbers, self.evaluation.false_alarm_share)
         if self.metrics is not UNSET:
             if (classes := in_one_form(counts_of(numbers))) and number in self.unrated and (self.classes is UNSET or number >= self.classes[0]):
                 self.classes = (number, classes)

@@ -2,7 +2,7 @@
 
 A part holds `examples`, and means over them: `loss`, `accuracy`, and for each target k of a regression `error/k` (squared error), `target/k` and
 `variance/k` (of the target about its own mean in this part). In a job that chooses its metrics (`rounds.metrics`) a part may also hold sums,
-`count/NAME`, and a Learner names its means as it likes.
+`count/NAME`, and a Learner names its means as it likes. A part of an autoencoder holds `mean_score` and a histogram (`rounds.scores`).
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from msgspec import UNSET, UnsetType
 
 from fog_common.runtime.machine import Numbers
 from fog_learning.rounds.metrics import JobMetrics, recorded_name
+from fog_learning.rounds.scores import MEAN_SCORE, SCORES, counts_each_once, histogram_of, summed, without_histogram
 from fog_learning.rounds.worth import MOST, without_parts
 from fog_learning.training.counts import (
     COUNT,
@@ -60,6 +61,7 @@ def weighted_mean(pairs: Iterable[tuple[float, float | None]]) -> float:
 def _is_part(part: Numbers) -> bool:
     """Whether another node's rating is one at all: a hostile one may hold anything."""
     shares = credible(part.get("accuracy", 0.0), 0.0, 1.0) and credible(part.get(EXAMPLES), 1.0, 2.0**32)
+    shares = shares and counts_each_once(part, part[EXAMPLES])
     errors, targets, variances = ({name.removeprefix(kind) for name in part if name.startswith(kind)} for kind in (ERROR, TARGET, VARIANCE))
     return shares and errors == targets == variances and not any(value < 0 for name, value in part.items() if name.startswith((ERROR, VARIANCE)))
 
@@ -68,7 +70,8 @@ def believed(part: Numbers, metrics: JobMetrics | UnsetType = UNSET) -> Numbers:
     """Another node's rating of the whole test part, without names that no rating of this job has; {} if it is not credible."""
     if metrics is not UNSET:
         return _checked(part, metrics)
-    known = {name: value for name, value in part.items() if name in ("accuracy", "loss", EXAMPLES) or name.startswith((ERROR, TARGET, VARIANCE))}
+    whole, kinds = ("accuracy", "loss", MEAN_SCORE, EXAMPLES), (ERROR, TARGET, VARIANCE, SCORES)
+    known = {name: value for name, value in part.items() if name in whole or name.startswith(kinds)}
     return known if _is_part({EXAMPLES: 1.0, **known}) and all(map(credible, known.values())) else {}
 
 
@@ -110,15 +113,15 @@ def pooled(parts: Iterable[Numbers]) -> Numbers:
     known = [part for part in parts if _is_part(part)]
     if not known:
         return {}
-    usual = Counter(tuple(sorted(part)) for part in known).most_common(1)[0][0]
-    known = [part for part in known if tuple(sorted(part)) == usual]
+    usual = Counter(tuple(sorted(without_histogram(part))) for part in known).most_common(1)[0][0]
+    known = [part for part in known if tuple(sorted(without_histogram(part))) == usual]
     known = [part for part in known if all(map(credible, part.values()))] or known
     n = math.fsum(part[EXAMPLES] for part in known)
-    whole = {name: _mean(known, [part[name] for part in known], n) for name in known[0] if name != EXAMPLES}
+    whole = {name: _mean(known, [part[name] for part in known], n) for name in without_histogram(known[0]) if name != EXAMPLES}
     for name in [name for name in whole if name.startswith(VARIANCE)]:
         centre = TARGET + name.removeprefix(VARIANCE)
         whole[name] += _mean(known, [(part[centre] - whole[centre]) ** 2 for part in known], n)
-    return {**whole, EXAMPLES: n}
+    return {**whole, **summed(known), EXAMPLES: n}
 
 
 def _mean(parts: list[Numbers], values: list[float], n: float) -> float:
@@ -131,9 +134,9 @@ def rated_numbers(part: Numbers) -> Numbers:
 
     `examples` is left out, since a round counts those that it trained on. rmse: root of the mean squared error over all targets. r2: mean over
     the targets of 1 - squared error / variance; absent if no target varies. Counts stay, with the examples as one of them, for
-    `JobMetrics.recorded`.
+    `JobMetrics.recorded`, and a histogram of scores for `Ledger.rate`.
     """
-    numbers = {recorded_name(name): value for name, value in part.items() if name != EXAMPLES and "/" not in name}
+    numbers = {recorded_name(name): value for name, value in part.items() if name != EXAMPLES and "/" not in name} | histogram_of(part)
     if counts := counts_of(part):
         numbers |= as_counts({**counts, EXAMPLES: part.get(EXAMPLES, 0.0)})
     errors = {name.removeprefix(ERROR): value for name, value in part.items() if name.startswith(ERROR)}
@@ -148,7 +151,8 @@ def rated_numbers(part: Numbers) -> Numbers:
 def federated_numbers(parts: Mapping[int, Numbers], metrics: JobMetrics | UnsetType = UNSET) -> Numbers:
     """The rating of all held-out rows, and OWN of the first MOST slots. parts: slot -> its part."""
     if metrics is UNSET:
-        whole = without_parts(rated_numbers(pooled(parts.values())))
+        rated = rated_numbers(pooled(parts.values()))
+        whole = without_parts(rated) | histogram_of(rated)
         firsts = ((slot, first_metric(part)) for slot, part in parts.items())
     else:
         checked = {slot: known for slot, part in parts.items() if (known := _checked(part, metrics))}
@@ -159,8 +163,8 @@ def federated_numbers(parts: Mapping[int, Numbers], metrics: JobMetrics | UnsetT
 
 
 def first_metric(part: Numbers) -> float | None:
-    """rmse of a regression, otherwise the accuracy; None if this is not a part."""
+    """rmse of a regression, the mean score of an autoencoder, otherwise the accuracy; None if this is not a part."""
     if not _is_part(part):
         return None
     errors = [value for name, value in part.items() if name.startswith(ERROR)]
-    return math.sqrt(sum(errors) / len(errors)) if errors else part.get("accuracy")
+    return math.sqrt(sum(errors) / len(errors)) if errors else part.get("accuracy", part.get(MEAN_SCORE))

@@ -202,6 +202,8 @@ def _job_of(sections: Mapping[str, Any], seed: int, allow_models: Sequence[str])
         )
     if key := next((key for key in sections["evaluation"] if key not in ("where", "holdout", "batch_size")), ""):
         raise ConfigError(f"learner.arguments: evaluation.{key}: only the job itself reads this key; move it out of the arguments")
+    if job.finds_anomalies:
+        raise ConfigError("learner.arguments: loss: a Learner's result holds no threshold; `loss: reconstruction` needs a job with `model:`")
     entry = known(job.data.name)
     if job.data.local and (job.regression or (job.data.scale == "shared" and not (entry and entry.scale))):
         raise ConfigError(
@@ -394,7 +396,7 @@ def _predict(backend: TensorBackend, rows: Examples, weights: Sequence[Mapping[s
     with torch.no_grad():
         for first in range(0, len(rows), size):
             x, y = rows.take(slice(first, first + size))
-            output = module(x)
-            loss += float(backend.loss.total(output, y))
+            total, output = backend.loss.evaluated(module(x), x, y)
+            loss += total
             outputs.append(output.cpu())
     return loss / len(rows), *rows.in_own_unit(torch.cat(outputs))

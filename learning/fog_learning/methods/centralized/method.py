@@ -66,5 +66,6 @@ METHOD = Method(
     check=check,
     demands=demands,
     traffic=traffic,
+    autoencoders=True,
     side_heads=True,
 )

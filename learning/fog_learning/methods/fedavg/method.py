@@ -62,6 +62,7 @@ METHOD = Method(
     own_to="nodes",  # `layers` has promised since 0.1.0 that the other blocks do not leave
     demands=demands,
     traffic=traffic,
+    autoencoders=True,
     side_heads=True,
     learners=True,
     summed="train",

@@ -284,6 +284,7 @@ METHOD = Method(
     check=check,
     idle=idle,
     preflight=preflight,
+    autoencoders=True,
     side_heads=True,
     learners=True,
     variant=variant,

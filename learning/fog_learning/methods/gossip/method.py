@@ -124,6 +124,7 @@ METHOD = Method(
     headline=(RATING, LOSS),
     check=check,
     idle=idle,
+    autoencoders=True,
     side_heads=True,
     learners=True,
     variant=variant,

@@ -37,7 +37,7 @@ def by_torch(folder: Path, content: bytes, rows: Any, node: str = "") -> Any:
     return fog_learning.load(folder / "result", node)(torch.from_numpy(rows)).detach().numpy()
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (name == "vgg16")) for name in MODELS])
+@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (name == "vgg16")) for name in MODELS if name != "autoencoder"])
 def test_every_model_of_the_zoo_answers_as_torch_does(tmp_path: Path, name: str):
     shape, random = (3, 32, 32), np.random.default_rng(0)
     model = {"name": name, **({"hidden": 64} if name == "leaf_cnn" else {})}

@@ -49,4 +49,4 @@ def test_a_job_with_another_metric_runs_and_shows_it(monkeypatch: pytest.MonkeyP
 def test_the_headline_of_any_job_names_the_metrics_of_all_losses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(BY_LOSS, "sure", (SURENESS,))
     assert METHODS["fedavg"].judged_by("sure") == (SURENESS, LOSS)
-    assert METHODS["fedavg"].judged_by() == (*BY_LOSS["cross_entropy"], *BY_LOSS["mse"], SURENESS, LOSS)
+    assert METHODS["fedavg"].judged_by() == (*BY_LOSS["cross_entropy"], *BY_LOSS["mse"], *BY_LOSS["reconstruction"], SURENESS, LOSS)

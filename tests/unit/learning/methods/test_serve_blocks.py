@@ -79,7 +79,7 @@ def assert_equal_at_every_cut(files: ExportFiles, rows: Any) -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (name == "vgg16")) for name in MODELS])
+@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (name == "vgg16")) for name in MODELS if name != "autoencoder"])
 def test_every_cut_into_up_to_four_segments_equals_the_whole_model(name: str):
     shape = SHAPES.get(name, (1, 28, 28))
     assert_equal_at_every_cut(small_export(shape=shape, model={"name": name}), drawn(shape))

@@ -12,7 +12,15 @@ from fog_common.errors import ConfigError, Refused
 from fog_learning.models import MODELS, ModelSpec, resolve_model
 from fog_learning.models.build import build
 
-SHAPES = {"mlp": (1, 8, 8), "cnn": (1, 8, 8), "lenet5": (1, 28, 28), "leaf_cnn": (1, 28, 28), "alexnet": (3, 32, 32), "vgg16": (3, 32, 32)}
+SHAPES = {
+    "autoencoder": (10,),
+    "mlp": (1, 8, 8),
+    "cnn": (1, 8, 8),
+    "lenet5": (1, 28, 28),
+    "leaf_cnn": (1, 28, 28),
+    "alexnet": (3, 32, 32),
+    "vgg16": (3, 32, 32),
+}
 SMALL = {"mlp": {"hidden": [9, 7]}, "leaf_cnn": {"hidden": 33}}
 
 

@@ -15,6 +15,7 @@ from fog_learning.job.sections import Data, JobFile
 from fog_learning.methods.base import BY_LOSS
 from fog_learning.ops.losses import LOSSES
 from fog_learning.rounds.rating import rated_numbers
+from fog_learning.rounds.scores import with_threshold
 from support.backends import JOB, backend_for
 
 SPEC = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp"}}
@@ -31,7 +32,7 @@ def test_the_headline_of_a_loss_names_its_metrics():
 @pytest.mark.parametrize("name", LOSSES)
 def test_the_total_of_the_rows_is_their_mean_times_their_number(name: str):
     loss, outputs, targets = LOSSES[name], torch.randn(7, 3, dtype=torch.float64), torch.tensor([0, 1, 2, 0, 1, 2, 0])
-    if job_from({**SPEC, "loss": name}).regression:
+    if name != "cross_entropy":
         targets = torch.randn(7, 3, dtype=torch.float64)
     assert float(loss.total(outputs, targets)) == pytest.approx(7 * float(loss.mean(outputs, targets)), rel=1e-12)
 
@@ -45,10 +46,11 @@ def test_cross_entropy_scores_the_rows_whose_class_has_the_largest_output():
 @pytest.mark.parametrize("name", LOSSES)
 def test_a_rating_has_the_metrics_of_the_loss(name: str, kind: str):
     job = msgspec.structs.replace(JOB, loss=name, data=Data())
+    job = msgspec.structs.replace(job, model={"name": "autoencoder"}) if job.finds_anomalies else job
     backend = backend_for(job) if kind == "torch" else StandinBackend(job, {}, 4)
     weights = backend.run("init", "server", {}, {})[0]["weights"]
     numbers = backend.run("evaluate", "server", {"weights": weights}, {"round": 1})[1]
-    assert set(rated_numbers(numbers)) == {*LOSSES[name].metrics, "rated_loss"}
+    assert set(with_threshold(rated_numbers(numbers), 0.01)) == {*LOSSES[name].metrics, "rated_loss"}
 
 
 def test_a_loss_that_does_not_exist_is_refused_with_the_key():
