@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -15,6 +15,7 @@ from fog_learning.inference.arrays import tensor_array as tensor_array  # noqa: 
 from fog_learning.inference.checks import DTYPES, fits
 from fog_learning.inference.columns import cells, column_inputs, is_by_name, lacking_columns, some_names
 from fog_learning.inference.messages import InferAnswer, InferTensor
+from fog_learning.inference.scores import class_probabilities
 from foglearn.inference import InferenceClient
 
 if TYPE_CHECKING:
@@ -36,6 +37,7 @@ class Prediction:
         version: The version that answered. It is the same for all samples, also during a rollout.
         nodes: The nodes that answered.
         id: The id of the first request.
+        signature: What that version takes and gives.
     """
 
     outputs: dict[str, Array]
@@ -44,19 +46,33 @@ class Prediction:
     version: int
     nodes: tuple[str, ...]
     id: str
+    signature: Signature | None = field(default=None, repr=False)
 
     @property
     def output(self) -> Array:
-        """The first output; for a classifier the scores before softmax."""
+        """The first output; for a classifier its scores, which for a model that a job has trained are those before the softmax."""
         return next(iter(self.outputs.values()))
 
     @property
     def labels(self) -> list[str] | None:
-        """The name of the most likely class of each sample; None without `classes`."""
-        scores = self.output.reshape(len(self.output), -1) if self.output.ndim else None
-        if scores is None or scores.dtype == object or not self.classes or scores.shape[1] != len(self.classes):
+        """The name of each sample's class: the model's own label if it gives one, otherwise the most likely class. None without `classes`."""
+        if (scores := self._scores()) is None:
             return None
+        if self.signature and (label := self.signature.label):
+            return label.names(self.outputs[label.output].ravel().tolist(), self.classes)
         return [self.classes[number] for number in scores.argmax(1).tolist()]
+
+    @property
+    def probabilities(self) -> Array | None:
+        """For each sample, the probability of each of `classes`: the model's own, or the softmax of its scores. None without `classes`."""
+        scores = self._scores()
+        return None if scores is None else class_probabilities(scores, self.signature.probabilities if self.signature else False)
+
+    def _scores(self) -> Array | None:
+        output = self.output[None] if self.output.shape == (len(self.classes),) and len(self.classes) > 1 else self.output
+        if not (output.ndim and self.classes) or output.dtype == object or output.size != len(output) * len(self.classes):
+            return None
+        return output.reshape(len(output), len(self.classes))
 
 
 def input_arrays(rows: Any, signature: Signature) -> list[Array]:
@@ -68,7 +84,7 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
     if set(given) != set(names):
         or_columns = f"; or for each of its columns: {some_names(signature.features)}" if signature.features else ""
         raise ConfigError(f"rows: expected a dict with an array for each of the model's inputs: {', '.join(names)}" + or_columns)
-    arrays = []
+    arrays, single = [], signature.takes_single_rows
     for spec in signature.inputs:
         value, where = given[spec.name], f"rows[{spec.name!r}]" if given is rows else "rows"
         if hasattr(value, "columns") and (columns := dict(column_inputs(signature)).get(spec)):  # a DataFrame, whose columns may be in any order
@@ -78,7 +94,7 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
         x = _strings(where, value) if spec.datatype == "BYTES" else _numbers(where, value)
         if x.ndim == 2 and min(spec.shape[1:], default=0) > 0 and x.shape[1] == np.prod(spec.shape[1:]):
             x = x.reshape(len(x), *spec.shape[1:])  # flat rows, as a table holds images
-        if not fits(x.shape, spec.shape) or not x.size:
+        if not fits(x.shape, (-1, *spec.shape[1:]) if single else spec.shape) or not x.size:
             raise ConfigError(
                 f"{where} has shape {x.shape}, the model takes {spec.shape}; -1 stands for any length above 0, such as the number of rows"
             )
@@ -150,7 +166,7 @@ def predict(model: InferenceClient, arrays: list[Array], id: str, deadline_s: fl
         replies.append(model.infer(inputs, f"{id}-{number}" if id and number else id, deadline_s, version))
         version = replies[0][1].version  # during a rollout, too, one version answers for all rows
     signature, nodes = model.signature_of(version), tuple(sorted({node for node, _ in replies}))
-    return Prediction(_joined(replies, signature), tuple(signature.classes), model.route.model, version, nodes, replies[0][1].id)
+    return Prediction(_joined(replies, signature), tuple(signature.classes), model.route.model, version, nodes, replies[0][1].id, signature)
 
 
 def cast(file: str, x: Array, spec: TensorSpec) -> Array:
@@ -166,8 +182,8 @@ def cast(file: str, x: Array, spec: TensorSpec) -> Array:
 
 def _requests(arrays: list[Array], signature: Signature) -> Iterator[list[InferTensor]]:
     parts = [arrays]
-    if signature.batches:
-        step = max(1, min(REQUEST_ROWS, REQUEST_BYTES // sum(x[:1].nbytes for x in arrays)))
+    if signature.batches or (signature.takes_single_rows and len({len(x) for x in arrays}) == 1):
+        step = max(1, min(REQUEST_ROWS, REQUEST_BYTES // sum(x[:1].nbytes for x in arrays))) if signature.batches else 1
         parts = [[x[first : first + step] for x in arrays] for first in range(0, len(arrays[0]), step)]
     for part in parts:
         yield [array_tensor(spec, x) for spec, x in zip(signature.inputs, part, strict=True)]
@@ -182,4 +198,11 @@ def _joined(replies: list[tuple[str, InferAnswer]], signature: Signature) -> dic
             if spec.name not in tensors or not fits(tensors[spec.name].shape, spec.shape):
                 raise WireError(f"the answer of {node} does not fit the model's output {spec.name!r}; ask another node with --node")
             parts[spec.name].append(tensor_array(tensors[spec.name]))
-    return {name: np.concatenate(each) if len(each) > 1 else each[0] for name, each in parts.items()}
+    return {name: _rows_of(name, each, signature.batches) if len(each) > 1 else each[0] for name, each in parts.items()}
+
+
+def _rows_of(output: str, parts: list[Array], batches: bool) -> Array:
+    """The answers to single rows may lack an axis of rows."""
+    if not batches and len({part.shape for part in parts}) > 1:
+        raise ConfigError(f"the shape of the model's output {output!r} differs from row to row; ask about one row at a time")
+    return np.concatenate(parts) if batches or parts[0].shape[:1] == (1,) else np.stack(parts)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import re
 import tempfile
@@ -79,7 +80,10 @@ class Registry:
             check_base(path)
             return push_weights(self._client, model_name(path, name), path).model
         source = model_source(path)
-        return push_model(self._client, model_name(path, name), source).model
+        pushed = push_model(self._client, model_name(path, name), source)
+        for text in pushed.notes or ():
+            warnings.warn(text, stacklevel=2)
+        return pushed.model
 
     def push_module(
         self, file: str | os.PathLike[str], factory: str, name: str = "", *, key: str | os.PathLike[str] | None = None, unsigned: bool = False
@@ -179,16 +183,17 @@ def model_name(file: Path, given: str) -> str:
     return checked_id(given or stem, "--name")
 
 
-def model_source(file: Path, given: Supplied | None = None, note: Callable[[str], None] = warnings.warn) -> Path | bytes:
+def model_source(file: Path, given: Supplied | None = None, note: Callable[[str], None] | None = None) -> Path | bytes:
     """What is uploaded for a file: the file itself if it describes its model, otherwise its weights with the card that they lack.
 
-    note: gets what had to be assumed for the card. ConfigError for another suffix; errors as of `check_upload` and `file_card`.
+    An ONNX file is joined with its external data. note: is told of that, and of what had to be assumed for the card, which is a warning otherwise.
+    ConfigError for another suffix; errors as of `check_upload`, `joined_model` and `file_card`.
     """
     if file.suffix not in (".onnx", ".safetensors"):
         raise ConfigError(f"{file}: expected a .onnx or .safetensors file")
     check_upload(file)
     if file.suffix == ".onnx":
-        return file
+        return _whole_onnx(file, note)
     from fog_learning.models.card import stored_card
     from fog_learning.models.result_file import Supplied, assumptions, file_card, mapped
 
@@ -199,8 +204,25 @@ def model_source(file: Path, given: Supplied | None = None, note: Callable[[str]
         return file
     card = file_card(file, content, given or Supplied())
     for text in assumptions(card):
-        note(text)
+        (note or warnings.warn)(text)
     return file if card == stored_card(str(file), content) else b"".join(described(content, card))
+
+
+def _whole_onnx(file: Path, note: Callable[[str], None] | None) -> Path | bytes:
+    """Without the package onnx, the coordinator refuses a file with external data and names the remedy."""
+    try:
+        with file.open("rb") as stream, mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ) as content:
+            if content.find(b"\n\x08location") < 0 or not find_spec("onnx"):  # the key by which a tensor names its file
+                return file
+    except (OSError, ValueError):  # the upload or the check says what is wrong
+        return file
+    from fog_learning.export.external import joined_model
+
+    if (joined := joined_model(file)) is None:
+        return file
+    if note is not None:
+        note(f"{file.name} is joined with its external data: {', '.join(joined[1][:5])}{', …' if joined[1][5:] else ''}")
+    return joined[0]
 
 
 def push_model(client: Client, name: str, source: Path | bytes, on_check: Callable[[], None] = lambda: None) -> Pushed:
@@ -267,7 +289,7 @@ def pull(client: Client, model: str, out: Path, onnx: bool, precision: str, bloc
     wanted: Precision = config.convert(precision or "float32", Precision, key="--precision")  # type: ignore[arg-type]
     version = client.ask(ReadModel(model)).version
     stem = f"{version.name}.v{version.number}"
-    if not (onnx or precision or blocks or node or version.format == "onnx"):
+    if not (onnx or precision or blocks or node):
         return version.ref, [_pull_source(client, version, out / f"{stem}.{version.format}")]
     scale = _scale(version, node)
     if wanted not in version.exports:

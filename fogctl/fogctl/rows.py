@@ -8,6 +8,7 @@ import sys
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, Final
@@ -21,8 +22,10 @@ from fog_common.wire.inputs import InputColumn
 from fog_learning.data import Columns
 from fog_learning.data.asked import Asked, load_asked
 from fog_learning.data.choice import listed
+from fog_learning.data.images import IMAGE_SUFFIXES
 from fog_learning.inference.checks import fits
 from fog_learning.inference.messages import InferTensors
+from fog_learning.inference.scores import softmax
 
 if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]
@@ -76,8 +79,13 @@ def source_files(words: Sequence[str], sources: Collection[str]) -> dict[str, Pa
 
 
 def fitting_rows(place: Path, columns: Columns, shape: tuple[int, ...], source: str, inputs: Sequence[InputColumn] = ()) -> Asked:
-    """As `load_asked`; ConfigError for rows of another shape."""
-    asked = load_asked(place, columns, shape, inputs)
+    """As `load_asked`; ConfigError for rows of another shape. Images are turned for a model that has its channels last, or none."""
+    last = len(shape) == 3 and shape[2] in (1, 3) and shape[0] not in (1, 3)
+    images = place.is_dir() or place.suffix.lower() in IMAGE_SUFFIXES
+    asked = load_asked(place, columns, (shape[2], *shape[:2]) if last and images else shape, inputs)
+    if asked.x.ndim == 4 and ((last and images) or not fits(asked.x.shape[1:], shape)):
+        turned = asked.x[:, 0] if len(shape) == 2 and asked.x.shape[1] == 1 else asked.x.transpose(0, 2, 3, 1)
+        asked = replace(asked, x=turned) if last or fits(turned.shape[1:], shape) else asked
     if not fits(asked.x.shape[1:], shape):
         raise ConfigError(f"{place} has samples of shape {asked.x.shape[1:]}, but {source or 'the model'} takes {shape}")
     return asked
@@ -95,13 +103,17 @@ def posted_inputs(file: Path) -> InferTensors | None:
         raise ConfigError(f"{file}: {error}") from None
 
 
-def row_answers(asked: Asked, outputs: Array, classes: tuple[str, ...]) -> dict[str, Any]:
+def row_answers(asked: Asked, outputs: Array, classes: tuple[str, ...], told: tuple[list[str], Array | None] | None = None) -> dict[str, Any]:
     """`rows`, `answers` with one for each, and `accuracy` (without classes `rmse`) on the rows that are `labelled`, null without any.
 
     `column_order` is that in which values without names were taken, and `notes` are for a person. outputs: (rows, outputs).
+    told: each row's class and probabilities, in place of the best score and the softmax.
     """
     with np.errstate(all="ignore"):
-        found = _classes(asked, outputs.astype(float), classes) if classes else _values(asked, outputs)
+        if classes:
+            found = _classes(asked, classes, *(told or ([classes[number] for number in outputs.argmax(1).tolist()], softmax(outputs))))
+        else:
+            found = _values(asked, outputs)
     return {"rows": len(outputs), **found, "column_order": list(asked.order) or None, "notes": [*asked.notes, *found.get("notes", ())]}
 
 
@@ -118,14 +130,10 @@ def _known(labels: Sequence[str], classes: tuple[str, ...]) -> tuple[dict[str, s
     return same, notes
 
 
-def _classes(asked: Asked, outputs: Array, classes: tuple[str, ...]) -> dict[str, Any]:
-    """Each row's class, with the probability of every class."""
-    names = [classes[number] for number in outputs.argmax(1).tolist()]
-    odds = np.exp(outputs - outputs.max(1, keepdims=True))
-    found = [
-        {"row": row, "answer": name, "scores": dict(zip(classes, scores, strict=True))}
-        for row, name, scores in zip(asked.names, names, (odds / odds.sum(1, keepdims=True)).tolist(), strict=True)
-    ]
+def _classes(asked: Asked, classes: tuple[str, ...], names: list[str], probabilities: Array | None) -> dict[str, Any]:
+    """Each row's class, with the probability of every class if the model gives them."""
+    scores = [{} for _ in names] if probabilities is None else [dict(zip(classes, each, strict=True)) for each in probabilities.tolist()]
+    found = [{"row": row, "answer": name, "scores": each} for row, name, each in zip(asked.names, names, scores, strict=True)]
     same, notes = _known(asked.labels, classes)
     right = [name == same.get(label, label) for name, label in zip(names, asked.labels, strict=False) if label]
     return {"answers": found, "accuracy": fmean(right) if right else None, "labelled": len(right), "notes": notes}
@@ -135,7 +143,7 @@ def _values(asked: Asked, outputs: Array) -> dict[str, Any]:
     """Each row's value in the unit of the target; a list where the model has several outputs."""
     values = outputs[:, 0] if outputs.shape[1] == 1 else outputs
     found = [{"row": row, "answer": value} for row, value in zip(asked.names, values.tolist(), strict=True)]
-    if asked.targets is None:
+    if asked.targets is None or values.dtype == object:
         return {"answers": found, "rmse": None, "labelled": 0}
     if asked.targets.size != values.size:
         raise ConfigError(f"the file has {asked.targets[0].size} target values per sample, but the model outputs {outputs.shape[1]}; leave them out")

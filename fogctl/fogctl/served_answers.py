@@ -36,12 +36,18 @@ def served_answers(model: InferenceClient, words: Sequence[str], id: str, deadli
     first = first.reshape(len(first), -1)
     if asked.targets is not None and asked.targets.size != first.size:  # classes of a model that does not name them
         asked = dataclasses.replace(asked, targets=None)
+    classes, names = found.classes, found.labels
+    if found.signature and (label := found.signature.label):
+        classes, names = classes or label.values, names or [str(value) for value in first.ravel().tolist()]
+        if not {*asked.labels} <= {"", *classes}:  # a file may have the model's own labels in place of their names
+            asked = dataclasses.replace(asked, labels=tuple(label.names(asked.labels, classes)))
+    told = (names, found.probabilities) if names and len(names) == len(first) else None
     return {
         "model": found.model,
         "version": found.version,
         "nodes": list(found.nodes),
         "id": found.id,
-        **row_answers(asked, first, found.classes if first.shape[1] == len(found.classes) else ()),
+        **row_answers(asked, first, classes if told else (), told),
         "outputs": {name: values.tolist() for name, values in found.outputs.items()},
     }
 
@@ -57,7 +63,7 @@ def _read(words: Sequence[str], signature: Signature) -> tuple[Asked, list[Array
     files = {}
     for spec in specs:
         source = spec.name if len(specs) > 1 else WHOLE
-        columns = Columns(features=signature.features if spec is specs[0] else (), numbers=not signature.classes)
+        columns = Columns(features=signature.features if spec is specs[0] else (), numbers=not (signature.classes or signature.label), by_place=True)
         files[f"{source}={places[source]}".removeprefix("=")] = fitting_rows(places[source], columns, spec.shape[1:], source)
     asked, rows = matched(files)
     for file, own in zip(files, rows, strict=True):

@@ -43,7 +43,8 @@ def needed_outputs(request: PostedRequest, signature: Signature) -> tuple[str, .
         if spec.datatype == "FP16" and not (request.outputs.get(spec.name, True) if request.outputs else request.binary):
             raise HttpError("bad_input", f"output {spec.name!r} is FP16, which comes as binary data only; set the parameter binary_data_output")
     if CLASS in request.outputs and _names_classes(signature):
-        return tuple({signature.outputs[0].name if name == CLASS else name: None for name in request.outputs})
+        source = signature.label.output if signature.label else signature.outputs[0].name
+        return tuple({source if name == CLASS else name: None for name in request.outputs})
     return tuple(request.outputs)
 
 
@@ -60,7 +61,10 @@ def encode_answer(
             output: dict[str, Any] = {"name": name, "datatype": tensor.datatype, "shape": tensor.shape}
             data = tensor.data if binary else to_json(tensor)
         else:
-            names = [signature.classes[column] for column in best(tensors[signature.outputs[0].name])]
+            if label := signature.label:
+                names = label.names(msgspec.json.decode(msgspec.json.encode(to_json(tensors[label.output]))), signature.classes)
+            else:
+                names = [signature.classes[column] for column in best(tensors[signature.outputs[0].name])]
             output = {"name": name, "datatype": "BYTES", "shape": [len(names)]}
             data = packed_texts(names) if binary else names
         if binary:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from fog_common.ids import Id
 from fog_common.wire.inputs import ColumnKind, Scale
 from fog_common.wire.split import NodeSplit, SplitState
-from fog_common.wire.types import FEW, MANY, Amount, Finite, Hash, Label, Names, Ratio, Task, TaskOrNone, Text, Whole, Word
+from fog_common.wire.types import FEW, MANY, Amount, Finite, Hash, Label, Names, Ratio, Task, TaskOrNone, Text, Texts, Whole, Word
 
 Precision = Literal["float32", "float16", "int8"]
 """Type of a file's weights. Inputs and outputs are the same for all."""
@@ -71,6 +71,19 @@ class ServedColumn(Struct, frozen=True):
     """Its value may be missing: NaN, or '' for a word."""
 
 
+class ModelLabel(Struct, frozen=True):
+    """The output in which a classifier gives the class of each row, as a whole number or a word."""
+
+    output: Word
+    values: Names
+    """As text, one for each of `Signature.classes`. A model without a score for each has no classes, and the label as its first output."""
+
+    def names(self, values: Iterable[object], classes: Iterable[str]) -> list[str]:
+        """The class for each value; one that the model has not declared stays as it is."""
+        known = dict(zip(self.values, classes, strict=False))
+        return [known.get(text, text) for text in map(str, values)]
+
+
 class Signature(Struct, frozen=True):
     """What a model takes and gives."""
 
@@ -91,6 +104,22 @@ class Signature(Struct, frozen=True):
     columns: Annotated[tuple[ServedColumn, ...], Meta(max_length=MANY)] | UnsetType = UNSET
     """One for each of `features`, unless all are plain numbers. In this order, the words lie along the second axis of one input of BYTES, and the
     others along that of one of FP64: a boolean as 0 or 1, a time as seconds since 1970 in UTC. The model has no further inputs."""
+    probabilities: bool | UnsetType = UNSET
+    """The scores of `classes` are probabilities already, and get no softmax. UNSET: not known, as of a version that an earlier release took."""
+    label: ModelLabel | UnsetType = UNSET
+    """Of a model that tells each row's class itself. That need not be the one with the best score."""
+    one_by_one: bool | UnsetType = UNSET
+    """The model takes one row only, or its rows affect each other's answers. UNSET: see `takes_single_rows`."""
+
+    @property
+    def takes_single_rows(self) -> bool:
+        """Whether a client sends a request for each row. Where no trial has told, the shapes and the names of columns do."""
+        if self.batches or self.one_by_one is not UNSET:
+            return self.one_by_one is True
+        firsts = {spec.shape[:1] for spec in self.inputs}
+        if firsts == {(-1,)}:
+            return bool(self.classes or self.features) and all(spec.shape[:1] == (-1,) for spec in self.outputs)
+        return firsts <= {(1,), (-1,)}
 
     @property
     def has_strings(self) -> bool:
@@ -170,6 +199,8 @@ class Export(Struct, frozen=True):
     """Block -> its side head; only with `borders`, and never of the last block."""
     exit_table: ExitTable | None = None
     """None until a node has measured it."""
+    notes: Texts | UnsetType = UNSET
+    """For the person who has pushed the file: what of it is not used, and what a client has to mind."""
 
 
 class Release(Struct, frozen=True):

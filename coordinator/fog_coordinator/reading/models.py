@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, FogError, Refused
@@ -56,16 +57,18 @@ def details(core: Core, now: float, question: ReadModel) -> ModelDetails:
     )
 
 
-def _pushed_as(core: Core, check: CheckModel) -> str:
-    return next((version.ref for version in core.models.versions(check.name) if version.source == check.source), "")
+def _pushed_as(core: Core, check: CheckModel) -> Pushed | None:
+    if (version := next((each for each in core.models.versions(check.name) if each.source == check.source), None)) is None:
+        return None
+    return Pushed(model=version.ref, notes=version.exports["float32"].notes if "float32" in version.exports else UNSET)
 
 
 def push(core: Core, user: str, question: PushModel) -> Pushed:
     checks, check = core.models.checks, CheckModel(question.model, 0, question.file, user=user)
     _check_uploaded(core, check.source)
     check_model_name(core.models, check.name)
-    if ref := _pushed_as(core, check):
-        return Pushed(model=ref, repeated=True)
+    if (pushed := _pushed_as(core, check)) is not None:
+        return replace(pushed, repeated=True)
     if not checks.has(check) and sum(other.user == check.user for other in checks) >= MOST_PUSHES:
         raise Refused(f"{MOST_PUSHES} files of {check.user} wait for their check; push again when they are done")
     checks.add(check)
@@ -74,8 +77,8 @@ def push(core: Core, user: str, question: PushModel) -> Pushed:
 
 def push_state(core: Core, question: ReadPush) -> Pushed:
     check = CheckModel(question.model, 0, question.file)
-    if (ref := _pushed_as(core, check)) or core.models.checks.has(check):
-        return Pushed(model=ref)
+    if (pushed := _pushed_as(core, check)) is not None or core.models.checks.has(check):
+        return pushed or Pushed(model="")
     raise ConfigError(f"no version of {check.name} was made: {core.models.checks.failure(check) or 'push the file again to learn why'}")
 
 

@@ -19,5 +19,6 @@ def answer_lines(found: dict[str, Any]) -> list[Any]:
 def _cells(answer: dict[str, Any]) -> tuple[str, ...]:
     said = answer["answer"]
     if "scores" in answer:
-        return answer["row"], printable(said), number(answer["scores"][said])
-    return answer["row"], ", ".join(f"{value:.6g}" for value in (said if isinstance(said, list) else [said]))
+        return answer["row"], printable(said), number(answer["scores"][said]) if said in answer["scores"] else ""
+    values = said if isinstance(said, list) else [said]
+    return answer["row"], ", ".join(printable(value) if isinstance(value, str) else f"{value:.6g}" for value in values)

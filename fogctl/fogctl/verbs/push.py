@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from fog_common.errors import ConfigError
+from fog_common.wire.text import printable
 from fogctl.completion import model_names
 from fogctl.session import Session
 from fogctl.verbs.key import KeyOption
@@ -54,6 +55,8 @@ def push(
     name = registry.model_name(file, name)
     with session.client() as client:
         body = registry.push_model(client, name, source, lambda: session.out.note(f"the coordinator is checking {file.name}"))
+    for text in body.notes or ():
+        session.out.note(printable(text, 500))
     session.out.result(body, [f"{file.name} is {body.model}{' already' if body.repeated else ''}"])
 
 

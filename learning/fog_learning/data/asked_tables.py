@@ -129,7 +129,8 @@ def _by_name(file: Path, header: tuple[str, ...], columns: Columns) -> Choice:
         first = next((at for name in LABEL_COLUMNS for at, column in enumerate(header) if column.lower() == name), None)
         if first is not None and len(header) == 1:
             raise DataError(f"{file} has no feature columns beside the label")
-        return Choice(first, {column: at for column, at in places.items() if at != first})
+        taken = {column: at for column, at in places.items() if at != first}
+        return Choice(first, taken, (f"{file}: the model does not name its columns, so they are taken in the order of the file: {listed(taken)}",))
     others = [column for column in places if column not in columns.features]
     found = {name: name if name in places else _alike(name, others) for name in columns.features}
     if missing := [name for name, column in found.items() if not column]:

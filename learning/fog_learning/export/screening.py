@@ -72,7 +72,8 @@ def _check_parts(model: ModelProto) -> None:
         if isinstance(part, TensorProto):
             if part.external_data or part.data_location != TensorProto.DEFAULT:
                 raise ConfigError(
-                    f"tensor {part.name!r} of the model is external data, which would be read from the node's disk; save all in one file"
+                    f"tensor {part.name!r} of the model is external data, which would be read from the node's disk; "
+                    "push the model where the package onnx is installed, or export it as one file (torch.onnx.export: external_data=False)"
                 )
             _values(part.name, part.dims)
         elif isinstance(part, SparseTensorProto):

@@ -18,6 +18,7 @@ from fog_learning.export.borders import Chain
 from fog_learning.export.files import ExportFiles, checked_file, model_files
 from fog_learning.export.graph import BlockModel, GraphWriter
 from fog_learning.export.limits import loss_refusal
+from fog_learning.export.pushed import pushed_files
 from fog_learning.export.result import SUBJECT, result_model
 from fog_learning.export.screening import screen
 from fog_learning.export.trial import ROWS, TrialSession, drawn_inputs
@@ -31,14 +32,14 @@ def is_result(content: bytes) -> bool:
 
 
 def export_source(content: bytes, card: ModelCard | None = None) -> ExportFiles:
-    """Export a result, or check an ONNX file, which stays as it is. card: replaces that of the result.
+    """Export a result, or check an ONNX file. card: replaces that of the result.
 
     The model runs in this process, without limits: `python -m fog_learning.export` is for files of others.
     ConfigError: the file cannot be served. Refused: it has a user's own module, which a node has to export.
     """
     if card is not None or is_result(content):
         return model_files(result_model(content, card))
-    files = checked_file(content)
+    files = pushed_files(content)
     if files.export.signature.own_scale:
         raise ConfigError("the model takes a node's scale as inputs; push the job's result, or a file that was pulled for one node")
     return files

@@ -77,7 +77,7 @@ def tried_signature(session: TrialSession) -> Signature:
     for spec, result, again in zip(session.outputs, results, _run_at(session, 1, length), strict=True):
         if not np.array_equal(result, again, equal_nan=result.dtype != object):
             raise ConfigError(f"output {spec.name!r} of the model differs from run to run; export the model in evaluation mode")
-    batches = all(spec.shape[:1] == (-1,) and -1 not in spec.shape[1:] for spec in inputs) and _batches(session)
+    batches = all(spec.shape[:1] == (-1,) and -1 not in spec.shape[1:] for spec in inputs) and independent_rows(session)
     runs = [results]
     if not batches and any(-1 in spec.shape for spec in inputs):
         for sizes in ((2, length), (1, LENGTHS[length])):
@@ -85,7 +85,8 @@ def tried_signature(session: TrialSession) -> Signature:
                 runs.append(_run_at(session, *sizes))
     outputs = tuple(_observed(spec, seen, batches) for spec, *seen in zip(session.outputs, *runs, strict=True))
     classes, features = _names(session, "classes", outputs[0].shape[-1:]), _names(session, "features", inputs[0].shape[1:2])
-    return _with_columns(session, Signature(inputs, outputs, classes, features, batches=batches, own_scale=session.own_scale, trial_length=length))
+    signature = Signature(inputs, outputs, classes, features, batches=batches, own_scale=session.own_scale, trial_length=length)
+    return _with_columns(session, replace(signature, probabilities=False) if classes else signature)
 
 
 def _with_columns(session: TrialSession, signature: Signature) -> Signature:
@@ -125,10 +126,7 @@ def _run_at(session: TrialSession, rows: int, length: int) -> list[Array]:
 
 def _spec(kind: str, argument: Any) -> TensorSpec:
     if argument.type not in _TYPES:
-        hint = ": convert it with the option zipmap=False" if kind == "output" and argument.type.startswith("seq(map(") else ""
-        raise ConfigError(
-            f"{kind} {argument.name!r} of the model is a {argument.type}; only tensors of numbers, booleans or strings can be served{hint}"
-        )
+        raise ConfigError(f"{kind} {argument.name!r} of the model is a {argument.type}; only tensors of numbers, booleans or strings can be served")
     if not (argument.name.isprintable() and len(argument.name) <= 128):
         raise ConfigError(f"{kind} {argument.name[:128]!r} of the model needs a name of at most 128 printable characters")
     return TensorSpec(argument.name, _TYPES[argument.type], tuple(n if isinstance(n, int) and n >= 0 else -1 for n in argument.shape))
@@ -155,15 +153,15 @@ def drawn_inputs(session: TrialSession, rows: int, seed: int, length: int = 1) -
     return values
 
 
-def _batches(session: TrialSession) -> bool:
+def independent_rows(session: TrialSession, length: int = 1) -> bool:
     """Whether each row gets its own answer: nearly the same as alone, and exactly the same among other rows."""
-    batch = drawn_inputs(session, ROWS, 0)
+    batch = drawn_inputs(session, ROWS, 0, length)
     try:
         together = session.run(batch)
         if any(result.shape[:1] != (ROWS,) for result in together):
             return False
         for row in range(ROWS):
-            at, others = slice(row, row + 1), drawn_inputs(session, ROWS, row + 1)
+            at, others = slice(row, row + 1), drawn_inputs(session, ROWS, row + 1, length)
             for spec in session.inputs:
                 others[spec.name][at] = batch[spec.name][at]
             single = session.run(batch | {spec.name: batch[spec.name][at] for spec in session.inputs})

@@ -5,13 +5,14 @@ from __future__ import annotations
 import re
 from typing import Annotated, Any, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.errors import ConfigError
 from fog_common.ids import Id
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.modules import ShippedModule, pinned_module
 from fog_common.wire.serving import Export, Precision, StoredFile
+from fog_common.wire.types import Texts
 
 _TAG: Final = r"[a-z][a-z0-9-]{0,31}"
 _REFERENCE: Final = re.compile(rf"([a-z0-9][a-z0-9-]{{0,31}})(?::(?:([1-9][0-9]{{0,8}})|({_TAG})))?")
@@ -146,6 +147,8 @@ class Pushed(Struct, frozen=True, kw_only=True):
     """`NAME:N`; '' while the file is checked."""
     repeated: bool = False
     """The file was a version before this push."""
+    notes: Texts | UnsetType = UNSET
+    """As `Export.notes`."""
 
 
 class ModelTagged(Struct, frozen=True, kw_only=True):

@@ -50,7 +50,6 @@ DOUBLING = function("F0", "y = Sin(x)") + "".join(function(f"F{n + 1}", f"z = ow
 BOXES = "(float[1,9,4] b, float[1,1,9] s) => (int64[K,3] y)"
 FIVE = "k = Constant<value = int64[1] {5}>()"
 HOSTILE = {
-    "maps": (model("y = ai.onnx.ml.ZipMap<classlabels_int64s=[0,1]>(x)", "(float[N,2] x) => (seq(map(int64,float)) y)"), "zipmap=False"),
     "boxes by request": (model("k = Cast<to=7>(s) y = NonMaxSuppression(b, s, k)", BOXES), "needs a constant max_output"),
     "steps after boxes": (model(f"{FIVE} z = NonMaxSuppression(b, s, k) y = Neg(z)", BOXES), "what the steps after it cost"),
     "padding by request": (model(f"{FROM_VALUES} y = Pad(x, n)"), "operator Pad computes"),
