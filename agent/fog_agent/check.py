@@ -130,7 +130,7 @@ def _policy(config: AgentConfig, gauges: Gauges) -> str:
         from fog_learning.methods import METHODS
 
         known = sorted({*METHODS, *config.methods})
-        if unknown := [name for name in config.policy.methods if name not in known]:
+        if unknown := [name for name in config.policy.methods if name not in (*known, "stats")]:
             raise ConfigError(f"policy.methods: {unknown[0]!r} is not a learning method of this node, which has {', '.join(known)}")
     if config.policy.day.joules is not None and not gauges.meter.source:
         raise ConfigError(

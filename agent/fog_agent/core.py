@@ -18,12 +18,14 @@ from fog_agent.assignments import Assignments, Stored, takes_requests
 from fog_agent.effects import Effect, Renew, Say, SendLog, Speak
 from fog_agent.link import LinkProbe
 from fog_agent.presence import COALESCE_S, Herald, earliest
+from fog_agent.stats_desk import StatsDesk
 from fog_agent.supervised import Slot, answers
 from fog_agent.supervisor import AgentLimits, Supervisor
 from fog_common.errors import WireError
 from fog_common.ids import COORDINATOR, is_id
 from fog_common.telemetry.speed import SPEED_GAUGES, speed_facts
 from fog_common.wire.contents import Contents
+from fog_common.wire.data_stats import StatsQuery
 from fog_common.wire.devices import DeviceTable
 from fog_common.wire.enrolment import Renewal
 from fog_common.wire.logs import LogPiece, LogQuery
@@ -91,6 +93,7 @@ class AgentCore:
         self._probe = LinkProbe(limits.probe_bytes, limits.chunk_bytes, self._effects)
         self._supervisor = Supervisor(limits, dict(incarnations or {}), random, self._effects, self._herald.changed, node, submitted or {})
         self._assignments = Assignments(self._effects, self._has)
+        self.stats = StatsDesk(node, self._effects)
         self._open_store = files
         self._born = now
         self._desired = self._max_payload = 0
@@ -205,6 +208,8 @@ class AgentCore:
             self._herald.asked(now)
         elif isinstance(message, LogQuery):
             self._effects.append(self._log_answer(message))
+        elif isinstance(message, StatsQuery):
+            self.stats.on_query(message, self._stats_refusal(message))
         elif isinstance(message, Renewal):
             self._effects.append(Renew(message.certificate))
 
@@ -408,6 +413,12 @@ class AgentCore:
         if not self._supervisor.limits.policy.logs:
             return Speak(LogPiece(self.node, query.ticket, refusal="policy.logs is false in its agent's configuration"))
         return SendLog(query, query.job in self.slots and self.slots[query.job].running)
+
+    def _stats_refusal(self, query: StatsQuery) -> str:
+        limits = self._supervisor.limits
+        if limits.sealed_only and not query.ask.certificate:
+            return "this node sends statistics only sealed, which needs `identity:` in fogctl.yaml"
+        return limits.policy.stats_refusal(query.user) or self._supervisor.warden.spent()
 
     def _sound(self, job: DesiredJob) -> bool:
         """Whether the agent can act on it; the other jobs of the message go on."""

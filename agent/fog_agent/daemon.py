@@ -18,6 +18,7 @@ from fog_agent.http.config import HttpConfig
 from fog_agent.identity.renewer import Renewed, Renewer
 from fog_agent.node.assignment_files import AssignmentFiles
 from fog_agent.node.contents import Opened
+from fog_agent.node.data_stats import measure_later
 from fog_agent.node.gauges import Gauges
 from fog_agent.node.logfile import LogFile
 from fog_agent.node.state import StateDir
@@ -29,6 +30,7 @@ from fog_common.errors import WireError
 from fog_common.program.inbox import Inbox, StopAsked
 from fog_common.program.notify import Pulse, notify
 from fog_common.program.repeats import Repeats
+from fog_common.wire.data_stats import StatsAnswer
 from fog_common.wire.messages import Heartbeat, Profile
 
 log = logging.getLogger(__name__)
@@ -38,7 +40,7 @@ FRESH_S: Final = 0.2
 """A heartbeat carries samples that are at most this old, even if many urgent ones follow each other."""
 
 
-Item = BusEvent | WorkerEvent | Opened | Unsealed | Renewed | StopAsked
+Item = BusEvent | WorkerEvent | Opened | StatsAnswer | Unsealed | Renewed | StopAsked
 
 
 class Daemon:
@@ -119,6 +121,8 @@ class Daemon:
                 self._core.on_worker_exited(job, incarnation, code, now, hint)
             case Opened(contents):
                 self._core.on_contents(contents, now)
+            case StatsAnswer():
+                self._core.stats.on_measured(item)
             case Unsealed(digest, why):
                 self._core.on_unsealed(digest, why, now)
             case Renewed(""):
@@ -219,6 +223,8 @@ class Daemon:
                         unseal_later(self._config.identity, self._state.folder, digest, self._inbox.put)
                     case do.SendLog(query, running):
                         self._publish(do.Speak(LogFile(self._state.folder, query.job).piece(self._config.node, query, running)))
+                    case do.MeasureData(asked):
+                        measure_later(self._config, asked, self._inbox.put)
                     case do.Renew(certificate):
                         self._renewer.offer(certificate)
                     case do.Say(text, warning):

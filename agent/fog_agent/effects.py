@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from fog_common.wire.data_stats import StatsQuery
 from fog_common.wire.held import JobEnd
 from fog_common.wire.logs import LogQuery
 from fog_common.wire.messages import Control, DesiredJob, Presence, Probe
@@ -104,6 +105,12 @@ class SendLog(Struct, frozen=True, tag=True):
     running: bool
 
 
+class MeasureData(Struct, frozen=True, tag=True):
+    """Have a data set measured; the answer comes as stats.on_measured(…)."""
+
+    query: StatsQuery
+
+
 class Renew(Struct, frozen=True, tag=True):
     """Check a certificate that the coordinator has sent, and use it from the next connection on."""
 
@@ -136,6 +143,7 @@ Effect = (
     | SendFileFrame
     | UnsealPieces
     | SendLog
+    | MeasureData
     | Renew
     | Say
     | Exit

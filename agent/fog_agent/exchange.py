@@ -13,6 +13,7 @@ from fog_agent.effects import ProbeLink, SendFileFrame, ShowPresence, Speak
 from fog_common.bus.base import BusEvent, Connected, Disconnected, Received, Will
 from fog_common.ids import COORDINATOR
 from fog_common.wire import messages, topics
+from fog_common.wire.data_stats import StatsAnswer
 from fog_common.wire.logs import LogPiece
 from fog_common.wire.messages import Control, Heartbeat, Presence, Probe
 from fog_common.wire.parts import ControlCodec, smallest
@@ -60,8 +61,8 @@ class AgentExchange:
         """What to publish, in this order. TooLarge for a message that no broker takes, even in parts."""
         match effect:
             case Speak(message):
-                # The next heartbeat replaces a lost one, and a lost piece is asked for again; nothing replaces the others.
-                return self._outgoing(self._outbox, message, qos=0 if isinstance(message, Heartbeat | LogPiece) else 1)
+                # The next heartbeat replaces a lost one, and a lost piece or answer is asked for again; nothing replaces the others.
+                return self._outgoing(self._outbox, message, qos=0 if isinstance(message, Heartbeat | LogPiece | StatsAnswer) else 1)
             case ShowPresence(presence):
                 return self._outgoing(self._presence, presence, qos=1, retain=True)
             case SendFileFrame(payload):

@@ -55,14 +55,15 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     operators: tuple[Id, ...] | None = None
     """The users whose jobs may run here. `null` allows all."""
     jobs: tuple[Pattern, ...] | None = None
-    """The names of the jobs that may run here, in which `*` matches any characters. `null` allows all."""
+    """The names of the jobs that may run here, in which `*` matches any characters. `null` allows all. `fogctl data stats` counts as a
+    job named `stats`."""
     methods: tuple[str, ...] | None = None
-    """The learning methods that may run here. `null` allows all."""
+    """The learning methods that may run here. `null` allows all. `fogctl data stats` counts as the method `stats`."""
     withhold: tuple[Statistic, ...] = ()
     """What the node keeps to itself. `class_counts` withholds the number of samples in each class, and the confusion counts of a federated
     evaluation. `rating` withholds the model's metrics on the node's held-out data (with `evaluation.where: federated` under `fedavg`, `gossip` or
     `network_aware`), so the job's metrics come from the other nodes. `own_model` withholds the node's personalised model, which is written to
-    `models` in the state folder instead.
+    `models` in the state folder instead. `data_stats` withholds everything that `fogctl data stats` asks for.
 
     The number of samples, the class names, the training loss and the updates still leave the node, and an update can reveal which classes it was
     trained on.
@@ -81,16 +82,24 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
 
     def refusal(self, node: str, desired: DesiredJob) -> str:
         """The first reason for which the job may not run on this node as it is placed now; '' if it may."""
-        user, method = desired.user or "unknown", _section(desired.spec, "method").get("name")
-        if self.operators is not None and desired.user not in self.operators:
-            return f"this node accepts no jobs from {printable(user, 64)} (operators: {_list(self.operators)}; {HEADS})"
-        if self.jobs is not None and not any(fnmatchcase(desired.job, pattern) for pattern in self.jobs):
-            return f"this node accepts only jobs named {_list(self.jobs)} ({HEADS})"
-        if self.methods is not None and method not in self.methods:
-            return f"this node accepts only jobs with the methods {_list(self.methods)} ({HEADS})"
+        if why := self._name_refusal(desired.user, desired.job, _section(desired.spec, "method").get("name")):
+            return why
         if why := self._module_refusal(node, desired) or self._chain_refusal(node, desired):
             return why
         return self._row_refusal(node, desired) if self.rows != RowPolicies() and _section(desired.spec, "privacy").get("share_samples") else ""
+
+    def stats_refusal(self, user: str) -> str:
+        """Why the user gets no statistics of the node's data sets; '' if it does. The query counts as a job whose name and method are `stats`."""
+        return f"this node withholds data_stats ({HEADS})" if "data_stats" in self.withhold else self._name_refusal(user, "stats", "stats")
+
+    def _name_refusal(self, user: str, job: str, method: object) -> str:
+        if self.operators is not None and user not in self.operators:
+            return f"this node accepts no jobs from {printable(user or 'unknown', 64)} (operators: {_list(self.operators)}; {HEADS})"
+        if self.jobs is not None and not any(fnmatchcase(job, pattern) for pattern in self.jobs):
+            return f"this node accepts only jobs named {_list(self.jobs)} ({HEADS})"
+        if self.methods is not None and method not in self.methods:
+            return f"this node accepts only jobs with the methods {_list(self.methods)} ({HEADS})"
+        return ""
 
     def _module_refusal(self, node: str, desired: DesiredJob) -> str:
         try:

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from fog_common.errors import Refused as Refused
     from fog_common.errors import TimedOut as TimedOut
     from fog_common.errors import Unreachable as Unreachable
+    from fog_common.wire.api.data_stats import DataStats as DataStats
     from fog_common.wire.api.fleet import NodeSummary as NodeSummary
     from fog_common.wire.api.jobs import JobStatus as JobStatus
     from fog_common.wire.api.models import ModelRow as ModelRow
@@ -46,6 +47,7 @@ deprecation.install()
 
 _HOMES: Final = {
     "fog_common.errors": ("ConfigError", "FogError", "JobFailed", "Refused", "TimedOut", "Unreachable"),
+    "fog_common.wire.api.data_stats": ("DataStats",),
     "fog_common.wire.api.fleet": ("NodeSummary",),
     "fog_common.wire.api.jobs": ("JobStatus",),
     "fog_common.wire.api.models": ("ModelRow", "ModelVersion"),

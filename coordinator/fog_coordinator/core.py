@@ -22,6 +22,7 @@ from fog_coordinator.accounts.intake import Intake
 from fog_coordinator.accounts.log_relay import LogRelay
 from fog_coordinator.accounts.reports import Ending
 from fog_coordinator.accounts.results import refusal, unfit
+from fog_coordinator.accounts.stats_relay import StatsRelay
 from fog_coordinator.enrolment import Enrolments
 from fog_coordinator.files.holdings import Holdings
 from fog_coordinator.lifecycle import admission, pausing, revoking
@@ -101,6 +102,7 @@ class Core:
         self._strangers = Strangers(rules.resend_s)
         self.adoption = Adoption(self._docket)
         self.log_relay = LogRelay(nonce, self._docket.out)
+        self.stats_relay = StatsRelay(self._docket.out)
         self.ingress = Ingress(self._docket, self.operators)
         self.enrolments = Enrolments(self._docket, read, self.audit, self.operators, self.admit, self.wall)
         self._story = Story()

@@ -18,6 +18,7 @@ from fog_common.errors import TooLarge, WireError
 from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.sealing.sealer import Sealer
 from fog_common.wire import topics
+from fog_common.wire.data_stats import StatsAnswer
 from fog_common.wire.enrolment import EnrolRequest
 from fog_common.wire.logs import LogPiece
 from fog_common.wire.messages import Announce, Control, Goodbye, Heartbeat, Presence, Reply, Request
@@ -314,7 +315,7 @@ class Exchange:
             verbs.answer(core, now, user, session, message)
             self._asked = None
             return
-        if isinstance(message, Presence | Announce | Heartbeat | Goodbye | LogPiece) and (
+        if isinstance(message, Presence | Announce | Heartbeat | Goodbye | LogPiece | StatsAnswer) and (
             message.node != route.sender or message.node == COORDINATOR
         ):
             raise WireError(f"{type(message).__name__} of {message.node!r} came from {route.sender!r}", "wrong_sender")
@@ -333,6 +334,8 @@ class Exchange:
                 core.on_goodbye(now, message)
             case LogPiece() if route.kind == topics.CONTROL:
                 core.log_relay.on_piece(message)
+            case StatsAnswer() if route.kind == topics.CONTROL:
+                core.stats_relay.on_answer(now, message)
             case EnrolRequest() if route.kind == topics.ENROL:
                 core.enrolments.on_request(now, route.sender, message)
             case _:

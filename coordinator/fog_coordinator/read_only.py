@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from fog_common.bus.base import BusEvent, Connected, Disconnected
 from fog_common.wire import topics
+from fog_common.wire.data_stats import StatsQuery
 from fog_common.wire.enrolment import EnrolAnswer, EnrolRequest
 from fog_common.wire.logs import LogQuery
 from fog_common.wire.messages import Announce, Control, Goodbye, Heartbeat, Identify, Presence
@@ -76,4 +77,6 @@ class ReadOnlyExchange(Exchange):
 
 
 def _promises_nothing(effect: Effect) -> bool:
-    return isinstance(effect, Answer | ShareResult) or (isinstance(effect, Tell) and isinstance(effect.message, Identify | LogQuery | EnrolAnswer))
+    return isinstance(effect, Answer | ShareResult) or (
+        isinstance(effect, Tell) and isinstance(effect.message, Identify | LogQuery | StatsQuery | EnrolAnswer)
+    )

@@ -17,6 +17,7 @@ from fogctl.show.output import Output
 from fogctl.verbs import (
     audit,
     broker,
+    data,
     devices,
     docs,
     doctor,
@@ -55,6 +56,7 @@ history.register(jobs.app)
 logs.register(jobs.app)
 app.add_typer(jobs.app, name="job")
 app.add_typer(nodes.app, name="node")
+app.add_typer(data.app, name="data")
 app.add_typer(devices.app, name="device")
 app.add_typer(methods.app, name="methods")
 app.add_typer(registry.app, name="model")

@@ -23,6 +23,7 @@ from fog_common.files.sealed import PieceOpener, open_spool
 from fog_common.identity.roles import Keys
 from fog_common.telemetry.metrics import USES, joules
 from fog_common.telemetry.speed import Speed, speed_facts
+from fog_common.wire.data_stats import StatsAnswer
 from fog_common.wire.logs import LogPiece
 from fog_common.wire.messages import Placement, Profile, WorkerState
 from fog_learning.inference.messages import InferReply, InferRequest
@@ -273,6 +274,8 @@ class SimNode:
                 case agent_effects.SendLog(query):
                     for message in exchange.messages(agent_effects.Speak(LogPiece(self.name, query.ticket, refusal="it is simulated"))):
                         connection.publish(*message)
+                case agent_effects.MeasureData(asked):
+                    core.stats.on_measured(StatsAnswer(self.name, asked.ask.ticket, refusal="it is simulated"))
                 case agent_effects.Say(text, warning):
                     self.world.trace("warning" if warning else "agent", self.name, text)
                 case agent_effects.Exit():

@@ -152,6 +152,8 @@ def training(operator: Operator) -> None:
     patch.setattr("fogctl.show.plot.draw", lambda status, out: None)
     patch.setattr("fogctl.loggers.base.require", lambda extra: None)
     patch.setattr("fogctl.loggers.tensorboard.TensorBoardLogger", lambda *_: mock.Mock(place="logs", newest=2))
+    patch.setattr("foglearn.data_stats._holders", lambda *_: ["node-1"])
+    operator.type("data stats digits")
     operator.type("topology", "topology fog.yaml", "plan digits.yaml", "plan cut.yaml", "plan fog.yaml")
     operator.type("submit digits.yaml --wait", "job watch digits", deep=False)
     operator.type(

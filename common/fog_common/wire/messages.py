@@ -19,6 +19,7 @@ from fog_common.runtime.faults import OpFault
 from fog_common.runtime.machine import Peer, RoundRecord, Waiting
 from fog_common.wire.consent import RowPolicies, RowTerms
 from fog_common.wire.contents import Contents
+from fog_common.wire.data_stats import StatsAnswer, StatsQuery
 from fog_common.wire.devices import DeviceTable
 from fog_common.wire.enrolment import Enrolling
 from fog_common.wire.findings import BlockReport, ClassSet
@@ -393,7 +394,23 @@ class MessagePart(Struct, frozen=True, tag="Part"):
     data: Annotated[bytes, Meta(max_length=MAX_CONTROL_BYTES)]
 
 
-Control = Presence | Announce | Heartbeat | Goodbye | Desired | Identify | Probe | LogQuery | LogPiece | Request | Reply | MessagePart | Enrolling
+Control = (
+    Presence
+    | Announce
+    | Heartbeat
+    | Goodbye
+    | Desired
+    | Identify
+    | Probe
+    | LogQuery
+    | LogPiece
+    | StatsQuery
+    | StatsAnswer
+    | Request
+    | Reply
+    | MessagePart
+    | Enrolling
+)
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Control] = msgspec.msgpack.Decoder(Control)

@@ -14,6 +14,7 @@ from typing import Any, Final, Literal, NamedTuple, get_args
 
 from fog_common.runtime.effects import Fetch, HostMessage, Missing, Replica, Result, Tidings
 from fog_common.transfer.frames import Ack, Chunk, Message, Offer, StateProbe
+from fog_common.wire.data_stats import StatsAnswer, StatsQuery
 from fog_common.wire.enrolment import EnrolAnswer, EnrolRequest, Renewal
 from fog_common.wire.logs import LogPiece, LogQuery
 from fog_common.wire.messages import (
@@ -67,6 +68,8 @@ RULES: Final = (
     Speech(Probe, "node", "to itself", "node", "its link is measured"),
     Speech(LogQuery, "coordinator", "", "node", "the node sends a piece of a worker's log, if its policy allows"),
     Speech(LogPiece, "node", "that was asked", "coordinator", "printable lines for the operator who asked"),
+    Speech(StatsQuery, "coordinator", "", "node", "the node measures a data set and seals the figures for the operator, if its policy allows"),
+    Speech(StatsAnswer, "node", "that was asked", "coordinator", "its own figures go to the operator who asked"),
     Speech(EnrolRequest, "node", "with a one-time key, or that key's user", "coordinator", "the first public key gets the node's certificate"),
     Speech(EnrolAnswer, "coordinator", "", "node", "`fog-agent join` stores the certificate, if the one-time key has marked the answer"),
     Speech(Renewal, "coordinator", "", "node", "the node uses the certificate, if it is of the same CA, name and key, and ends later"),

@@ -36,6 +36,7 @@ from fog_common.wire.api.verbs import (
     PutFile,
     Question,
     ReadAudit,
+    ReadDataStats,
     ReadJob,
     ReadLog,
     ReadModel,
@@ -127,7 +128,7 @@ def _admit(core: Core, user: str, request: Request) -> None:
     owned = kind is not None and (kind.needs == "submit" or kind is ReadWorkerLog)
     if owned and (entry := core.book.get(str(request.arguments.get("job")))) is not None:
         owner = entry.job.user
-    needs = kind.needs if kind is not None else "read"
+    needs = "submit" if kind is ReadDataStats else kind.needs if kind is not None else "read"
     if kind is CancelJob and owner is None and core.adoption.holders(str(request.arguments.get("job"))):
         needs = "admin"  # it may be anybody's
     if why := core.operators.refusal(user, request.verb, needs, owner):
@@ -189,6 +190,8 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
             body = job_log(core, now, _job(core, question.job), question)
         case ReadWorkerLog():
             body = worker_log(core, now, user, _job(core, question.job), _known(core, question.node), question)
+        case ReadDataStats():
+            body = core.stats_relay.fetch(now, user, _known(core, question.node), question.ask)
         case FetchResult():
             body = _result(core, now, _job(core, question.job), question.round)
         case OpenFile():

@@ -41,6 +41,7 @@ __all__ = [
     "load_dataset",
     "partition",
     "places",
+    "unpacked",
 ]
 
 
@@ -84,7 +85,7 @@ def load_dataset(name: str, paths: Mapping[str, str], env: Mapping[str, str], co
 
 
 def _read(name: str, place: Path, columns: Columns) -> Dataset:
-    folder = _unpacked(place)
+    folder = unpacked(place)
     if columns.windows is not None:
         return load_windows(name, folder, columns)
     for reader in _READERS:
@@ -101,7 +102,7 @@ def _with_first(entry: Path) -> str:
     return "/".join((entry.name, *(file.name for file in inside)))
 
 
-def _unpacked(place: Path) -> Path:
+def unpacked(place: Path) -> Path:
     """The innermost folder, where an archive or a library put folders around the files: MNIST/raw, animals/animals/cat and dog."""
     while place.is_dir() and len(entries := visible(place)) == 1 and entries[0].is_dir() and visible(entries[0]) and not images_in(entries[0]):
         place = entries[0]

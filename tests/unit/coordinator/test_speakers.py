@@ -11,6 +11,7 @@ from fog_common.bus.base import Received
 from fog_common.errors import WireError
 from fog_common.ids import COORDINATOR
 from fog_common.wire import messages, speakers, topics
+from fog_common.wire.data_stats import StatsAnswer, StatsAsk, StatsQuery
 from fog_common.wire.enrolment import EnrolAnswer, EnrolRequest, Renewal
 from fog_common.wire.logs import LogPiece, LogQuery
 from fog_common.wire.messages import Announce, Control, Desired, Goodbye, Heartbeat, Identify, Presence, Probe, Profile, Reply, Request
@@ -28,6 +29,8 @@ SAID: dict[type[Control], Control] = {
         Goodbye("pi-1", "n1"),
         LogQuery("t1", "digits"),
         LogPiece("pi-1", "t1", b"line"),
+        StatsQuery("ada", StatsAsk("t1", "machines")),
+        StatsAnswer("pi-1", "t1"),
         Desired(1, "c1"),
         Identify(),
         Probe(1, b""),
@@ -78,7 +81,7 @@ def test_the_coordinator_hears_whom_the_table_names(kind: type[Control], speaker
 
 
 @pytest.mark.parametrize("speaker", [COORDINATOR, "pi-1", "pi-2"])
-@pytest.mark.parametrize("kind", [Desired, Identify, LogQuery, Renewal], ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize("kind", [Desired, Identify, LogQuery, StatsQuery, Renewal], ids=lambda kind: kind.__name__)
 def test_an_agent_obeys_whom_the_table_names(kind: type[Control], speaker: str):
     core = fresh()
     exchange = AgentExchange("main", core)

@@ -12,6 +12,7 @@ from typing import Annotated, Any, ClassVar, Final, Generic, Literal, TypeVar
 from msgspec import Meta, Struct
 
 from fog_common.ids import Id
+from fog_common.wire.api.data_stats import RelayedStats
 from fog_common.wire.api.devices import DeviceList
 from fog_common.wire.api.enrolment import TicketList
 from fog_common.wire.api.files import UploadState
@@ -23,6 +24,7 @@ from fog_common.wire.api.models import ModelDetails, ModelList, ModelRemoved, Mo
 from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.rollouts import RolloutStatus
 from fog_common.wire.api.trust import AuditLog, NodeRevoked, NodeSet, OperatorRole, RevocationList, Right
+from fog_common.wire.data_stats import StatsAsk
 from fog_common.wire.logs import LineCount, LogCursor
 from fog_common.wire.modules import ShippedModule
 from fog_common.wire.serving import Precision, StoredFile
@@ -130,6 +132,14 @@ class ReadWorkerLog(Question[WorkerLog], frozen=True):
     lines: LineCount = 100
     after: LogCursor | None = None
     """The `end` of the last reply; None: the last `lines` lines."""
+
+
+class ReadDataStats(Question[RelayedStats], frozen=True):
+    """One query to one node. It changes nothing, but needs the role `submit`, as a job on the node's data does."""
+
+    verb, body = "data.stats", RelayedStats
+    node: str
+    ask: StatsAsk
 
 
 class FetchResult(Question[JobResult], frozen=True):
@@ -370,6 +380,7 @@ QUESTIONS: Final[dict[str, type[Question[Any]]]] = {
         RemoveJob,
         ReadLog,
         ReadWorkerLog,
+        ReadDataStats,
         FetchResult,
         OpenFile,
         PutFile,

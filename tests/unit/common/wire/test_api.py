@@ -32,6 +32,7 @@ from fog_common.wire.api.verbs import (
     PutFile,
     Question,
     ReadAudit,
+    ReadDataStats,
     ReadJob,
     ReadLog,
     ReadModel,
@@ -54,6 +55,7 @@ from fog_common.wire.api.verbs import (
     SubmitJob,
     TagModel,
 )
+from fog_common.wire.data_stats import StatsAsk
 from fog_common.wire.messages import Reply
 from fog_common.wire.modules import ShippedModule
 from fog_coordinator.reading import verbs
@@ -69,6 +71,7 @@ ASKED: list[Question[Any]] = [
     ReadJob("digits"),
     ReadLog("digits"),
     ReadWorkerLog("digits", "pi-1"),
+    ReadDataStats("pi-1", StatsAsk("t1", "machines", certificate=b"der", limits=b"limits")),
     OpenFile(stored_file(b"stored").digest, "s"),
     PutFile("d" * 64, 1, "s"),
     ReadUpload("d" * 64, "s"),

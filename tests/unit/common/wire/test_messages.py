@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from fog_common.errors import TooLarge, WireError
 from fog_common.wire import messages, topics
+from fog_common.wire.data_stats import StatsAnswer, StatsAsk, StatsQuery
 from fog_common.wire.logs import LogPiece, LogQuery
 from fog_common.wire.messages import Announce, Desired, Goodbye, Heartbeat, Identify, Presence, Profile, Reply, Request
 from support.few import draws
@@ -36,6 +37,8 @@ def reason(payload: bytes, limit_bytes: int = messages.MAX_CONTROL_BYTES) -> str
         Goodbye("pi-1", "n1"),
         LogQuery("t1", "digits"),
         LogPiece("pi-1", "t1", b"line"),
+        StatsQuery("ada", StatsAsk("t1", "machines", limits=b"limits")),
+        StatsAnswer("pi-1", "t1", b"figures"),
         Desired(4, "c1"),
         Identify(),
         Request("r1", "job.submit", {"spec": {"name": "digits", "deep": [1, {"a": None}]}}),

@@ -1,0 +1,82 @@
+"""Statistics of a data set over the fleet: what `fogctl data stats` prints, and the reply from which it is made."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import Struct
+
+from fog_common.wire.data_stats import StatsAnswer
+from fog_common.wire.inputs import ColumnKind
+
+FindingKind = Literal[
+    "no_answer", "refused", "unreadable", "few_rows", "withheld", "shape", "missing_column", "kind", "missing_values", "constant", "missing_class", "unit", "outlier"
+]  # fmt: skip
+
+
+class RelayedStats(Struct, frozen=True, kw_only=True):
+    answer: StatsAnswer | None = None
+    """None: the node has not answered yet; the same question fetches its answer later."""
+    absent: str = ""
+    """Why no answer is to be expected."""
+
+
+class Histogram(Struct, frozen=True, kw_only=True):
+    edges: tuple[float, ...]
+    counts: tuple[int, ...]
+    """One more than `edges`: the first is below them all, and the last above. They are estimates where a node has joined bins."""
+
+
+class ColumnStats(Struct, frozen=True, kw_only=True):
+    """One column or channel, on one node or on all."""
+
+    name: str
+    kind: ColumnKind
+    missing: int
+    """Rows without a value, apart from those of `few_missing`."""
+    few_missing: int = 0
+    """The number of nodes on which 1 to 9 values are missing."""
+    mean: float | None = None
+    """Times are in seconds since 1970."""
+    deviation: float | None = None
+    quartiles: tuple[float, ...] = ()
+    """Estimated from the histogram."""
+    histogram: Histogram | None = None
+    """Only for the fleet."""
+    counts: dict[str, int] = {}
+    """Word, boolean or class -> its rows, on the nodes that have at least 10 of them. The most frequent comes first."""
+    distance: float | None = None
+    """Only for a node: from the other nodes' values, between 0 (alike) and 1 (no overlap)."""
+
+
+class NodeStats(Struct, frozen=True, kw_only=True):
+    node: str
+    rows: int | None = None
+    """None: fewer than 10, or unknown."""
+    distance: float | None = None
+    """The largest of its columns' distances."""
+    farthest: str = ""
+    """The column with that distance."""
+    columns: tuple[ColumnStats, ...] = ()
+    """Empty if the node has given no statistics; a finding says why."""
+    notes: tuple[str, ...] = ()
+    """What the node's reader has inferred or left out."""
+
+
+class DataFinding(Struct, frozen=True, kw_only=True):
+    kind: FindingKind
+    nodes: tuple[str, ...]
+    column: str = ""
+    text: str
+    """A line for a person, which begins with the nodes."""
+
+
+class DataStats(Struct, frozen=True, kw_only=True):
+    data: str
+    rows: int
+    """Of the nodes that have given statistics."""
+    label: str
+    """The column with the label; '' without one."""
+    columns: tuple[ColumnStats, ...]
+    nodes: tuple[NodeStats, ...]
+    findings: tuple[DataFinding, ...]

@@ -1,0 +1,50 @@
+"""`fogctl data`: look at the nodes' data sets before anything is trained."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import typer
+
+from fog_common.errors import ConfigError
+from fog_common.wire.data_stats import LEAST_COUNT, MIN_ROWS
+from fogctl.session import Session, command
+
+app = typer.Typer(no_args_is_help=True, help="Look at the nodes' data sets. No row leaves a node.")
+
+
+@command(app, "stats")
+def stats(
+    session: Session,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the data set, as under `datasets:` in the agents' configuration.")],
+    label: Annotated[str, typer.Option(metavar="COLUMN", help="Column with the label (default: one named label, class, target or y).")] = "",
+    node: Annotated[list[str] | None, typer.Option("--node", metavar="NODE", help="Ask only this node. Repeatable.")] = None,
+    column: Annotated[str, typer.Option("--column", metavar="COLUMN", help="Show this column in detail, with its figures on each node.")] = "",
+    format: Annotated[
+        list[str] | None, typer.Option("--format", metavar="KEY=VALUE", help="A key of `data.format` in a job file, such as skip_rows=2. Repeatable.")
+    ] = None,
+    min_rows: Annotated[int, typer.Option(min=LEAST_COUNT, help="A node with fewer rows gives no statistics.")] = MIN_ROWS,
+    wait: Annotated[float, typer.Option(metavar="SECONDS", help="Time that a node gets to read its files, in each of the two rounds.")] = 300.0,
+) -> None:
+    """Show rows, missing values, classes and histograms of a data set over all nodes, and what stands out.
+
+    It needs no job file. See `fogctl docs data-stats`.
+    """
+    from fogctl.show.data_stats import column_lines, stats_lines
+    from foglearn.data_stats import data_stats
+
+    written = dict(map(_format_key, format or ()))
+    with session.client() as client:
+        found = data_stats(client, name, label=label, nodes=node or (), min_rows=min_rows, format=written, wait_s=wait, note=session.out.note)
+    session.out.result(found, column_lines(found, column) if column else stats_lines(found))
+
+
+def _format_key(text: str) -> tuple[str, Any]:
+    """Not by YAML, in which most separators mean something."""
+    key, equals, value = text.partition("=")
+    if not equals:
+        raise ConfigError(f"--format: expected KEY=VALUE, such as skip_rows=2, but got {text!r}")
+    key = key.removeprefix("data.format.")
+    if key == "skip_rows" and value.isdecimal():
+        return key, int(value)
+    return key, {"true": True, "false": False}.get(value.lower(), value)

@@ -1,0 +1,80 @@
+"""Sensor tables on a few nodes, and a client that reaches their readers without a broker."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from fog_common import config
+from fog_common.identity.authority import Authority
+from fog_common.wire.api.data_stats import DataStats, RelayedStats
+from fog_common.wire.api.verbs import ListNodes, ReadDataStats
+from fog_common.wire.data_stats import StatsAnswer, StatsQuery
+from fog_learning.stats.answer import answer
+from fog_learning.stats.order import StatsOrder
+from foglearn.data_stats import data_stats
+from foglearn.signer import Signer
+from support.identities import keyring
+
+
+def sensors(seed: int, rows: int = 400) -> dict[str, Any]:
+    """The columns of one node."""
+    random = np.random.default_rng(seed)
+    return {
+        "temperature": random.normal(21, 3, rows).round(2),
+        "pressure": random.normal(1013, 8, rows).round(1),
+        "mode": random.choice(["manual", "automatic"], rows),
+        "label": random.choice(["idle", "run", "fault"], rows, p=[0.5, 0.35, 0.15]),
+    }
+
+
+def write_table(file: Path, columns: Mapping[str, Any]) -> Path:
+    rows = [columns, *zip(*columns.values(), strict=True)]
+    file.write_text("".join(",".join("" if str(value) == "nan" else str(value) for value in row) + "\n" for row in rows))
+    return file
+
+
+def odd_fleet(folder: Path) -> dict[str, Path]:
+    """Node -> its table. pi-2 has gaps and no faults, and pi-3 measures in Fahrenheit."""
+    tables = {f"pi-{number}": sensors(number) for number in (1, 2, 3)}
+    tables["pi-2"]["pressure"][:40] = np.nan
+    tables["pi-2"]["label"][tables["pi-2"]["label"] == "fault"] = "idle"
+    tables["pi-3"]["temperature"] = (tables["pi-3"]["temperature"] * 1.8 + 32).round(2)
+    return {node: write_table(folder / f"{node}.csv", columns) for node, columns in tables.items()}
+
+
+class Direct:
+    """Stands for the client of operator ada, the coordinator and the agents. Each node has the data set `machines`."""
+
+    def __init__(self, paths: Mapping[str, Path], authority: Authority | None = None, withholding: tuple[str, ...] = ()) -> None:
+        self.paths, self.withholding = paths, withholding
+        self.keys = {node: keyring(authority, node) for node in paths} if authority else {}
+        self.signer = Signer(keyring(authority, "ada", "operator"), "s", insecure=False) if authority else None
+        self.passed: list[StatsQuery | StatsAnswer] = []
+        self.on_way: Callable[[Any], Any] = lambda message: message
+        """May change each query and each answer."""
+
+    def __enter__(self) -> Direct:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        pass
+
+    def now(self) -> float:
+        return 0.0
+
+    def ask(self, question: ListNodes | ReadDataStats) -> Any:
+        if isinstance(question, ListNodes):
+            return SimpleNamespace(nodes=[SimpleNamespace(node=node, datasets=("machines",), revoked=False) for node in self.paths])
+        node, query = question.node, self.on_way(StatsQuery("ada", config.convert(msgspec.to_builtins(question), ReadDataStats).ask))
+        self.passed += [query, found := answer(StatsOrder(node, query, str(self.paths[node]), node in self.withholding), self.keys.get(node))]
+        return RelayedStats(answer=self.on_way(found))
+
+    def stats(self, **options: Any) -> DataStats:
+        client: Any = self
+        return data_stats(client, "machines", **options)

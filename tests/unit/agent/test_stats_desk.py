@@ -1,0 +1,44 @@
+"""Whose queries for statistics an agent answers, and that it measures each once."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from fog_agent.core import AgentCore
+from fog_agent.effects import MeasureData, Say, Speak
+from fog_agent.policy import Policy
+from fog_common.wire.data_stats import StatsAnswer, StatsAsk, StatsQuery
+from support.agent_core import COORDINATOR, fresh
+
+FIRST, SECOND = (StatsQuery("ada", StatsAsk(ticket, "machines")) for ticket in ("t1", "t2"))
+
+
+def asked(core: AgentCore, query: StatsQuery) -> list[Any]:
+    core.on_message(query, COORDINATOR, 2.0)
+    return [effect.message if isinstance(effect, Speak) else effect for effect in core.take() if not isinstance(effect, Say)]
+
+
+def test_one_query_is_measured_at_a_time_and_a_lost_answer_is_sent_again():
+    core, answer = fresh(policy=Policy(operators=("ada",), jobs=("stats",), methods=("stats",))), StatsAnswer("pi-1", "t1", b"figures")
+    assert asked(core, FIRST) == [MeasureData(FIRST), StatsAnswer("pi-1", "t1")]
+    assert asked(core, FIRST) + asked(core, SECOND) == [StatsAnswer("pi-1", "t1"), StatsAnswer("pi-1", "t2")]
+    core.stats.on_measured(answer)
+    assert core.take() == [Speak(answer)] and asked(core, FIRST) == [answer]
+    assert asked(core, SECOND)[0] == MeasureData(SECOND)
+
+
+@pytest.mark.parametrize(
+    ("limits", "why"),
+    [
+        ({"policy": Policy(withhold=("data_stats",))}, "withholds data_stats"),
+        ({"policy": Policy(operators=("bob",))}, "no jobs from ada"),
+        ({"policy": Policy(jobs=("gait-*",))}, "only jobs named gait-*"),
+        ({"policy": Policy(methods=("fedavg",))}, "the methods fedavg"),
+        ({"sealed_only": True}, "only sealed"),
+    ],
+)
+def test_a_refused_query_opens_no_file(limits: dict[str, Any], why: str):
+    (answer,) = asked(fresh(**limits), FIRST)
+    assert why in answer.refusal
