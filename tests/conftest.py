@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from support import few
+from support import few, real_data
 from support.broker import broker
 from support.paths import TESTS
 
-__all__ = ["broker"]
+__all__ = ["broker", "real_data"]
 
 os.environ.pop("FOGLEARN_DATA", None)  # otherwise agents open these data sets as well
 _CACHE = tempfile.TemporaryDirectory(prefix="foglearn-tests-")

@@ -123,6 +123,8 @@ def _misfit_examples(examples: ExampleSet, inputs: Inputs) -> str:
     same = inputs.of(examples.data)
     if same is None:
         return f"its data set {examples.data} is not one that the job uses; restart its agent"
+    if examples.windows and same.windows and not examples.windows.fits(same.windows):
+        return f"its windows have {examples.windows}, but those of the job {same.windows}; give it rows at the same rate and restart its agent"
     if (examples.shape, examples.features) == (same.raw_shape, same.features):
         kinds = zip(same.features, kinds_of(examples), kinds_of(same), strict=False)
         other = (f"its column {name} holds {own}s, but that of the job holds {common}s" for name, own, common in kinds if own != common)
@@ -156,6 +158,10 @@ def _unequal_forms(data: str, examples: Mapping[str, ExampleSet]) -> str:
         if len(alike := _alike({name: own.get(column) for name, own in kinds.items()})) > 1:
             groups = "; ".join(f"{_have(nodes)} {kinds[nodes[0]].get(column)}s" for nodes in alike)
             return f"column {column} is not of one kind on all nodes: {groups}; name its kind in data.kinds, or leave it out with data.ignore"
+    cuts = sorted(((name, each.windows) for name, each in examples.items() if each.windows), key=lambda pair: pair[1].period)
+    if other := next((pair for pair in reversed(cuts) if not pair[1].fits(cuts[0][1])), None):
+        groups = "; ".join(f"{name} has {windows}" for name, windows in (cuts[0], other))
+        return f"the nodes' windows differ: {groups}; resample the rows to one rate, and write their times in one unit"
     usual = _alike({name: each.shift for name, each in examples.items()})
     if len(usual) > 1:
         groups = "; ".join(f"{_have(nodes)} {'bytes' if examples[nodes[0]].shift else 'other values'}" for nodes in usual)

@@ -19,7 +19,7 @@ from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_learning.backend.base import OpResult
 from fog_learning.backend.outline import whole_dataset
 from fog_learning.data import Dataset, load_dataset
-from fog_learning.exits.holdout import is_held, training_part
+from fog_learning.exits.holdout import exit_split
 from fog_learning.export.plan import ExportPlan
 from fog_learning.job.registered import card_learner, registered_model
 from fog_learning.job.sections import JobFile
@@ -68,8 +68,8 @@ class ExportBackend:
     @cached_property
     def held_out(self) -> Dataset | None:
         """The set with those training rows that a job with the model's side heads has left out; None without any. DataError as of `dataset`."""
-        held = is_held(self._whole.train_x, exit_keys(self.card.model).exit_holdout)
-        return training_part(self._whole, held) if held.any() else None
+        held = exit_split(self._whole, exit_keys(self.card.model).exit_holdout)[1]
+        return self._whole.training_part(held) if len(held) else None
 
     @cached_property
     def _whole(self) -> Dataset:

@@ -16,6 +16,7 @@ from fog_common.errors import OpError
 from fog_common.wire.inputs import ExampleSet, InputColumn, Inputs, Scale
 from fog_learning.backend.device import Device
 from fog_learning.data import DataError, Dataset, partition
+from fog_learning.data.by_time import slot_by_time
 from fog_learning.data.encoding import encoded_rows, trial_rows
 from fog_learning.data.moments import examples_of
 from fog_learning.data.scaling import inputs_of, own_scale
@@ -309,6 +310,8 @@ class FileRows:
         rows = np.arange(len(dataset.train_y)) if self._parts is None else self._parts[slot]
         if not self._withholds:
             return rows, rows[:0]
+        if dataset.train_spans is not None:
+            return slot_by_time(dataset, rows, self._job.evaluation.holdout)
         held = min(len(rows) - 1, max(1, round(self._job.evaluation.holdout * len(rows))))
         shuffled = stream("holdout", self._job.seed, slot).permutation(rows)
         return np.sort(shuffled[held:]), np.sort(shuffled[:held])

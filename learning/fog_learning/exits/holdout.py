@@ -7,7 +7,6 @@ are, and also after the files have grown. Equal rows are on one side. Windows ov
 from __future__ import annotations
 
 import zlib
-from dataclasses import replace
 from typing import Final
 
 import numpy as np
@@ -32,9 +31,3 @@ def exit_split(dataset: Dataset, fraction: float) -> tuple[Array, Array]:
         return split_by_time(dataset.train_spans, dataset.train_y, fraction)
     held = is_held(dataset.train_x, fraction)
     return np.flatnonzero(~held), np.flatnonzero(held)
-
-
-def training_part(dataset: Dataset, chosen: Array) -> Dataset:
-    """The set with these of its training rows. DataError if there is none."""
-    groups, ids = (None if each is None else each[chosen] for each in (dataset.train_groups, dataset.ids))
-    return replace(dataset, train_x=dataset.train_x[chosen], train_y=dataset.train_y[chosen], train_groups=groups, ids=ids)

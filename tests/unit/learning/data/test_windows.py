@@ -12,9 +12,12 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_common.wire.windows import Windowing
+from fog_coordinator.lifecycle.alike import _misfit_examples, _unequal_forms
 from fog_learning.data import Columns, DataError, Dataset, load_dataset, windows
 from fog_learning.data.asked import Asked, load_asked
 from fog_learning.data.by_time import split_by_time
+from fog_learning.data.moments import examples_of
+from fog_learning.data.scaling import inputs_of
 from fog_learning.exits.holdout import exit_split
 from fog_learning.job.reading import job_from
 
@@ -177,6 +180,15 @@ def test_no_row_is_in_both_parts(seed: int):
 def job(cut: dict[str, Any], data: dict[str, Any], **keys: Any) -> Any:
     section = {"name": "log", "windows": {"length": 4, **cut}, **data}
     return job_from({"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "data": section, **keys})
+
+
+def test_nodes_whose_rows_come_at_different_rates_do_not_train_together(tmp_path: Path):
+    data = job({}, {}).data
+    one, near, slow = (examples_of(loaded(table(tmp_path, log(np.arange(40) * period))), data) for period in (1, 1.1, 2))
+    inputs = inputs_of(data, [one, near])
+    assert inputs.windows == one.windows and not _unequal_forms("log", {"a": one, "b": near}) and not _misfit_examples(near, inputs)
+    assert "b has 4 rows, step 2, time t (period 2), group unit; resample" in _unequal_forms("log", {"a": one, "b": slow, "c": near})
+    assert "give it rows at the same rate" in _misfit_examples(slow, inputs)
 
 
 def test_a_forecast_gives_the_model_its_outputs_and_slides_by_one_row():
