@@ -173,8 +173,9 @@ class Fleet:
 
         Args:
             model: NAME for the version that is served, or NAME:N or NAME:TAG.
-            rows: Raw, unscaled samples along the first axis: an array, a tensor, a DataFrame or nested lists.
-                A model with several inputs takes a dict of them by name.
+            rows: Raw, unscaled samples along the first axis: an array, a tensor or nested lists. A model of a table also takes a DataFrame or
+                a dict of its columns by name, with words, booleans, times, and None for a missing value. A model with several inputs takes a
+                dict of them by name.
             node: Ask only this node; by default any, and the next if it fails.
             timeout: Seconds for each request including retries. A request has at most 256 samples.
 

@@ -9,6 +9,7 @@ from fog_common.program.version import VERSION
 
 OLDEST_PEER: Final = "0.1.0"
 """Oldest agent with which this coordinator works, and oldest coordinator with which this agent does."""
+STRINGS_SINCE: Final = "0.2.0"
 SEALS_SINCE: Final = "0.2.0"
 _NUMBERS: Final = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")
 
@@ -33,6 +34,11 @@ def cannot_seal(agent: str) -> str:
     return (
         f"{_both(agent)}; sealed jobs need {SEALS_SINCE} or later: upgrade the node, then `fogctl enroll` it" if is_before(agent, SEALS_SINCE) else ""
     )
+
+
+def cannot_serve_strings(agent: str) -> str:
+    """Why an agent of that version cannot read the deployment of a model with strings, after the node's name; '' if it can."""
+    return f"{_both(agent)}; models that take words need {STRINGS_SINCE} or later: upgrade the node" if is_before(agent, STRINGS_SINCE) else ""
 
 
 def _both(agent: str) -> str:

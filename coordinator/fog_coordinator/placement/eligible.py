@@ -18,7 +18,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.states import OFFLINE, ONLINE, PLACED
 from fog_common.wire.api.trust import Right
 from fog_common.wire.messages import Profile, WorkerState
-from fog_common.wire.versions import cannot_seal
+from fog_common.wire.versions import cannot_seal, cannot_serve_strings
 from fog_coordinator.lifecycle.alike import misfit
 from fog_coordinator.placement import planner
 from fog_coordinator.placement.free import worker_bytes
@@ -155,8 +155,8 @@ def unable(node: Node, role: str, job: Job) -> Refusal | None:
     """The node lacks a library, the data or its scale, and a task of this role needs it."""
     if job.serves and not node.profile.onnx:
         return Refusal("onnx", "has no onnxruntime; install foglearn with the extra `serve` there, and restart its agent")
-    if job.serving is not None and role not in job.insight and (unscaled := _unscaled(node, job.serving.active)) is not None:
-        return unscaled
+    if job.serving is not None and role not in job.insight and (unsuited := _unsuited(node, job.serving.active)) is not None:
+        return unsuited
     if not node.profile.torch and role not in job.light:
         return Refusal("torch", f"has no torch, which {role} needs")
     return Refusal("constraint", "has none of the job's data") if job.rating and role == job.rating and node.node not in job.roster else None
@@ -166,10 +166,12 @@ def unfit_for(node: Node, served: ServedVersion, job: Job) -> Refusal | None:
     """A node of a serving job cannot load this version beside the one that answers."""
     need = served.export.memory_bytes - (job.serving.active.export.memory_bytes if job.serving is not None else 0)  # the rest is kept for it
     cut = job.serving is not None and job.serving.cutting is not None and job.serving.cutting.plan.is_cut  # the node gets what fits
-    return _unscaled(node, served) or (None if node.free_bytes is None or cut else _too_little(need, node.free_bytes))
+    return _unsuited(node, served) or (None if node.free_bytes is None or cut else _too_little(need, node.free_bytes))
 
 
-def _unscaled(node: Node, served: ServedVersion) -> Refusal | None:
+def _unsuited(node: Node, served: ServedVersion) -> Refusal | None:
+    if served.export.signature.has_strings and (why := cannot_serve_strings(node.profile.version)):
+        return Refusal("onnx", why)
     text = f"version {served.version} was trained with data.scale: per_node, and has no input scaling for this node"
     return None if served.fits(node.node) else Refusal("scale", text)
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from fog_common.errors import Refused
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.rollouts import RolloutPolicy
-from fog_common.wire.serving import Signature, TensorSpec
+from fog_common.wire.serving import ServedColumn, Signature, TensorSpec
 from fog_common.wire.text import printable
 from fog_coordinator.models.registry import ModelRegistry
 from fog_coordinator.placement.eligible import is_there, unfit_for
@@ -53,6 +53,12 @@ def _changes(old: Signature, new: Signature) -> Iterator[str]:
         elif before and after and before != after:
             index = next(index for index, name in enumerate(before) if name != after[index])
             yield f"its {kind} {index} is {after[index]!r}, not {before[index]!r}"
+    was = {column.name: column for column in old.columns or map(ServedColumn, old.features)}
+    for column in new.columns or map(ServedColumn, new.features):
+        if (known := was.get(column.name, column)).kind != column.kind:
+            yield f"its column {column.name!r} takes a {column.kind}, not a {known.kind}"
+        elif known.optional and not column.optional:
+            yield f"its column {column.name!r} may not be missing"
 
 
 def _described(specs: Sequence[TensorSpec]) -> tuple[str, ...]:

@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 from fog_common.wire.api.serving import ServerShown, ServingShown
 from fog_common.wire.serving import Signature
+from fog_learning.inference.columns import column_order
 from fogctl.show.output import listing
 from foglearn.following import server_notes
 
@@ -67,7 +68,9 @@ def cut_lines(serving: ServingShown) -> list[str]:
 
 def asking_lines(serving: ServingShown) -> list[str]:
     """How to get a first answer. The indented lines are for a shell."""
-    lines = ["from anywhere, over the broker:", f"  fogctl infer {serving.model} FILE"]
+    order = column_order(serving.signature) if serving.signature is not None else ""
+    lines = [f"columns, in the order in which values without names are taken: {order}"] if order else []
+    lines += ["from anywhere, over the broker:", f"  fogctl infer {serving.model} FILE"]
     server = next((server for server in serving.nodes if server.url), None)
     if server is None or serving.signature is None:
         return lines
@@ -82,11 +85,11 @@ def _zeros(signature: Signature) -> str:
     """A request as one word of a shell; '' for inputs that are too large for that, or cannot be JSON."""
     words, values = [], 0
     for spec in signature.inputs:
-        shape, zero = [abs(length) for length in spec.shape], "false" if spec.datatype == "BOOL" else "0"
+        shape, zero = [abs(length) for length in spec.shape], {"BOOL": "false", "BYTES": '"0"'}.get(spec.datatype, "0")
         values += (count := prod(shape))
         if values > MOST_VALUES or spec.datatype == "FP16":
             return ""
         head = json.dumps({"name": spec.name, "datatype": spec.datatype, "shape": shape}, separators=(",", ":"))[:-1].replace("'", r"\u0027")
-        data = ",".join([zero] * count) if count <= MOST_WRITTEN else f"'$(yes {zero} | head -n {count} | paste -sd, -)'"
+        data = ",".join([zero] * count) if count <= MOST_WRITTEN else f"'$(yes {shlex.quote(zero)} | head -n {count} | paste -sd, -)'"
         words.append(f'{head},"data":[{data}]}}')
     return "'" + f'{{"inputs":[{",".join(words)}]}}' + "'"

@@ -10,7 +10,8 @@ from msgspec import UNSET
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelDetails, ModelRow, ModelVersion
-from fog_common.wire.serving import Export, TensorSpec
+from fog_common.wire.serving import Export, Signature, TensorSpec
+from fog_learning.inference.columns import column_order, some_names
 from fogctl.show.output import aligned, listing, moment, number, size
 
 COLUMNS: Final = ("model", "tags", "from", "result", "size", "exports", "used by", "created", "digest")
@@ -65,9 +66,19 @@ def _facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
     if (export := next(iter(version.exports.values()), None)) is not None:
         yield "classes", _some(export.signature.classes) if version.card is None else ""
         yield "inputs", _tensors(export.signature.inputs)
+        yield from _column_facts(export.signature)
         yield "outputs", _tensors(export.signature.outputs)
     elif version.card is not None:
+        yield "columns", some_names(version.card.inputs.features) if version.card.inputs is not None else ""
         yield "exports", "none yet"
+
+
+def _column_facts(signature: Signature) -> Iterator[tuple[str, str]]:
+    yield "columns", column_order(signature)
+    columns = signature.columns or ()
+    for kind in ("boolean", "time"):
+        yield f"{kind}s", some_names([column.name for column in columns if column.kind == kind])
+    yield "optional", some_names([column.name for column in columns if column.optional])
 
 
 def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:

@@ -7,11 +7,12 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.serving import Signature
+from fog_common.wire.serving import ServedColumn, Signature
 from fog_learning.data import Dataset
 from fog_learning.data.views import seen
 from fog_learning.export.plan import ExportPlan
 from fog_learning.export.rating import RawRows
+from fog_learning.inference.columns import column_inputs
 from fog_learning.job.sections import JobFile
 from fog_learning.job.views import WHOLE, View
 from fog_learning.ops.arrays import Array
@@ -33,7 +34,7 @@ def model_rows(dataset: Dataset, job: JobFile, plan: ExportPlan, card: ModelCard
         if card.sources:
             return RawRows(parts, y)
         scale = card.scales[node] if signature.own_scale else None
-        return RawRows({signature.inputs[0].name: np.concatenate(list(parts.values()))}, np.concatenate([y] * len(parts)), scale)
+        return RawRows(_inputs(np.concatenate(list(parts.values())), dataset, signature), np.concatenate([y] * len(parts)), scale)
 
     drawn = dataset.numbered().limited(plan.calibration_rows, None, job.seed)
     return rows(drawn.train_x, drawn.train_y, drawn.ids), rows(drawn.test_x, drawn.test_y, drawn.test_ids)
@@ -47,6 +48,19 @@ def exit_rows(held_out: Dataset, job: JobFile, plan: ExportPlan, card: ModelCard
     return replace(rows, inputs={name: each[chosen] for name, each in rows.inputs.items()}, labels=rows.labels[chosen])
 
 
+def _inputs(x: Array, dataset: Dataset, signature: Signature) -> dict[str, Array]:
+    """x: as the data set holds rows, with a word as its place among the words of its column, and NaN for a missing one."""
+    if not signature.columns:
+        return {signature.inputs[0].name: x}
+    places, words = {name: at for at, name in enumerate(signature.features)}, {column.name: column.words for column in dataset.columns}
+
+    def values(column: ServedColumn) -> Array:
+        own = x[:, places[column.name]]
+        return np.array([*words[column.name], ""], object)[np.nan_to_num(own, nan=-1).astype(int)] if column.kind == "word" else own
+
+    return {spec.name: np.stack([values(column) for column in columns], axis=1) for spec, columns in column_inputs(signature)}
+
+
 def _check_fit(dataset: Dataset, views: list[View], signature: Signature) -> None:
     def misfit(what: str, found: object, wanted: object) -> ConfigError:
         return ConfigError(
@@ -54,11 +68,14 @@ def _check_fit(dataset: Dataset, views: list[View], signature: Signature) -> Non
         )
 
     for slot, view in enumerate(views):
-        shape = signature.inputs[min(slot, len(signature.inputs) - 1)].shape[1:]
+        shape = (len(signature.columns),) if signature.columns else signature.inputs[min(slot, len(signature.inputs) - 1)].shape[1:]
         if view.misfit(dataset.input_shape) or view.shape(dataset.input_shape) != shape:
             raise misfit("examples of shape", dataset.input_shape, shape)
     if (features := views[0].of(dataset.features)) != signature.features:
         raise misfit("the columns", features, signature.features)
+    words = [column.name for column in dataset.columns if column.kind == "word" and column.name in features]
+    if words != (wanted := [column.name for column in signature.columns or () if column.kind == "word"]):
+        raise misfit("words in the columns", words, wanted)
     if dataset.class_names != signature.classes[: len(dataset.class_names)]:
         raise misfit("the classes", dataset.class_names, signature.classes)
     outputs = signature.outputs[0].shape[-1]

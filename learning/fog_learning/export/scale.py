@@ -13,6 +13,7 @@ from onnx import ModelProto, TensorProto, helper, numpy_helper
 
 from fog_common.errors import ConfigError
 from fog_common.wire.inputs import Inputs, Scale
+from fog_learning.export.columns import write_columns
 from fog_learning.export.graph import OUTPUT, GraphWriter, rows_info
 from fog_learning.models.card import needs_float64
 
@@ -23,10 +24,13 @@ SCALE_INPUTS: Final = ("shift", "divide")
 def write_input(writer: GraphWriter, name: str, scales: Sequence[Inputs], own_scale: bool = False) -> str:
     """Add an input of raw rows; the name of the scaled rows, in float32. scales: one, or with `own_scale` that of each node."""
     inputs = scales[0]
-    wide = any(map(needs_float64, scales))
-    writer.graph.input.append(rows_info(name, TensorProto.DOUBLE if wide else TensorProto.FLOAT, inputs.shape))
+    if inputs.columns:
+        value = write_columns(writer, name, inputs.columns)
+    else:
+        wide = any(map(needs_float64, scales))
+        writer.graph.input.append(rows_info(name, TensorProto.DOUBLE if wide else TensorProto.FLOAT, inputs.shape))
+        value = name if wide else writer.node("Cast", [name], f"{name}.wide", to=TensorProto.DOUBLE)
     columns = (-1, *(1,) * (len(inputs.shape) - 1))
-    value = name if wide else writer.node("Cast", [name], f"{name}.wide", to=TensorProto.DOUBLE)
     for op, key in zip(("Sub", "Div"), SCALE_INPUTS, strict=True):
         if own_scale:
             writer.graph.input.append(helper.make_tensor_value_info(key, TensorProto.DOUBLE, [f"{key}_columns"]))

@@ -22,7 +22,7 @@ def check_strings(content: bytes) -> None:
     graph = ModelProto.FromString(content).graph
     strings = {info.name for info in fed_inputs(graph) if info.type.tensor_type.elem_type == TensorProto.STRING}
     single = {tensor.name for tensor in graph.initializer if prod(tensor.dims) == 1}
-    for outer, node in ((outer, node) for outer in graph.node for node in all_nodes([outer])):
+    for outer, node in ((top, each) for top in graph.node for each in all_nodes([top])):
         if strings.isdisjoint(node.input):
             continue
         standard = node.domain in ("", "ai.onnx", "ai.onnx.ml")

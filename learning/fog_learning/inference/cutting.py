@@ -84,6 +84,8 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     def firsts(self, export: Export) -> tuple[int, ...]:
         """The first block of each segment behind the entry, for a cut that is named. ConfigError if the model cannot be run so."""
+        if export.signature.has_strings:
+            raise ConfigError("method.cut, method.exits: a model that takes words cannot be split; serve it whole")
         if not export.borders or has_free_axes(export.signature):
             raise ConfigError(
                 "method.cut, method.exits: only a chain of blocks with one input can be split, such as the result of training on one source; "

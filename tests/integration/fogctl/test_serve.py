@@ -10,14 +10,16 @@ from typing import Any
 import pytest
 
 from fog_common.errors import ConfigError, Refused, TimedOut
+from fog_common.wire.api.models import ModelDetails
 from fog_common.wire.api.serving import ServerShown, ServingShown
-from fog_common.wire.serving import Signature, TensorSpec
+from fog_common.wire.serving import ServedColumn, Signature, TensorSpec
 from fogctl.jobfile import read_spec
 from fogctl.show.servers import asking_lines
+from fogctl.show.versions import version_lines
 from fogctl.verbs.serving import serving_spec
 from foglearn.following import until_answering
 from support.paths import ROOT
-from support.serving import ServingWorld, serving_job
+from support.serving import ServingWorld, serving_job, standin_version
 
 
 def test_the_example_is_what_the_command_submits():
@@ -67,3 +69,14 @@ def test_a_shell_makes_a_request_of_the_curl_line_whatever_the_inputs_are_called
     line = asking_lines(ServingShown(model="m", version=1, precision="float32", nodes=(server,), signature=Signature((spec,), (spec,))))[-1]
     body = subprocess.run(["sh", "-c", f'curl() {{ printf %s "$3"; }}; {line}'], capture_output=True, check=True).stdout
     assert json.loads(body) == {"inputs": [{"name": spec.name, "datatype": "FP32", "shape": [1, *shape[1:]], "data": [0] * prod(shape[1:])}]}
+
+
+def test_serve_and_model_show_name_the_order_of_the_columns():
+    specs = (TensorSpec("input", "FP64", (-1, 2)), TensorSpec("words", "BYTES", (-1, 1)))
+    columns = (ServedColumn("at", "time"), ServedColumn("mode", "word", True), ServedColumn("volt"))
+    signature, order = Signature(specs, specs[:1], features=("at", "mode", "volt"), columns=columns), "input: at, volt; words: mode"
+    server = ServerShown(node="pi-1", state="answering", url="http://127.0.0.1:8000")
+    lines = asking_lines(ServingShown(model="m", version=1, precision="float32", nodes=(server,), signature=signature))
+    assert lines[0].endswith(order) and '"BYTES","shape":[1,1],"data":["0"]' in lines[-1]
+    shown = {" ".join(line.split()) for line in version_lines(ModelDetails(now=0.0, version=standin_version(b"m", signature=signature)))}
+    assert {f"columns {order}", "times at", "optional mode"} <= shown

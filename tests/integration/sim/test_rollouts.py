@@ -14,7 +14,7 @@ from fog_common.runtime.effects import Compute
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.inputs import Scale
 from fog_common.wire.messages import Request
-from fog_common.wire.serving import TensorSpec
+from fog_common.wire.serving import ServedColumn, TensorSpec
 from fog_coordinator.models.registry import NoExport
 from fog_coordinator.reading import verbs
 from fog_coordinator.state.operators import Operators
@@ -22,7 +22,7 @@ from fog_learning.inference.session import ModelSession
 from fog_sim.faults import Kind
 from fog_sim.worker import SimWorker
 from support.rollouts import NODES, RolloutWorld, everywhere
-from support.serving import REQUEST, SIGNATURE
+from support.serving import REQUEST, SIGNATURE, ServingWorld
 
 
 def poison(monkeypatch: pytest.MonkeyPatch, nodes: tuple[str, ...] = NODES, crashes: bool = True) -> None:
@@ -122,6 +122,16 @@ def test_what_cannot_work_is_refused_and_changes_nothing(fields: dict[str, Any],
     if "--breaking" in why:
         world.do("rollout.start", job="s", model=model, policy={"breaking": True, "canary": 0})
         assert world.settled().answering == {2: 3}
+
+
+@pytest.mark.parametrize(
+    ("column", "why"), [(ServedColumn("a", "time", True), "its column 'a' takes a time, not a number"), (ServedColumn("a"), "'a' may not be missing")]
+)
+def test_a_column_that_takes_other_values_would_break_clients(column: ServedColumn, why: str):
+    world, inputs = ServingWorld(1), (TensorSpec("input", "FP64", (-1, 1)),)
+    old = replace(SIGNATURE, inputs=inputs, features=("a",), columns=(ServedColumn("a", optional=True),))
+    model = world.serve(world.add_model(signature=old)).add_model(b"other", signature=replace(old, columns=(column,)))
+    assert why in world.refused("rollout.start", job="s", model=model)
 
 
 @pytest.mark.parametrize("fails", [False, True])

@@ -12,6 +12,7 @@ from fog_agent.policy import Policy
 from fog_agent.supervisor import STEADY_S
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.inputs import Scale
+from fog_common.wire.serving import TensorSpec
 from support.operated import spec
 from support.serving import REQUEST, SIGNATURE, ServingWorld, serving_job
 
@@ -150,6 +151,17 @@ def test_onnxruntime_is_enough_and_nodes_that_cannot_serve_are_named():
     changed(world, "node-1", onnx=True)
     world.strike("kill_agent", "node-1")
     world.until(lambda: "node-1" in world.answering())
+
+
+def test_a_model_with_strings_is_kept_from_an_agent_that_could_not_read_its_deployment():
+    world = ServingWorld(2)
+    world.wait(3.0)
+    node = world.coordinator.core.registry.get("node-2")
+    node.profile = replace(node.profile, version="0.1.0")
+    model = world.add_model(signature=replace(SIGNATURE, inputs=(TensorSpec("words", "BYTES", (-1, 2)),)))
+    assert "takes words cannot be split" in world.refused("job.submit", spec=serving_job(model, method={"name": "serve", "cut": "auto"}))
+    servers = world.serve(model).servers()
+    assert servers["node-1"].version == 1 and "models that take words need 0.2.0" in servers["node-2"].note
 
 
 def test_a_model_with_a_scale_per_node_runs_only_where_that_is_known():
