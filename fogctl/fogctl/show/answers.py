@@ -11,13 +11,18 @@ from fogctl.show.output import number, whole_table
 def answer_lines(found: dict[str, Any]) -> list[Any]:
     """found: as `fogctl.rows.row_answers` gives it."""
     rated = [f"{name} {number(found[name])} on {found['labelled']} samples" for name in ("accuracy", "rmse") if found.get(name) is not None]
+    if "anomalies" in found:
+        rated.append(f"{found['anomalies']} of {found['rows']} samples are anomalies")
     if order := found["column_order"]:
         rated.append(printable(f"the values have no names, and were taken in the order {', '.join(order)}"))
-    return [*whole_table(("row", "answer", "probability") if "accuracy" in found else ("row", "answer"), [*map(_cells, found["answers"])]), *rated]
+    beside = ("probability",) if "accuracy" in found else ("score",) if "anomalies" in found else ()
+    return [*whole_table(("row", "answer", *beside), [*map(_cells, found["answers"])]), *rated]
 
 
 def _cells(answer: dict[str, Any]) -> tuple[str, ...]:
     said = answer["answer"]
+    if "score" in answer:
+        return answer["row"], said, number(answer["score"])
     if "scores" in answer:
         return answer["row"], printable(said), number(answer["scores"][said]) if said in answer["scores"] else ""
     values = said if isinstance(said, list) else [said]

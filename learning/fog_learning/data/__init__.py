@@ -21,7 +21,7 @@ from fog_learning.data.images import IMAGE_SUFFIXES, images_in, load_folders
 from fog_learning.data.known import DATASETS, DatasetEntry, known, known_shape, known_test_examples, known_value_bytes
 from fog_learning.data.npz import load_npz
 from fog_learning.data.partition import check_partition, partition
-from fog_learning.data.parts import visible
+from fog_learning.data.parts import no_labels, visible
 from fog_learning.data.shipped import load_diabetes, load_digits
 from fog_learning.data.tables import load_csv
 from fog_learning.data.windows import load_windows
@@ -69,13 +69,13 @@ def load_dataset(name: str, paths: Mapping[str, str], env: Mapping[str, str], co
     for place in searched:
         try:
             if place.exists():
-                return _noted(_read(name, place, columns))
+                return _noted(_as_wanted(_read(name, place, columns), columns))
         except OSError as error:
             raise DataError(f"data set {name}: {error.filename or place} cannot be read: {error.strerror or error}") from None
     if name in _BUILT_IN and name not in paths:
         if columns.windows is not None:
             raise DataError(f"data set {name} is no time series; name your table in data.name, or remove data.windows")
-        return _BUILT_IN[name](columns)
+        return _as_wanted(_BUILT_IN[name](columns), columns)
     where = (
         f"not found in {', '.join(map(str, searched))}"
         if searched
@@ -94,6 +94,13 @@ def _read(name: str, place: Path, columns: Columns) -> Dataset:
     found = "it is another kind of file" if place.is_file() else f"found: {', '.join(map(_with_first, visible(folder)[:8])) or 'nothing'}"
     images = ", ".join(suffix[1:] for suffix in IMAGE_SUFFIXES)
     raise DataError(f"data set {name}: {folder} holds no idx, npz or CSV file and no folder of images per class, {images} ({found})")
+
+
+def _as_wanted(dataset: Dataset, columns: Columns) -> Dataset:
+    """Without its labels if the job reads none: idx files, folders of images and the built-in sets always have some."""
+    if columns.labelled:
+        return dataset
+    return replace(dataset, train_y=no_labels(len(dataset.train_y)), test_y=no_labels(len(dataset.test_y)), classes=1, class_names=())
 
 
 def _with_first(entry: Path) -> str:
