@@ -63,7 +63,12 @@ def _read(words: Sequence[str], signature: Signature) -> tuple[Asked, list[Array
     files = {}
     for spec in specs:
         source = spec.name if len(specs) > 1 else WHOLE
-        columns = Columns(features=signature.features if spec is specs[0] else (), numbers=not (signature.classes or signature.label), by_place=True)
+        columns = Columns(
+            features=signature.features if spec is specs[0] else (),
+            numbers=not (signature.classes or signature.label),
+            by_place=True,
+            windows=signature.windows or None,
+        )
         files[f"{source}={places[source]}".removeprefix("=")] = fitting_rows(places[source], columns, spec.shape[1:], source)
     asked, rows = matched(files)
     for file, own in zip(files, rows, strict=True):

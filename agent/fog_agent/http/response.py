@@ -26,7 +26,7 @@ ORDER: Final = "column_order"
 
 def model_metadata(offering: Offering, signature: Signature) -> dict[str, Any]:
     named = [{"name": CLASS, "datatype": "BYTES", "shape": signature.outputs[0].shape[:1]}] if _names_classes(signature) else []
-    names = {"classes": signature.classes, "features": signature.features, "columns": signature.columns}
+    names = {"classes": signature.classes, "features": signature.features, "columns": signature.columns, "windows": signature.windows}
     return {
         "name": offering.model,
         "versions": [str(version) for version in sorted(offering.signatures)],

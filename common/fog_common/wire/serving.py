@@ -12,6 +12,7 @@ from fog_common.ids import Id
 from fog_common.wire.inputs import ColumnKind, Scale
 from fog_common.wire.split import NodeSplit, SplitState
 from fog_common.wire.types import FEW, MANY, Amount, Finite, Hash, Label, Names, Ratio, Task, TaskOrNone, Text, Texts, Whole, Word
+from fog_common.wire.windows import Windowing
 
 Precision = Literal["float32", "float16", "int8"]
 """Type of a file's weights. Inputs and outputs are the same for all."""
@@ -110,6 +111,8 @@ class Signature(Struct, frozen=True):
     """Of a model that tells each row's class itself. That need not be the one with the best score."""
     one_by_one: bool | UnsetType = UNSET
     """The model takes one row only, or its rows affect each other's answers. UNSET: see `takes_single_rows`."""
+    windows: Windowing | UnsetType = UNSET
+    """How a client cuts a table into the examples (features, length) of the one input."""
 
     @property
     def takes_single_rows(self) -> bool:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.wire.serving import Datatype, ServedColumn, Signature, TensorSpec
 from fog_common.wire.types import MANY, Names
+from fog_common.wire.windows import Windowing
 from fog_learning.backend.onnx import runtime_session
 from fog_learning.export.scale import SCALE_INPUTS
 from fog_learning.inference.checks import DTYPES
@@ -86,6 +87,7 @@ def tried_signature(session: TrialSession) -> Signature:
     outputs = tuple(_observed(spec, seen, batches) for spec, *seen in zip(session.outputs, *runs, strict=True))
     classes, features = _names(session, "classes", outputs[0].shape[-1:]), _names(session, "features", inputs[0].shape[1:2])
     signature = Signature(inputs, outputs, classes, features, batches=batches, own_scale=session.own_scale, trial_length=length)
+    signature = _with_windows(session, signature)
     return _with_columns(session, replace(signature, probabilities=False) if classes else signature)
 
 
@@ -176,6 +178,16 @@ def independent_rows(session: TrialSession, length: int = 1) -> bool:
     except ConfigError:
         return False
     return True
+
+
+def _with_windows(session: TrialSession, signature: Signature) -> Signature:
+    """Add the windows that the file's metadata describes, if its input takes them."""
+    try:
+        windows = msgspec.json.decode(session.metadata.get("windows", ""), type=Windowing)
+    except msgspec.MsgspecError:
+        return signature
+    takes = [spec.shape[1:] for spec in signature.inputs] == [(len(signature.features), windows.length)]
+    return replace(signature, windows=windows) if takes else signature
 
 
 def _names(session: TrialSession, key: str, length: tuple[int, ...]) -> tuple[str, ...]:
