@@ -48,7 +48,7 @@ def data_stats(
         raise ConfigError(f"min_rows: expected at least {LEAST_COUNT}, got {min_rows}")
     if not wait_s > 0:
         raise ConfigError(f"the time to wait must be above 0 s, got {wait_s:g}")
-    written = msgspec.to_builtins(config.convert(dict(format or {}), TableFormat))
+    written = msgspec.to_builtins(config.convert(dict(format or {}), TableFormat, key="format"))
     ask = StatsAsk("", name, " ".join(label.split()), min_rows, written, client.signer.keys.certificate if client.signer is not None else b"")
     holders = _holders(client, name, nodes)
     survey = _Survey(client, ask, wait_s)

@@ -56,7 +56,7 @@ def report(data: str, answers: Fleet, limits: Mapping[str, tuple[float, float]],
         label = ""
     for column in columns:
         remarks += [*_of_form(column, fleet), *_of_constants(column, fleet), *_of_units(column)]
-        remarks += _of_classes(column) if column.fleet.name == label else ()
+        remarks += _of_classes(column, fleet, min_rows) if column.fleet.name == label else ()
     names = sorted({*answers, *(remark.node for remark in lacking)})
     return DataStats(
         data=data,
@@ -137,11 +137,16 @@ def _of_constants(column: PooledColumn, fleet: Fleet) -> Iterator[Remark]:
             yield Remark("constant", node, name, f"{name} is constant ({next(iter(own.counts))})")
 
 
-def _of_classes(label: PooledColumn) -> Iterator[Remark]:
+def _of_classes(label: PooledColumn, fleet: Fleet, min_rows: int) -> Iterator[Remark]:
     for node, own in label.nodes.items():
-        if own.counts and (rare := [name for name in label.fleet.counts if name not in own.counts]):
+        values = fleet[node].values(own.name)
+        if own.kind != "word" or values < min_rows or fleet[node].columns[own.name].withheld:
+            continue
+        if rare := [name for name in label.fleet.counts if name not in own.counts]:
             classes = f"class {rare[0]} is" if len(rare) == 1 else f"classes {listed(rare)} are"
             yield Remark("missing_class", node, own.name, f"{classes} missing, or in fewer than {LEAST_COUNT} rows")
+        elif not own.few_missing and sum(own.counts.values()) < values:
+            yield Remark("missing_class", node, own.name, f"some classes have fewer than {LEAST_COUNT} rows; they may be misspelt")
 
 
 def _of_units(column: PooledColumn) -> Iterator[Remark]:

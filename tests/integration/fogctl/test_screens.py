@@ -31,6 +31,7 @@ from fog_sim.shape import NodePlace
 from fog_sim.world import Simulation
 from fogctl.app import app
 from fogctl.verbs.doctor import Check
+from support.data_stats import Direct, odd_fleet
 from support.few import few
 from support.paths import ROOT, TESTS
 from support.rollouts import RolloutWorld
@@ -126,6 +127,13 @@ def asking(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.type("device revoke cam-2", "device list")
 
 
+def statistics(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The tables of three nodes, two of which are odd. Simulated nodes have no files, so their readers are asked directly."""
+    monkeypatch.setattr(terminal, "client", Direct(odd_fleet(Path())))
+    terminal.type("data stats machines", "data stats machines --column pressure", "data stats machines --column label --format skip_rows=0")
+    terminal.type("data stats machine", "data stats machines --column presure", "data stats machines --format decimal", code=2)
+
+
 def serving(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """A serving job from its plan to its end. Simulated nodes have no HTTP, so they are given a URL."""
     terminal.client = SimClient(world := ServingWorld())
@@ -216,7 +224,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("width", few([80, 120], 1, 1))
-@pytest.mark.parametrize("scene", [running, ended, asynchronous, serving, registry, modules, asking, rollouts, catalogue, local])
+@pytest.mark.parametrize("scene", [running, ended, asynchronous, serving, registry, modules, asking, statistics, rollouts, catalogue, local])
 def test_screens(scene: Callable[[Terminal, pytest.MonkeyPatch], None], width: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))

@@ -72,6 +72,8 @@ class DataFinding(Struct, frozen=True, kw_only=True):
 
 
 class DataStats(Struct, frozen=True, kw_only=True):
+    """A data set over the fleet, with the fields of `fogctl data stats --json`."""
+
     data: str
     rows: int
     """Of the nodes that have given statistics."""

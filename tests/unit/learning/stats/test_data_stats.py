@@ -113,6 +113,20 @@ def test_the_label_may_be_absent_named_whole_numbers_or_measurements(tmp_path: P
     assert said(fleet.stats(label="status")) == ["pi-1: no column status"]
 
 
+def test_a_class_that_is_rare_everywhere_is_reported_without_its_name(tmp_path: Path):
+    fleet = fleet_of(tmp_path, {"label": ["idle", "run"] * 20 + ["Idle"]})
+    assert said(fleet.stats()) == ["pi-1: some classes have fewer than 10 rows; they may be misspelt"] and "Idle" not in repr(fleet.passed)
+
+
+def test_daily_files_and_the_test_part_are_read_with_times_and_booleans(tmp_path: Path):
+    for day, name in enumerate(("train-1", "train-2", "test"), 1):
+        times = [f"2026-03-0{day} 12:{minute:02}:00" for minute in range(20)]
+        write_table(tmp_path / f"{name}.csv", {"time": times, "open": ["true", "false"] * 10})
+    stats = Direct({"pi-1": tmp_path, "pi-2": tmp_path / "test.csv"}).stats()
+    assert (stats.rows, stats.findings, column(stats, "open").counts) == (80, (), {"true": 40, "false": 40})
+    assert "2026-03-02 18:09" in stats_lines(stats)[3] and stats.nodes[0].distance == 0
+
+
 def test_images_are_measured_per_channel(tmp_path: Path):
     images = [np.random.default_rng(seed).integers(0, 256, (60, 3, 8, 8)) for seed in range(4)]
     for at, x in enumerate((images[0].astype(np.uint8), images[1].astype(np.uint8), images[2] / 255, images[3][:, :, :6].astype(np.uint8))):
