@@ -7,10 +7,11 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
+from unicodedata import normalize
 
 from fog_learning.data.base import DataError
 from fog_learning.job.table_format import TableFormat
-from fog_learning.tables.limits import MOST_COLUMNS, check_limit
+from fog_learning.tables import limits
 from fog_learning.tables.spelling import is_missing, is_number, is_value, shown_decimals
 
 _USUAL_NAMES: Final = frozenset({"label", "class", "target", "y"})
@@ -83,7 +84,7 @@ class Layout:
 
 def is_comment(first: str) -> bool:
     """Whether a row with this first field may be a comment."""
-    return first.startswith(("#", "//")) and not is_missing(first)
+    return first.startswith(("#", "//", "```")) and not is_missing(first)
 
 
 def usual_width(rows: Sequence[Row]) -> int:
@@ -103,7 +104,7 @@ def find_layout(where: str, first_rows: Sequence[Row], format: TableFormat, expe
     rows = [row for row in filled(first_rows) if not _ANNOTATION.match(row.fields[0])]
     if not rows:
         raise Empty(f"{where} is empty; its first line must be the names of the columns")
-    check_limit(where, max(len(row.fields) for row in rows), MOST_COLUMNS, "columns", "put the rows into an npz file")
+    limits.check_limit(where, max(len(row.fields) for row in rows), limits.MOST_COLUMNS, "columns", "put the rows into an npz file")
     width = usual_width(rows)
     whole = [row for row in rows if len(row.fields) == width]
     typed = [at for at in range(width) if _mostly(is_value, [row.fields[at] for row in whole[len(whole) // 2 :][-9:]])]
@@ -127,7 +128,7 @@ def find_layout(where: str, first_rows: Sequence[Row], format: TableFormat, expe
         header, body = rows[at].fields, rows[at + 1 :]
         names, top, start = _names(header, expected), rows[at].line, rows[at].line + 1
         start += next("".join(row.fields).count("\n") for row in first_rows if row.line == top)
-        if at + 2 == first < len(rows) and _holds_units(body[0].fields, body[1:], width, typed):
+        if len(body) > 1 and _holds_units(body[0].fields, body[1:], width, typed):
             notes.append(f"line {body[0].line} is taken as the units of the columns, and is left out")
             start, body = body[1].line, body[1:]
     while (
@@ -167,8 +168,11 @@ def _holds_values(fields: list[str], width: int, typed: list[int]) -> bool:
 def _holds_units(fields: list[str], below: list[Row], width: int, typed: list[int]) -> bool:
     if len(fields) != width or is_comment(fields[0]) or any(re.match(r"[+-]?\d(?!/)", field) or is_value(field) for field in fields):
         return False
-    known = any(field and field == row.fields[at] for row in below if len(row.fields) == width for at, field in enumerate(fields))
-    return not known and sum(not is_missing(fields[at]) for at in typed) >= 2
+    known = any(not is_missing(field) and field == row.fields[at] for row in below if len(row.fields) == width for at, field in enumerate(fields))
+    written = [fields[at] for at in typed if not is_missing(fields[at])]
+    bracketed = all(field[0] + field[-1] in ("[]", "()") for field in written)
+    dashes = all(field in ("", "-") for field in fields) and any(fields)
+    return dashes or (not known and len(written) >= (1 if bracketed else 2))
 
 
 def _header(rows: list[Row], first: int, width: int, expected: Collection[str], notes: list[str]) -> int | None:
@@ -221,6 +225,7 @@ def _header(rows: list[Row], first: int, width: int, expected: Collection[str], 
 
 def _names(header: list[str], expected: Collection[str]) -> list[str]:
     names = [" ".join(field.split()) for field in header]
+    names = [name if name in expected else normalize("NFC", name) for name in names]
     bare = names[0].lstrip("# ")
     if names[0] not in expected and (bare in expected or bare.lower() in _USUAL_NAMES):  # numpy writes the header as a comment
         names[0] = bare

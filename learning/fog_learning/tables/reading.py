@@ -96,6 +96,7 @@ def read_table(
         for part in parts:
             part.texts.pop(at, None)
             part.numbers.pop(at, None)
+    _check_totals(parts, columns, where)
     sentences = [f"{next(iter(each))}{f' and {len(each) - 1} more' if len(each) > 1 else ''}: {note}" for note, each in said.items()]
     if len(sentences) > 12:
         sentences[11:] = [f"{len(sentences) - 11} more notes on these files are not shown"]
@@ -161,3 +162,18 @@ def _cut_short(column: Column, row: int) -> str:
         if len(others) >= 10 and float(value).is_integer() and others.min() >= 10 and 5 * abs(value) < others.min():
             return f"{value:g} has fewer digits than all other values (the smallest is {others.min():g})"
     return ""
+
+
+def _check_totals(parts: Sequence[_Part], columns: Mapping[int, Column], where: _Places) -> None:
+    """DataError if the last row of a file holds the sums of the rows above, as in a spreadsheet."""
+    numbers = [column.values for column in columns.values() if column.kind == "number"]
+    for part, end in zip(parts, accumulate(part.rows for part in parts), strict=True):
+        if part.rows < 8:
+            continue
+        sums = 0
+        for values in numbers[:20]:
+            last, above = values[end - 1], values[end - part.rows : end - 1]
+            if np.isfinite(last) and abs(last) > 2 * abs(above[-1]) and np.isfinite(above).all() and np.count_nonzero(above) >= 7:
+                sums += bool(abs(last) > 2 * np.abs(above).max() and abs(above.sum() - last) <= 1e-6 * abs(last))
+        if sums and 2 * sums >= len(numbers[:20]):
+            raise DataError(f"{where(end - 1)}: the row holds the totals of the rows above; remove it")

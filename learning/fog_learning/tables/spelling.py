@@ -16,6 +16,8 @@ MARKS_AMONG_VALUES: Final = _MARKS | {"none", "nil", "unknown", "undefined", "mi
 """Some of these are good names of classes, so they stand for a missing value only among numbers, booleans and times."""
 BOOLEANS: Final = {"true": 1.0, "false": 0.0, "yes": 1.0, "no": 0.0, "on": 1.0, "off": 0.0}
 
+_WIDE: Final = str.maketrans("\u2212\uff0d\uff0b\uff0e", "--+.")
+"""The minus sign, and full-width signs; `float` knows the digits."""
 _SPACED: Final = re.compile(r"[+-]?\d{1,3}(?:[ \u00a0\u202f\u2009'\u2019]\d{3})+(?:[.,]\d*)?")
 _GROUPED: Final = {
     ".": re.compile(r"[+-]?[1-9]\d{0,2}(?:,\d{2,3})*,\d{3}(?:\.\d*)?"),
@@ -37,7 +39,7 @@ def is_missing(text: str) -> bool:
 def number(text: str, decimal: str) -> float | None:
     """The number that a stripped text is with this decimal mark; None if it is none."""
     if not text.isascii():
-        text = text.replace("\u2212", "-")
+        text = text.translate(_WIDE)
     other = "," if decimal == "." else "."
     if other in text:
         if not _GROUPED[decimal].fullmatch(text):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
+from unicodedata import normalize
 
 import numpy as np
 import pyarrow as pa
@@ -84,9 +85,9 @@ def infer(chunks: Sequence[Arrow], format: TableFormat) -> ColumnKind:
 
 
 def words(chunks: Sequence[Arrow]) -> Column:
-    """The texts as they are written."""
+    """The texts as they are written, with an accent and its letter as one character."""
     texts, found = Texts.of(chunks), dict[str, int]()
-    codes = [-1 if is_missing_word(text) else found.setdefault(text, len(found)) for text in texts.each]
+    codes = [-1 if is_missing_word(text) else found.setdefault(normalize("NFC", text), len(found)) for text in texts.each]
     return Column("word", np.array(codes, np.int32)[texts.codes], tuple(found))
 
 
