@@ -44,6 +44,9 @@ UNUSED: Final = (
     "onnx/backend/test",
     "onnxruntime/transformers",
     "torch/include",
+    "pyarrow/include",
+    "pyarrow/src",
+    "pyarrow/*flight*",
     "*.dist-info/direct_url.json",
 )
 """Parts of the libraries that no program here uses."""
@@ -60,8 +63,8 @@ class Package:
 AGENT: Final = "foglearn-agent"
 TORCH: Final = "foglearn-agent-torch"
 PACKAGES: Final = {
-    AGENT: Package(("{wheel}[serve,export]", "pillow"), ("fog-agent",), ("fog-agent.service",)),
-    TORCH: Package(tuple(name for name in PROJECT["optional-dependencies"]["torch"] if not name.startswith("torch"))),
+    AGENT: Package(("{wheel}[serve,export,tables]", "pillow"), ("fog-agent",), ("fog-agent.service",)),
+    TORCH: Package(tuple(name for name in PROJECT["optional-dependencies"]["torch"] if not name.startswith(("torch", "foglearn[")))),
     "foglearn-coordinator": Package(
         tuple(PROJECT["optional-dependencies"]["coordinator"]), ("fog-coordinator", "fogctl"), ("fog-coordinator.service", "fog-broker.service")
     ),

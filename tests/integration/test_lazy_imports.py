@@ -26,6 +26,11 @@ assert not {"starlette", "uvicorn", "httptools"} & sys.modules.keys()
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
+def test_the_daemon_and_the_coordinator_import_no_reader_of_tables():
+    script = "import sys, fog_agent.app, fog_coordinator.app; sys.exit(' '.join({'pyarrow', 'python_calamine'} & {*sys.modules}) or 0)"
+    subprocess.run([sys.executable, "-c", script], check=True)
+
+
 def test_the_daemon_does_not_import_cryptography():
     program = "import sys, fog_agent.app, fog_common.bus.mqtt; print('fog_agent.identity.renewer' in sys.modules, 'cryptography' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60).stdout == "True False\n"
@@ -85,9 +90,10 @@ def test_the_worker_needs_neither_torch_nor_onnx_and_turns_the_runtimes_telemetr
 
 def test_tables_import_neither_numpy_nor_torch():
     code = (
-        "import sys, fog_learning.models, fog_learning.data, fog_learning.data.partition, fog_learning.ops, fog_learning.backend.standin\n"
+        "import sys, fog_learning.tables, fog_learning.models, fog_learning.data, fog_learning.data.partition, fog_learning.ops\n"
+        "import fog_learning.backend.standin\n"
         "fog_learning.models.resolve_model({'name': 'vgg16'}, (3, 32, 32), 10)\n"
-        "print(*(m for m in ('numpy', 'torch', 'sklearn', 'PIL') if m in sys.modules))"
+        "print(*(m for m in ('numpy', 'torch', 'sklearn', 'PIL', 'pyarrow', 'python_calamine') if m in sys.modules))"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert (done.stdout.strip(), done.stderr) == ("", "")

@@ -5,31 +5,18 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 
-from fog_common.errors import ConfigError
 from fog_common.wire.inputs import ColumnKind, InputColumn, Scale
 from fog_common.wire.windows import Windowing
 from fog_learning.data.streams import stream
+from fog_learning.data_errors import DataError as DataError  # noqa: PLC0414
+from fog_learning.data_errors import NoData as NoData  # noqa: PLC0414
+from fog_learning.data_errors import Unclear as Unclear  # noqa: PLC0414
 from fog_learning.job.table_format import TableFormat
 
 if TYPE_CHECKING:
     import numpy as np
 
     Array = np.ndarray[Any, Any]
-
-
-class DataError(ConfigError):
-    """A data set is missing or malformed; the text names the places searched and the content found."""
-
-    def __init__(self, text: str) -> None:
-        super().__init__("".join(sign if sign.isprintable() else "?" for sign in text))  # names in files may hold anything
-
-
-class NoData(DataError):
-    """This node has no such data set."""
-
-
-class Unclear(DataError):
-    """The files can be read in several ways, of which the job must name one."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from typing import Final
 import pyarrow as pa
 from pyarrow import compute, csv
 
-from fog_learning.data.base import DataError
+from fog_learning.data_errors import DataError
 from fog_learning.job.table_format import TableFormat
 from fog_learning.tables import limits
 from fog_learning.tables.arrays import ARROW_MARKS, strings

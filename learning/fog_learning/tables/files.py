@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from fog_common.wire.inputs import ColumnKind
-from fog_learning.data.base import DataError
+from fog_learning.data_errors import DataError
 from fog_learning.job.table_format import TableFormat
 from fog_learning.tables import limits
 from fog_learning.tables.layout import Empty

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 from unicodedata import normalize
 
-from fog_learning.data.base import DataError
+from fog_learning.data_errors import DataError
 from fog_learning.job.table_format import TableFormat
 from fog_learning.tables import limits
 from fog_learning.tables.spelling import is_missing, is_number, is_value, shown_decimals

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from fog_learning.data.base import DataError
+from fog_learning.data_errors import DataError
 
 MOST_BYTES: Final = 2_000_000_000
 """Of all files of a table together, and of one compressed file when it is unpacked."""

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fog_common.wire.inputs import ColumnKind
-from fog_learning.data.base import DataError, Unclear
+from fog_learning.data_errors import DataError, Unclear
 from fog_learning.job.table_format import TableFormat
 from fog_learning.tables import typed
 from fog_learning.tables.arrays import plain_numbers

@@ -15,7 +15,7 @@ from typing import Any, Final
 import pyarrow as pa
 from pyarrow import compute
 
-from fog_learning.data.base import DataError, Unclear
+from fog_learning.data_errors import DataError, Unclear
 from fog_learning.job.table_format import TableFormat
 from fog_learning.tables import limits
 from fog_learning.tables.arrays import strings

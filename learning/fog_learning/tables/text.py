@@ -11,7 +11,7 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import IO, Final, cast
 
-from fog_learning.data.base import DataError
+from fog_learning.data_errors import DataError
 from fog_learning.tables import limits
 
 _BOMS: Final = (
