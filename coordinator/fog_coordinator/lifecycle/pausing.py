@@ -10,8 +10,10 @@ from __future__ import annotations
 from typing import Final
 
 from fog_common.wire.api.states import OFFLINE, PAUSED, QUEUED, RUNNING, WAITING
+from fog_coordinator.lifecycle.alike import agree
 from fog_coordinator.lifecycle.docket import Docket
 from fog_coordinator.lifecycle.preflight import lacking
+from fog_coordinator.lifecycle.vocabulary import note_layout
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import READY, Rules
@@ -61,6 +63,9 @@ def go_on(now: float, job: Job, docket: Docket) -> None:
     job.state, job.since, job.why = RUNNING, now, ""
     if job.cancel_by is not None:
         job.cancel_by = now + docket.rules.cancel_s
+    if not job.layout:  # taken over while it was paused, when no worker could tell of the model
+        agree(job, docket.registry)
+        note_layout(docket.book[job.id])
     docket.log(now, job, "training resumes")
     docket.write(job)
 

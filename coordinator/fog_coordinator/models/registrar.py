@@ -26,7 +26,22 @@ from fog_learning.rounds.worth import without_parts
 
 ADOPTION_S: Final = 300.0
 """Time after a start in which the versions from before it stay: nodes may still bring a job that the journal lacks, and that serves one."""
-DATA_KEYS: Final = ("name", "label", "features", "ignore", "id", "min_rows", "local", "train_limit", "test_limit", "views", "missing", "kinds")
+DATA_KEYS: Final = (
+    "name",
+    "label",
+    "features",
+    "ignore",
+    "id",
+    "min_rows",
+    "local",
+    "train_limit",
+    "test_limit",
+    "views",
+    "missing",
+    "kinds",
+    "format",
+    "windows",
+)
 """See ModelVersion.data_keys."""
 
 

@@ -22,7 +22,7 @@ def column_problems(job: JobFile, dataset: Dataset, examples: ExampleSet) -> lis
     method, models = method_of(job), model_sections(job).values()
     wide = next((column for column in dataset.columns if column.kind in UNSCALED), None)
     unfit = {
-        f"method {method.name}": method.branches or (wide is not None and any(op.result for op in method.ops)),
+        f"method {method.name}": method.branches,
         "data.views": bool(job.data.views),
         "data.public": job.data.public is not UNSET,
         "model.exits": bool(exit_keys(job.model).exits),

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import UTC, date, datetime, time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from fog_common.wire.inputs import InputColumn
 from fog_learning.data.encoding import encoded
+from fog_learning.tables.spelling import BOOLEANS, is_missing
 from fog_learning.tables.table import Column
+from fog_learning.tables.times import seconds
 
 if TYPE_CHECKING:
     import numpy as np
 
     Array = np.ndarray[Any, Any]
-
-_BOOLEANS: Final = {"true": 1.0, "yes": 1.0, "on": 1.0, "false": 0.0, "no": 0.0, "off": 0.0}
 
 
 def encoded_columns(inputs: Sequence[InputColumn], given: Any) -> Array:
@@ -46,6 +46,10 @@ def _column(wanted: InputColumn, given: Any) -> Column:
         row = int(wrong.argmax())
         why = "infinite" if np.isinf(numbers[row]) else "missing, and the model has nothing to fill in (data.missing)"
         raise ValueError(f"column {wanted.name}, row {row}: the value is {why}")
+    if wanted.kind == "time":
+        from fog_learning.tables.typed import since_1970
+
+        numbers = since_1970(numbers)[0]
     return Column(wanted.kind, numbers)
 
 
@@ -62,20 +66,20 @@ def _word(value: Any) -> str:
 
 
 def _number(wanted: InputColumn, row: int, value: Any) -> float:
-    if _is_missing(value):
+    if _is_missing(value) or (isinstance(value, str) and is_missing(value.strip())):
         return float("nan")
     try:
         if wanted.kind == "time":
             return _seconds(value)
         if wanted.kind == "number":
             return float(value)
-        number = _BOOLEANS[text] if (text := str(value).strip().lower()) in _BOOLEANS else float(value)
+        number = BOOLEANS[text] if (text := str(value).strip().lower()) in BOOLEANS else float(value)
         if number in (0.0, 1.0):
             return number
     except (TypeError, ValueError, OverflowError):
         pass
     hint = "; give a datetime, ISO 8601 text, or seconds since 1970" if wanted.kind == "time" else ""
-    raise ValueError(f"column {wanted.name}, row {row}: {str(value)[:40]!r} is not a {wanted.kind}{hint}")
+    raise ValueError(f"column {wanted.name}, row {row}: {str(value)[:40]!r} cannot be read as a {wanted.kind}{hint}")
 
 
 def _seconds(value: Any) -> float:
@@ -85,7 +89,8 @@ def _seconds(value: Any) -> float:
     if isinstance(value, np.datetime64):
         value = value.astype("datetime64[us]").item()
     if isinstance(value, str):
-        value = datetime.fromisoformat(value.strip())
+        (either,) = {seconds(value.strip(), day_first) for day_first in (True, False)} - {None} or {float(value)}  # ValueError for 03/04/2024
+        value = either
     if not isinstance(value, date):
         return float(value)
     moment = value if isinstance(value, datetime) else datetime.combine(value, time())

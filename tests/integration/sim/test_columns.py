@@ -1,0 +1,71 @@
+"""Jobs on a table of words, booleans, times and gaps in a simulated fleet."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+import foglearn
+from fog_common.errors import ConfigError
+from fog_common.sealing.vocabulary import words_of
+from fog_common.wire.api.verbs import FetchResult
+from fog_coordinator.models.card import card
+from fog_sim.costs import torch_backend
+from fog_sim.keys import WRAPPING_BYTES, SimKeys
+from support.operated import Operated
+from support.rooms import JOB, LOCAL, RARE, ROOMS, write_rooms
+
+
+@pytest.fixture
+def rooms(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
+    return write_rooms(tmp_path / "rooms" / "rooms.csv")
+
+
+@pytest.mark.parametrize(("job", "local"), [(JOB, False), (LOCAL, True)])
+def test_the_result_takes_raw_columns(rooms: Path, job: dict[str, Any], local: bool) -> None:
+    model = foglearn.simulate(job, 2, local=local).result().load()
+    assert (model.features, model.shape, model.columns[2].words) == (("at", "open", "room", "temperature"), (9,), ROOMS)
+    rows = {"room": list(ROOMS), "temperature": [None, 20, 21], "open": [True] * 3, "at": ["2024-04-01 08:00"] * 3}
+    assert [model.classes[best] for best in model(rows).argmax(1)] == ["empty", "empty", "busy"]
+    with pytest.raises(ValueError, match="takes its columns by name"):
+        model(torch.zeros(1, 4))
+
+
+def test_a_column_of_rare_words_ends_the_job_before_it_begins(rooms: Path) -> None:
+    write_rooms(rooms, [f"room-{number}" for number in range(20)])
+    with pytest.raises(ConfigError, match="column room holds words, but none of them stands in 10"):
+        foglearn.simulate(JOB, 2)
+
+
+@pytest.mark.parametrize("paused", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_the_vocabulary_is_sealed_and_outlives_the_journal(rooms: Path, monkeypatch: pytest.MonkeyPatch, paused: bool) -> None:
+    wrap = SimKeys.wrap  # the stand-in leaves its secret readable
+    monkeypatch.setattr(SimKeys, "wrap", lambda self, secret, to, context: wrap(self, secret, to, context)[::-1])
+    monkeypatch.setattr(SimKeys, "unwrap", lambda self, wrapped, context: wrapped[::-1][WRAPPING_BYTES:])
+    world, heard = Operated(2, torch_backend, sealed=True), list[bytes]()
+    world.broker.on_message = lambda topic, payload: heard.append(bytes(payload))
+    world.begin(JOB | {"train": {"rounds": 10}})
+    before = world.coordinator.core.book["a"].job
+    if paused:
+        world.do("job.pause", job="a")
+        world.wait(20.0)
+    write_rooms(rooms, ["hall", "porch"])
+    world.coordinator.kill()
+    world.coordinator.rows = {}
+    world.strike("kill_worker", "node-1")
+    world.strike("kill_coordinator")
+    world.until(lambda: "a" in world.coordinator.core.book)
+    if paused:
+        world.do("job.resume", job="a")
+    world.until(lambda: (worker := world.nodes["node-1"].workers.get("a")) and worker.core.phase == "ready")
+    assert world.nodes["node-1"].workers["a"].core.desired.inputs == before.inputs
+    world.finished()
+    entry = world.coordinator.core.book["a"]
+    assert words_of(before.inputs)[2] == ROOMS and (card(entry).inputs, card(entry).outputs, entry.job.layout) == (before.inputs, 2, before.layout)
+    assert any(b"temperature" in payload for payload in heard)
+    assert not any(word.encode() in payload for word in (*ROOMS, RARE) for payload in heard) and not any(ROOMS[0] in line for line in world.log())
+    assert not any(words_of(world.coordinator.ask(FetchResult("a")).model.inputs)), "the request is not signed, so its reply is not sealed"

@@ -1,0 +1,170 @@
+"""Words, booleans, times and gaps: from the nodes' tables to one set of inputs, and from raw columns to a model's numbers."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta, timezone
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+import pytest
+from msgspec import UNSET
+
+from fog_common.errors import ConfigError
+from fog_common.sealing.vocabulary import words_of
+from fog_common.wire.inputs import ExampleSet, InputColumn, Inputs, NodeColumn
+from fog_learning.backend.columns import column_problems
+from fog_learning.backend.outline import whole_dataset
+from fog_learning.data import DataError, Dataset, load_dataset
+from fog_learning.data.columns import fleet_vocabulary, kinds_of, widened
+from fog_learning.data.encoding import encoded_rows
+from fog_learning.data.given import encoded_columns
+from fog_learning.data.moments import examples_of
+from fog_learning.data.scaling import inputs_of
+from fog_learning.job.reading import job_from
+from fog_learning.job.sections import Data, JobFile
+from support.rooms import JOB, LOCAL, write_rooms
+
+
+def read(folder: Path, train: str, test: str = "", **data: Any) -> Dataset:
+    """Rows are separated by spaces."""
+    folder.mkdir(exist_ok=True)
+    for name, rows in (("train", train), ("test", test or train)):
+        (folder / f"{name}.csv").write_text(rows.replace(" ", "\n") + "\n")
+    job = job_from(JOB | {"data": {"name": "rooms", **data}})
+    return whole_dataset(job, load_dataset, {"rooms": str(folder)}, {}, job.data)
+
+
+def agreed(datasets: list[Dataset], **keys: Any) -> Inputs:
+    data = msgspec.convert(keys, Data)
+    told = [examples_of(dataset, data) for dataset in datasets]
+    raw = inputs_of(data, told)
+    return widened(raw, fleet_vocabulary(raw.features, kinds_of(raw), map(words_of, told)))
+
+
+def test_the_vocabulary_joins_the_words_of_ten_rows_of_one_node(tmp_path: Path) -> None:
+    one = read(tmp_path / "1", "w,y" + " b,0" * 10 + " rare,1" * 9 + " a,1", "w,y c,0 b,1 new,0")
+    other = read(tmp_path / "2", "w,y" + " c,0" * 10 + " a,1" * 10 + " rare,1" * 9)
+    inputs = agreed([one, other])
+    assert inputs.columns == (InputColumn("w", "word", ("a", "b", "c")),) and (inputs.shape, inputs.features) == ((3,), ("w",))
+    assert encoded_rows(inputs.columns, one.columns, one.train_x)[[0, 10, 19]].tolist() == [[0, 1, 0], [0, 0, 0], [1, 0, 0]]
+    assert encoded_rows(inputs.columns, one.columns, one.test_x).tolist() == [[0, 0, 1], [0, 1, 0], [0, 0, 0]]
+
+
+def test_a_table_of_numbers_has_no_columns(tmp_path: Path) -> None:
+    dataset = read(tmp_path, "a,y 1,0 ,1 2,1 3,", missing="drop")
+    assert dataset.columns == () and dataset.train_x.tolist() == [[1], [2]] and inputs_of(Data(), [examples_of(dataset, Data())]).columns is UNSET
+    assert "2 of 4 rows lack a value" in dataset.notes[0] and dataset.notes[0].endswith("line 3")
+
+
+def test_the_mean_is_that_of_the_values_that_the_nodes_have(tmp_path: Path) -> None:
+    tables = ("a,y 1,0 3,1" + " ,0" * 8, "a,y 5,0 7,1 14,0", "a,y 1000,0 ,1 ,0")
+    datasets = [read(tmp_path / str(node), rows, missing="mean") for node, rows in enumerate(tables)]
+    inputs = agreed(datasets, missing="mean", local=True, min_rows=2)  # so the single value of the last node stays there
+    assert (inputs.columns[0].fill, *inputs.shift, *inputs.divide) == pytest.approx((6, 6, np.std([1, 3, 5, 7, 14])))
+    assert agreed(datasets[:2], missing="mean", scale="none").columns[0].fill == pytest.approx(6)
+    with pytest.raises(ConfigError, match="column a has no mean"):
+        agreed(datasets[2:], missing="mean", local=True, min_rows=2)
+
+
+def test_a_given_number_fills_gaps_and_counts_for_the_scale(tmp_path: Path) -> None:
+    dataset = read(tmp_path, "a,b,y 3,yes,0 ,no,1 6,,1", missing=0)
+    inputs = agreed([dataset], missing=0)
+    assert inputs.shift == pytest.approx((3, 1 / 3)) and kinds_of(inputs) == ("number", "boolean")
+    assert encoded_rows(inputs.columns, dataset.columns, dataset.train_x).tolist() == [[3, 1], [0, 0], [6, 0]]
+
+
+def test_words_and_times_are_not_scaled(tmp_path: Path) -> None:
+    dataset = read(tmp_path, "a,b,c,y" + " 21600,7,10,0 0,8,30,1" * 10, kinds={"a": "time", "b": "word"})
+    inputs = agreed([dataset], scale={"shift": [9, 9, 20], "divide": [10]})
+    assert (inputs.shift, inputs.divide) == ((0,) * 6 + (20,), (1,) * 6 + (10,)) and inputs.columns[1].words == ("7", "8")
+
+
+@pytest.mark.parametrize(
+    ("rows", "data", "said"),
+    [
+        ("a,y 1,0 NA,1", {}, "line 3, column a: the value is missing; .* set data.missing to drop, mean or a number"),
+        ("a,y red,0 ,1", {}, "line 3, column a: the value is missing"),
+        ("a,y 2024-01-01,0 ,1", {"missing": "mean"}, "line 3, column a: .*nothing can stand in for a time"),
+        ("a,y 1,0 2,", {"missing": "mean"}, "line 3: the label is empty"),
+        ("a,b,y ,1,0 2,2,1 1e39,3,1", {"missing": "drop"}, "line 4, column a: 1e.39 is beyond"),
+        ("a,y ,0 inf,1", {"missing": 0}, "line 3, column a: inf is not a finite number"),
+        ("a,b,y ,1,0 2,,1", {"missing": "drop"}, "every row lacks a value"),
+        ("a,y 1,0 2,1", {"kinds": {"b": "word"}}, "no feature b, which data.kinds names"),
+    ],
+)
+def test_what_cannot_be_learned_from_is_refused_with_its_place(tmp_path: Path, rows: str, data: dict[str, Any], said: str) -> None:
+    with pytest.raises(DataError, match=said):
+        read(tmp_path, rows, **data)
+
+
+@pytest.mark.parametrize(
+    ("told", "said"),
+    [
+        ([[], []], "column w holds words, but none of them stands in 10 training rows"),
+        ([[f"{node}-{word}" for word in range(501)] for node in "ab"], "1002 words, and a job takes at most 1000; .* such as w"),
+        ([["x" * 129]], "a word of 129 characters"),
+        ([[f"{word:0100}" for word in range(321)]], "32100 bytes"),
+    ],
+)
+def test_a_vocabulary_is_neither_empty_nor_unbounded(told: list[list[str]], said: str) -> None:
+    with pytest.raises(ConfigError, match=said):
+        fleet_vocabulary(["w"], ["word"], [(tuple(words),) for words in told])
+
+
+def test_columns_that_do_not_fit_the_features_are_not_believed() -> None:
+    with pytest.raises(ConfigError, match="describe their columns in different ways"):
+        inputs_of(Data(scale="none"), [ExampleSet((2,), ("a", "b"), columns=(NodeColumn("word"),))])
+
+
+@pytest.mark.parametrize(
+    ("section", "keys", "said"),
+    [
+        ("data", {"scale": "per_node", "missing": 0}, "data.scale: per_node"),
+        ("data", {"views": {"one": "none"}}, "data.views"),
+        ("data", {"public": {"rows": 5}}, "data.public"),
+        ("model", {"weights": "base"}, "model.weights"),
+        ("model", {"import": "ours:Net"}, "a module of your own"),
+        ("method", {"name": "split"}, "method split"),
+    ],
+)
+def test_keys_that_cannot_work_with_such_columns_are_named(tmp_path: Path, section: str, keys: dict[str, Any], said: str) -> None:
+    job = msgspec.convert(LOCAL | {section: LOCAL[section] | keys}, JobFile)
+    dataset = whole_dataset(job, load_dataset, {"rooms": str(write_rooms(tmp_path / "rooms.csv"))}, {}, job.data)
+    (problem,) = column_problems(job, dataset, examples_of(dataset, job.data))
+    assert problem.startswith(f"{said} does not work with column at of data set rooms, which holds times")
+
+
+COLUMNS = (InputColumn("t", "time"), InputColumn("b", "boolean"), InputColumn("w", "word", ("7", "x")), InputColumn("n", fill=2.0))
+GIVEN = {"t": [21600, 21600], "b": [1, 0], "w": ["7", "other"], "n": [1, 2]}
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {},
+        {"t": ["1970-01-01T06:00:00Z", datetime(1970, 1, 1, 7, tzinfo=timezone(timedelta(hours=1)))]},
+        {"t": np.array(["1970-01-01T06:00"] * 2, "datetime64[ns]")},
+        {"b": [True, "No"], "w": [" 7", None], "n": ["1", None]},
+        {"b": np.array([True, False]), "w": np.array([7, np.nan]), "n": np.array([1, np.nan]), "further": []},
+    ],
+)
+def test_a_program_gives_columns_in_the_types_that_it_has(given: dict[str, Any]) -> None:
+    when = [1, 0, np.sin(np.pi / 14), np.cos(np.pi / 14)]
+    np.testing.assert_allclose(encoded_columns(COLUMNS, GIVEN | given), [[*when, 1, 1, 0, 1], [*when, 0, 0, 0, 2]], atol=1e-12)
+
+
+@pytest.mark.parametrize(
+    ("given", "said"),
+    [
+        ({"t": [0, None]}, "column t, row 1: the value is missing"),
+        ({"t": ["03/04/2024", 0]}, "column t, row 0: '03/04/2024' cannot be read as a time"),
+        ({"b": [1, 2]}, "column b, row 1: '2' cannot be read as a boolean"),
+        ({"n": [1, float("inf")]}, "column n, row 1: the value is infinite"),
+        ({"n": [1]}, "the same number of rows"),
+    ],
+)
+def test_a_given_value_that_does_not_fit_is_named(given: dict[str, Any], said: str) -> None:
+    with pytest.raises(ValueError, match=said):
+        encoded_columns(COLUMNS, GIVEN | given)
