@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from msgspec.structs import replace
+
 from fog_common.errors import Refused
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.rollouts import RolloutPolicy
@@ -42,6 +44,10 @@ def checked_candidate(job: Job, version: ModelVersion, policy: RolloutPolicy, mo
 
 def _changes(old: Signature, new: Signature) -> Iterator[str]:
     """Names that one version does not know are not a change."""
+    if old.windows and new.windows:
+        same_cut = replace(new.windows, step=old.windows.step, skips_missing=old.windows.skips_missing).fits(old.windows)
+        if not same_cut or (old.windows.forecast and old.windows.label != new.windows.label):
+            yield f"its windows have {new.windows}, not {old.windows}"
     for kind, before, after in (
         ("input", _described(old.inputs), _described(new.inputs)),
         ("output", _described(old.outputs), _described(new.outputs)),

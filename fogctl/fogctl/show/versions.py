@@ -70,11 +70,13 @@ def _facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
         yield "outputs", _tensors(export.signature.outputs)
     elif version.card is not None:
         yield "columns", some_names(version.card.inputs.features) if version.card.inputs is not None else ""
+        yield "windows", str(version.card.inputs.windows or "") if version.card.inputs is not None else ""
         yield "exports", "none yet"
 
 
 def _column_facts(signature: Signature) -> Iterator[tuple[str, str]]:
     yield "columns", column_order(signature)
+    yield "windows", str(signature.windows or "")
     columns = signature.columns or ()
     for kind in ("boolean", "time"):
         yield f"{kind}s", some_names([column.name for column in columns if column.kind == kind])
