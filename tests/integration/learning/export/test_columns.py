@@ -9,6 +9,7 @@ from functools import cache
 from typing import Any
 
 import numpy as np
+import onnx
 import onnxruntime
 import pytest
 from msgspec.structs import replace
@@ -40,6 +41,7 @@ from fog_learning.inference.messages import InferAnswer, InferRefusal, InferRequ
 from fog_learning.inference.ops import ShadowTrial
 from fog_learning.inference.session import ModelSession
 from fog_learning.job.reading import job_from
+from fog_learning.providers.choice import Providers, Source
 from foglearn.prediction import input_arrays
 from support.exported import answer, small_export, small_result
 from support.serving import serving_job
@@ -201,3 +203,16 @@ def test_smaller_weights_are_calibrated_and_evaluated_on_a_node_s_raw_rows(preci
     np.testing.assert_allclose(outputs_of(TrialSession(files.whole), held), expected(), atol=0.1)
     with pytest.raises(ConfigError, match="words in the columns"):
         model_rows(Dataset("t", np.ones((3, 7)), y, np.ones((3, 7)), y, 3, features=signature.features), *arguments)
+
+
+def test_a_pushed_model_takes_and_gives_strings_on_the_cpu():
+    nodes = 'y = ai.onnx.ml.LabelEncoder<keys_strings=["a"], values_strings=["bär"], default_string="?">(x)'
+    text = f'<ir_version: 8, opset_import: ["": 18, "ai.onnx.ml": 2]> g (string[N,2] x) => (string[N,2] y) {{ {nodes} }}'
+    files = export_source(onnx.parser.parse_model(text).SerializeToString())
+    graph, signature = OnnxBackend(job_from(serving_job()), {}, 1).open(files.whole, files.export, 1 << 20), files.export.signature
+    assert Providers(None, ["cuda"], pytest.fail).offer(graph, Source(bytes, files.export, 2, {})) is graph
+    loaded, asked = ModelSession(graph, Release(1, files.export), 2), (array_tensor(signature.inputs[0], input_arrays([["a", "b"]], signature)[0]),)
+    answers = computing.infer(None, "", {"session": loaded, "argument": [asked, asked]}, {"batch": 1})[0]["result"]
+    assert [tensor_array(output).tolist() for (output,) in answers] == [[["bär", "?"]]] * 2
+    trial = {"argument": ShadowTrial(asked, "class", 0.0, 0.0), "active": loaded, "standby": loaded}
+    assert computing.shadow(None, "", trial, {})[0]["result"].agreed == 1.0
