@@ -16,12 +16,15 @@ from msgspec.structs import replace
 
 from fog_common.config import convert
 from fog_common.errors import ConfigError
+from fog_common.wire.api.data_stats import DataStats
 from fog_common.wire.api.fleet import NodeSummary
 from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.verbs import ListJobs, ListNodes, Ping
+from fog_common.wire.data_stats import MIN_ROWS
 from fog_learning.methods import METHODS
 from foglearn import submission
 from foglearn.client import Client
+from foglearn.data_stats import WAIT_S, data_stats
 from foglearn.following import brief
 from foglearn.jobfile import JobSource, checked_spec
 from foglearn.jobs import Job
@@ -127,6 +130,35 @@ class Fleet:
     def nodes(self) -> list[NodeSummary]:
         """List the nodes by name, with the fields of `fogctl node list --json`, such as `node`, `state`, `tier` and `datasets`."""
         return list(self._client.ask(ListNodes()).nodes)
+
+    def data_stats(
+        self,
+        name: str,
+        *,
+        label: str = "",
+        nodes: str | Iterable[str] = (),
+        min_rows: int = MIN_ROWS,
+        format: Mapping[str, Any] | None = None,
+        timeout: float = WAIT_S,
+    ) -> DataStats:
+        """Measure a data set on the nodes that have it. No row leaves a node.
+
+        Args:
+            name: The data set.
+            label: The column with the label; by default one named label, class, target or y.
+            nodes: Ask only these nodes.
+            min_rows: A node with fewer rows gives no statistics. At least 10.
+            format: Keys of `data.format` in a job file, such as `{"decimal": ","}`.
+            timeout: Seconds that a node gets to read its files, in each of the two rounds.
+
+        Returns:
+            The fields of `fogctl data stats --json`. A node that gives no statistics is among the `findings`.
+
+        Raises:
+            ConfigError: No node has the data set, or an argument is wrong.
+        """
+        named = [nodes] if isinstance(nodes, str) else list(nodes)
+        return data_stats(self._client, name, label=label, nodes=named, min_rows=min_rows, format=format, wait_s=timeout)
 
     def serve(
         self,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Sequence
 from math import ceil, floor, log10
@@ -11,6 +10,7 @@ from typing import Final
 from fog_common.config import suggest
 from fog_common.errors import ConfigError
 from fog_common.wire.api.data_stats import ColumnStats, DataFinding, DataStats
+from fog_common.wire.clocks import utc
 from fog_common.wire.data_stats import LEAST_COUNT
 from fog_learning.stats.findings import listed
 from fogctl.show.output import listing
@@ -77,7 +77,7 @@ def _value(column: ColumnStats, value: float | None) -> str:
     if value is None:
         return "-"
     if column.kind == "time" and 0 <= value < 1e11:
-        return time.strftime("%Y-%m-%d %H:%M", time.gmtime(value))
+        return utc(value).removesuffix(" UTC")
     size = floor(log10(abs(value))) if value else 0
     finer = size - floor(log10(column.deviation)) if column.deviation else 0  # 101325 ± 8 needs more digits than 20 ± 8
     return f"{value:.{min(12, max(4, size + 1 if size < 9 else 0, finer + 2))}g}"

@@ -226,8 +226,8 @@ def test_impossible_figures_cost_only_their_node(tmp_path: Path, wrong: dict[str
 
 
 def test_names_and_words_stay_text(tmp_path: Path):
-    stats = fleet_of(tmp_path, {"a\x1b[2J[red]": ["\x1b]0;x\x07"] * 20}).stats()
-    assert stats.findings[0].text == "pi-1: a�[2J[red] is constant (�]0;x�)"
+    stats = fleet_of(tmp_path, {"a\x1b[2J[red]": ["\x1b]0x\x07"] * 20, "v": range(20)}).stats()
+    assert stats.findings[0].text == "pi-1: a�[2J[red] is constant (�]0x�)"
     assert "[red]" in stats_lines(stats)[3] and column_lines(stats, stats.columns[0].name)
 
 
