@@ -14,10 +14,12 @@ from fog_common.errors import ConfigError
 from fog_learning.data import Columns
 from fog_learning.data.arrays import for_torch, holds
 from fog_learning.data.asked import Asked, load_asked, matched
+from fog_learning.data.table_files import table_suffix
+from fog_learning.job.table_format import TableFormat
 from fog_learning.models.loaded import LoadedModel, load
 from fog_learning.models.result_file import Supplied, assumptions
-from fog_learning.tables import SUFFIXES
-from fogctl.rows import WHOLE, fitting_rows, posted_inputs, row_answers, source_files
+from fogctl.raw_rows import posted_rows, served_form
+from fogctl.rows import WHOLE, fitting_rows, posted_request, row_answers, source_files
 from foglearn.prediction import tensor_array
 
 if TYPE_CHECKING:
@@ -32,6 +34,7 @@ def answers(
     node: str = "",
     allow_models: Collection[str] = (),
     supplied: Supplied = Supplied(),
+    format: TableFormat = TableFormat(),
 ) -> dict[str, Any]:
     """The data of --json: `answers`, one per row, and `accuracy` (of a regression `rmse`), null without labels.
 
@@ -40,11 +43,11 @@ def answers(
     """
     model = load(result, node, allow_models, supplied)
     places = source_files(words, model.sources)
-    every = {name: _asked(place, model, name) for name, place in places.items()}
+    every = {name: _asked(place, model, name, format) for name, place in places.items()}
     files = {f"{name}={place}" if name else str(place): every[name] for name, place in places.items()}
     asked, rows = matched(files)
     notes = [*assumptions(model.card), *asked.notes]
-    if model.card.version1 and not model.features and any(each.suffix.lower() in SUFFIXES for each in places.values()):
+    if model.card.version1 and not model.features and any(map(table_suffix, places.values())):
         notes.append(f"{result} stores no column names, so they are taken in the order of the file, which must be that of the training data")
     if model.card.version1 and not (model.card.inputs and model.card.inputs.classes) and not all(map(str.isdecimal, filter(None, asked.labels))):
         notes.append(f"{result} stores no class names, so the answers are their numbers, in alphabetical order; --trained-on gives the names")
@@ -53,11 +56,15 @@ def answers(
     return {"result": str(result), "file": " ".join(files), **row_answers(replace(asked, notes=tuple(notes)), outputs.numpy(), model.classes)}
 
 
-def _asked(place: Path, model: LoadedModel, source: str) -> Asked:
+def _asked(place: Path, model: LoadedModel, source: str, format: TableFormat) -> Asked:
     shape, features = (model.shape, model.features) if source == WHOLE else (model.sources[source].shape, model.sources[source].features)
     inputs = model.card.inputs if source == WHOLE else model.sources[source]
     raw = (inputs and inputs.columns) or ()
-    if (posted := posted_inputs(place)) is not None:
+    form = served_form(features, shape, raw)
+    if (request := posted_request(place, form)) is not None:
+        if raw:
+            return _finite(place, posted_rows(place, request.inputs, request.by_name, form, raw))
+        posted = request.inputs
         tensor = next((each for each in posted if each.name == source), posted[0] if len(posted) == 1 else None)
         if tensor is None:
             raise ConfigError(f"{place} is a request with {len(posted)} inputs; give one FILE with one input, or NAME=FILE for each source")
@@ -65,9 +72,14 @@ def _asked(place: Path, model: LoadedModel, source: str) -> Asked:
             raise ConfigError(
                 f"{place} has an input of shape {list(tensor.shape)}, but {source or 'the model'} takes one or more samples of shape {shape}"
             )
-        return _finite(place, Asked(for_torch(place, tensor_array(tensor).copy()), (), order=features))
+        return _finite(place, Asked(for_torch(place, tensor_array(tensor).copy()), (), order=() if request.by_name else features))
     columns = Columns(
-        model.card.label, features, numbers=not model.classes, by_place=bool(model.card.version1), windows=(inputs and inputs.windows) or None
+        model.card.label,
+        features,
+        format=format,
+        numbers=not model.classes,
+        by_place=bool(model.card.version1),
+        windows=(inputs and inputs.windows) or None,
     )
     if model.card.version1 and model.card.model.get("name") == "mlp" and len(shape) == 1:  # the weights give only the number of values
         asked = load_asked(place, columns, shape)

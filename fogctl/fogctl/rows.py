@@ -7,25 +7,28 @@ import re
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 import numpy as np
 
 from fog_agent.http.errors import HttpError
-from fog_agent.http.request import parse_request
+from fog_agent.http.request import PostedRequest, parse_request
 from fog_common.errors import ConfigError
 from fog_common.wire.inputs import InputColumn
+from fog_common.wire.serving import Signature
 from fog_learning.data import Columns
 from fog_learning.data.asked import Asked, load_asked
 from fog_learning.data.choice import listed
 from fog_learning.data.images import IMAGE_SUFFIXES
 from fog_learning.inference.checks import fits
-from fog_learning.inference.messages import InferTensors
 from fog_learning.inference.scores import softmax
+from fog_learning.job.table_format import TableFormat
 
 if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]
@@ -38,6 +41,7 @@ SUFFIXES: Final = {
     rb"\x93NUMPY": ".npy",
     rb"(?s)PK\x03\x04.*xl/workbook": ".xlsx",
     rb"PK\x03\x04": ".npz",
+    rb"\x1f\x8b": ".csv.gz",
     rb"PAR1": ".parquet",
     rb"(\xef\xbb\xbf)?\s*\{[^\n]*\}\s*\n\s*\{": ".jsonl",
     rb"(\xef\xbb\xbf|\xff\xfe|\xfe\xff)?[\s\0]*[\[{]": ".json",
@@ -46,21 +50,41 @@ SUFFIXES: Final = {
 """Pattern of the first bytes of standard input -> its format."""
 
 
+def table_format(settings: Sequence[str]) -> TableFormat:
+    """The format that `--format KEY=VALUE` gives. ConfigError for an unknown key or a wrong value."""
+    try:
+        return msgspec.convert({key: value for key, _, value in (each.partition("=") for each in settings)}, TableFormat, strict=False)
+    except msgspec.ValidationError as error:
+        keys = ", ".join(TableFormat.__struct_fields__)
+        raise ConfigError(f"--format: {error}; expected KEY=VALUE with one of the keys {keys}; see `fogctl docs tables`") from None
+
+
 def with_input(words: Sequence[str], answer: Callable[[Sequence[str]], dict[str, Any]]) -> dict[str, Any]:
-    """Call `answer` with the words of the command; for `-` with a file that holds standard input, whose name no message shows."""
-    if list(words) != ["-"]:
-        return answer(words)
+    """Call `answer` with the words of the command, for `-` with a file that holds standard input. Notes and errors speak of what the user typed."""
+    piped = list(words) == ["-"]
+    with _piped() if piped else nullcontext("") as file:
+
+        def typed(text: str) -> str:
+            return (text.replace(file, "standard input") if piped else text).replace("data.format.", "--format ")
+
+        try:
+            found = answer([file] if piped else words)
+        except ConfigError as error:
+            if typed(str(error)) == str(error):
+                raise
+            raise ConfigError(typed(str(error))) from None
+    return found | {"notes": [*map(typed, found["notes"])]} | ({"file": "-"} if piped and "file" in found else {})
+
+
+@contextmanager
+def _piped() -> Iterator[str]:
     content = sys.stdin.buffer.read()
     if not content.strip():
         raise ConfigError("standard input is empty; pipe samples into it, or name a FILE")
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "stdin" + next(suffix for pattern, suffix in SUFFIXES.items() if re.match(pattern, content)))
         file.write_bytes(content)
-        try:
-            found = answer([str(file)])
-        except ConfigError as error:
-            raise ConfigError(str(error).replace(str(file), "standard input")) from None
-    return found | {"notes": [note.replace(str(file), "standard input") for note in found["notes"]]} | ({"file": "-"} if "file" in found else {})
+        yield str(file)
 
 
 def source_files(words: Sequence[str], sources: Collection[str]) -> dict[str, Path]:
@@ -91,12 +115,12 @@ def fitting_rows(place: Path, columns: Columns, shape: tuple[int, ...], source: 
     return asked
 
 
-def posted_inputs(file: Path) -> InferTensors | None:
-    """The inputs of a file that holds the body of an HTTP request; None for any other file. ConfigError for a malformed body."""
+def posted_request(file: Path, signature: Signature) -> PostedRequest | None:
+    """The HTTP request to this model whose body a file holds; None for any other file. ConfigError for a malformed body."""
     try:
         content = file.read_bytes() if file.suffix.lower() == ".json" else b""
         content = content.decode(json.detect_encoding(content), errors="replace").encode()
-        return parse_request(content).inputs if re.search(rb'"inputs"\s*:\s*\[', content) else None
+        return parse_request(content, signature=signature) if re.search(rb'"inputs"\s*:\s*\[', content) else None
     except OSError:  # the reader of samples says what is wrong
         return None
     except HttpError as error:

@@ -14,8 +14,11 @@ from fog_common.wire.serving import Signature
 from fog_learning.data import Columns
 from fog_learning.data.asked import Asked, matched
 from fog_learning.inference.checks import request_problem
+from fog_learning.inference.columns import column_inputs
 from fog_learning.inference.messages import InferRequest
-from fogctl.rows import WHOLE, fitting_rows, posted_inputs, row_answers, source_files
+from fog_learning.job.table_format import TableFormat
+from fogctl.raw_rows import served_rows, takes_raw_rows
+from fogctl.rows import WHOLE, fitting_rows, posted_request, row_answers, source_files
 from foglearn.inference import InferenceClient
 from foglearn.prediction import cast, predict, tensor_array
 
@@ -23,12 +26,12 @@ if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]
 
 
-def served_answers(model: InferenceClient, words: Sequence[str], id: str, deadline_s: float) -> dict[str, Any]:
+def served_answers(model: InferenceClient, words: Sequence[str], id: str, deadline_s: float, format: TableFormat = TableFormat()) -> dict[str, Any]:
     """The data of --json: that of `row_answers` for the first output, all `outputs`, and which version and nodes gave them.
 
     words: FILE, or NAME=FILE for each input. deadline_s: of each request. ConfigError if the rows do not fit; errors of `infer`.
     """
-    asked, arrays = _read(words, model.signature)
+    asked, arrays = _read(words, model.signature, format)
     found = predict(model, arrays, id, deadline_s)
     first = found.output
     if first.shape[:1] != (len(asked.names),):  # not one answer for each row
@@ -52,12 +55,17 @@ def served_answers(model: InferenceClient, words: Sequence[str], id: str, deadli
     }
 
 
-def _read(words: Sequence[str], signature: Signature) -> tuple[Asked, list[Array]]:
+def _read(words: Sequence[str], signature: Signature, format: TableFormat) -> tuple[Asked, list[Array]]:
     """(names and labels of the rows, the array of each input)."""
     specs = signature.inputs
-    places = source_files(words, [spec.name for spec in specs] if len(specs) > 1 else ())
-    if WHOLE in places and (arrays := _posted(places[WHOLE], signature)):
-        return matched({WHOLE: Asked(np.atleast_1d(arrays[0]), (), order=signature.features)})[0], arrays
+    raw = takes_raw_rows(signature)
+    places = source_files(words, [spec.name for spec in specs] if len(specs) > 1 and not raw else ())
+    if WHOLE in places and (posted := _posted(places[WHOLE], signature)):
+        return matched({WHOLE: posted[0]})[0], posted[1]
+    if raw:
+        columns = Columns(features=signature.features, numbers=not (signature.classes or signature.label), format=format)
+        asked, arrays = served_rows(places[WHOLE], columns, signature)
+        return matched({WHOLE: asked})[0], arrays
     if len(places) != len(specs):
         raise ConfigError(f"the model takes a file for each input: {' '.join(f'{spec.name}=FILE' for spec in specs)}")
     files = {}
@@ -67,6 +75,7 @@ def _read(words: Sequence[str], signature: Signature) -> tuple[Asked, list[Array
             features=signature.features if spec is specs[0] else (),
             numbers=not (signature.classes or signature.label),
             by_place=True,
+            format=format,
             windows=signature.windows or None,
         )
         files[f"{source}={places[source]}".removeprefix("=")] = fitting_rows(places[source], columns, spec.shape[1:], source)
@@ -77,10 +86,12 @@ def _read(words: Sequence[str], signature: Signature) -> tuple[Asked, list[Array
     return asked, [cast(file, files[file].x[own], spec) for file, own, spec in zip(files, rows, specs, strict=True)]
 
 
-def _posted(file: Path, signature: Signature) -> list[Array]:
-    """The inputs of a file that holds the body of an HTTP request; [] for any other file."""
-    if (inputs := posted_inputs(file)) is None:
-        return []
-    if problem := request_problem(InferRequest(inputs), signature):
+def _posted(file: Path, signature: Signature) -> tuple[Asked, list[Array]] | None:
+    """As `_read`, for a file that holds the body of an HTTP request; None for any other file."""
+    if (request := posted_request(file, signature)) is None:
+        return None
+    if problem := request_problem(InferRequest(request.inputs), signature):
         raise ConfigError(f"{file}: {problem}")
-    return [tensor_array(tensor) for spec in signature.inputs for tensor in inputs if tensor.name == spec.name]
+    arrays = [tensor_array(tensor) for spec in signature.inputs for tensor in request.inputs if tensor.name == spec.name]
+    order = () if request.by_name else tuple(column.name for _, columns in column_inputs(signature) for column in columns)
+    return Asked(np.atleast_1d(arrays[0]), (), order=order), arrays

@@ -33,7 +33,7 @@ class Contents(Struct, frozen=True):
     def text(self) -> str:
         """All of it, for a person."""
         if self.problem:
-            return f"{self.name}: {self.problem}"
+            return "; ".join((f"{self.name}: {self.problem}", *self.notes))
         counts = ", ".join(f"{name}: {count}" for name, count in self.counts.items()) + (" …" if self.classes > len(self.counts) else "")
         more = " …" if len(self.shape) == 1 and self.shape[0] > len(self.columns) else ""
         columns = f", columns {', '.join(self.columns)}{more}" if self.columns else ""

@@ -9,6 +9,7 @@ import typer
 
 from fogctl.session import Session, command
 from fogctl.show.answers import answer_lines
+from fogctl.verbs.predict import FormatOption
 
 ID_LENGTH: Final = 100
 
@@ -37,6 +38,7 @@ def infer(
         float | None,
         typer.Option(min=0.001, max=86_400, metavar="SECONDS", help="Time limit for each request, including retries (default: --timeout)."),
     ] = None,
+    format: FormatOption = None,
 ) -> None:
     """Send the samples in a file to a served model, and print its predictions."""
     from fog_common.errors import ConfigError
@@ -45,7 +47,7 @@ def infer(
         raise ConfigError(f"--id: expected at most {ID_LENGTH} printable characters")
     if find_spec("numpy") is None:
         raise ConfigError("reading samples needs numpy, and for images pillow: pip install numpy pillow")
-    from fogctl.rows import with_input
+    from fogctl.rows import table_format, with_input
     from fogctl.served_answers import served_answers
     from foglearn.inference import InferenceClient
 
@@ -56,7 +58,7 @@ def infer(
                 f"{model} scales its inputs differently on each node (data.scale: per_node); pass --node to name the node that these samples come "
                 "from"
             )
-        found = with_input(files, lambda words: served_answers(served, words, id, deadline or session.timeout))
+        found = with_input(files, lambda words: served_answers(served, words, id, deadline or session.timeout, table_format(format or ())))
     for note in found["notes"]:
         session.out.note(note)
     session.out.result(found, [*answer_lines(found), f"answered by {found['model']}:{found['version']} on {', '.join(found['nodes'])}"])

@@ -12,6 +12,11 @@ from fogctl.session import Session, command
 from fogctl.show.answers import answer_lines
 from fogctl.verbs.supplied import ModelOption, ScaleOption, TrainedOnOption, supplied
 
+FormatOption = Annotated[
+    list[str] | None,
+    typer.Option(metavar="KEY=VALUE", help="How the table is written, where that cannot be inferred: a key of data.format, such as day_first=true."),
+]
+
 
 def register(app: typer.Typer) -> None:
     command(app, "predict", connects=False)(predict)
@@ -40,6 +45,7 @@ def predict(
     trained_on: TrainedOnOption = "",
     scale: ScaleOption = "",
     model: ModelOption = "",
+    format: FormatOption = None,
 ) -> None:
     """Run the model of a finished job on the samples in a file, on this machine."""
     from fog_common.errors import ConfigError
@@ -53,9 +59,12 @@ def predict(
     if find_spec("torch") is None:
         raise ConfigError("running a model needs torch: pip install 'foglearn[torch]'")
     from fogctl.answers import answers
-    from fogctl.rows import with_input
+    from fogctl.rows import table_format, with_input
 
-    found = with_input(files, lambda words: answers(result.expanduser(), words, node, allow_model or (), supplied(trained_on, scale, model)))
+    found = with_input(
+        files,
+        lambda words: answers(result.expanduser(), words, node, allow_model or (), supplied(trained_on, scale, model), table_format(format or ())),
+    )
     for note in found["notes"]:
         session.out.note(note)
     session.out.result(found, answer_lines(found))

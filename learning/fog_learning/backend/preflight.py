@@ -26,6 +26,7 @@ from fog_learning.backend.rows import FileRows
 from fog_learning.backend.tensors import TensorBackend
 from fog_learning.backend.trial import step_on_rows, step_on_zeros
 from fog_learning.data import DataError, Dataset, NoData
+from fog_learning.data.doubts import doubts
 from fog_learning.data.public import public_digest
 from fog_learning.job.reading import shape_unsaid
 from fog_learning.job.sections import Data, GivenScale, JobFile
@@ -200,7 +201,8 @@ def _data_set(backend: TensorBackend, found: Findings, name: str, rows: FileRows
             f"{dataset.classes}"
         )
     if not job.regression and top >= spec.classes:
-        problems.append(f"data set {dataset.name} has labels up to {top}, the model has {spec.classes} outputs; set model.classes: {top + 1} or more")
+        remedy = "; ".join((f"set model.classes: {top + 1} or more", *doubts(dataset)))
+        problems.append(f"data set {dataset.name} has labels up to {top}, the model has {spec.classes} outputs; {remedy}")
     if (rates or job.evaluation.by == "data_node") and not len(dataset.test_y):
         problems.append(f"data set {dataset.name} has no test part on this node, which evaluates; set evaluation.where: federated")
     if isinstance(job.data.scale, GivenScale) and {len(job.data.scale.shift), len(job.data.scale.divide)} - {1, dataset.input_shape[0]}:

@@ -16,6 +16,7 @@ from typing import Final
 
 from fog_common.wire.inputs import Scale
 from fog_learning.data.base import Columns, DataError, Dataset, NoData
+from fog_learning.data.doubts import doubts
 from fog_learning.data.idx import load_idx
 from fog_learning.data.images import IMAGE_SUFFIXES, images_in, load_folders
 from fog_learning.data.known import DATASETS, DatasetEntry, known, known_shape, known_test_examples, known_value_bytes
@@ -117,7 +118,8 @@ def unpacked(place: Path) -> Path:
 
 
 def _noted(dataset: Dataset) -> Dataset:
-    """With a sentence about columns from which nothing can be learned."""
+    """With sentences about doubtful labels, which come first since a job reports only a few, and about columns from which nothing can be learned."""
+    dataset = replace(dataset, notes=(*found, *dataset.notes)) if (found := doubts(dataset)) else dataset
     x = dataset.train_x
     if x.ndim != 2 or len(x) < 2 or not (constant := (x.min(0) == x.max(0)).nonzero()[0].tolist()):
         return dataset

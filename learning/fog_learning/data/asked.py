@@ -20,6 +20,7 @@ from fog_learning.data.ids import found_ids
 from fog_learning.data.images import IMAGE_SUFFIXES, asked_images
 from fog_learning.data.labels import Labels
 from fog_learning.data.npz import asked_arrays
+from fog_learning.data.table_files import table_suffix
 from fog_learning.data.windows import asked_windows, series_files
 from fog_learning.tables import SUFFIXES
 
@@ -44,7 +45,7 @@ def load_asked(place: Path, columns: Columns, shape: tuple[int, ...], inputs: Se
             return asked_windows(files, columns, shape)
         if not images and suffix == ".json":
             return asked_values(place, *json_rows(place, columns.features), columns, shape, inputs)
-        if not images and suffix in SUFFIXES:
+        if not images and table_suffix(place):
             asked = asked_table(place, columns, inputs)
             asked = replace(asked, x=shaped(place, asked.x, shape))
         elif inputs:
@@ -73,7 +74,7 @@ def asked_values(place: Path, rows: Any, named: bool, columns: Columns, shape: t
             return text.replace(f"{file}, line", f"{place}, row").replace(str(file), str(place))
 
         try:
-            asked = asked_table(file, Columns(features=columns.features), inputs)
+            asked = asked_table(file, Columns(features=columns.features, format=columns.format), inputs)
         except DataError as error:
             raise DataError(own(str(error))) from None
     return replace(asked, notes=tuple(map(own, asked.notes)), order=order)

@@ -84,25 +84,16 @@ def _chosen(file: Path, columns: Columns) -> tuple[TableFiles, Choice, bool]:
     source, features = opened([file], columns), columns.features
     if features and {*features} <= {*all_places(source.names)} and source.has_header:
         return source, _by_name(file, source.names, columns), True
-    top = source if source.has_header else _with_header(file, columns, True)
-    indexed = top.names[:1] == ("",)
-    numbers = top.names[indexed:]
-    if numbers and numbers == tuple(map(str, range(len(numbers)))):
-        line = listed(numbers, 3)
-        if (source.has_header or indexed or len(numbers) > 2) and top.read({0: "word"}).rows:
-            note = f"{file}: the first line ({line}) is taken as the header that pandas writes; if it is a sample, write its 0 as 0.0"
-            return top, _in_order(file, range(indexed, len(top.names)), features, note), False
-        note = f"{file}: the first line ({line}) is taken as a sample; if it is the header that pandas writes, remove it"
-        return _with_header(file, columns, False), _in_order(file, range(len(top.names)), features, note), False
-    if source.has_header and len(source.names) == len(features) and _are_values(source.names, features):
-        source = _with_header(file, columns, False)
+    if source.has_header:
+        places = range(source.names[:1] == ("",), len(source.names))  # without the index of pandas
+        numbered = source.names[places.start :] == tuple(map(str, range(len(places))))
+        if numbered and source.read({0: "word"}).rows:
+            return source, _in_order(file, places, features), False
+        if columns.format.header is None and (numbered or (len(source.names) == len(features) and _are_values(source.names, features))):
+            source = opened([file], replace(columns, format=changed(columns.format, header=False)))
     if not source.has_header:
         return source, _in_order(file, range(len(source.names)), features), False
     return source, _by_name(file, source.names, columns), True
-
-
-def _with_header(file: Path, columns: Columns, header: bool) -> TableFiles:
-    return opened([file], replace(columns, format=changed(columns.format, header=header)))
 
 
 def _are_values(names: tuple[str, ...], features: tuple[str, ...]) -> bool:
@@ -111,13 +102,13 @@ def _are_values(names: tuple[str, ...], features: tuple[str, ...]) -> bool:
     return numbers and not {*map(str.casefold, names)} & {*map(str.casefold, features)}
 
 
-def _in_order(file: Path, places: range, features: tuple[str, ...], *notes: str) -> Choice:
+def _in_order(file: Path, places: range, features: tuple[str, ...]) -> Choice:
     if features and len(places) != len(features):
         raise DataError(
             f"{file} has {len(places)} columns without names, but the model takes {len(features)} ({listed(features)}); put the names of the "
             "columns into the first line"
         )
-    return Choice(None, dict(zip(features or (str(at + 1) for at in places), places, strict=True)), notes)
+    return Choice(None, dict(zip(features or (str(at + 1) for at in places), places, strict=True)))
 
 
 def _by_name(file: Path, header: tuple[str, ...], columns: Columns) -> Choice:
@@ -158,7 +149,7 @@ def _checked(table: Table, at: int, wanted: InputColumn) -> list[str]:
     missing = column.missing
     if wanted.kind == "word":
         known = {*wanted.words}
-        if unknown := [code for code, each in enumerate(column.words) if each not in known]:
+        if known and (unknown := [code for code, each in enumerate(column.words) if each not in known]):
             rows, words = np.isin(column.values, unknown), listed((repr(column.words[code]) for code in unknown), 5)
             notes.append(
                 f"{_first(table, rows, wanted)}: the model does not know {words}, and answers without this column; it knows {listed(wanted.words)}"
@@ -167,7 +158,7 @@ def _checked(table: Table, at: int, wanted: InputColumn) -> list[str]:
         values = column.values if wanted.fill is None else np.where(missing, wanted.fill, column.values)
         check_column(replace(table, columns={at: replace(column, values=values)}), at, wanted.name, "correct or remove the row")
     if missing.any():
-        instead = "answers without it" if wanted.kind == "word" else f"takes {wanted.fill:g} for it"
+        instead = "answers without it" if wanted.kind == "word" else "fills it in as in training"
         notes.append(f"{_first(table, missing, wanted)}: the value is missing, and the model {instead}")
     return notes
 

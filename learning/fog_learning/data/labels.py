@@ -75,28 +75,6 @@ def class_names(where: object, words: Iterable[str]) -> tuple[tuple[str, ...], i
     return tuple(sorted(names)), len(names)
 
 
-def doubts(where: object, train: Labels, test: Labels | None) -> tuple[str, ...]:
-    """Sentences about classes that are probably slips: those that differ only in case, and those that only the test part has."""
-    import numpy as np
-
-    trained, tested = ({part.words[at] for at in np.unique(part.index).tolist()} if part else set() for part in (train, test))
-    spellings: dict[str, list[str]] = {}
-    for name in sorted(trained | tested):
-        spellings.setdefault(name.casefold(), []).append(name[:40])
-    notes = []
-    if pairs := [" and ".join(names) for names in spellings.values() if len(names) > 1]:
-        notes.append(f"{where}: labels that differ only in case are separate classes ({listed(pairs, 4)}); if they mean the same, spell them alike")
-    if untrained := sorted(tested - trained):
-        notes.append(f"{where}: only the test part has the classes {listed(untrained)}, which are never trained; check their spelling")
-    return tuple(notes)
-
-
-def listed(names: Iterable[str], most: int = 8) -> str:
-    """The first few names, for a message."""
-    short = [name[:40] for name in names]
-    return ", ".join(short[:most]) + (f" and {len(short) - most} more" if len(short) > most else "")
-
-
 def of_array(where: object, y: Array, numbers: bool) -> Labels | Array:
     """The labels of an array; numbers: as numbers to be learned, not as classes. DataError for others."""
     return measures(where, y) if numbers else classes_of(where, y)

@@ -37,7 +37,7 @@ def table_files(place: Path, columns: Columns = Columns()) -> Parts | None:
         DataError: Some files are named as training files, and others neither as training nor as test files.
     """
     if place.is_file():
-        return Parts((place,)) if place.suffix.lower() in SUFFIXES else None
+        return Parts((place,)) if table_suffix(place) else None
     files = _tables(place)
     folders = [entry for entry in visible(place) if entry.is_dir() and os.access(entry, os.R_OK)]
     if _has_classes(folders):
@@ -62,19 +62,26 @@ def table_files(place: Path, columns: Columns = Columns()) -> Parts | None:
         return None
     notes = [f"{place}: {len(part)} files are read as one table ({listed((file.name for file in part), 3)})" for part in (first, second) if part[1:]]
     if left := [file.name for file in files if file not in entries]:
-        notes.append(f"{place}: only the {entries[0].suffix} files are read, not {listed(left, 3)}")
+        notes.append(f"{place}: only the {table_suffix(entries[0])} files are read, not {listed(left, 3)}")
     return Parts(first, second, tuple(notes))
+
+
+def table_suffix(file: Path) -> str:
+    """The suffix by which a file is a table, such as `.csv.gz`; '' for another file."""
+    return next((suffix for suffix in SUFFIXES if file.name.lower().endswith(suffix)), "")
 
 
 def _tables(folder: Path) -> list[Path]:
     """Without the lock files of Excel, and texts such as README.txt."""
-    files = [file for file in visible(folder) if file.suffix.lower() in SUFFIXES and not file.name.startswith("~$") and file.is_file()]
-    return sorted((file for file in files if file.suffix.lower() != ".txt" or not _ABOUT.fullmatch(file.name)), key=lambda file: natural(file.name))
+    files = [file for file in visible(folder) if table_suffix(file) and not file.name.startswith("~$") and file.is_file()]
+    return sorted((file for file in files if table_suffix(file) != ".txt" or not _ABOUT.fullmatch(file.name)), key=lambda file: natural(file.name))
 
 
 def _of_one_format(files: list[Path]) -> list[Path]:
-    suffix = min((file.suffix.lower() for file in files), key=lambda each: (each != ".csv", each in (".txt", ".json"), each), default="")
-    return [file for file in files if file.suffix.lower() == suffix]
+    """A packed file is of the format of its content, as when old logs are compressed; it is left out if it is also there unpacked."""
+    formats = {file: table_suffix(file).removesuffix(".gz") for file in files if not (file.suffix.lower() == ".gz" and file.with_suffix("") in files)}
+    best = min(formats.values(), key=lambda each: (each != ".csv", each == ".txt", each), default="")
+    return [file for file, format in formats.items() if format == best]
 
 
 def _is_pair(files: list[Path]) -> bool:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 def load_csv(name: str, place: Path, columns: Columns) -> Dataset | None:
     """A data set from a table with a header and a label column, or a folder of such files; None without tables. DataError for other contents."""
-    files = table_files(place)
+    files = table_files(place, columns)
     if files is None:
         return None
     source = opened(files.train, columns)

@@ -15,10 +15,11 @@ from msgspec.structs import replace
 from PIL import Image
 
 from fog_common.errors import Refused, TimedOut, Unreachable
-from fog_common.wire.serving import TensorSpec
+from fog_common.wire.serving import ServedColumn, TensorSpec
 from fog_coordinator.core import Core
 from fog_learning.backend.standin_sessions import standin_outputs
 from fog_learning.inference.messages import InferTensor
+from fog_learning.inference.texts import packed_texts
 from fogctl.session import Session
 from foglearn.client import _body
 from foglearn.inference import InferenceClient
@@ -30,6 +31,12 @@ ROW = np.array([[1, 2, 3, 4]], "f4")
 SIGNATURES = {
     "m": replace(SIGNATURE, features=("p", "q", "r", "s")),
     "image": replace(SIGNATURE, inputs=(TensorSpec("input", "UINT8", (-1, 1, 2, 2)),)),
+    "raw": replace(
+        SIGNATURE,
+        inputs=(TensorSpec("input", "FP64", (-1, 2)), TensorSpec("words", "BYTES", (-1, 1))),
+        features=("at", "site", "flow"),
+        columns=(ServedColumn("at", "time"), ServedColumn("site", "word", True), ServedColumn("flow", "number", True)),
+    ),
     "two": replace(SIGNATURE, inputs=(TensorSpec("left", "FP32", (-1, 4)), TensorSpec("right", "FP64", (-1, 1)))),
 }
 
@@ -59,7 +66,7 @@ def saved(save) -> bytes:
 def operator():
     world = ServingWorld()
     for number, (name, signature) in enumerate(SIGNATURES.items(), 1):
-        world.serve(world.add_model(name=name, signature=signature), name, nodes={"select": {"names": [f"node-{number}"]}})
+        world.serve(world.add_model(name=name, signature=signature), name, nodes={"select": {"names": [f"node-{min(number, 3)}"]}})
     world.add_model(b"second")
     return Operator(world)
 
@@ -108,8 +115,22 @@ def test_notes_go_to_standard_error_and_name_standard_input(infer):
     content = b"0,1,2,3\n1,2,3,4\n"
     found = data_of(infer("m - --json", content)[1])
     assert found["outputs"]["output"] == right("m", ROW)
-    assert "standard input: the first line (0, 1, 2 and 1 more) is taken as the header" in found["notes"][-1]
+    assert "standard input: line 1 is taken as a header that numbers the columns (--format header overrides this)" in found["notes"][-1]
     assert infer("m -", content)[2].splitlines() == found["notes"]
+    assert data_of(infer("m - --format header=false --json", content)[1])["rows"] == 2
+
+
+def test_raw_rows_reach_the_model_as_its_inputs(infer, monkeypatch):
+    words = InferTensor("words", "BYTES", (2, 1), packed_texts(["north", ""]))
+    numbers = InferTensor("input", "FP64", (2, 2), np.array([[86_400, 1.5], [90_000, np.nan]]).tobytes())
+    sent, send = [], InferenceClient.infer
+    monkeypatch.setattr(InferenceClient, "infer", lambda self, inputs, *more: sent.append(inputs) or send(self, inputs, *more))
+    table = b"flow;site;at\n1,5;north;1970-01-02 00:00\n;;1970-01-02 01:00\n"
+    by_columns = b'{"flow": [1.5, null], "site": ["north", null], "at": ["1970-01-02T00:00:00Z", "1970-01-02T01:00:00Z"]}'
+    for content in (table, by_columns):
+        found = data_of(infer("raw - --json", content)[1])
+        assert (sent.pop(), found["rows"]) == ([numbers, words], 2)
+        assert "column flow: the value is missing, and the model fills it in" in found["notes"][-1]
 
 
 def test_long_files_for_two_inputs_keep_their_order(infer):
@@ -134,7 +155,7 @@ def test_long_files_for_two_inputs_keep_their_order(infer):
         ("image -", b"1,2,3,256", "UINT8"),
         ("two -", b"1", "left=FILE right=FILE"),
         ("m none.csv", b"", "cannot be read"),
-        ("m:2 -", b"", "no job serves m:2, only image:1, m:1, two:1"),
+        ("m:2 -", b"", "no job serves m:2, only image:1, m:1, raw:1, two:1"),
         ("../m -", b"", "expected"),
         ("m - --node node-2", b"", "does not serve m"),
     ],

@@ -8,10 +8,13 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from PIL import Image
 
-from fog_common.wire.inputs import Inputs
+from fog_common.wire.inputs import InputColumn, Inputs
+from fog_learning.data import Columns, DataError
+from fog_learning.data.asked import load_asked
 from support.cli import run
 from support.predicting import asked, refused, result
 
@@ -57,12 +60,12 @@ def test_the_order_is_printed_with_the_answers_also_from_standard_input(tmp_path
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"0,1,2\n1034,1296,17.8\n")))
     code, out, notes = run(capsys, "predict", result(tmp_path, PUMP), "-")
     assert (code, out.splitlines()[2:]) == (0, ["the values have no names, and were taken in the order pressure, speed, temperature"])
-    assert "standard input: the first line (0, 1, 2) is taken as the header that pandas writes" in notes
+    assert "standard input: line 1 is taken as a header that numbers the columns (--format header overrides this)" in notes
 
 
 def test_a_first_line_that_may_be_a_sample_is_answered_and_the_doubt_is_said(ask):
     two = ask("0,1\n1,0\n", inputs=Inputs((2,), (0.0,), (1.0,), features=("a", "b"), classes=("off", "on")))
-    assert two["rows"] == 2 and "the first line (0, 1) is taken as a sample" in two["told"]
+    assert two["rows"] == 2 and "line 1 is taken as values, though it may be a header" in two["told"]
     assert ask("0,1,2\n")["rows"] == 1
     assert ask("0.0,1,2\n1,2,3\n")["rows"] == 2
 
@@ -109,6 +112,57 @@ def test_labels_and_columns_in_another_case_count_and_unknown_labels_are_named(a
     assert cased["accuracy"] == 1.0 and "Idle as idle" in cased["told"] and "Pressure as pressure" in cased["told"]
     unknown = ask(labelled("idle", "broken"))
     assert unknown["accuracy"] == 0.5 and "does not know the labels 'broken'" in unknown["told"]
+
+
+def test_an_ambiguous_table_names_the_option_that_settles_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    (file := tmp_path / "new.csv").write_text("pressure;speed;temperature\n1,400;2;3\n")
+    model = result(tmp_path, PUMP)
+    assert "set --format decimal" in refused(capsys, model, file)
+    assert [asked(capsys, model, file, "--format", f"decimal={mark}")["answers"][0]["answer"] for mark in ",."] == BOTH
+    assert "one of the keys header, separator" in refused(capsys, model, file, "--format", "comma=1")
+
+
+RAW = Inputs(
+    (8,),
+    (0.5,),
+    (1.0,),
+    features=("site", "at", "flow", "on"),
+    classes=("north", "south"),
+    columns=(InputColumn("site", "word", ("south", "north")), InputColumn("at", "time"), InputColumn("flow", fill=2.0), InputColumn("on", "boolean")),
+)
+RAW_COLUMNS = {"on": [True, False], "flow": [None, 1.5], "at": ["2026-03-01T06:00:00Z"] * 2, "site": ["south", "east"]}
+RAW_BODY = [
+    {"name": "input", "shape": [2, 3], "datatype": "FP64", "data": [1772344800, None, 1, 1772344800, 1.5, 0]},
+    {"name": "words", "shape": [2, 1], "datatype": "BYTES", "data": ["south", "east"]},
+]
+KINDS = {"on": "BOOL", "flow": "FP64", "at": "BYTES", "site": "BYTES"}
+NAMED_BODY = [{"name": name, "shape": [2], "datatype": KINDS[name], "data": data} for name, data in RAW_COLUMNS.items()]
+
+
+@pytest.mark.parametrize(
+    ("content", "suffix", "order"),
+    [
+        ("on,flow,at,site\nyes,,2026-03-01 06:00,south\nno,1.5,2026-03-01 06:00,east\n", "csv", None),
+        ("south,2026-03-01 06:00,,true\neast,2026-03-01 06:00,1.5,false\n", "csv", [*RAW.features]),
+        (json.dumps(RAW_COLUMNS), "json", None),
+        (json.dumps({"inputs": NAMED_BODY}), "json", None),
+        (json.dumps({"inputs": RAW_BODY}), "json", ["at", "flow", "on", "site"]),
+    ],
+    ids=["table", "no header", "JSON", "body by name", "body"],
+)
+def test_raw_rows_are_encoded_and_what_the_model_lacks_is_named(ask, content: str, suffix: str, order: list[str] | None):
+    found = ask(content, suffix, RAW)
+    assert (found["said"], found["column_order"]) == (["south", "north"], order)
+    assert "column site: the model does not know 'east'" in found["told"] and "column flow: the value is missing" in found["told"]
+
+
+def test_raw_rows_give_the_numbers_of_training_and_a_gap_without_a_fill_is_refused(tmp_path: Path):
+    (file := tmp_path / "new.json").write_text(json.dumps(RAW_COLUMNS))
+    x = load_asked(file, Columns(features=RAW.features), RAW.shape, RAW.columns).x
+    np.testing.assert_allclose(x[:, [0, 1, 2, 3, 6, 7]], [[1, 0, 1, 0, 2, 1], [0, 0, 1, 0, 1.5, 0]], atol=1e-9)
+    file.write_text(json.dumps(RAW_COLUMNS | {"on": [True, None]}))
+    with pytest.raises(DataError, match=r"new\.json, row 2, column on: the value is missing"):
+        load_asked(file, Columns(features=RAW.features), RAW.shape, RAW.columns)
 
 
 def test_a_grey_image_gets_the_channels_of_the_model_and_other_files_are_counted(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
