@@ -14,9 +14,8 @@ from fog_common import config
 from fog_common.identity.authority import Authority
 from fog_common.wire.api.data_stats import DataStats, RelayedStats
 from fog_common.wire.api.verbs import ListNodes, ReadDataStats
-from fog_common.wire.data_stats import StatsAnswer, StatsQuery
+from fog_common.wire.data_stats import StatsAnswer, StatsOrder, StatsQuery
 from fog_learning.stats.answer import answer
-from fog_learning.stats.order import StatsOrder
 from foglearn.data_stats import data_stats
 from foglearn.signer import Signer
 from support.identities import keyring

@@ -10,9 +10,8 @@ import msgspec
 from fog_agent.config import AgentConfig, datasets
 from fog_agent.node.short_child import run_module
 from fog_common.errors import ConfigError
-from fog_common.wire.data_stats import StatsAnswer, StatsQuery
+from fog_common.wire.data_stats import StatsAnswer, StatsOrder, StatsQuery
 from fog_common.wire.text import printable
-from fog_learning.stats.order import StatsOrder
 
 
 def measure_later(config: AgentConfig, query: StatsQuery, on_event: Callable[[StatsAnswer], None]) -> None:
@@ -23,7 +22,8 @@ def _measured(config: AgentConfig, query: StatsQuery) -> StatsAnswer:
     try:
         if (path := datasets(config).get(query.ask.data)) is None:
             raise ConfigError("it has no such data set")
-        order = StatsOrder(config.node, query, path, "class_counts" in config.policy.withhold, config.identity)
+        identity = () if config.identity is None else msgspec.structs.astuple(config.identity)
+        order = StatsOrder(config.node, query, path, "class_counts" in config.policy.withhold, identity)
         output, failure = run_module("fog_learning.stats.answer", given=msgspec.msgpack.encode(order))
         if failure:
             raise ConfigError(f"its reader has ended: {failure}")

@@ -23,6 +23,8 @@ MIN_ROWS: Final = 20
 """The default of `data.min_rows` in a job file."""
 BINS: Final = 32
 """Equal bins between two limits. One more lies below them, and one above."""
+MOST_WORDS: Final = 50
+"""Of a column that is not the label."""
 MOST_BYTES: Final = 2_000_000
 """Of one node's figures."""
 
@@ -61,6 +63,17 @@ class StatsQuery(Struct, frozen=True, tag="StatsQuery"):
 
     user: Word
     ask: StatsAsk
+
+
+class StatsOrder(Struct, frozen=True):
+    """Agent -> the child process that measures the data set."""
+
+    node: Id
+    query: StatsQuery
+    path: Text
+    withhold_classes: bool = False
+    identity: Texts = ()
+    """The files of the agent's `identity:` section, in the order of its keys; () without one."""
 
 
 class StatsAnswer(Struct, frozen=True, tag="StatsAnswer"):

@@ -15,15 +15,19 @@ import msgspec
 
 from fog_common import config
 from fog_common.errors import ConfigError, WireError
+from fog_common.identity.config import IdentityConfig
 from fog_common.identity.parcels import packed, unpacked
 from fog_common.identity.roles import Keys
-from fog_common.wire.data_stats import MOST_BYTES, Limits, NodeFigures, StatsAnswer, StatsAsk
+from fog_common.wire.data_stats import MOST_BYTES, Limits, NodeFigures, StatsAnswer, StatsAsk, StatsOrder
 from fog_common.wire.proofs import SealedParcel
 from fog_common.wire.text import printable
 from fog_learning.job.table_format import TableFormat
-from fog_learning.stats.order import StatsOrder
 
 _QUOTED: Final = re.compile(r"""(?<!\w)['"].*['"]""")
+_NUMBER: Final = re.compile(
+    r"(?<=\s)(?<!line )(?<!row )(?<!column )(?<!has )(?<!than )(?<!since )-?\d[\d.e+-]*+(?! (?:fields|files|columns))(?![\w/])"
+)
+"""One that is neither a place in a file nor a size."""
 
 
 def answer(order: StatsOrder, keys: Keys | None) -> StatsAnswer:
@@ -73,17 +77,17 @@ def _figures(order: StatsOrder, limits: dict[str, tuple[float, float]]) -> NodeF
 
 
 def _without_values(text: str) -> str:
-    """A reader's message without what it quotes from a file."""
-    return printable(_QUOTED.sub("'…'", text))
+    """A reader's message without the texts and numbers that it quotes from a file."""
+    return printable(_NUMBER.sub("…", _QUOTED.sub("'…'", text)))
 
 
 def main() -> None:
     os.nice(10)  # the node may be at work
     order, keys = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=StatsOrder), None
-    if order.identity is not None:
+    if order.identity:
         from fog_common.identity.keyring import Keyring
 
-        keys = Keyring.read(order.identity)
+        keys = Keyring.read(IdentityConfig(*order.identity))
     sys.stdout.buffer.write(msgspec.msgpack.encode(answer(order, keys)))
 
 

@@ -8,7 +8,7 @@ from statistics import median_low
 from typing import Final, NamedTuple, get_args
 
 from fog_common.wire.api.data_stats import ColumnStats, DataFinding, DataStats, FindingKind, NodeStats
-from fog_common.wire.data_stats import LEAST_COUNT, NodeFigures
+from fog_common.wire.data_stats import LEAST_COUNT, MOST_WORDS, NodeFigures
 from fog_common.wire.text import printable
 from fog_learning.stats.pooling import Fleet, PooledColumn, is_compared, pooled
 
@@ -56,7 +56,7 @@ def report(data: str, answers: Fleet, limits: Mapping[str, tuple[float, float]],
         label = ""
     for column in columns:
         remarks += [*_of_form(column, fleet), *_of_constants(column, fleet), *_of_units(column)]
-        remarks += _of_classes(column, fleet, min_rows) if column.fleet.name == label else ()
+        remarks += _of_classes(column, fleet, min_rows) if column.fleet.name == label else _of_words(column, fleet)
     names = sorted({*answers, *(remark.node for remark in lacking)})
     return DataStats(
         data=data,
@@ -147,6 +147,14 @@ def _of_classes(label: PooledColumn, fleet: Fleet, min_rows: int) -> Iterator[Re
             yield Remark("missing_class", node, own.name, f"{classes} missing, or in fewer than {LEAST_COUNT} rows")
         elif not own.few_missing and sum(own.counts.values()) < values:
             yield Remark("missing_class", node, own.name, f"some classes have fewer than {LEAST_COUNT} rows; they may be misspelt")
+
+
+def _of_words(column: PooledColumn, fleet: Fleet) -> Iterator[Remark]:
+    """A few rows with odd words among frequent ones. A column of names or ids has many."""
+    for node, own in column.nodes.items():
+        values, told = fleet[node].values(own.name), sum(own.counts.values())
+        if not own.few_missing and 0.9 * values <= told < values and len(own.counts) < MOST_WORDS:
+            yield Remark("rare_words", node, own.name, f"{own.name} has words in fewer than {LEAST_COUNT} rows; they may be misspelt")
 
 
 def _of_units(column: PooledColumn) -> Iterator[Remark]:

@@ -10,7 +10,7 @@ from typing import Any, Final
 import numpy as np
 from msgspec.structs import replace
 
-from fog_common.wire.data_stats import BINS, LEAST_COUNT, BinRun, ColumnFigures, NodeFigures
+from fog_common.wire.data_stats import BINS, LEAST_COUNT, MOST_WORDS, BinRun, ColumnFigures, NodeFigures
 from fog_common.wire.types import FEW
 from fog_learning.data.labels import word
 from fog_learning.data.moments import CHUNK_VALUES
@@ -19,8 +19,6 @@ from fog_learning.tables import Column
 
 Array = np.ndarray[Any, Any]
 
-MOST_WORDS: Final = 50
-"""Of a column that is not the label."""
 FEW_CLASSES: Final = 100
 """Whole numbers with no more different values than this may be classes."""
 HUGE: Final = 1e90

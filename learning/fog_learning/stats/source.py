@@ -49,10 +49,9 @@ def read_source(name: str, path: Path, label: str, format: TableFormat) -> Sourc
 
 
 def _table(parts: Parts, label: str, format: TableFormat) -> Source:
-    expected, notes = [label] if label else [], parts.notes
-    opened = open_table(parts.train, format, expected)
-    if parts.test and {*open_table(parts.test, format, expected).names} == {*opened.names}:
-        opened = open_table((*parts.train, *parts.test), format, expected)
+    opened, notes = open_table(parts.train, format), parts.notes  # the label is no hint for the header, since it could name a value
+    if parts.test and {*open_table(parts.test, format).names} == {*opened.names}:
+        opened = open_table((*parts.train, *parts.test), format)
     elif parts.test:
         notes = (*notes, "the test files are left out, because they have other columns than the training files")
     places: dict[str, int] = {}
@@ -60,10 +59,21 @@ def _table(parts: Parts, label: str, format: TableFormat) -> Source:
         name = written[:LONGEST] or f"column {at + 1}"
         places[f"{name} (column {at + 1})" if name in places else name] = at
     usual = [name for name in places if name.lower() in LABEL_COLUMNS and not (name.lower() == "y" and {"x", "X"} & places.keys())]
-    label = label or (usual[0] if len(usual) == 1 else "")
-    kept, cut = _first(list(places), label)
+    found = label or (usual[0] if len(usual) == 1 else "")
+    kept, cut = _first(list(places), found)
     table = opened.read(dict.fromkeys(places[name] for name in kept))
-    return Source(table.rows, {name: table.columns[places[name]] for name in kept}, label, (), (*notes, *cut, *table.notes))
+    columns = {name: table.columns[places[name]] for name in kept}
+    if _may_be_a_row(columns, format):
+        columns, found = {f"column {places[name] + 1}": column for name, column in columns.items()}, label
+        notes = (*notes, "the columns are numbered, because the line that data.format makes the header may be a row")
+    return Source(table.rows, columns, found, (), (*notes, *cut, *table.notes))
+
+
+def _may_be_a_row(columns: dict[str, Column], format: TableFormat) -> bool:
+    """Whether a header that the operator has chosen looks like values. With `skip_rows`, any row could otherwise leave as names."""
+    typed = [name for name, column in columns.items() if column.kind in ("number", "time")]
+    numeric = any(not name.lstrip("+-.,$€£ ")[:1].isalpha() and any(map(str.isdigit, name)) for name in typed)
+    return bool((format.skip_rows or format.header) and numeric) or bool(format.skip_rows and not typed)
 
 
 def _arrays(name: str, path: Path, label: str) -> Source:

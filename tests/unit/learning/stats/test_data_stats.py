@@ -15,6 +15,7 @@ from fog_common.identity.authority import Authority
 from fog_common.wire.api.data_stats import ColumnStats, DataStats
 from fog_common.wire.data_stats import MIN_ROWS, NodeFigures, StatsAnswer, StatsQuery
 from fog_learning.job.sections import Data
+from fog_learning.stats.answer import _without_values
 from fog_learning.stats.measure import joined
 from fogctl.show.data_stats import column_lines, stats_lines
 from support.data_stats import Direct, odd_fleet, sensors, write_table
@@ -113,9 +114,11 @@ def test_the_label_may_be_absent_named_whole_numbers_or_measurements(tmp_path: P
     assert said(fleet.stats(label="status")) == ["pi-1: no column status"]
 
 
-def test_a_class_that_is_rare_everywhere_is_reported_without_its_name(tmp_path: Path):
+def test_a_class_or_word_that_is_rare_everywhere_is_reported_without_its_name(tmp_path: Path):
     fleet = fleet_of(tmp_path, {"label": ["idle", "run"] * 20 + ["Idle"]})
     assert said(fleet.stats()) == ["pi-1: some classes have fewer than 10 rows; they may be misspelt"] and "Idle" not in repr(fleet.passed)
+    fleet = fleet_of(tmp_path, {"mode": ["idle", "run"] * 20 + ["Idle"], "v": range(41)})
+    assert said(fleet.stats()) == ["pi-1: mode has words in fewer than 10 rows; they may be misspelt"]
 
 
 def test_daily_files_and_the_test_part_are_read_with_times_and_booleans(tmp_path: Path):
@@ -180,6 +183,23 @@ def test_unreadable_files_are_a_finding_that_quotes_no_value(tmp_path: Path):
     stats = fleet.stats()
     assert stats.rows == 400 and [(each.kind, each.nodes) for each in stats.findings] == [("unreadable", ("pi-2",)), ("unreadable", ("pi-3",))]
     assert "line 401" in stats.findings[0].text and "secret" not in repr(fleet.passed)
+
+
+def test_a_row_does_not_leave_as_the_header(tmp_path: Path):
+    fleet = fleet_of(tmp_path, {"name": [f"person-{at}" for at in range(40)], "weight": np.arange(40) + 60.5})
+    for format in ({"skip_rows": 3, "header": True}, {"skip_rows": 3, "header": True, "separator": "|"}):
+        assert fleet.stats(format=format).columns[0].name == "column 1"
+    assert "person-" not in repr(fleet.passed)
+    fleet.paths["pi-1"].write_text("Weights\n" + fleet.paths["pi-1"].read_text())
+    assert [each.name for each in fleet.stats(format={"skip_rows": 1}).columns] == ["name", "weight"]
+
+
+def test_a_message_about_an_unclear_number_does_not_tell_it(tmp_path: Path):
+    (file := tmp_path / "a.csv").write_text("a;b\n" + "7,654;1\n" * 20 + "1.5;1\n")
+    fleet = Direct({"pi-1": file})
+    fleet.stats()
+    assert "654" not in "".join((told(fleet).problem, *told(fleet).notes)).replace(str(file), "")
+    assert _without_values("/d/2026 a.csv, line 12: '7,654' may be 7.654 or -7654; 3 fields") == "/d/2026 a.csv, line 12: '…' may be … or …; 3 fields"
 
 
 def test_sealed_figures_are_the_same_and_cannot_be_read_on_their_way(tmp_path: Path, authority: Authority):
