@@ -54,8 +54,8 @@ def excess(words: Vocabulary) -> str:
 
 def check_words(described: ExampleSet | Inputs, words: Vocabulary) -> None:
     """Raise WireError unless words from another node can be those of these columns."""
-    columns = described.columns or ()
-    if len(words) != len(columns) or any(own and column.kind != "word" for column, own in zip(columns, words, strict=True)):
+    kinds = [column.kind for column in described.columns or ()]
+    if len(words) != len(kinds) or any(own and kind != "word" for kind, own in zip(kinds, words, strict=True)):
         raise WireError("its words are not those of its columns")
     if any(len(set(own)) < len(own) or "" in own for own in words):
         raise WireError("one of its words is empty or repeated")

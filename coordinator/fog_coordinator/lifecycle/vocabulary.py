@@ -10,9 +10,9 @@ from fog_coordinator.lifecycle.alike import own_examples, raw_inputs
 from fog_coordinator.state.book import Entry
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
-from fog_learning.backend.outline import shared_layout
 from fog_learning.data.columns import fleet_vocabulary, is_widened, kinds_of, model_for, widened
 from fog_learning.models import resolve_model
+from fog_learning.models.layout import shared_layout
 
 
 def encoded_inputs(job: Job, registry: Registry, keys: Keys | None) -> Inputs | None:
@@ -41,7 +41,7 @@ def note_layout(entry: Entry) -> None:
     if not (is_widened(job.inputs) and entry.method.gives_model):
         return
     try:
-        shapes = resolve_model(model_for(file.model, job.inputs), None, job.classes and job.classes.outputs).parameter_shapes()
+        shapes = resolve_model(model_for(file.model, job.inputs), None, job.classes.outputs if job.classes else None).parameter_shapes()
     except ConfigError:  # a job was taken over before any worker had told its classes
         job.layout = ""
         return

@@ -8,13 +8,11 @@ from typing import Final
 from msgspec import UNSET
 
 from fog_common.wire.inputs import Inputs
-from fog_common.wire.tensors import layout
 from fog_learning.data import Columns, Dataset
 from fog_learning.data.columns import is_widened, model_for
 from fog_learning.data.known import known_shape
 from fog_learning.data.public import set_aside, with_named
 from fog_learning.exits.holdout import exit_split
-from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.sections import Data, JobFile
 from fog_learning.job.table_format import TableFormat
 from fog_learning.methods import method_of, plan_of
@@ -75,13 +73,6 @@ def model_spec(job: JobFile, shape: Callable[[int], tuple[Shape, int]], allow: S
 def encoded_spec(job: JobFile, raw: ModelSpec, inputs: Inputs | None) -> ModelSpec:
     """The job's model on the numbers that its columns give. raw: as of `model_spec`."""
     return resolve_model(model_for(job.model, inputs), None, raw.classes) if is_widened(inputs) else raw
-
-
-def shared_layout(job: JobFile, tensors: Mapping[str, tuple[str, Iterable[int]]]) -> str:
-    """Layout of the blocks that the job's result has. tensors: name -> (type, shape) of the whole model."""
-    method, plan = plan_of(job)
-    shared = shared_blocks(method.shared(plan), tensors)
-    return layout((name, *form) for name, form in tensors.items() if name.split(".")[0] in shared)
 
 
 def method_problems(job: JobFile, model: str, tensors: Iterable[str], blocks: tuple[str, ...] = ()) -> list[str]:

@@ -18,7 +18,7 @@ from fog_common.wire.tensors import Buffer
 from fog_learning.backend.arrays import run_plain
 from fog_learning.backend.base import Backend, OpResult, open_backend
 from fog_learning.backend.frozen import NO_BASE, frozen_base, may_have_base, without
-from fog_learning.backend.outline import SAY_SHAPE, encoded_spec, job_dataset, method_problems, model_spec, shared_layout
+from fog_learning.backend.outline import SAY_SHAPE, encoded_spec, job_dataset, method_problems, model_spec
 from fog_learning.backend.stored import StoredWeights, fitted, load_weights
 from fog_learning.data import NoData, load_dataset
 from fog_learning.job.groups import GROUP
@@ -27,6 +27,7 @@ from fog_learning.job.sections import JobFile
 from fog_learning.methods import method_of
 from fog_learning.models import ModelSpec, Shape, is_own, model_name
 from fog_learning.models.drawn import first_weights
+from fog_learning.models.layout import shared_layout
 from fog_learning.ops.arrays import TYPE_NAMES, Arrays
 from fog_learning.ops.row import Engine
 

@@ -21,7 +21,7 @@ from fog_common.wire.tensors import layout
 from fog_learning.backend.columns import column_problems
 from fog_learning.backend.device import Device
 from fog_learning.backend.frozen import NO_BASE, FrozenBase
-from fog_learning.backend.outline import SAY_SHAPE, method_problems, shared_layout
+from fog_learning.backend.outline import SAY_SHAPE, method_problems
 from fog_learning.backend.rows import FileRows
 from fog_learning.backend.tensors import TensorBackend
 from fog_learning.backend.trial import step_on_rows, step_on_zeros
@@ -32,6 +32,7 @@ from fog_learning.job.reading import shape_unsaid
 from fog_learning.job.sections import Data, GivenScale, JobFile
 from fog_learning.job.views import unequal
 from fog_learning.methods import method_of, plan_of
+from fog_learning.models.layout import shared_layout
 from fog_learning.models.own import takes_whole
 from fog_learning.ops.row import function_of
 from fog_learning.ops.values import NAMES

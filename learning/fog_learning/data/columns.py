@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.sealing.vocabulary import Vocabulary, excess, with_words
-from fog_common.wire.inputs import ColumnKind, ExampleSet, InputColumn, Inputs
+from fog_common.wire.inputs import ColumnKind, ExampleSet, InputColumn, Inputs, NodeColumn
 
 LEAST_ROWS: Final = 10
 """A word leaves a node only if it stands in this many of the node's training rows."""
@@ -20,7 +20,8 @@ UNSCALED: Final = ("word", "time")
 
 def kinds_of(described: ExampleSet | Inputs) -> tuple[ColumnKind, ...]:
     """The kind of each of `features`."""
-    return ("number",) * len(described.features) if described.columns is UNSET else tuple(column.kind for column in described.columns)
+    columns: Iterable[InputColumn | NodeColumn] = map(InputColumn, described.features) if described.columns is UNSET else described.columns
+    return tuple(column.kind for column in columns)
 
 
 def too_many_words(names: Sequence[str], words: Vocabulary) -> str:

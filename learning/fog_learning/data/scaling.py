@@ -55,7 +55,7 @@ def _with_columns(inputs: Inputs, data: Data, sets: list[ExampleSet]) -> Inputs:
     width = len(inputs.features)
     if any((len(each.columns or ()), *each.shape) != (width, width) or (each.moments and len(each.moments.mean) not in (0, width)) for each in sets):
         raise ConfigError("the nodes describe their columns in different ways; give all of them the same version of foglearn")
-    columns, shift, divide = [], [], []
+    columns, shift, divide = [], list[float](), list[float]()
     for at, (name, kind) in enumerate(zip(inputs.features, kinds_of(sets[0]), strict=True)):
         told = ((each.columns[at].rows, each.moments) for each in sets if each.columns)
         parts = [(rows, own.mean[at : at + 1], own.m2[at : at + 1]) for rows, own in told if rows and own is not None and own.mean]

@@ -14,6 +14,7 @@ from msgspec import UNSET
 from fog_common.errors import ConfigError
 from fog_common.sealing.vocabulary import words_of
 from fog_common.wire.inputs import ExampleSet, InputColumn, Inputs, NodeColumn
+from fog_coordinator.lifecycle.alike import _misfit_examples, _unequal_forms
 from fog_learning.backend.columns import column_problems
 from fog_learning.backend.outline import whole_dataset
 from fog_learning.data import DataError, Dataset, load_dataset
@@ -168,3 +169,13 @@ def test_a_program_gives_columns_in_the_types_that_it_has(given: dict[str, Any])
 def test_a_given_value_that_does_not_fit_is_named(given: dict[str, Any], said: str) -> None:
     with pytest.raises(ValueError, match=said):
         encoded_columns(COLUMNS, GIVEN | given)
+
+
+def test_nodes_need_the_same_kinds_of_columns_also_when_they_join_late(tmp_path: Path) -> None:
+    tables = {"pi-1": "a,y" + " x,0 z,1" * 10, "pi-2": "a,y 1,0 2,1", "pi-3": "a,y other,0 words,1"}
+    datasets = {node: read(tmp_path / node, rows) for node, rows in tables.items()}
+    told = {node: examples_of(dataset, Data()) for node, dataset in datasets.items()}
+    assert "column a is not of one kind on all nodes: pi-1, pi-3 have words; pi-2 has numbers" in _unequal_forms("rooms", told)
+    inputs = agreed([datasets["pi-1"]])
+    assert _misfit_examples(told["pi-2"], inputs).startswith("its column a holds numbers, but that of the job holds words")
+    assert not _misfit_examples(told["pi-3"], inputs)
