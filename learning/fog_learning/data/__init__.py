@@ -94,7 +94,7 @@ def _read(name: str, place: Path, columns: Columns) -> Dataset:
             return replace(dataset, scale=_constants(dataset))
     found = "it is another kind of file" if place.is_file() else f"found: {', '.join(map(_with_first, visible(folder)[:8])) or 'nothing'}"
     images = ", ".join(suffix[1:] for suffix in IMAGE_SUFFIXES)
-    raise DataError(f"data set {name}: {folder} holds no idx, npz or CSV file and no folder of images per class, {images} ({found})")
+    raise DataError(f"data set {name}: {folder} holds no idx or npz file, no table and no folder of images per class, {images} ({found})")
 
 
 def _as_wanted(dataset: Dataset, columns: Columns) -> Dataset:

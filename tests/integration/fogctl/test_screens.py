@@ -202,7 +202,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fogctl.verbs.doctor.machine", lambda: [Check("python", "ok", "3.12.1, 64 bit")])
     monkeypatch.setattr("fogctl.verbs.doctor.fleet", lambda _: [Check("access list", "warning", "anybody may send in anybody's name", advice)])
     answers = [{"row": f"rows.csv:{row}", "answer": "lorry", "scores": {"lorry": 0.9}} for row in (2, 3)]
-    monkeypatch.setattr("fogctl.answers.answers", lambda *_: {"answers": answers, "accuracy": 0.5, "rows": 2})
+    monkeypatch.setattr("fogctl.answers.answers", lambda *_: {"answers": answers, "accuracy": 0.5, "labelled": 2, "column_order": None, "notes": []})
     note = "a note that is too long to stand beside the figures on a narrow terminal"
     outcome = Outcome(
         rows=[

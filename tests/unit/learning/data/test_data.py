@@ -249,7 +249,7 @@ def test_missing_data_says_where_was_looked(tmp_path: Path):
     with pytest.raises(DataError, match=r"neither datasets: in the agent's configuration nor \$FOGLEARN_DATA"):
         load_dataset("maps", {}, {})
     (tmp_path / "maps").mkdir()
-    with pytest.raises(DataError, match="holds no idx, npz or CSV file and no folder of images"):
+    with pytest.raises(DataError, match="holds no idx or npz file, no table and no folder of images"):
         load_dataset("maps", {}, {"FOGLEARN_DATA": str(tmp_path)})
 
 

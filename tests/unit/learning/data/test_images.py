@@ -96,15 +96,15 @@ def test_a_name_that_is_no_text_is_refused_in_text(tmp_path: Path):
 
 
 def test_of_other_files_the_message_says_what_is_there(tmp_path: Path):
-    (tmp_path / "rows.parquet").write_bytes(b"PAR1")
-    with pytest.raises(DataError, match=r"holds no idx, npz or CSV file and no folder of images per class, png, .* \(found: rows\.parquet\)"):
+    (tmp_path / "rows.hdf5").write_bytes(b"HDF")
+    with pytest.raises(DataError, match=r"holds no idx or npz file, no table and no folder of images per class, png, .* \(found: rows\.hdf5\)"):
         read(tmp_path)
-    with pytest.raises(DataError, match=r"rows\.parquet holds no .* \(it is another kind of file\)"):
-        read(tmp_path / "rows.parquet")
+    with pytest.raises(DataError, match=r"rows\.hdf5 holds no .* \(it is another kind of file\)"):
+        read(tmp_path / "rows.hdf5")
     for label in "ab":
         (tmp_path / label).mkdir()
         (tmp_path / label / "1.heic").write_bytes(b"GIF89a")
-    with pytest.raises(DataError, match=r"\(found: a/1\.heic, b/1\.heic, rows\.parquet\)"):
+    with pytest.raises(DataError, match=r"\(found: a/1\.heic, b/1\.heic, rows\.hdf5\)"):
         read(tmp_path)
 
 
