@@ -20,7 +20,7 @@ from fog_learning.job.table_format import TableFormat
 from fog_learning.models.loaded import LoadedModel, load
 from fog_learning.models.result_file import Supplied, assumptions
 from fogctl.raw_rows import posted_rows, served_form
-from fogctl.rows import WHOLE, fitting_rows, posted_request, row_answers, source_files
+from fogctl.rows import WHOLE, anomaly_answers, fitting_rows, posted_request, row_answers, source_files
 
 if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]
@@ -53,7 +53,10 @@ def answers(
         notes.append(f"{result} stores no class names, so the answers are their numbers, in alphabetical order; --trained-on gives the names")
         asked = replace(asked, labels=())
     outputs = _outputs(model, {name: each.x for name, each in every.items()}, dict(zip(every, rows, strict=True)))
-    return {"result": str(result), "file": " ".join(files), **row_answers(replace(asked, notes=tuple(notes)), outputs.numpy(), model.classes)}
+    asked, about = replace(asked, notes=tuple(notes)), {"result": str(result), "file": " ".join(files)}
+    if model.threshold is not None:
+        return about | anomaly_answers(asked, outputs.numpy(), model.is_anomaly(outputs).numpy())
+    return about | row_answers(asked, outputs.numpy(), model.classes)
 
 
 def _asked(place: Path, model: LoadedModel, source: str, format: TableFormat) -> Asked:
@@ -81,6 +84,7 @@ def _asked(place: Path, model: LoadedModel, source: str, format: TableFormat) ->
         by_place=bool(model.card.version1),
         windows=(inputs and inputs.windows) or None,
     )
+    columns = columns if model.threshold is None else replace(columns, numbers=False, labelled=False)
     if model.card.version1 and model.card.model.get("name") == "mlp" and len(shape) == 1:  # the weights give only the number of values
         asked = load_asked(place, columns, shape)
         if asked.x[0].size == shape[0]:

@@ -138,7 +138,20 @@ def row_answers(asked: Asked, outputs: Array, classes: tuple[str, ...], told: tu
             found = _classes(asked, classes, *(told or ([classes[number] for number in outputs.argmax(1).tolist()], softmax(outputs))))
         else:
             found = _values(asked, outputs)
-    return {"rows": len(outputs), **found, "column_order": list(asked.order) or None, "notes": [*asked.notes, *found.get("notes", ())]}
+    return _about(asked, found)
+
+
+def anomaly_answers(asked: Asked, scores: Array, anomalies: Array) -> dict[str, Any]:
+    """As `row_answers`, of a model that finds anomalies: each answer has `score` and `anomaly`, and `anomalies` counts them."""
+    found = [
+        {"row": row, "answer": "anomaly" if anomaly else "normal", "score": score, "anomaly": anomaly}
+        for row, score, anomaly in zip(asked.names, scores.tolist(), anomalies.tolist(), strict=True)
+    ]
+    return _about(asked, {"answers": found, "anomalies": int(anomalies.sum())})
+
+
+def _about(asked: Asked, found: dict[str, Any]) -> dict[str, Any]:
+    return {"rows": len(found["answers"]), **found, "column_order": list(asked.order) or None, "notes": [*asked.notes, *found.get("notes", ())]}
 
 
 def _known(labels: Sequence[str], classes: tuple[str, ...]) -> tuple[dict[str, str], list[str]]:

@@ -57,7 +57,11 @@ def choose(file: Path, header: tuple[str, ...], columns: Columns) -> Choice:
     if unknown := [column for column in columns.ignore if column not in places]:
         notes.append(f"{file} has no column {', '.join(unknown)} to ignore")
     usable = {column: at for column, at in places.items() if column not in columns.ignore}
-    label = label_column(file, [column for column in usable if columns.label or column not in columns.features], columns.label)
+    label = ""
+    if columns.labelled:
+        label = label_column(file, [column for column in usable if columns.label or column not in columns.features], columns.label)
+    else:
+        usable = {column: usable[column] for column in without_labels(file, usable, columns, notes)}
     ids = id_column(file, places, label, columns)
     features = columns.features or sorted((column for column in usable if column not in (label, ids)), key=natural)
     if missing := [column for column in features if column not in places]:
@@ -65,11 +69,19 @@ def choose(file: Path, header: tuple[str, ...], columns: Columns) -> Choice:
     if label in features:
         raise DataError(f"data.features names {label}, which is the label")
     if not features:
-        raise DataError(f"{file} has no feature columns beside the label {label}")
+        raise DataError(f"{file} has no feature columns " + (f"beside the label {label}" if label else f"(found: {listed(header)})"))
     if columns.id is None and ids in usable and not columns.features:
         notes.append(f"{file}: column {ids} is taken as the ids of the rows, and is not used as a feature; list it in data.features if it is one")
     chosen = {column: places[column] for column in features}
-    return Choice(places[label], chosen, tuple(notes), None if ids is None else places[ids])
+    return Choice(places.get(label), chosen, tuple(notes), None if ids is None else places[ids])
+
+
+def without_labels(file: Path, names: Iterable[str], columns: Columns, notes: list[str]) -> list[str]:
+    """The columns from which a job without labels may learn, with a note about the others. `y` stays, since it is often a coordinate."""
+    labels = [name for name in names if name.lower() in LABEL_COLUMNS and name.lower() != "y"]
+    if labels and not columns.features:
+        notes.append(f"{file}: column {listed(labels)} is left out, since the job learns without labels; list it in data.features if it is a feature")
+    return [name for name in names if name not in labels]
 
 
 def _as_written(file: Path, header: tuple[str, ...], wanted: str | None) -> Choice:

@@ -16,7 +16,7 @@ from fog_learning.data.arrays import exact_dtype
 from fog_learning.data.asked_tables import Asked
 from fog_learning.data.base import Columns, DataError, Dataset, Unclear
 from fog_learning.data.by_time import split_by_time
-from fog_learning.data.choice import id_column, label_column, listed, named_places
+from fog_learning.data.choice import id_column, label_column, listed, named_places, without_labels
 from fog_learning.data.labels import Labels, natural, numbered, word
 from fog_learning.data.parts import HOLDOUT
 from fog_learning.data.series import SEE, Series, moment, series_of
@@ -136,6 +136,7 @@ def _chosen(source: TableFiles, columns: Columns, how: Windowing) -> tuple[tuple
         notes.append(f"{file} has no column {listed(unknown)} to ignore")
     usable = [name for name in places if name not in (how.time, how.group, *columns.ignore)]
     label = _label(file, list(places) if how.forecast or columns.label == how.group else usable, columns)
+    usable = usable if columns.labelled else without_labels(file, usable, columns, notes)
     if not how.forecast:
         if label in columns.features:
             raise DataError(f"data.features names {label}, which is the label; to predict its next values set data.windows.forecast")
@@ -149,6 +150,8 @@ def _chosen(source: TableFiles, columns: Columns, how: Windowing) -> tuple[tuple
 
 
 def _label(file: Path, names: list[str], columns: Columns) -> str:
+    if not columns.labelled:
+        return ""
     return label_column(file, [name for name in names if columns.label or name not in columns.features], columns.label)
 
 

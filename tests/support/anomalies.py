@@ -1,0 +1,31 @@
+"""A small job that finds anomalies, and its rows."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+JOB: Final[dict[str, Any]] = {
+    "name": "pumps",
+    "method": {"name": "fedavg", "local_steps": 30},
+    "model": {"name": "autoencoder", "hidden": [8]},
+    "loss": "reconstruction",
+    "data": {"name": "pumps"},
+    "train": {"rounds": 4, "optimizer": "adam", "lr": 0.01},
+    "evaluation": {"where": "federated", "false_alarms": 0.1},
+}
+
+
+def pumps(rows: int, seed: int, broken: bool = False) -> Any:
+    """(rows, 4) readings that all follow one load. A broken pump has the flow of the opposite load, which is within its usual range."""
+    random = np.random.default_rng(seed)
+    load = random.choice([-1, 1], rows) * random.uniform(0.5 if broken else 0, 1, rows)
+    readings = np.outer(load, [2, -30 if broken else 30, 1, -1]) + random.normal(0, 0.05, (rows, 4)) * [2, 30, 1, 1]
+    return (readings + np.array([10, 100, 0, 0])).round(3)
+
+
+def write_pumps(file: Path, rows: Any) -> None:
+    file.parent.mkdir(exist_ok=True)
+    np.savetxt(file, rows[:, ::-1], "%.3f", ",", header="y,x,flow,current", comments="")
