@@ -13,7 +13,7 @@ from fog_common.wire.serving import ServedColumn, Signature, TensorSpec
 from fog_learning.inference.arrays import array_tensor, values_problem
 from fog_learning.inference.arrays import tensor_array as tensor_array  # noqa: PLC0414
 from fog_learning.inference.checks import DTYPES, fits
-from fog_learning.inference.columns import cells, column_inputs, is_by_name, lacking_columns, some_names
+from fog_learning.inference.columns import cells, column_inputs, inputs_are_columns, is_by_name, lacking_columns, some_names
 from fog_learning.inference.messages import InferAnswer, InferTensor
 from fog_learning.inference.scores import class_probabilities
 from foglearn.inference import InferenceClient
@@ -80,6 +80,8 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
     names = [spec.name for spec in signature.inputs]
     if is_by_name(rows, signature) if isinstance(rows, Mapping) else signature.features and hasattr(rows, "columns"):
         rows = _from_columns(rows, signature)
+    elif inputs_are_columns(signature) and hasattr(rows, "columns"):
+        rows = {name: rows[[name]] for name in names if name in rows.columns}
     given = rows if isinstance(rows, Mapping) else {names[0]: rows}
     if set(given) != set(names):
         or_columns = f"; or for each of its columns: {some_names(signature.features)}" if signature.features else ""

@@ -8,6 +8,8 @@ from math import isnan
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
 from fog_common.errors import ConfigError
 from fog_common.wire.inputs import InputColumn
 from fog_common.wire.serving import Signature, TensorSpec
@@ -20,8 +22,6 @@ from fog_learning.inference.messages import InferTensors
 from foglearn.prediction import input_arrays
 
 if TYPE_CHECKING:
-    import numpy as np
-
     Array = np.ndarray[Any, Any]
 
 
@@ -37,6 +37,14 @@ def served_rows(file: Path, columns: Columns, signature: Signature) -> tuple[Ask
     asked = load_asked(file, columns, (-1,), [InputColumn(each.name, each.kind, fill=0.0 if each.optional else None) for each in served])
     values = {each.name: texts_of(column) if each.kind == "word" else column.values for each, column in zip(served, asked.raw, strict=True)}
     return asked, input_arrays(values, signature)
+
+
+def rows_by_input(file: Path, columns: Columns, signature: Signature) -> tuple[Asked, list[Array]]:
+    """As `served_rows`, for a model that has an input for each column."""
+    inputs = [InputColumn(spec.name, "word" if spec.datatype == "BYTES" else "number") for spec in signature.inputs]
+    asked = load_asked(file, replace(columns, features=tuple(each.name for each in inputs)), (-1,), inputs)
+    values = (np.array(texts_of(column), object) if column.kind == "word" else column.values for column in asked.raw)
+    return asked, input_arrays({each.name: x[:, None] for each, x in zip(inputs, values, strict=True)}, signature)
 
 
 def served_form(features: tuple[str, ...], shape: tuple[int, ...], inputs: Sequence[InputColumn]) -> Signature:

@@ -14,10 +14,10 @@ from fog_common.wire.serving import Signature
 from fog_learning.data import Columns
 from fog_learning.data.asked import Asked, matched
 from fog_learning.inference.checks import request_problem
-from fog_learning.inference.columns import column_inputs
+from fog_learning.inference.columns import column_inputs, inputs_are_columns
 from fog_learning.inference.messages import InferRequest
 from fog_learning.job.table_format import TableFormat
-from fogctl.raw_rows import served_rows, takes_raw_rows
+from fogctl.raw_rows import rows_by_input, served_rows, takes_raw_rows
 from fogctl.rows import WHOLE, fitting_rows, posted_request, row_answers, source_files
 from foglearn.inference import InferenceClient
 from foglearn.prediction import cast, predict, tensor_array
@@ -62,9 +62,9 @@ def _read(words: Sequence[str], signature: Signature, format: TableFormat) -> tu
     places = source_files(words, [spec.name for spec in specs] if len(specs) > 1 and not raw else ())
     if WHOLE in places and (posted := _posted(places[WHOLE], signature)):
         return matched({WHOLE: posted[0]})[0], posted[1]
-    if raw:
+    if raw or (WHOLE in places and inputs_are_columns(signature)):
         columns = Columns(features=signature.features, numbers=not (signature.classes or signature.label), format=format)
-        asked, arrays = served_rows(places[WHOLE], columns, signature)
+        asked, arrays = (served_rows if raw else rows_by_input)(places[WHOLE], columns, signature)
         return matched({WHOLE: asked})[0], arrays
     if len(places) != len(specs):
         raise ConfigError(f"the model takes a file for each input: {' '.join(f'{spec.name}=FILE' for spec in specs)}")

@@ -55,9 +55,8 @@ def push(
     name = registry.model_name(file, name)
     with session.client() as client:
         body = registry.push_model(client, name, source, lambda: session.out.note(f"the coordinator is checking {file.name}"))
-    for text in body.notes or ():
-        session.out.note(printable(text, 500))
-    session.out.result(body, [f"{file.name} is {body.model}{' already' if body.repeated else ''}"])
+    notes = [printable(text, 500) for text in body.notes or ()]
+    session.out.result(body, [f"{file.name} is {body.model}{' already' if body.repeated else ''}", *notes])
 
 
 def _push_weights(session: Session, file: Path, name: str) -> None:

@@ -31,6 +31,11 @@ def column_inputs(signature: Signature) -> list[tuple[TensorSpec, tuple[ServedCo
     return [(spec, tuple(each for each in signature.columns if (each.kind == "word") == (spec.datatype == "BYTES"))) for spec in signature.inputs]
 
 
+def inputs_are_columns(signature: Signature) -> bool:
+    """Whether the model has an input for each column of a table, as one that was converted for a DataFrame has."""
+    return len(signature.inputs) > 1 and not signature.features and all(spec.shape[1:] == (1,) for spec in signature.inputs)
+
+
 def is_by_name(given: Collection[object], signature: Signature) -> bool:
     """Whether values with these names are meant as columns, and not as the model's inputs."""
     inputs = {spec.name for spec in signature.inputs}

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import onnx
+import pandas as pd
 import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -29,6 +30,8 @@ from fogctl.served_answers import served_answers
 from fogctl.show.answers import answer_lines
 from foglearn.prediction import input_arrays, predict
 from foglearn.registry import model_source
+from support.operated import Operated
+from support.terminal import Terminal
 
 NAMES = ["idle", "running", "worn"]
 ROWS = np.array([[2, 0, 1], [0, 3, 1], [1, 0, 4]], "f4")
@@ -199,6 +202,15 @@ def test_other_words_are_shown_as_they_are(table):
     assert answers(found)[0] == ["2", "0", "1"] and found["rmse"] is None and answer_lines(found)
 
 
+def test_a_model_with_an_input_for_each_column_takes_one_table(tmp_path: Path):
+    nodes = 'k = ai.onnx.ml.CategoryMapper<cats_strings=["a", "b"], cats_int64s=[10, 20]>(kind) s = Add(k, n) f = Cast<to=1>(s) y = Add(f, t)'
+    served = Served(model(nodes, "(float[N,1] t, int64[N,1] n, string[N,1] kind) => (float[N,1] y)"))
+    frame = pd.DataFrame({"kind": ["b", "a"], "other": [0, 0], "n": [1, 2], "t": [0.5, 0.25]})
+    frame.to_csv(tmp_path / "rows.csv", index=False)
+    found = served.file(tmp_path / "rows.csv")
+    assert answers(found) == served.python(frame).output.ravel().tolist() == [21.5, 12.25] and not found["notes"]
+
+
 def test_a_regressor_of_scikit_learn_gives_values_and_their_error(table):
     proto = model("y = ai.onnx.ml.LinearRegressor<coefficients=[1.0,1.0,1.0], intercepts=[0.5]>(x)", "(float[N,3] x) => (float[N,1] y)")
     found = Served(proto).file(table([4.5, 5.5, 6.5]))
@@ -226,6 +238,17 @@ def test_names_are_read_as_python_prints_them(text):
 def test_names_that_cannot_be_used_are_noted_with_the_reason(key, text, why):
     served = Served(model("y = Identity(x)", **{key: text}))
     assert getattr(served.signature, key) == () and f"`{key}` is not used" in served.notes[0] and why in served.notes[0]
+
+
+def test_push_prints_the_notes_and_pull_gives_the_file_as_it_was_or_as_it_is_served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.chdir(tmp_path)
+    onnx.save(classifier(WORDS, "string", True, features=["a"]), "m.onnx")
+    terminal = Terminal(monkeypatch, 200, Operated(1))
+    terminal.type("model push m.onnx", "model push m.onnx", pace_s=1.0)
+    assert all("`features` is not used" in screen[1] for screen in terminal.screens)
+    for words, same in (("", True), (" --onnx", False)):
+        terminal.type("model pull m" + words)
+        assert (Path("m.v1.onnx").read_bytes() == Path("m.onnx").read_bytes()) is same
 
 
 @pytest.mark.parametrize(
