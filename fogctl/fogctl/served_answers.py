@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fog_common.errors import ConfigError
+from fog_common.wire.anomalies import ANOMALY, SCORE
 from fog_common.wire.serving import Signature
 from fog_learning.data import Columns
 from fog_learning.data.asked import Asked, matched
@@ -18,7 +19,7 @@ from fog_learning.inference.columns import column_inputs, inputs_are_columns
 from fog_learning.inference.messages import InferRequest
 from fog_learning.job.table_format import TableFormat
 from fogctl.raw_rows import rows_by_input, served_rows, takes_raw_rows
-from fogctl.rows import WHOLE, fitting_rows, posted_request, row_answers, source_files
+from fogctl.rows import WHOLE, anomaly_answers, fitting_rows, posted_request, row_answers, source_files
 from foglearn.inference import InferenceClient
 from foglearn.prediction import cast, predict, tensor_array
 
@@ -45,14 +46,22 @@ def served_answers(model: InferenceClient, words: Sequence[str], id: str, deadli
         if not {*asked.labels} <= {"", *classes}:  # a file may have the model's own labels in place of their names
             asked = dataclasses.replace(asked, labels=tuple(label.names(asked.labels, classes)))
     told = (names, found.probabilities) if names and len(names) == len(first) else None
+    if found.signature and _finds_anomalies(found.signature) and len(found.output) == len(asked.names):
+        answers = anomaly_answers(asked, found.outputs[SCORE], found.outputs[ANOMALY])
+    else:
+        answers = row_answers(asked, first, classes if told else (), told)
     return {
         "model": found.model,
         "version": found.version,
         "nodes": list(found.nodes),
         "id": found.id,
-        **row_answers(asked, first, classes if told else (), told),
+        **answers,
         "outputs": {name: values.tolist() for name, values in found.outputs.items()},
     }
+
+
+def _finds_anomalies(signature: Signature) -> bool:
+    return [(spec.name, spec.datatype, spec.shape) for spec in signature.outputs] == [(SCORE, "FP64", (-1,)), (ANOMALY, "BOOL", (-1,))]
 
 
 def _read(words: Sequence[str], signature: Signature, format: TableFormat) -> tuple[Asked, list[Array]]:
@@ -78,6 +87,7 @@ def _read(words: Sequence[str], signature: Signature, format: TableFormat) -> tu
             format=format,
             windows=signature.windows or None,
         )
+        columns = dataclasses.replace(columns, numbers=False, labelled=False) if _finds_anomalies(signature) else columns
         files[f"{source}={places[source]}".removeprefix("=")] = fitting_rows(places[source], columns, spec.shape[1:], source)
     asked, rows = matched(files)
     for file, own in zip(files, rows, strict=True):
