@@ -7,6 +7,7 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from fog_common.wire.text import printable
 from fog_common.wire.types import MANY, Text
 
 Rows = Annotated[int, Meta(ge=1, le=MANY)]
@@ -48,7 +49,7 @@ class Windowing(Struct, frozen=True, omit_defaults=True):
             self.group and f"group {self.group}",
             self.forecast and f"forecast {self.forecast} of {self.label}",
         )
-        return ", ".join(part for part in parts if isinstance(part, str) and part)
+        return printable(", ".join(part[:100] for part in parts if isinstance(part, str) and part))
 
 
 def same_rate(period: float, other: float) -> bool:

@@ -140,7 +140,7 @@ class CutChooser:
     def _prices(self, served: ServedVersion, helpers: list[str]) -> ChainPrices:
         byte_inputs = self._report(self._task).byte_inputs
         if byte_inputs is None:  # pictures are usually stored so
-            byte_inputs = len(served.export.signature.inputs[0].shape) > 2
+            byte_inputs = len(served.export.signature.inputs[0].shape) > 2 and not served.export.signature.windows
         tasks = [self._seated(task, served.version) for task in (self._task, *helpers)]
         return ChainPrices(served.version, served.export, served.exits, tasks, plan=self._cutting.plan, rules=self._rules, byte_inputs=byte_inputs)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final
 
 from fog_common.wire.windows import SAME_RATE, Windowing, same_rate
@@ -99,11 +98,12 @@ def series_of(where: object, table: Table, time: Column | None, group: Column | 
 
 def moment(time: Column, row: int) -> str:
     """Write the time of a row: a timestamp as ISO 8601 in UTC, a number as it is."""
+    import numpy as np
+
     value = float(time.values[row])
     if time.kind != "time":
         return str(int(value)) if value.is_integer() else repr(value)
-    text = (datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=value)).replace(tzinfo=None).isoformat()
-    return f"{text.removesuffix('000')}Z"
+    return str(np.datetime64(round(value * 1e6), "us")).removesuffix("000").removesuffix(".000") + "Z"
 
 
 def _ranks(words: Sequence[str]) -> Array:

@@ -161,6 +161,11 @@ def _signals(source: TableFiles, features: tuple[str, ...], columns: Columns, ho
 
     where = source.files[0] if len(source.files) == 1 else source.files[0].parent
     places = named_places(source.files[0], source.names)
+    if asked:  # as for a model of single rows, the letter case of a name does not matter
+        wanted = [name for name in (how.time, how.group, how.label, *features) if name]
+        others = {name.casefold(): at for name, at in places.items() if name not in wanted}
+        folded = [name.casefold() for name in places]
+        places |= {name: others[name.casefold()] for name in wanted if name.casefold() in others and folded.count(name.casefold()) == 1}
     needed = {"data.windows.time": (how.time,), "data.windows.group": (how.group,), "data.features": features}
     for key, names in (needed if asked else {**needed, "data.label": (how.label,)}).items():
         if lacking := [name for name in names if name and name not in places]:
@@ -221,6 +226,10 @@ def _summary(signals: _Signals, windows: int, width: int) -> str:
         )
     lost = signals.table.rows - int(lengths[lengths >= width].sum())
     left = f"; {lost} rows are in no stretch of {width} complete rows and are left out" if lost else ""
+    if (group := signals.group) is not None:
+        used = set(group.values[series.rows[series.runs[lengths >= width, 0]]].tolist())
+        if idle := [name for code, name in enumerate(group.words) if code not in used]:
+            left += f"; no window comes from {listed(idle)}"
     return f"{signals.where}: {windows} windows from {signals.table.rows} rows in {groups} series with {gaps}{left}"
 
 

@@ -9,10 +9,12 @@ from typing import Any
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.wire.windows import Windowing
 from fog_coordinator.lifecycle.alike import _misfit_examples, _unequal_forms
+from fog_coordinator.serving.candidate import _changes
 from fog_learning.data import Columns, DataError, Dataset, load_dataset, windows
 from fog_learning.data.asked import Asked, load_asked
 from fog_learning.data.by_time import split_by_time
@@ -20,6 +22,7 @@ from fog_learning.data.moments import examples_of
 from fog_learning.data.scaling import inputs_of
 from fog_learning.exits.holdout import exit_split
 from fog_learning.job.reading import job_from
+from support.serving import SIGNATURE
 
 HOW = Windowing(4, 2, "t", "unit")
 
@@ -129,6 +132,22 @@ def test_a_model_takes_a_folder_of_daily_files_and_arrays_that_are_windows_alrea
     assert asked(tmp_path).x[:, 0].tolist() == [[0, 1, 2, 3], [2, 3, 4, 5]]
     (tmp_path / "one.json").write_text("[[[0, 1, 2, 3]]]")
     assert asked(tmp_path / "one.json").x.tolist() == [[[0, 1, 2, 3]]]
+
+
+def test_a_model_takes_names_in_any_letter_case_and_names_a_group_that_gives_no_window(tmp_path: Path):
+    rows = asked(table(tmp_path, log(range(8)) + log(range(0, 12, 3), "slow"), "T,Unit,V,label"))
+    assert rows.names == ("a 3", "a 5", "a 7") and rows.notes[-1].endswith("no window comes from slow")
+
+
+def test_timestamps_name_the_windows_in_utc(tmp_path: Path):
+    rows = asked(table(tmp_path, [[f"2026-03-01 10:00:00.{20 * at:03}+02:00", "a", at, "up"] for at in (0, 1, 2, 3, 5, 6, 7, 8)]))
+    assert rows.names == ("a 2026-03-01T08:00:00.060Z", "a 2026-03-01T08:00:00.160Z")
+
+
+def test_a_rollout_keeps_the_rate_and_the_forecast_column():
+    old = replace(SIGNATURE, windows=Windowing(4, 2, "t", forecast=1, label="v", period=1.0))
+    for keys, breaks in (({"step": 1, "period": 1.1}, False), ({"period": 2.0}, True), ({"label": "w"}, True)):
+        assert any("its windows have" in text for text in _changes(old, replace(old, windows=replace(old.windows, **keys)))) == breaks
 
 
 def test_a_model_refuses_rows_at_another_rate(tmp_path: Path):
