@@ -10,8 +10,7 @@ import numpy as np
 
 from fog_common.errors import ConfigError, WireError
 from fog_common.wire.serving import ServedColumn, Signature, TensorSpec
-from fog_learning.inference.arrays import array_tensor, values_problem
-from fog_learning.inference.arrays import tensor_array as tensor_array  # noqa: PLC0414
+from fog_learning.inference.arrays import array_tensor, tensor_array, values_problem
 from fog_learning.inference.checks import DTYPES, fits
 from fog_learning.inference.columns import cells, column_inputs, inputs_are_columns, is_by_name, lacking_columns, some_names
 from fog_learning.inference.messages import InferAnswer, InferTensor
