@@ -52,6 +52,11 @@ nav:
       - Train:
           - how-to/train.md
           - how-to/data.md
+          - how-to/tables.md
+          - how-to/columns.md
+          - how-to/time-series.md
+          - how-to/anomalies.md
+          - how-to/data-stats.md
           - how-to/learners.md
           - how-to/own-metrics.md
           - how-to/flower.md
