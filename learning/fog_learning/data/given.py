@@ -7,7 +7,9 @@ from datetime import UTC, date, datetime, time
 from typing import TYPE_CHECKING, Any
 
 from fog_common.wire.inputs import InputColumn
+from fog_common.wire.serving import ServedColumn
 from fog_learning.data.encoding import encoded
+from fog_learning.inference.columns import cells
 from fog_learning.tables.spelling import BOOLEANS, is_missing
 from fog_learning.tables.table import Column
 from fog_learning.tables.times import seconds
@@ -38,7 +40,8 @@ def _column(wanted: InputColumn, given: Any) -> Column:
         values = values.astype("datetime64[us]").astype(object)
     if wanted.kind == "word":
         words: dict[str, int] = {}
-        places = [-1 if _is_missing(value) else words.setdefault(_word(value), len(words)) for value in values.tolist()]
+        texts = cells([None if _is_missing(value) else value for value in values.tolist()], ServedColumn(wanted.name, "word"))
+        places = [words.setdefault(str(text), len(words)) if text else -1 for text in texts]
         return Column("word", np.array(places, np.int32), tuple(words))
     plain = values.dtype.kind in "biuf" and wanted.kind != "boolean"
     numbers = values.astype(np.float64) if plain else np.array([_number(wanted, row, value) for row, value in enumerate(values.tolist())], np.float64)
@@ -58,11 +61,6 @@ def _is_missing(value: Any) -> bool:
         return value is None or bool(value != value) or (isinstance(value, str) and not value.strip())  # noqa: PLR0124 (NaN, NaT)
     except TypeError:  # pandas.NA is neither true nor false
         return True
-
-
-def _word(value: Any) -> str:
-    """pandas holds whole numbers as floats if one of them is missing."""
-    return str(int(value)) if isinstance(value, float) and value.is_integer() else str(value).strip()
 
 
 def _number(wanted: InputColumn, row: int, value: Any) -> float:
@@ -89,6 +87,8 @@ def _seconds(value: Any) -> float:
     if isinstance(value, np.datetime64):
         value = value.astype("datetime64[us]").item()
     if isinstance(value, str):
+        if value.strip().isdecimal() and len(value.strip()) == len("YYYYMMDD"):  # a date, or seconds
+            raise ValueError
         (either,) = {seconds(value.strip(), day_first) for day_first in (True, False)} - {None} or {float(value)}  # ValueError for 03/04/2024
         value = either
     if not isinstance(value, date):

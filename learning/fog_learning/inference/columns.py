@@ -6,6 +6,7 @@ from collections.abc import Collection, Sequence
 from datetime import UTC, date, datetime
 from math import isnan, nan
 from typing import Final
+from unicodedata import normalize
 
 from fog_common.wire.inputs import ColumnKind, InputColumn
 from fog_common.wire.serving import ServedColumn, Signature, TensorSpec
@@ -79,8 +80,9 @@ def cells(values: Sequence[object], column: ServedColumn) -> list[float] | list[
 
 
 def _word(value: object) -> str:
+    """As the reader of tables spells it. pandas holds whole numbers as floats if one of them is missing."""
     if isinstance(value, str | bytes):
-        return (value if isinstance(value, str) else value.decode()).strip()
+        return normalize("NFC", (value if isinstance(value, str) else value.decode()).strip())
     if isinstance(value, bool):  # its spelling in the training table is unknown
         raise TypeError
     number = _number(value)

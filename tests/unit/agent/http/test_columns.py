@@ -61,6 +61,11 @@ def test_each_column_of_a_window_has_its_length():
         parse_request(request(column("a", [1, 2, 3]), column("b", [4, 5, 6])), signature=windows)
 
 
+def test_an_accent_is_joined_to_its_letter_as_in_a_table():
+    content = request(column("a", ["ba\u0308r"], datatype="BYTES"), column("b", [7]))
+    assert parse_request(content, signature=RAW).inputs[1].data == packed_texts(["b\u00e4r"])
+
+
 def test_columns_may_be_binary():
     words = packed_texts([" bär"])
     head = request(

@@ -161,6 +161,8 @@ def test_a_program_gives_columns_in_the_types_that_it_has(given: dict[str, Any])
     [
         ({"t": [0, None]}, "column t, row 1: the value is missing"),
         ({"t": ["03/04/2024", 0]}, "column t, row 0: '03/04/2024' cannot be read as a time"),
+        ({"t": ["20240304", 0]}, "column t, row 0: '20240304' cannot be read as a time"),
+        ({"w": ["x", True]}, "column 'w', value 2: expected a string"),
         ({"b": [1, 2]}, "column b, row 1: '2' cannot be read as a boolean"),
         ({"n": [1, float("inf")]}, "column n, row 1: the value is infinite"),
         ({"n": [1]}, "the same number of rows"),
@@ -169,6 +171,13 @@ def test_a_program_gives_columns_in_the_types_that_it_has(given: dict[str, Any])
 def test_a_given_value_that_does_not_fit_is_named(given: dict[str, Any], said: str) -> None:
     with pytest.raises(ValueError, match=said):
         encoded_columns(COLUMNS, GIVEN | given)
+
+
+def test_a_given_word_is_spelled_as_the_reader_spells_it(tmp_path: Path) -> None:
+    composed, apart = "K\u00fcche", "Ku\u0308che"
+    columns = agreed([read(tmp_path, "w,y" + f" {apart},0 x,1" * 10)]).columns or ()
+    assert encoded_columns(columns, {"w": [composed, apart, apart.encode(), "x"]}).tolist() == [[1, 0]] * 3 + [[0, 1]]
+    assert encoded_columns(columns, {"w": np.array([b"x"])}).tolist() == [[0, 1]]
 
 
 def test_nodes_need_the_same_kinds_of_columns_also_when_they_join_late(tmp_path: Path) -> None:
