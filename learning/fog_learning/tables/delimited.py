@@ -9,6 +9,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
+import numpy as np
 import pyarrow as pa
 from pyarrow import compute, csv
 
@@ -125,7 +126,7 @@ class Delimited(Source):
         if may_be_empty and compute.match_substring_regex(strings([text]), rf'(?m)^[ \t"\x{ord(separator):02x}]+$').true_count:
             return None
         lines: Sequence[int] = range(line, line + table.num_rows)
-        if text.startswith("\n") or "\n\n" in text:
+        if np.count_nonzero(np.frombuffer(data, np.uint8)[:-1] == ord("\n")) + 1 != table.num_rows:  # there are empty lines
             lines = array("q", [number for number, each in enumerate(text.split("\n"), line) if each])
         return Batch(lines, columns)
 

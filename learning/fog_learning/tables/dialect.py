@@ -33,7 +33,7 @@ def split(lines: list[str], first: int, separator: str) -> Iterator[tuple[Row, i
         line, used = lines[at], 1
         if separator == SPACE:
             line = line.strip().replace("\t", " ")
-        if '"' not in line or (is_comment(line) and line.count('"') % 2):
+        if '"' not in line or (line.startswith(("# ", "// ")) and line.count('"') % 2):
             fields = line.split(None if separator == SPACE else separator)
         else:
             following = (lines[below] + "\n" for below in range(at + 1, len(lines)))

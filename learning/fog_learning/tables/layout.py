@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 from unicodedata import normalize
@@ -107,7 +107,8 @@ def find_layout(where: str, first_rows: Sequence[Row], format: TableFormat, expe
     limits.check_limit(where, max(len(row.fields) for row in rows), limits.MOST_COLUMNS, "columns", "put the rows into an npz file")
     width = usual_width(rows)
     whole = [row for row in rows if len(row.fields) == width]
-    typed = [at for at in range(width) if _mostly(is_value, [row.fields[at] for row in whole[len(whole) // 2 :][-9:]])]
+    last = [[row.fields[at] for row in whole[len(whole) // 2 :][-9:]] for at in range(width)]
+    typed = {at: is_number if _mostly(is_number, texts) else is_value for at, texts in enumerate(last) if _mostly(is_value, texts)}
     first = next((at for at, row in enumerate(rows) if _holds_values(row.fields, width, typed)), len(rows))
     notes: list[str] = []
     if format.header is False:
@@ -157,15 +158,15 @@ def _may_be_row(fields: list[str], width: int) -> bool:
     return len(fields) == width and not is_comment(fields[0]) and (2 * sum(map(bool, fields)) > width or any(map(is_number, fields)))
 
 
-def _holds_values(fields: list[str], width: int, typed: list[int]) -> bool:
+def _holds_values(fields: list[str], width: int, typed: Mapping[int, Callable[[str], bool]]) -> bool:
     if not typed or len(fields) != width:
         return False
     if 2 * sum(map(bool, fields)) <= width and not any(map(is_number, fields[:1])):  # a title that a spreadsheet has padded
         return False
-    return all(is_value(fields[at]) or is_missing(fields[at]) for at in typed)
+    return all(fits(fields[at]) or is_missing(fields[at]) for at, fits in typed.items())
 
 
-def _holds_units(fields: list[str], below: list[Row], width: int, typed: list[int]) -> bool:
+def _holds_units(fields: list[str], below: list[Row], width: int, typed: Collection[int]) -> bool:
     if len(fields) != width or is_comment(fields[0]) or any(re.match(r"[+-]?\d(?!/)", field) or is_value(field) for field in fields):
         return False
     known = any(not is_missing(field) and field == row.fields[at] for row in below if len(row.fields) == width for at, field in enumerate(fields))
@@ -186,7 +187,7 @@ def _header(rows: list[Row], first: int, width: int, expected: Collection[str], 
             return len(wanted)
         others = [row.fields for row in rows[at + 1 :] if row.fields != fields and len(row.fields) == len(fields)]
         found = [place for place, name in enumerate(names) if (name in wanted and not is_number(name)) or name.lower() in _USUAL_NAMES]
-        return sum(all(other[place] != fields[place] for other in others) for place in found)
+        return sum(len(names[place]) > 1 or all(other[place] != fields[place] for other in others) for place in found)  # y may stand for yes
 
     def merit(at: int) -> tuple[bool, int, bool, int, bool, int]:
         fields = rows[at].fields

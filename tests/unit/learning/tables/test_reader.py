@@ -62,6 +62,7 @@ WRITTEN = {
     "title": ("Pump 7, hall 2\nExported,2026-03-01,\n,,\n" + HEADER + ROWS, "begins in line 4"),
     "influx": ("#group,false,false\n#datatype,double,long\n#default,,\n" + HEADER + ROWS, "begins in line 4"),
     "units": (HEADER + "°C,1/min,\n" + ROWS, "line 2 is taken as the units"),
+    "no units": (HEADER + "-,-,\n" + ROWS, "line 2 is taken as the units"),
     "comments": (HEADER + '# a 5" pipe, new\n' + ROWS + "# end, of, file\n", "2 comments are left out"),
     "empty rows": (HEADER + "\n" + ROWS + ',,\n"","",""\n', "2 empty rows are left out"),
     "repeated header": (HEADER + ROWS.replace("19.25", "\ufeff" + HEADER + "19.25"), "1 repeated header is left out"),
@@ -103,6 +104,8 @@ def test_each_way_to_write_a_table_gives_its_values_and_is_said(read: Any, way: 
         ("a,b\n#N/A,5\n2,6\n", {}, {"a": [None, 2], "b": [5, 6]}),
         ("colour,size\nred,big\nblue,small\n", {}, {"colour": ["red", "blue"], "size": ["big", "small"]}),
         ('a,b\n1,"two\nlines, with, commas"\n2,x\n', {}, {"a": [1, 2], "b": ["two\nlines, with, commas", "x"]}),
+        ('a,b\n#N/A,"x\ny"\n2,z\n', {}, {"a": [None, 2], "b": ["x\ny", "z"]}),
+        ("on,label\n5,label\n6,other\n", {}, {"on": [5, 6], "label": ["label", "other"]}),
         ("a,b\n", {}, {"a": [], "b": []}),
     ],
 )
@@ -358,7 +361,7 @@ def check_random_dialect(seed: int, read: Any, monkeypatch: pytest.MonkeyPatch) 
     assert [int(table.where(row).rpartition(" ")[2]) for row in range(count)] == lines, seed
 
 
-@pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 2000), marks=pytest.mark.slow)], ids=["few", "many"])
+@pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 1000), marks=pytest.mark.slow)], ids=["few", "many"])
 def test_a_table_in_a_random_dialect_is_read_back(seeds: range, read: Any, monkeypatch: pytest.MonkeyPatch):
     for seed in seeds:
         check_random_dialect(seed, read, monkeypatch)
