@@ -62,12 +62,18 @@ def read(file: Path, checkout: Path) -> dict[str, Any]:
     return found
 
 
+def say(line: str) -> None:
+    """Show a line at once."""
+    sys.stdout.write(line + "\n")
+    sys.stdout.flush()
+
+
 def report(title: str, turns: list[dict[str, Any]]) -> dict[str, float]:
     """Print and return the medians."""
     if turns[0]["error"]:
         raise SystemExit(turns[0]["error"])
     middle = {key: median(turn[key] for turn in turns) for key in ("wall", "cpu", "mb")}
-    print(f"{title:<28}{middle['wall']:8.2f} s wall{middle['cpu']:8.2f} s CPU{middle['mb']:8.0f} MiB at the peak", flush=True)
+    say(f"{title:<28}{middle['wall']:8.2f} s wall{middle['cpu']:8.2f} s CPU{middle['mb']:8.0f} MiB at the peak")
     return middle
 
 
@@ -96,7 +102,7 @@ def main() -> None:
         refused = read(file, ROOT)
         if "which is the limit" not in refused["error"]:
             raise SystemExit(f"a file past the limit was not refused for its size: {refused['error']}")
-        print(f"a file past the limit is refused in {refused['wall'] * 1000:.0f} ms")
+        say(f"a file past the limit is refused in {refused['wall'] * 1000:.0f} ms")
 
 
 if __name__ == "__main__":

@@ -23,8 +23,8 @@ from fog_learning.tables.source import Batch, Findings, Source
 from fog_learning.tables.spelling import is_missing, is_number
 from fog_learning.tables.text import blocks
 
-BLOCK: int = 1 << 20
-"""Characters that are parsed at once, unless the table is wide."""
+BLOCK: int = limits.MOST_LINE
+"""Characters that are parsed at once."""
 _HEAD: Final = 1 << 16
 _SEP_LINE: Final = re.compile(r'"?sep=(.)"?[,;\t]*', re.IGNORECASE)
 _NAMED: Final = {"tab": "\t", "space": SPACE}
@@ -68,9 +68,8 @@ class Delimited(Source):
 
     def batches(self, places: Sequence[int], numbers: Collection[int], findings: Findings) -> Iterator[Batch]:
         """See Source."""
-        start, size = self._layout.start, min(max(BLOCK, BLOCK // 512 * len(self.names)), limits.MOST_LINE)
-        open_line, open_text = 0, ""
-        for block in blocks(self.file, self._encoding, size, findings.notes):
+        start, open_line, open_text = self._layout.start, 0, ""
+        for block in blocks(self.file, self._encoding, BLOCK, findings.notes):
             line, text = block
             if line < start:
                 above = text.split("\n", start - line)

@@ -68,7 +68,7 @@ def first_rows(lines: list[str], first: int, separator: str) -> list[Row]:
 
 def find_separator(lines: list[str], expected: Collection[str]) -> str:
     """The separator that gives the most rows of one width, and then the most values."""
-    merits = {}
+    merits: dict[str, tuple[int, int, int]] = {}
     for separator in (*SEPARATORS, SPACE):
         if separator == SPACE and merits:
             break
