@@ -131,7 +131,7 @@ def _numbers(parts: Sequence[_Part], at: int, format: TableFormat) -> tuple[Colu
             continue
         source = part.source
         try:
-            values, note = typed.numbers(part.text(at), format.decimal if source.unit == "line" else None, source.decimal, source.plain_decimal)
+            values, note = typed.numbers(part.text(at), format.decimal, source.decimal, source.plain_decimal)
         except typed.Wrong as wrong:
             wrong.row += sum(map(len, pieces))
             raise

@@ -21,6 +21,7 @@ from fog_learning.tables import limits
 from fog_learning.tables.arrays import strings
 from fog_learning.tables.layout import Empty, Row, find_layout
 from fog_learning.tables.source import Arrow, Batch, Findings, Source
+from fog_learning.tables.spelling import shown_decimals
 from fog_learning.tables.text import blocks
 
 _BLOCK: Final = 1 << 20
@@ -85,6 +86,7 @@ class JsonLines(Source):
 
     def __init__(self, file: Path, format: TableFormat) -> None:
         self.file, self.where, self._encoding = file, str(file), format.encoding
+        self.plain_decimal = format.decimal or "."
         names: dict[str, None] = {}
         with closing(blocks(file, self._encoding, _BLOCK, [])) as texts:
             for line, text in texts:
@@ -97,7 +99,7 @@ class JsonLines(Source):
         self.names, self.numbers = tuple(names), range(len(names))
 
     def _records(self, first: int, text: str) -> Iterator[tuple[int, dict[str, str]]]:
-        decode = json.JSONDecoder(parse_float=str, parse_int=str, parse_constant=str).decode
+        decode = json.JSONDecoder(parse_float=lambda written: written.replace(".", self.plain_decimal), parse_int=str, parse_constant=str).decode
         for line, written in enumerate(text.split("\n"), first):
             if written := written.strip(" \t\0\ufeff"):
                 try:
@@ -139,23 +141,27 @@ class Workbook(Source):
     unit = "row"
 
     def __init__(self, file: Path, format: TableFormat, expected: Collection[str]) -> None:
-        sheet, cells = _sheet(file, format.sheet)
+        sheet, cells, others = _sheet(file, format.sheet)
+        # Numbers may also be stored as text. Cells that hold real ones are written with the same decimal mark.
+        shown = shown_decimals(cell.strip() for row in cells[:300] for cell in row if isinstance(cell, str))
+        self.decimal = format.decimal or (shown.pop() if len(shown) == 1 else None)
+        self.plain_decimal = self.decimal or "."
         self.where = f"{file}, sheet {sheet}"
         self._cells = cells
         rows = [row for row in self._rows((format.skip_rows or 0) + 1, 300) if any(row.fields)]
         self._layout = layout = find_layout(self.where, rows, format, expected)
         self.names, self.has_header, self.notes, self.numbers = layout.names, bool(layout.header), layout.notes, layout.numbers
-        self.decimal = None  # of a text such as 1,500; cells that hold numbers come with a point
+        if others:
+            self.notes = (f"the sheet {others[0]} holds no table, and is left out (data.format.sheet overrides this)", *self.notes)
 
     def _rows(self, first: int, count: int) -> list[Row]:
         return [Row(line, [self._text(cell) for cell in cells]) for line, cells in enumerate(self._cells[first - 1 : first - 1 + count], first)]
 
-    @staticmethod
-    def _text(cell: object) -> str:
+    def _text(self, cell: object) -> str:
         if isinstance(cell, timedelta):
             cell = cell.total_seconds()
         if isinstance(cell, float):
-            return repr(cell).removesuffix(".0")
+            return repr(cell).removesuffix(".0").replace(".", self.plain_decimal)
         return str(cell)
 
     def batches(self, places: Sequence[int], numbers: Collection[int], findings: Findings) -> Iterator[Batch]:
@@ -165,8 +171,8 @@ class Workbook(Source):
             yield Batch([row.line for row in rows], [strings([row.fields[at] for row in rows]) for at in places])
 
 
-def _sheet(file: Path, wanted: str | None) -> tuple[str, list[list[Any]]]:
-    """(name, cells from the first row and the first column that is used) of the wanted sheet, or of the only one with data."""
+def _sheet(file: Path, wanted: str | None) -> tuple[str, list[list[Any]], list[str]]:
+    """(name, cells from the first row on, names of other sheets with content) of the wanted sheet, or of the only one with a table."""
     from python_calamine import CalamineError, CalamineWorkbook, SheetVisibleEnum
 
     try:
@@ -176,13 +182,14 @@ def _sheet(file: Path, wanted: str | None) -> tuple[str, list[list[Any]]]:
         if wanted is not None and wanted not in book.sheet_names:
             raise DataError(f"{file} has no sheet {wanted}, which data.format.sheet names (found: {', '.join(book.sheet_names)})")
         names = [wanted] if wanted else [each.name for each in book.sheets_metadata if each.visible == SheetVisibleEnum.Visible]
-        sheets = [sheet for sheet in map(book.get_sheet_by_name, names) if sheet.height]
+        used = [sheet for sheet in map(book.get_sheet_by_name, names) if sheet.height]
+        sheets = [sheet for sheet in used if sheet.height > 1 and sheet.width > 1] or used
         if len(sheets) > 1:
             raise Unclear(f"{file} has data in the sheets {', '.join(sheet.name for sheet in sheets)}; set data.format.sheet")
         if not sheets:
             raise Empty(f"{file} is empty; its first row must be the names of the columns")
         top = (sheets[0].start or (0, 0))[0]
-        return sheets[0].name, [[]] * top + sheets[0].to_python()
+        return sheets[0].name, [[]] * top + sheets[0].to_python(), [sheet.name for sheet in used if sheet is not sheets[0]]
     except (OSError, EOFError, zipfile.BadZipFile, zlib.error, NotImplementedError, RuntimeError, CalamineError) as error:
         raise DataError(f"{file} cannot be read as a workbook ({str(error)[:200]}); save it as xlsx without a password, or as CSV") from None
 

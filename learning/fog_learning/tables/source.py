@@ -39,7 +39,7 @@ class Source:
     has_header: bool = True
     numbers: Collection[int] = ()
     """Places of the columns that are worth trying as plain numbers."""
-    decimal: str | None = "."
+    decimal: str | None = None
     """The decimal mark of a number such as `1,500`; None if nothing shows it."""
     plain_decimal: str = "."
     """The decimal mark of the columns in `numbers`."""

@@ -292,12 +292,22 @@ def test_a_workbook_is_read_from_its_only_sheet_or_the_named_one(read: Any):
     cells = {"B2": "Pump 7", "B4": "a", "C4": "label", "B5": 1.234, "C5": "idle", "B6": 2, "C6": "worn"}
     values, table = read(workbook(empty={}, pump=cells), "t.xlsx")
     assert values == {"a": [1.234, 2], "label": ["idle", "worn"]} and table.where(1).endswith("t.xlsx, sheet pump, row 6")
-    both = workbook(notes={"A1": "hello"}, pump=cells)
+    assert "sheet about holds no table" in read(workbook(about={"A1": "hello"}, pump=cells), "t.xlsx")[1].notes[0]
+    both = workbook(notes={"A1": "by", "B2": "me"}, pump=cells)
     with pytest.raises(Unclear, match=r"sheets notes, pump; set data\.format\.sheet"):
         read(both, "t.xlsx")
     assert read(both, "t.xlsx", sheet="pump")[0] == values
     with pytest.raises(DataError, match="cannot be read as a workbook"):
         read(HEADER, "t.xlsx")
+
+
+def test_numbers_that_are_stored_as_text_have_a_decimal_mark_too(read: Any):
+    cells = {"A1": "a", "B1": "b", "A2": 1.234, "B2": "1.296"}
+    assert read(workbook(pump=cells | {"C1": "c", "C2": "1.034,7"}), "t.xlsx")[0] == {"a": [1.234], "b": [1296], "c": [1034.7]}
+    assert read(workbook(pump=cells), "t.xlsx", decimal=",")[0] == {"a": [1.234], "b": [1296]}
+    with pytest.raises(Unclear, match="decimal"):
+        read('{"a": 1.234, "b": "1,296"}', "t.jsonl")
+    assert read('{"a": 1.234, "b": "1,296"}', "t.jsonl", decimal=",")[0] == {"a": [1.234], "b": [1.296]}
 
 
 def test_what_is_past_a_limit_is_refused_before_it_is_read(tmp_path: Path, read: Any, monkeypatch: pytest.MonkeyPatch):
