@@ -95,9 +95,7 @@ def main() -> None:
                 theirs = report(f"{mb:g} MB by {options.against}", [turn[1] for turn in turns])
                 if turns[0][0]["digest"] != turns[0][1]["digest"]:
                     raise SystemExit("the two commits read different data sets")
-                say(
-                    f"the same data set, {theirs['wall'] / ours['wall']:.1f} times as fast by the clock and {theirs['cpu'] / ours['cpu']:.1f} by CPU"
-                )
+                say(f"the same data set, {theirs['wall'] / ours['wall']:.1f} times as fast by the clock and {theirs['cpu'] / ours['cpu']:.1f} by CPU")
         os.truncate(file, MOST_BYTES + 1)
         refused = read(file, ROOT)
         if "which is the limit" not in refused["error"]:

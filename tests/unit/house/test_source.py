@@ -152,6 +152,8 @@ ALLOWED = {
     "fogctl/fogctl/verbs/enroll.py": {"time.time"},  # whether new certificates would have expired
     "api/foglearn/fleet/identities.py": {"time.time"},  # the end of a new certificate
     "fogctl/fogctl/verbs/nodes.py": {"time.gmtime", "time.strftime"},  # formats the end of a certificate
+    "learning/fog_learning/tables/times.py": {"datetime"},  # reads the timestamps in a table
+    "learning/fog_learning/tables/records.py": {"datetime"},  # the durations in a workbook
 }
 
 
