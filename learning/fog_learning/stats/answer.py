@@ -25,9 +25,11 @@ from fog_learning.job.table_format import TableFormat
 
 _QUOTED: Final = re.compile(r"""(?<!\w)['"].*['"]""")
 _NUMBER: Final = re.compile(
-    r"(?<=\s)(?<!line )(?<!row )(?<!column )(?<!has )(?<!than )(?<!since )-?\d[\d.e+-]*+(?! (?:fields|files|columns))(?![\w/])"
+    r"(?<=\s)(?<!line )(?<!row )(?<!column )(?<!has )(?<!than )(?!(?<=since )1970)-?\d[\d.e+-]*+(?! (?:fields|files|columns))(?![\w/])"
 )
 """One that is neither a place in a file nor a size."""
+_MARKS: Final = " to '.' or ','"
+"""The end of a remedy whose quotes hold no value."""
 
 
 def answer(order: StatsOrder, keys: Keys | None) -> StatsAnswer:
@@ -78,7 +80,8 @@ def _figures(order: StatsOrder, limits: dict[str, tuple[float, float]]) -> NodeF
 
 def _without_values(text: str) -> str:
     """A reader's message without the texts and numbers that it quotes from a file."""
-    return printable(_NUMBER.sub("…", _QUOTED.sub("'…'", text)))
+    said = text.removesuffix(_MARKS)
+    return printable(_NUMBER.sub("…", _QUOTED.sub("'…'", said)) + text[len(said) :])
 
 
 def main() -> None:

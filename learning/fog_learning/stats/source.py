@@ -65,15 +65,17 @@ def _table(parts: Parts, label: str, format: TableFormat) -> Source:
     columns = {name: table.columns[places[name]] for name in kept}
     if _may_be_a_row(columns, format):
         columns, found = {f"column {places[name] + 1}": column for name, column in columns.items()}, label
-        notes = (*notes, "the columns are numbered, because the line that data.format makes the header may be a row")
+        notes = (*notes, "the columns are numbered, because the line that is taken as the header may be a row")
     return Source(table.rows, columns, found, (), (*notes, *cut, *table.notes))
 
 
 def _may_be_a_row(columns: dict[str, Column], format: TableFormat) -> bool:
-    """Whether a header that the operator has chosen looks like values. With `skip_rows`, any row could otherwise leave as names."""
+    """Whether the header looks like values. With `skip_rows` any row could otherwise leave as names, and so could the first of a table of words."""
     typed = [name for name, column in columns.items() if column.kind in ("number", "time")]
     numeric = any(not name.lstrip("+-.,$€£ ")[:1].isalpha() and any(map(str.isdigit, name)) for name in typed)
-    return bool((format.skip_rows or format.header) and numeric) or bool(format.skip_rows and not typed)
+    if typed:
+        return bool(format.skip_rows or format.header) and numeric
+    return bool(format.skip_rows) or (not format.header and any(name in column.words for name, column in columns.items()))
 
 
 def _arrays(name: str, path: Path, label: str) -> Source:

@@ -194,6 +194,23 @@ def test_a_row_does_not_leave_as_the_header(tmp_path: Path):
     assert [each.name for each in fleet.stats(format={"skip_rows": 1}).columns] == ["name", "weight"]
 
 
+def test_the_first_row_of_words_without_a_header_does_not_leave_as_names(tmp_path: Path):
+    (file := tmp_path / "a.csv").write_text("".join(f"person-{at},{('flu', 'cold')[at % 2]}\n" for at in range(40)))
+    fleet = Direct({"pi-1": file})
+    assert [each.name for each in fleet.stats().columns] == ["column 1", "column 2"] and "person-" not in repr(fleet.passed)
+
+
+@pytest.mark.parametrize(
+    ("rows", "kept", "value"),
+    [("x;7,654\n" * 30, "set data.format.decimal to '.' or ','", "654"), ("x;9876.5\n" * 30 + "x;765", "add a line end", "765")],
+    ids=["unclear", "cut"],
+)
+def test_a_problem_keeps_its_remedy_and_loses_its_value(tmp_path: Path, rows: str, kept: str, value: str):
+    (file := tmp_path / "a.csv").write_text("a;b\n" + rows)
+    (finding,) = Direct({"pi-1": file}).stats().findings
+    assert kept in finding.text and value not in finding.text.replace(str(file), "")
+
+
 def test_a_message_about_an_unclear_number_does_not_tell_it(tmp_path: Path):
     (file := tmp_path / "a.csv").write_text("a;b\n" + "7,654;1\n" * 20 + "1.5;1\n")
     fleet = Direct({"pi-1": file})
