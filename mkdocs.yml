@@ -120,6 +120,8 @@ nav:
           - results/serving.md
           - results/split-inference-costs.md
           - results/placement-accuracy.md
+          - results/time-series.md
+          - results/anomalies.md
       - The papers:
           - results/fog-learning.md
           - results/decomposed-training.md

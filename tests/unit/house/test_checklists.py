@@ -85,12 +85,12 @@ def test_a_data_format_is_a_reader_and_its_place(tmp_path: Path, monkeypatch: py
     assert shipped == set(data._READERS)
 
     def load_text(name: str, path: Path, columns: data.Columns) -> data.Dataset | None:
-        if not (rows := path / "rows.txt").is_file():
+        if not (rows := path / "rows.mine").is_file():
             return None
         x, y = np.array([[float(row)] for row in rows.read_text().split()], dtype=np.float32), np.array([0, 1])
         return data.Dataset(name, x, y, x, y, 2, data.Scale((0.0,), (1.0,)))
 
-    (tmp_path / "rows.txt").write_text("1.5 2.5")
+    (tmp_path / "rows.mine").write_text("1.5 2.5")
     with pytest.raises(data.DataError, match="holds no"):
         data.load_dataset("mine", {"mine": str(tmp_path)}, {})
     monkeypatch.setattr(data, "_READERS", (*data._READERS, load_text))

@@ -57,7 +57,7 @@ def test_an_example_loads(place: str) -> None:
     assert load(EXAMPLES[place])
 
 
-@pytest.mark.parametrize(("title", "text"), [("agent.yaml", "metrics: on"), ("", "train: {round: 3}"), ("links.yaml", "link: lte")])
+@pytest.mark.parametrize(("title", "text"), [("agent.yaml", "metrics: maybe"), ("", "train: {round: 3}"), ("links.yaml", "link: lte")])
 def test_a_wrong_example_is_refused(title: str, text: str) -> None:
     with pytest.raises(ConfigError):
         load(Block("yaml", title, text))
