@@ -56,6 +56,7 @@ class RequestBody:
         self._check(length := int(headers.get(b"content-length", b"").lstrip(b"0") or 0))
         inflater = zlib.decompressobj(WINDOW_BITS[encoding]) if encoding in WINDOW_BITS else None
         body, sent_bytes, more = bytearray(), 0, True
+        whole_bytes = length if length and inflater is None else self._limit_bytes
         small = arrived and inflater is None and 0 < length <= FREE_BYTES
         try:
             async with contextlib.nullcontext() if small else asyncio.timeout(self._config.client_timeout_s):
@@ -66,10 +67,10 @@ class RequestBody:
                     piece, more = message["body"], message["more_body"]
                     self._check(sent_bytes := sent_bytes + len(piece))
                     if inflater is None:
-                        await self._add(body, piece)
+                        await self._add(body, piece, whole_bytes)
                         continue
                     while plain := inflater.decompress(piece, PIECE_BYTES):
-                        await self._add(body, plain)
+                        await self._add(body, plain, whole_bytes)
                         piece = inflater.unconsumed_tail
                     if inflater.unused_data or not (more or inflater.eof):
                         raise zlib.error
@@ -101,14 +102,17 @@ class RequestBody:
         if self._held_bytes > FREE_BYTES:
             self._budget.large.setdefault(self)
 
-    async def _add(self, body: bytearray, piece: bytes) -> None:
-        """The oldest large request never waits, or all could wait for each other; half of the budget is left for it and for responses."""
+    async def _add(self, body: bytearray, piece: bytes, whole_bytes: int) -> None:
+        """A large body goes on while there is room for all the rest of it, so that half-read ones do not fill the budget. whole_bytes: its most.
+
+        The oldest large request never waits, or all could wait for each other; half of the budget is left for it and for responses.
+        """
         budget = self._budget
         self._check(size_bytes := len(body) + len(piece))
         if size_bytes > FREE_BYTES:
             budget.large.setdefault(self)
             self._waits = True
-            while budget.held_bytes + len(piece) > BODIES // 2 * self._limit_bytes and next(iter(budget.large)) is not self:
+            while budget.held_bytes + whole_bytes - len(body) > BODIES // 2 * self._limit_bytes and next(iter(budget.large)) is not self:
                 await budget.freed.wait()
             self._waits = False
         self._count(len(piece))
