@@ -9,6 +9,7 @@ import os
 import re
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -40,7 +41,7 @@ def join(invitation: Invitation, path: Path, keep_broker: bool = False, prefix: 
     keep_broker = keep_broker or not invitation.password_port
     text = _present_text(path)
     keys = keys_in(text, str(path))
-    present = _present(invitation, path, keys, keep_broker)
+    present = _present(invitation, path, config.compose(text, str(path)) if keys else config.Document({}, str(path)), keep_broker)
     if prefix is not None:
         _check_service(present, path, prefix)
     with contextlib.ExitStack() as stack:
@@ -71,16 +72,17 @@ def _present_text(path: Path) -> str:
             return ""
 
 
-def _present(invitation: Invitation, path: Path, keys: dict[str, Any], keep_broker: bool) -> AgentConfig:
+def _present(invitation: Invitation, path: Path, document: config.Document, keep_broker: bool) -> AgentConfig:
     """The configuration before the node joins. ConfigError if it is wrong, or that of another node."""
+    keys = document.root
     for key, wanted in (("node", invitation.node), ("fleet", invitation.fleet)):
-        if keys.get(key, wanted) != wanted:
+        if (found := document.written.get((key,), keys.get(key, wanted))) != wanted:
             raise ConfigError(
-                f"{path} belongs to {key} {keys[key]!r}, but the line is for {wanted!r}; use this machine's line, or remove `{key}:` from the file"
+                f"{path} belongs to {key} {found!r}, but the line is for {wanted!r}; use this machine's line, or remove `{key}:` from the file"
             )
     if keep_broker and not keys.get("broker"):
         raise ConfigError(f"{path}: broker: the node needs its own user to enrol; set host, port, tls_ca, username and password_file there first")
-    return located(config.convert({**keys, "node": invitation.node}, AgentConfig, str(path)), path)
+    return located(replace(document, root={**keys, "node": invitation.node}).to(AgentConfig), path)
 
 
 def _check_service(present: AgentConfig, path: Path, prefix: Path) -> None:

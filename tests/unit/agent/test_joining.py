@@ -79,6 +79,8 @@ def test_the_clock_chooses_the_words_for_a_key_that_the_broker_does_not_know():
         ("state_dir: /srv\n", ["--install"], 2, "leave it out for a service"),
         ("# nothing\n", ["--keep-broker"], 2, "needs its own user to enrol"),
         ("# nothing\n", [], 3, "the line is still valid"),
+        ("node: 101\n", [], 2, "belongs to node '101', but"),
+        ("labels: {room: 12}\nbroker: {port: '1884'}\n", [], 3, "the line is still valid"),
     ],
 )
 def test_a_join_that_cannot_succeed_changes_no_file(
