@@ -86,13 +86,21 @@ def _below(folder: Path, levels: int = DEEPEST) -> Iterator[Path]:
 
 
 def _roots(place: Path) -> list[Path]:
-    """The folder with the classes of the training part, and that of the test part if there is one."""
+    """The folder with the classes of the training part, and that of the test part if there is one.
+
+    A name such as `seg_train` counts after the plain ones, and not beside a folder that can only be a class.
+    """
     folders = [(set(re.findall("[a-z]+", entry.name.lower())), entry) for entry in visible(place) if entry.is_dir()]
-    folders.sort(key=lambda each: len(each[1].name))  # `train` before `seg_train`
-    train, test = (
-        [entry for name in names for words, entry in folders if name in words and not images_in(entry)] for names in (TRAIN_FOLDERS, TEST_FOLDERS)
-    )
-    return [train[0], *(entry for entry in test if entry != train[0] and any(map(_is_image, _below(entry))))][:2] if train else [place]
+    folders.sort(key=lambda each: len(each[1].name))
+    beside_class = any(images_in(entry) for words, entry in folders if words.isdisjoint(TRAIN_FOLDERS + TEST_FOLDERS) and os.access(entry, os.R_OK))
+
+    def named(names: tuple[str, ...]) -> list[Path]:
+        plain = [entry for name in names for _, entry in folders if entry.name.lower() == name]
+        others = [entry for name in names for words, entry in folders if name in words and not beside_class]
+        return [entry for entry in plain + others if not images_in(entry) and any(map(_is_image, _below(entry)))]
+
+    train = named(TRAIN_FOLDERS)
+    return [train[0], *(entry for entry in named(TEST_FOLDERS) if entry != train[0])][:2] if train else [place]
 
 
 def _classes(root: Path) -> dict[str, list[Path]]:

@@ -163,3 +163,13 @@ def test_strokes_on_a_transparent_ground_stay_visible(tmp_path: Path, mode: str,
     image.convert(mode).save(tmp_path / "ant" / "0.png")
     dataset = read(tmp_path)
     assert dataset.train_x.tolist() == [[[[stroke, ground]]] * 3] and "transparent" in dataset.notes[0]
+
+
+def test_folders_whose_names_only_contain_train_or_test_displace_nothing(tmp_path: Path):
+    pictures(tmp_path / "flat", "ant", "cat", "toy train/red")
+    (tmp_path / "flat" / "training_logs").mkdir()
+    (tmp_path / "flat" / "training_logs" / "run.log").write_text("done")
+    assert read(tmp_path / "flat").class_names == ("ant", "cat", "toy train")
+    pictures(tmp_path / "parts", "train/ant", "train/cat", "val/ant", "val/cat", "test_results/plots")
+    dataset = read(tmp_path / "parts")
+    assert (dataset.class_names, len(dataset.test_y)) == (("ant", "cat"), 10)
