@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from fog_common.wire.windows import SAME_RATE, Windowing, same_rate
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 GAP: Final = 1.5
 """In periods: one missing row is a gap, and jitter is not."""
+HOUR_S: Final = 3600
 SEE: Final = "see `fogctl docs time-series`"
 
 
@@ -69,11 +70,14 @@ def series_of(where: object, table: Table, time: Column | None, group: Column | 
         placed &= ~column.missing
     rows, notes = np.flatnonzero(placed), []
     groups = np.zeros(table.rows, np.int64) if group is None else _ranks(group.words)[group.values]
-    rows = rows[np.lexsort((rows if time is None else time.values[rows], groups[rows]))]
-    if time is not None:
+    rows, written = rows[np.argsort(groups[rows], kind="stable")], time
+    if time is not None and written is not None:
+        time, changes = _without_summer_time(table, rows, groups, time)
+        notes += [f"{table.where(row)}: the clock goes back by an hour, as summer time ends; the rows keep their order" for row in changes[:1]]
+        rows = rows[np.lexsort((time.values[rows], groups[rows]))]
         if (early := (np.diff(rows) < 0) & (np.diff(groups[rows]) == 0)).any():
             notes.append(f"{table.where(int(rows[early.argmax()]))} is out of order; the rows are sorted by {how.time}")
-        once = _once(table, rows, groups[rows], time, how)
+        once = _once(table, rows, groups[rows], time, written, how)
         if len(once) < len(rows):
             notes.append(f"{where}: {len(rows) - len(once)} of {len(rows)} rows repeat another row and are left out")
         rows = once
@@ -88,6 +92,8 @@ def series_of(where: object, table: Table, time: Column | None, group: Column | 
             )
         period = how.period or own
         joined &= steps <= (how.gap * (1 + 1e-4) or GAP * period)  # a timestamp in float64 is rounded
+    else:
+        joined &= np.diff(np.cumsum(~placed)[rows]) == 0  # a row without a group may be of any
     joined &= usable[rows[1:]] & usable[rows[:-1]]
     edges = np.concatenate([[0], np.flatnonzero(~joined) + 1, [len(rows)]])
     runs = np.stack([edges[:-1], edges[1:]], axis=1)[usable[rows[edges[:-1]]]] if len(rows) else np.empty((0, 2), np.int64)
@@ -114,19 +120,67 @@ def _ranks(words: Sequence[str]) -> Array:
     return np.array([*map(rank.__getitem__, words), -1], np.int64)
 
 
-def _once(table: Table, rows: Array, groups: Array, time: Column, how: Windowing) -> Array:
-    """Leave out the sorted rows that repeat the one before. DataError for those that only share its time."""
+def _without_summer_time(table: Table, rows: Array, groups: Array, time: Column) -> tuple[Column, list[int]]:
+    """Undo the steps back of a clock in local time, whose repeated hour would otherwise be sorted into itself.
+
+    Only the order of the file tells the two hours apart, so the rows must otherwise be in order, oldest or newest first.
+
+    Args:
+        rows: By group, then as in the file.
+
+    Returns:
+        (times that keep rising, the first row after each step).
+    """
+    import numpy as np
+
+    steps, joined = np.diff(time.values[rows]), np.diff(groups[rows]) == 0
+    if time.kind != "time" or not joined.any():
+        return time, []
+    if (usual := float(np.median(steps[joined]))) < 0:
+        rows, steps, joined, usual = rows[::-1], -steps[::-1], joined[::-1], -usual
+    times, shifts = time.values[rows], np.zeros(len(rows))
+    back = joined & (steps > -HOUR_S) & ((steps < 0) | (abs(steps + HOUR_S - usual) <= HOUR_S / 12))
+    back &= (times[1:] - 3 * 24 * HOUR_S) % (7 * 24 * HOUR_S) < 4 * HOUR_S  # a Sunday before 04:00; 1970 began on a Thursday
+    back[back] = np.isin(times[1:][back].astype("datetime64[s]").astype("datetime64[M]").astype(int) % 12 + 1, (4, 9, 10, 11))
+    if (joined & (steps < 0) & ~back).any():
+        return time, []
+    for at in (np.flatnonzero(back) + 1).tolist():
+        first = at - 1
+        while first and joined[first - 1] and steps[first - 1] >= 0 and times[first - 1] >= times[at]:
+            first -= 1
+        again = rows[at : 2 * at - first]
+        if not _differ(table, rows[first : first + len(again)], again).any():  # rows that were saved twice
+            return time, []
+        shifts[at] = HOUR_S
+    if not shifts.any():
+        return time, []
+    values = time.values.copy()
+    values[rows] += shifts.cumsum()
+    return replace(time, values=values), sorted(rows[shifts > 0].tolist())
+
+
+def _differ(table: Table, one: Array, other: Array) -> Array:
+    """Tell for each pair of rows whether any column differs."""
+    import numpy as np
+
+    differ = np.zeros(len(one), bool)
+    for column in table.columns.values():
+        differ |= (column.values[one] != column.values[other]) & ~(column.missing[one] & column.missing[other])
+    return differ
+
+
+def _once(table: Table, rows: Array, groups: Array, time: Column, written: Column, how: Windowing) -> Array:
+    """Leave out the sorted rows that repeat the one before. DataError for those that only share its time. written: the time as in the file."""
     import numpy as np
 
     again = np.flatnonzero((np.diff(time.values[rows]) == 0) & (np.diff(groups) == 0))
-    one, other, differ = rows[again], rows[again + 1], np.zeros(len(again), bool)
-    for column in table.columns.values():
-        differ |= (column.values[one] != column.values[other]) & ~(column.missing[one] & column.missing[other])
-    if differ.any():
+    one, other = rows[again], rows[again + 1]
+    if (differ := _differ(table, one, other)).any():
         first, second = int(one[differ.argmax()]), int(other[differ.argmax()])
         several = "" if how.group else "if the table holds several series, name their column with data.windows.group; "
+        several += "if the clock was put back, write the times in UTC or with their offset; " if time.kind == "time" else ""
         raise DataError(
-            f"{table.where(second)}: {how.time} is {moment(time, second)} as in {table.where(first)}, but the values differ; {several}"
+            f"{table.where(second)}: {how.time} is {moment(written, second)} as in {table.where(first)}, but the values differ; {several}"
             f"if the clock is coarser than the rows, leave data.windows.time out and ignore the column; {SEE}"
         )
     return np.delete(rows, again + 1)
