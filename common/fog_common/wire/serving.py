@@ -116,13 +116,11 @@ class Signature(Struct, frozen=True):
 
     @property
     def takes_single_rows(self) -> bool:
-        """Whether a client sends a request for each row. Where no trial has told, the shapes and the names of columns do."""
+        """Whether a client sends a request for each row. Where no trial has told, only a fixed batch of 1 does: other rows may be a sequence."""
         if self.batches or self.one_by_one is not UNSET:
             return self.one_by_one is True
         firsts = {spec.shape[:1] for spec in self.inputs}
-        if firsts == {(-1,)}:
-            return bool(self.classes or self.features) and all(spec.shape[:1] == (-1,) for spec in self.outputs)
-        return firsts <= {(1,), (-1,)}
+        return (1,) in firsts and firsts <= {(1,), (-1,)}
 
     @property
     def has_strings(self) -> bool:

@@ -124,9 +124,13 @@ def test_scores_that_happen_to_sum_to_one_get_their_softmax():
 QUANTISED = "q, s, z = DynamicQuantizeLinear(x) y = DequantizeLinear(q, s, z)"
 
 
-@pytest.mark.parametrize("forget", [(), ("one_by_one",)])
-def test_a_row_gets_the_same_answer_whatever_rows_come_with_it(table, forget):
-    served, rows = Served(model(QUANTISED, classes=NAMES), *forget), np.array([[2, 0, 1], [9000, 0, 0]], "f4")
+def test_a_sequence_model_that_an_earlier_release_took_keeps_its_answers():
+    served = Served(model("a = Constant<value = int64 {0}>() y = CumSum(x, a)", classes=NAMES), "one_by_one")
+    assert served.python(ROWS).output == pytest.approx(np.cumsum(ROWS, 0))
+
+
+def test_a_row_gets_the_same_answer_whatever_rows_come_with_it(table):
+    served, rows = Served(model(QUANTISED, classes=NAMES)), np.array([[2, 0, 1], [9000, 0, 0]], "f4")
     alone = served.python(rows[:1]).output[0].tolist()
     assert served.python(rows).output[0].tolist() == served.file(table(rows=rows))["outputs"]["y"][0] == alone
     assert "one by one" in served.notes[0]
