@@ -52,8 +52,9 @@ SUFFIXES: Final = {
 
 def table_format(settings: Sequence[str]) -> TableFormat:
     """The format that `--format KEY=VALUE` gives. ConfigError for an unknown key or a wrong value."""
+    pairs = (each.partition("=") for each in settings)
     try:
-        return msgspec.convert({key: value for key, _, value in (each.partition("=") for each in settings)}, TableFormat, strict=False)
+        return msgspec.convert({key: value.split(",") if key == "not_missing" else value for key, _, value in pairs}, TableFormat, strict=False)
     except msgspec.ValidationError as error:
         keys = ", ".join(TableFormat.__struct_fields__)
         raise ConfigError(f"--format: {error}; expected KEY=VALUE with one of the keys {keys}; see `fogctl docs tables`") from None

@@ -47,4 +47,6 @@ def _format_key(text: str) -> tuple[str, Any]:
     key = key.removeprefix("data.format.")
     if key == "skip_rows" and value.isdecimal():
         return key, int(value)
+    if key == "not_missing":
+        return key, value.split(",")
     return key, {"true": True, "false": False}.get(value.lower(), value)

@@ -16,6 +16,7 @@ from fog_learning.data.encoding import encoded
 from fog_learning.data.labels import word
 from fog_learning.data.tables import check_column, opened, texts_of
 from fog_learning.tables import Column, Table, TableFiles
+from fog_learning.tables.spelling import is_missing_word
 
 if TYPE_CHECKING:
     import numpy as np
@@ -57,7 +58,8 @@ def asked_table(file: Path, columns: Columns, inputs: Sequence[InputColumn] = ()
     """
     import numpy as np
 
-    source, choice, by_name = _chosen(file, columns)
+    known = (*columns.format.not_missing, *(each for column in inputs for each in column.words if is_missing_word(each)))
+    source, choice, by_name = _chosen(file, replace(columns, format=changed(columns.format, not_missing=known)))
     kinds: dict[int, ColumnKind | None] = {at: each.kind for at, each in zip(choice.features.values(), inputs, strict=False)}
     kinds = kinds or dict.fromkeys(choice.features.values())
     if choice.id is not None:

@@ -47,7 +47,7 @@ def named_places(file: Path, header: tuple[str, ...]) -> dict[str, int]:
 def choose(file: Path, header: tuple[str, ...], columns: Columns) -> Choice:
     """Choose the columns of a training table as the job says. DataError if one is missing, and `Unclear` if the job must say more."""
     if not any(header):
-        raise DataError(f"{file} has no header; its first line must be the names of the columns")
+        raise DataError(f"{file} has no header; its first line must be the names of the columns (data.format.skip_rows skips a title)")
     places, notes = named_places(file, header), []
     if columns.as_written:
         return _as_written(file, header, columns.label)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from fog_common.wire.inputs import ColumnKind, InputColumn
 from fog_learning.data.arrays import MOST, exact_dtype, holds, unusable
@@ -20,12 +20,17 @@ from fog_learning.data.ids import found_ids
 from fog_learning.data.labels import Labels, word
 from fog_learning.data.parts import LabelledRows, assembled
 from fog_learning.data.table_files import table_files
+from fog_learning.job.table_format import TableFormat
 from fog_learning.tables import Column, Table, TableFiles, open_table
+from fog_learning.tables.spelling import MARKS
 
 if TYPE_CHECKING:
     import numpy as np
 
     Array = np.ndarray[Any, Any]
+
+_VERSION_1: Final = TableFormat(not_missing=tuple(sorted(MARKS)))
+"""Format version 1 took every label for a class."""
 
 
 def load_csv(name: str, place: Path, columns: Columns) -> Dataset | None:
@@ -130,7 +135,8 @@ def labels_of(table: Table, at: int, name: str) -> Labels | Array:
     missing = np.array([*(not each for each in words), True])[column.values] if column.kind == "word" else column.missing
     if missing.any():
         more = f" ({missing.sum()} rows have no label)" if missing.sum() > 1 else ""
-        raise DataError(f"{table.where(int(missing.argmax()))}: the label is empty or marked as missing; complete or remove the row{more}")
+        keep = f"; if {column.marks[0]!r} is a class, add it to data.format.not_missing" if column.marks else ""
+        raise DataError(f"{table.where(int(missing.argmax()))}: the label is empty or marked as missing; complete or remove the row{more}{keep}")
     if column.kind == "word":
         return Labels(column.values.astype(np.int64), words)
     check_column(table, at, name, "correct or remove the row")
@@ -148,7 +154,7 @@ def table_by_place(file: Path) -> tuple[LabelledRows, tuple[str, ...], tuple[str
     Returns:
         The rows, the names of their columns, and each row's label as it is written (() without a label column).
     """
-    source = open_table([file])
+    source = open_table([file], _VERSION_1)
     named_places(file, source.names)
     label = next((at for name in LABEL_COLUMNS for at, column in enumerate(source.names) if column.lower() == name), None)
     choice = Choice(label, {column: at for column, at in all_places(source.names).items() if at != label})

@@ -26,3 +26,5 @@ class TableFormat(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     """Whether a date such as `01/02/2026` begins with the day or with the month. It is needed if no date in the column shows that."""
     time_format: Annotated[str, Meta(min_length=2, max_length=100)] | None = None
     """The spelling of timestamps in the codes of `strptime`, such as `%Y%m%d %H%M`, for one that is not recognised."""
+    not_missing: tuple[str, ...] = ()
+    """Words such as `NA` that are real classes, ids or values of a column of words, and do not mark a missing value. Letter case is ignored."""

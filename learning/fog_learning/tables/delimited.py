@@ -6,6 +6,7 @@ import re
 from array import array
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing
+from copy import copy
 from pathlib import Path
 from typing import Final
 
@@ -48,6 +49,7 @@ class Delimited(Source):
             raise DataError(f"{file}, line {layout.start - 1}: the quote before {quoted[1:41]!r} is never closed; close or remove it")
         self.notes = (*notes, *layout.notes)
 
+        self._decimal_given = format.decimal is not None
         if format.decimal or len(layout.decimals) == 1:
             self.decimal = format.decimal or next(iter(layout.decimals))
         else:
@@ -56,6 +58,14 @@ class Delimited(Source):
         self.plain_decimal = self.decimal or ("," if self._separator == ";" else ".")
         sure = self.decimal is not None or self._separator != ";"
         self.numbers = layout.numbers if sure else layout.numbers - layout.marked
+
+    def for_values(self, places: Collection[int]) -> Source:
+        """See Source. Between commas, a text such as "1,2" in another column must not turn 12.345 into 12345."""
+        if self._separator != "," or self.decimal != "," or self._decimal_given or self._layout.commas.intersection(places):
+            return self
+        plain = copy(self)
+        plain.decimal, plain.plain_decimal = None, "."
+        return plain
 
     def _head(self, skipped: int) -> list[str]:
         lines: list[str] = []

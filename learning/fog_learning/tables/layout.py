@@ -45,6 +45,8 @@ class Layout:
     """Places of the columns whose first rows hold mostly numbers."""
     marked: frozenset[int]
     """Those of them that hold a point or a comma."""
+    commas: frozenset[int]
+    """Those of them that hold a comma."""
     decimals: frozenset[str]
     """The decimal marks that the first rows prove."""
     notes: tuple[str, ...]
@@ -74,11 +76,13 @@ class Layout:
 
     def _is_remark(self, fields: list[str]) -> bool:
         """Whether a row that begins with # cannot be one of values, as one with the id `#12` can."""
-        if not len(self.names) <= len(fields) <= max(self.width, len(self.header)) or 0 in self.numbers or _ANNOTATION.match(fields[0]):
+        if not len(self.names) <= len(fields) <= max(self.width, len(self.header)) or _ANNOTATION.match(fields[0]):
             return True
         if len(fields) > 1 and not "".join(fields[1:]).strip():
             return True
         texts = [fields[at].strip() for at in self.numbers]
+        if 0 in self.numbers:  # a spreadsheet writes #### for a number that is too wide
+            return not re.fullmatch(r"#\d+|##+", fields[0].strip())
         return bool(texts) and fields[0].startswith("# ") and not any(is_number(text) or is_missing(text) for text in texts)
 
 
@@ -106,6 +110,10 @@ def find_layout(where: str, first_rows: Sequence[Row], format: TableFormat, expe
         raise Empty(f"{where} is empty; its first line must be the names of the columns")
     limits.check_limit(where, max(len(row.fields) for row in rows), limits.MOST_COLUMNS, "columns", "put the rows into an npz file")
     width = usual_width(rows)
+    names_known = {*expected, *_USUAL_NAMES}
+    for at, (line, fields) in enumerate(rows):
+        if fields[0] == "#" and len(fields) == width + 1 and names_known.intersection(fields):  # as numpy writes a header between spaces
+            rows[at] = Row(line, fields[1:])
     whole = [row for row in rows if len(row.fields) == width]
     last = [[row.fields[at] for row in whole[len(whole) // 2 :][-9:]] for at in range(width)]
     typed = {at: is_number if _mostly(is_number, texts) else is_value for at, texts in enumerate(last) if _mostly(is_value, texts)}
@@ -129,7 +137,9 @@ def find_layout(where: str, first_rows: Sequence[Row], format: TableFormat, expe
         header, body = rows[at].fields, rows[at + 1 :]
         names, top, start = _names(header, expected), rows[at].line, rows[at].line + 1
         start += next("".join(row.fields).count("\n") for row in first_rows if row.line == top)
-        if len(body) > 1 and _holds_units(body[0].fields, body[1:], width, typed):
+        for least in (2, 1):  # the loggers of Campbell write a second row, with words such as Avg
+            if len(body) < 2 or not _holds_units(body[0].fields, body[1:], width, typed, least):
+                break
             notes.append(f"line {body[0].line} is taken as the units of the columns, and is left out")
             start, body = body[1].line, body[1:]
     while (
@@ -145,8 +155,9 @@ def find_layout(where: str, first_rows: Sequence[Row], format: TableFormat, expe
     columns = [[row.fields[at] for row in body] for at in range(len(names))]
     numbers = frozenset(at for at, texts in enumerate(columns) if _mostly(is_number, texts[:20]))
     marked = frozenset(at for at in numbers if any("." in text or "," in text for text in columns[at]))
+    commas = frozenset(at for at in marked if any("," in text for text in columns[at]))
     decimals = frozenset(shown_decimals(text for at in marked for text in columns[at]))
-    return Layout(tuple(names), tuple(header), max(width, len(names)), start, numbers, marked, decimals, tuple(notes))
+    return Layout(tuple(names), tuple(header), max(width, len(names)), start, numbers, marked, commas, decimals, tuple(notes))
 
 
 def _mostly(test: Callable[[str], bool], texts: list[str]) -> bool:
@@ -155,6 +166,8 @@ def _mostly(test: Callable[[str], bool], texts: list[str]) -> bool:
 
 
 def _may_be_row(fields: list[str], width: int) -> bool:
+    if len(fields) > 1 and all(map(is_number, fields)):
+        return True
     return len(fields) == width and not is_comment(fields[0]) and (2 * sum(map(bool, fields)) > width or any(map(is_number, fields)))
 
 
@@ -166,14 +179,14 @@ def _holds_values(fields: list[str], width: int, typed: Mapping[int, Callable[[s
     return all(fits(fields[at]) or is_missing(fields[at]) for at, fits in typed.items())
 
 
-def _holds_units(fields: list[str], below: list[Row], width: int, typed: Collection[int]) -> bool:
+def _holds_units(fields: list[str], below: list[Row], width: int, typed: Collection[int], least: int) -> bool:
     if len(fields) != width or is_comment(fields[0]) or any(re.match(r"[+-]?\d(?!/)", field) or is_value(field) for field in fields):
         return False
     known = any(not is_missing(field) and field == row.fields[at] for row in below if len(row.fields) == width for at, field in enumerate(fields))
     written = [fields[at] for at in typed if not is_missing(fields[at])]
     bracketed = all(field[0] + field[-1] in ("[]", "()") for field in written)
-    dashes = all(field in ("", "-") for field in fields) and any(fields)
-    return dashes or (not known and len(written) >= (1 if bracketed else 2))
+    dashes = all(re.fullmatch(r"(:?-+:?)?", field) for field in fields) and any(fields)
+    return dashes or (not known and len(written) >= (1 if bracketed else least))
 
 
 def _header(rows: list[Row], first: int, width: int, expected: Collection[str], notes: list[str]) -> int | None:

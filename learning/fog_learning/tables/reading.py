@@ -76,7 +76,8 @@ def read_table(
 ) -> Table:
     """See TableFiles.read. Each file comes with the place in it of each of the table's columns."""
     as_numbers = [at for at, kind in kinds.items() if kind == "number" or (kind is None and format.time_format is None)]
-    parts = [_Part(source, places, list(kinds), as_numbers) for source, places in files]
+    valued = [at for at, kind in kinds.items() if kind != "word"]
+    parts = [_Part(source.for_values([places[at] for at in valued]), places, list(kinds), as_numbers) for source, places in files]
     where, columns = _Places(parts), {}
     said: dict[str, dict[str, None]] = {}
     for part in parts:
@@ -116,7 +117,8 @@ def _column(parts: Sequence[_Part], at: int, kind: ColumnKind | None, format: Ta
         return _numbers(parts, at, format)
     chunks = [chunk for part in parts for chunk in part.text(at)]
     if kind == "word":
-        return typed.words(chunks), []
+        column = typed.words(chunks, format)
+        return column, [(parts[0], f"{mark!r} is taken as a missing value (data.format.not_missing overrides this)") for mark in column.marks[:1]]
     values, note = typed.times(chunks, format) if kind == "time" else (typed.booleans(chunks), "")
     return Column(kind, values), [(parts[0], note)] if note else []
 
@@ -159,7 +161,7 @@ def _cut_short(column: Column, row: int) -> str:
     elif column.kind == "number":
         others = np.abs(np.delete(column.values, row))
         others = others[np.isfinite(others)]
-        if len(others) >= 10 and float(value).is_integer() and others.min() >= 10 and 5 * abs(value) < others.min():
+        if len(others) >= 10 and float(value).is_integer() and others.min() >= 10 and 0 < 5 * abs(value) < others.min():
             return f"{value:g} has fewer digits than all other values (the smallest is {others.min():g})"
     return ""
 
@@ -174,6 +176,6 @@ def _check_totals(parts: Sequence[_Part], columns: Mapping[int, Column], where: 
         for values in numbers[:20]:
             last, above = values[end - 1], values[end - part.rows : end - 1]
             if np.isfinite(last) and abs(last) > 2 * abs(above[-1]) and np.isfinite(above).all() and np.count_nonzero(above) >= 7:
-                sums += bool(abs(last) > 2 * np.abs(above).max() and abs(above.sum() - last) <= 1e-6 * abs(last))
+                sums += bool(abs(last) > 2 * np.abs(above).max() and abs(above.sum() - last) <= 1e-3 * abs(last))  # a sheet saves rounded numbers
         if sums and 2 * sums >= len(numbers[:20]):
             raise DataError(f"{where(end - 1)}: the row holds the totals of the rows above; remove it")

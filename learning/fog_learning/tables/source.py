@@ -46,6 +46,10 @@ class Source:
     notes: tuple[str, ...] = ()
     unit: str = "line"
 
+    def for_values(self, places: Collection[int]) -> Source:
+        """The file as it is read if only the columns at these places may hold numbers."""
+        return self
+
     def batches(self, places: Sequence[int], numbers: Collection[int], findings: Findings) -> Iterator[Batch]:
         """The columns at these places. Those that are in `numbers` when a batch is made may come as float64."""
         raise NotImplementedError

@@ -8,11 +8,12 @@ from typing import Final
 
 from fog_learning.tables.times import is_time
 
-_SHEET_ERRORS: Final = ("#div/0!", "#value!", "#ref!", "#num!", "#name?", "#null!")
-_MARKS: Final = frozenset(
-    ["", "#n/a", "#na", "#nv", "n/a", "na", "<na>", "nan", "-nan", "nat", "null", "(null)", "?", "\\n", "unavailable", *_SHEET_ERRORS]
+_SHEET_ERRORS: Final = ("#div/0!", "#value!", "#ref!", "#num!", "#name?", "#null!", "#spill!", "#calc!", "#error!")
+_SHEET_ERRORS_ABROAD: Final = ("#wert!", "#bezug!", "#zahl!", "#valeur!", "#nombre!", "#valore!", "#valor!", "#¡valor!", "#¡div/0!", "#n/d")
+MARKS: Final = frozenset(["", "#n/a", "#na", "#nv", "n/a", "na", "<na>", "nan", "-nan", "nat", "null", "(null)", "?", "\\n", "unavailable"]).union(
+    _SHEET_ERRORS, _SHEET_ERRORS_ABROAD
 )
-MARKS_AMONG_VALUES: Final = _MARKS | {"none", "nil", "unknown", "undefined", "missing", "n.a.", "-", "--", "---", "\u2013", "\u2014", "."}
+MARKS_AMONG_VALUES: Final = MARKS | {"none", "nil", "unknown", "undefined", "missing", "n.a.", "-", "--", "---", "\u2013", "\u2014", "."}
 """Some of these are good names of classes, so they stand for a missing value only among numbers, booleans and times."""
 BOOLEANS: Final = {"true": 1.0, "false": 0.0, "yes": 1.0, "no": 0.0, "on": 1.0, "off": 0.0}
 
@@ -28,7 +29,7 @@ _WITH_UNIT: Final = re.compile(r"[+-]?(?:[$€£¥] ?-?\d[\d.,]*|\d[\d.,]*\s?(?:
 
 def is_missing_word(text: str) -> bool:
     """Whether a stripped text stands for no value in any column."""
-    return text.lower() in _MARKS and text != "Na"  # sodium
+    return text.lower() in MARKS and text != "Na"  # sodium
 
 
 def is_missing(text: str) -> bool:

@@ -24,6 +24,8 @@ class Column:
     seconds since 1970 in UTC."""
     words: tuple[str, ...] = ()
     """Each once, without the white space around it."""
+    marks: tuple[str, ...] = ()
+    """Of words: the texts, such as `NA`, that were taken for missing values."""
 
     @property
     def missing(self) -> Array:

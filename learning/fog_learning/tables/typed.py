@@ -84,11 +84,13 @@ def infer(chunks: Sequence[Arrow], format: TableFormat) -> ColumnKind:
     return "time" if 2 * sum(map(is_time, present)) > len(present) else "word"
 
 
-def words(chunks: Sequence[Arrow]) -> Column:
+def words(chunks: Sequence[Arrow], format: TableFormat) -> Column:
     """The texts as they are written, with an accent and its letter as one character."""
     texts, found = Texts.of(chunks), dict[str, int]()
-    codes = [-1 if is_missing_word(text) else found.setdefault(normalize("NFC", text), len(found)) for text in texts.each]
-    return Column("word", np.array(codes, np.int32)[texts.codes], tuple(found))
+    kept = {text.lower() for text in format.not_missing if text}
+    marks = dict.fromkeys(text for text in texts.each if is_missing_word(text) and text.lower() not in kept)
+    codes = [-1 if text in marks else found.setdefault(normalize("NFC", text), len(found)) for text in texts.each]
+    return Column("word", np.array(codes, np.int32)[texts.codes], tuple(found), tuple(filter(None, marks)))
 
 
 def booleans(chunks: Sequence[Arrow]) -> Array:

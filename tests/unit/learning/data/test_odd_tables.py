@@ -1,0 +1,101 @@
+"""Tables that are odd but valid keep all their rows and values, and what only looks like a part of a table is not learned."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from fog_common.wire.inputs import InputColumn
+from fog_learning.data import Columns, DataError, Dataset
+from fog_learning.data.asked import load_asked
+from fog_learning.data.tables import load_csv, table_by_place
+from fog_learning.job.table_format import TableFormat
+from fogctl.rows import table_format
+
+ROWS = [f"{100.5 + row},{'ab'[row % 2]}" for row in range(20)]
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    return tmp_path / "data.csv"
+
+
+def read(file: Path, *lines: str, columns: Columns = Columns(), end: str = "\n") -> Dataset:
+    file.write_text("\n".join(lines) + end)
+    dataset = load_csv("pump", file, columns)
+    assert dataset is not None
+    return dataset
+
+
+def values(dataset: Dataset) -> list[float]:
+    return sorted([*dataset.train_x[:, 0].tolist(), *dataset.test_x[:, 0].tolist()])
+
+
+@pytest.mark.parametrize("name", ["NA", "NAT", "unavailable", "?"])
+def test_a_class_that_looks_like_a_missing_value_is_kept_by_the_key_that_is_named(file: Path, name: str):
+    lines = ("heat,label", *(row.replace("a", name) for row in ROWS))
+    with pytest.raises(DataError, match=r"line 2: .* add it to data\.format\.not_missing"):
+        read(file, *lines)
+    assert "data.format.not_missing" in " ".join(read(file, *lines, columns=Columns(missing="drop")).notes)
+    columns = Columns(format=table_format([f"not_missing=null,{name}"]))
+    assert read(file, *lines, columns=columns).class_names == tuple(sorted([name, "b"]))
+    assert table_by_place(file)[2][:2] == (name, "b")
+
+
+def test_a_word_that_the_model_knows_is_not_missing(file: Path):
+    file.write_text("region\nNA\nEU\n")
+    asked = load_asked(file, Columns(features=("region",)), (2,), [InputColumn("region", "word", ("EU", "NA"))])
+    assert (asked.x.tolist(), asked.notes) == ([[0, 1], [1, 0]], ())
+
+
+def test_an_empty_label_stays_missing(file: Path):
+    with pytest.raises(DataError, match="line 3: the label is empty"):
+        read(file, "heat,label", "1,a", "2,", columns=Columns(format=TableFormat(not_missing=("",))))
+
+
+def test_a_row_that_begins_with_a_hash_among_numbers_is_no_comment(file: Path):
+    rows = [f"{row},{each}" for row, each in enumerate(ROWS)]
+    dataset = read(file, "lot,heat,label", *rows, "#21,7,a", "# 22,8,a", "#see,the,log", columns=Columns(ignore=("lot",)))
+    assert values(dataset)[:2] == [7, 100.5]
+    with pytest.raises(DataError, match="line 22, column lot: '####' is not a number"):
+        read(file, "lot,heat,label", *rows, "####,7,a")
+
+
+def test_an_error_of_a_spreadsheet_in_another_language_is_no_class(file: Path):
+    with pytest.raises(DataError, match="line 22: the label is empty or marked as missing"):
+        read(file, "heat,label", *ROWS, "7,#WERT!")
+
+
+def test_a_comma_in_a_column_that_is_not_read_as_numbers_changes_no_value(file: Path):
+    lines = ("heat,valves,label", *(f'{row}.125,"1,2",a' for row in range(1, 9)))
+    assert values(read(file, *lines, columns=Columns(ignore=("valves",))))[0] == 1.125
+    assert values(read(file, *lines, columns=Columns(label="valves", ignore=("label",)), end="\n9.125,x,a\n"))[0] == 1.125
+    assert values(read(file, *lines))[0] == 1125
+
+
+def test_a_last_zero_is_not_cut_off(file: Path):
+    assert values(read(file, "label,heat", *(f"a,{100 + row}" for row in range(12)), "a,0", end=""))[0] == 0
+
+
+def test_totals_of_rounded_numbers_are_refused(file: Path):
+    with pytest.raises(DataError, match="line 22: the row holds the totals"):
+        read(file, "heat,label", *ROWS, "2200.2,Total")
+
+
+@pytest.mark.parametrize(
+    "head",
+    [("heat,flow,label", "Deg C,l/s,", ",Avg,Smp"), ("heat,flow,label", "---,---:,-----"), ("# heat flow label",)],
+    ids=["TOA5", "rule", "savetxt"],
+)
+def test_the_heads_that_programs_write_are_read(file: Path, head: tuple[str, ...]):
+    rows = [f"{row},{each}" for row, each in enumerate(ROWS)]
+    dataset = read(file, *head, *(row if "," in head[0] else row.replace(",", " ") for row in rows))
+    assert (dataset.features, dataset.class_names, len(values(dataset))) == (("flow", "heat"), ("a", "b"), 20)
+
+
+@pytest.mark.parametrize("first", ["1,2", "1,2,3,4"])
+def test_a_first_row_of_another_length_is_no_title(file: Path, first: str):
+    file.write_text(f"{first}\n1,2,3\n4,5,6\n")
+    with pytest.raises(DataError, match=r"line 1: \d fields, the table has 3"):
+        load_asked(file, Columns(features=("a", "b", "c")), (3,))
