@@ -73,6 +73,9 @@ class Parquet(Source):
     def _texts(self, at: int, column: Arrow) -> Arrow:
         if pa.types.is_timestamp(column.type):
             column = column.cast(pa.timestamp(column.type.unit))  # in UTC
+        elif pa.types.is_duration(column.type):
+            per_second = 1000 ** ("s", "ms", "us", "ns").index(column.type.unit)
+            column = compute.divide(column.cast(pa.int64()).cast(pa.float64(), safe=False), strings([str(per_second)]).cast(pa.float64())[0])
         try:
             return compute.coalesce(column.cast(pa.string()), strings([""])[0])
         except (pa.ArrowNotImplementedError, pa.ArrowInvalid):

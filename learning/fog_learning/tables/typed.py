@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
 _REMEDY: Final = "correct or remove the row, or leave the column out with data.ignore"
 DECIMAL_COMMA: Final = "the decimal mark is a comma"
+_SHORT_DATE: Final = re.compile(r"(\d\d)[-/.]\d\d[-/.](\d\d)(?!\d)")
 _SAMPLE: Final = 1000
 """Rows, spread over the column, that decide its kind."""
 
@@ -166,6 +168,10 @@ def since_1970(values: Array) -> tuple[Array, str]:
 
 
 def _day_first(texts: Texts, present: list[str]) -> tuple[bool, str]:
+    short = [found for text in present if (found := _SHORT_DATE.match(text))]
+    firsts, lasts = ({found[at] for found in short} for at in (1, 2))
+    if len(firsts) <= 2 and len(firsts) < len(lasts):  # the years would change more often than the days
+        raise texts.wrong(short[0].string, "may begin with the year; set data.format.time_format, or day_first if it does not", unclear=True)
     doubt = None
     for text in present:
         by_day, by_month = seconds(text, True), seconds(text, False)

@@ -310,6 +310,19 @@ def test_numbers_that_are_stored_as_text_have_a_decimal_mark_too(read: Any):
     assert read('{"a": 1.234, "b": "1,296"}', "t.jsonl", decimal=",")[0] == {"a": [1.234], "b": [1.296]}
 
 
+def test_durations_are_seconds_whatever_unit_parquet_stores(tmp_path: Path):
+    spans = {unit: pa.array([timedelta(seconds=1.5), None], pa.duration(unit)) for unit in ("ms", "ns")}
+    parquet.write_table(pa.table(spans), file := tmp_path / "t.parquet")
+    assert of(file)[0] == {"ms": [1.5, None], "ns": [1.5, None]}
+
+
+def test_dates_that_seem_to_begin_with_a_short_year_are_refused(read: Any):
+    content = column("26/03/14 12:30:05", "26/03/15 12:30:05")
+    with pytest.raises(Unclear, match=r"line 2, column v: .* may begin with the year; set data\.format\.time_format"):
+        read(content)
+    assert read(content, time_format="%y/%m/%d %H:%M:%S")[0]["v"][0] == NOON.timestamp()
+
+
 def test_what_is_past_a_limit_is_refused_before_it_is_read(tmp_path: Path, read: Any, monkeypatch: pytest.MonkeyPatch):
     with (sparse := tmp_path / "large.csv").open("wb") as stream:
         stream.truncate(limits.MOST_BYTES + 1)
