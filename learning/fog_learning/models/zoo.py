@@ -56,7 +56,8 @@ def autoencoder(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
         [Block(f"{name}{i}", (Linear("linear", each), Relu())) for i, each in enumerate(widths, 1)]
         for name, widths in (("enc", parameters.hidden), ("dec", parameters.hidden[::-1]))
     )
-    first, *rest = *encoder, Block("code", (Linear("linear", width),)), *decoder, Block("head", (Linear("linear", values),))
+    blocks = [*encoder, Block("code", (Linear("linear", width),)), *decoder, Block("head", (Linear("linear", values),))]
+    first, *rest = blocks
     return ModelSpec("autoencoder", input_shape, values, (Block(first.name, (Flatten(), *first.layers)), *rest))
 
 
