@@ -1,4 +1,4 @@
-"""From the texts of a column to its values, and which kind they are of."""
+"""From the texts of a column to its values, and which kind they are of. Notes quote no value, since they leave the node."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 _REMEDY: Final = "correct or remove the row, or leave the column out with data.ignore"
 DECIMAL_COMMA: Final = "the decimal mark is a comma"
 _SHORT_DATE: Final = re.compile(r"(\d\d)[-/.]\d\d[-/.](\d\d)(?!\d)")
+_MARKS: Final = {".": "point", ",": "comma"}
 _SAMPLE: Final = 1000
 """Rows, spread over the column, that decide its kind."""
 
@@ -134,8 +135,8 @@ def numbers(chunks: Sequence[Arrow], given: str | None, around: str | None, usua
     mark = decimal or "."
     values = texts.values(lambda text: number(text, mark), f"is not a number; {_REMEDY}")
     other = "," if mark == "." else "."
-    if not given and (grouped := next((text for text in texts.each if other in text and not is_missing(text)), None)):
-        return values, f"{grouped!r} is read as {number(grouped, mark):.15g} (data.format.decimal overrides this)"
+    if not given and any(other in text and not is_missing(text) for text in texts.each):
+        return values, f"the decimal mark is a {_MARKS[mark]}, and {_MARKS[other]}s group digits (data.format.decimal overrides this)"
     return values, DECIMAL_COMMA if mark == "," and not given else ""
 
 
@@ -150,7 +151,7 @@ def times(chunks: Sequence[Arrow], format: TableFormat) -> tuple[Array, str]:
         return texts.values(lambda text: seconds_as(text, spelling), why), ""
     if 2 * sum(map(is_number, present[:_SAMPLE])) > len(present[:_SAMPLE]):
         if all(len(text) == 8 and text[:2] in ("19", "20") and seconds_as(text, "%Y%m%d") is not None for text in present):
-            return texts.values(lambda text: seconds_as(text, "%Y%m%d"), why), f"{present[0]!r} is read as year, month and day"
+            return texts.values(lambda text: seconds_as(text, "%Y%m%d"), why), "eight digits are read as year, month and day"
         decimal = format.decimal or ("," if "," in shown_decimals(present[:_SAMPLE]) else ".")
         return since_1970(texts.values(lambda text: number(text, decimal), why))
     day_first, note = (format.day_first, "") if format.day_first is not None else _day_first(texts, present)
@@ -176,13 +177,13 @@ def _day_first(texts: Texts, present: list[str]) -> tuple[bool, str]:
     for text in present:
         by_day, by_month = seconds(text, True), seconds(text, False)
         if (by_day is None) != (by_month is None):
-            return by_month is None, f"dates such as {text!r} are read with the {'day' if by_month is None else 'month'} first"
+            return by_month is None, f"dates are read with the {'day' if by_month is None else 'month'} first"
         if by_day != by_month:
             doubt = doubt or text
     if doubt is None:
         return True, ""
     if "." in doubt[:3]:  # nobody writes the month first with points
-        return True, f"dates such as {doubt!r} are read with the day first (data.format.day_first overrides this)"
+        return True, "dates with points are read with the day first (data.format.day_first overrides this)"
     raise texts.wrong(doubt, "may begin with the day or with the month; set data.format.day_first to true or false", unclear=True)
 
 
