@@ -7,9 +7,12 @@ rows of them. The columns of the features become x in `feature_matrix`.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace as changed
 
 from fog_common.wire.inputs import ColumnKind, InputColumn
 from fog_learning.data.arrays import MOST, exact_dtype, holds, unusable
@@ -38,14 +41,14 @@ def load_csv(name: str, place: Path, columns: Columns) -> Dataset | None:
     files = table_files(place, columns)
     if files is None:
         return None
-    source = opened(files.train, columns)
+    source, doubt = _with_header(files.train, columns)
     choice = choose(files.train[0], source.names, columns)
     if unknown := [column for column, _ in columns.kinds if column not in choice.features]:
         raise DataError(f"{files.train[0]} has no feature {listed(unknown)}, which data.kinds names (features: {listed(choice.features)})")
     (train, read), test = _part(source, choice, columns), None
-    notes = [*files.notes, *read, *kinds_note(train.columns), *choice.notes]
+    notes = [*files.notes, *doubt, *read, *kinds_note(train.columns), *choice.notes]
     if files.test:
-        source = opened(files.test, columns)
+        source, _ = _with_header(files.test, columns)
         other = choose(files.test[0], source.names, columns)
         if list(other.features) != list(choice.features):
             ours, theirs = listed(choice.features), listed(other.features)
@@ -54,6 +57,17 @@ def load_csv(name: str, place: Path, columns: Columns) -> Dataset | None:
         test, read = _part(source, other, replace(columns, kinds=kinds), train)
         notes += read
     return assembled(name, place, train, test, features=tuple(choice.features), notes=tuple(notes))
+
+
+def _with_header(files: Sequence[Path], columns: Columns) -> tuple[TableFiles, tuple[str, ...]]:
+    """(the files of a part, notes). Training needs names, so a first line such as `400,410,y` is the header even where y also stands for yes."""
+    source = opened(files, columns)
+    if not source.has_header and columns.format.header is None:
+        with suppress(DataError):  # the lack of a header is the better message
+            named = opened(files, replace(columns, format=changed(columns.format, header=True)))
+            if "y" in map(str.lower, named.names):
+                return named, (f"{files[0]}: the first row is taken as the header, though it may be one of values; if it is, put names above it",)
+    return source, ()
 
 
 def _part(source: TableFiles, choice: Choice, columns: Columns, train: LabelledRows | None = None) -> tuple[LabelledRows, tuple[str, ...]]:

@@ -111,9 +111,9 @@ def find_layout(where: str, first_rows: Sequence[Row], format: TableFormat, expe
     limits.check_limit(where, max(len(row.fields) for row in rows), limits.MOST_COLUMNS, "columns", "put the rows into an npz file")
     width = usual_width(rows)
     names_known = {*expected, *_USUAL_NAMES}
-    for at, (line, fields) in enumerate(rows):
+    for place, (line, fields) in enumerate(rows):
         if fields[0] == "#" and len(fields) == width + 1 and names_known.intersection(fields):  # as numpy writes a header between spaces
-            rows[at] = Row(line, fields[1:])
+            rows[place] = Row(line, fields[1:])
     whole = [row for row in rows if len(row.fields) == width]
     last = [[row.fields[at] for row in whole[len(whole) // 2 :][-9:]] for at in range(width)]
     typed = {at: is_number if _mostly(is_number, texts) else is_value for at, texts in enumerate(last) if _mostly(is_value, texts)}

@@ -99,3 +99,11 @@ def test_a_first_row_of_another_length_is_no_title(file: Path, first: str):
     file.write_text(f"{first}\n1,2,3\n4,5,6\n")
     with pytest.raises(DataError, match=r"line 1: \d fields, the table has 3"):
         load_asked(file, Columns(features=("a", "b", "c")), (3,))
+
+
+def test_a_label_y_of_yes_and_no_beside_names_that_are_numbers_is_a_header(file: Path):
+    dataset = read(file, "400,y", *(row.replace("a", "y").replace("b", "n") for row in ROWS))
+    assert (dataset.features, dataset.class_names, len(values(dataset))) == (("400",), ("n", "y"), 20)
+    assert "taken as the header" in " ".join(dataset.notes)
+    with pytest.raises(DataError, match="has no header"):
+        read(file, *ROWS)
