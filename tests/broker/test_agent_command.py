@@ -42,10 +42,10 @@ def test_check_says_what_is_right_and_what_is_not(tmp_path, address, broker):
     assert "machines" in answer["error"]["message"] and f"weights: not found: front ({front})" in answer["error"]["message"]
     front.touch()
     machines = tmp_path / "machines.csv"
-    machines.write_text("a,label\n1,0\n,1\n")
+    machines.write_text("a,label\n1,0\n2,1,7\n3,1\n")
     Agent(tmp_path / "a", address, datasets={"machines": str(machines)}, weights={"front": str(front)})
     result = command("check", "--config", agent.config)
-    assert result.returncode == 2 and f"machines: {machines}, line 3, column a: the value is missing" in result.stderr
+    assert result.returncode == 2 and f"machines: {machines}, line 3: 3 fields" in result.stderr
     machines.write_text("a,label\n" + "1,0\n2,1\n" * 10)
     result = command("check", "--config", agent.config, "--json")
     assert result.returncode == 0, result.stdout + result.stderr
