@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+from msgspec.structs import replace as changed
 
 from fog_common.errors import ConfigError
 from fog_common.wire.inputs import InputColumn
@@ -34,7 +35,11 @@ def takes_raw_rows(signature: Signature) -> bool:
 def served_rows(file: Path, columns: Columns, signature: Signature) -> tuple[Asked, list[Array]]:
     """(the rows of a file, the array of each input). The vocabulary and the values for missing ones are known only to the graph."""
     served = signature.columns or column_inputs(signature)[0][1]
-    asked = load_asked(file, columns, (-1,), [InputColumn(each.name, each.kind, fill=0.0 if each.optional else None) for each in served])
+    inputs = [InputColumn(each.name, each.kind, fill=0.0 if each.optional else None) for each in served]
+    asked = load_asked(file, columns, (-1,), inputs)
+    if signature.columns and (marks := [mark for column in asked.raw for mark in column.marks]):  # NA may be a word of the vocabulary
+        kept = load_asked(file, replace(columns, format=changed(columns.format, not_missing=(*columns.format.not_missing, *marks))), (-1,), inputs)
+        asked = replace(asked, raw=kept.raw, notes=kept.notes)
     values = {each.name: texts_of(column) if each.kind == "word" else column.values for each, column in zip(served, asked.raw, strict=True)}
     return asked, input_arrays(values, signature)
 

@@ -47,7 +47,7 @@ def load_asked(place: Path, columns: Columns, shape: tuple[int, ...], inputs: Se
             return asked_values(place, *json_rows(place, columns.features), columns, shape, inputs)
         if not images and table_suffix(place):
             asked = asked_table(place, columns, inputs)
-            asked = replace(asked, x=shaped(place, asked.x, shape))
+            asked = asked if inputs else replace(asked, x=shaped(place, asked.x, shape))  # without a vocabulary, words give no numbers
         elif inputs:
             raise DataError(f"{place}: the model takes the columns {listed(columns.features)}, not an array; give a table or JSON")
         else:
