@@ -170,7 +170,7 @@ def test_a_name_is_free_again_when_its_job_has_ended():
         ("job.logs", {"job": "digits", "lines": 0}, 2, "lines"),
         ("job.result", {"job": "digits"}, 4, "has no result"),
         ("node.show", {"node": "pi-77"}, 2, "pi-77"),
-        ("node.drain", {"node": "pi-1", "undo": "yes"}, 2, "undo"),
+        ("node.drain", {"node": "pi-1", "undo": "perhaps"}, 2, "undo"),
         ("job.submit", {"spec": {**SPEC, "trian": {}}}, 2, "trian"),
         ("job.submit", {"spec": {**SPEC, "method": {"name": "fedavgg"}}}, 2, "fedavgg"),
         ("job.submit", {"spec": {**SPEC, "train": {"rounds": -1}}}, 2, "rounds"),
