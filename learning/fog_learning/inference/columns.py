@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Sequence
-from datetime import UTC, date, datetime
 from math import isnan, nan
 from typing import Final
 from unicodedata import normalize
@@ -17,6 +17,7 @@ EXPECTED: Final = {"number": "a number", "boolean": "true or false", "time": "a 
 MOST_NAMED: Final = 32
 NAMES_CHARS: Final = 400
 """With MOST_NAMED, of the names in one text."""
+_ISO: Final = re.compile(r"(\d{4})-?(\d\d)-?(\d\d)(?:[T ](\d\d)(?::?(\d\d)(?::?(\d\d(?:[.,]\d+)?))?)? ?(?:Z|([+-])(\d\d)(?::?(\d\d))?)?)?")
 
 
 def served_columns(columns: Sequence[InputColumn]) -> tuple[ServedColumn, ...]:
@@ -101,11 +102,26 @@ def _boolean(value: object) -> float:
 
 def _time(value: object) -> float:
     """A time without a zone is in UTC, as in a table."""
-    if isinstance(value, str) and (text := value.strip().upper()) and (text[4:5] == "-" or "T" in text):
-        value = None if text == "NAT" else datetime.fromisoformat(text)
-    elif isinstance(value, str) and len(value.strip()) == len("YYYYMMDD"):  # a date, or seconds
-        raise ValueError
-    if isinstance(value, date):
-        moment = value if isinstance(value, datetime) else datetime(value.year, value.month, value.day)
-        return nan if str(moment) == "NaT" else (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()
+    if isinstance(value, str) or hasattr(value, "isoformat"):
+        if (text := str(value).strip().upper()) == "NAT":
+            return nan
+        if text[4:5] == "-" or "T" in text:
+            return _seconds(text)
+        if len(text) == len("YYYYMMDD"):  # a date, or seconds
+            raise ValueError
     return _number(value)
+
+
+def _seconds(text: str) -> float:
+    """Since 1970, of a time in ISO 8601. ValueError. The worker's pure core reaches this module, so it must not import datetime."""
+    if not (found := _ISO.fullmatch(text)):
+        raise ValueError
+    year, month, day, hour, minute, zone_hour, zone_minute = (int(found[at] or 0) for at in (1, 2, 3, 4, 5, 8, 9))
+    second, leap = float((found[6] or "0").replace(",", ".")), year % 4 == 0 and (year % 100 != 0 or year % 400 == 0)
+    lengths = (31, 28 + leap, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)
+    if not (1 <= month <= 12 and 1 <= day <= lengths[month - 1] and max(hour, zone_hour) < 24 and max(minute, second, zone_minute) < 60):
+        raise ValueError
+    leap_days = (year - 1) // 4 - (year - 1) // 100 + (year - 1) // 400 - 477  # 477 lie before 1970
+    days = (year - 1970) * 365 + leap_days + sum(lengths[: month - 1]) + day - 1
+    offset = (zone_hour * 60 + zone_minute) * (-1 if found[7] == "-" else 1)
+    return ((days * 24 + hour) * 60 + minute - offset) * 60 + second

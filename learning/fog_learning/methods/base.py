@@ -268,8 +268,6 @@ class Method(Struct, frozen=True):
     """No weights travel between its slots, so that these may have different models (the section `models`)."""
     rates_at_slots: bool = False
     """There is no common model: with `evaluation.where: central` each task with data rates its own on the test part, and the root needs no rows."""
-    autoencoders: bool = False
-    """It trains with `loss: reconstruction`: by the ops for whole models, to one model, whose evaluations pass its Ledger."""
     side_heads: bool = False
     """Its ops train the whole model on one node by `Loss.of_batch`, so that side heads (`model.exits`) learn with it."""
     summed: str = ""
@@ -288,6 +286,8 @@ class Method(Struct, frozen=True):
     """It reaches model and rows only through the ops `init`, `train`, `evaluate` and `evaluate_local`, so a job may bring a `learner`."""
     idle: Callable[[JobFile, Struct], Iterable[Idle]] = none_idle
     """(job, plan) -> keys that have no effect in this job, which `check` has passed. A file that has one runs with a warning. Pure."""
+    autoencoders: bool = False
+    """It trains with `loss: reconstruction`: by the ops for whole models, to one model, whose evaluations pass its Ledger."""
 
     @property
     def reads_data(self) -> bool:

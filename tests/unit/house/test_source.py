@@ -155,7 +155,6 @@ ALLOWED = {
     "learning/fog_learning/tables/times.py": {"datetime"},  # reads the timestamps in a table
     "learning/fog_learning/tables/records.py": {"datetime"},  # the durations in a workbook
     "learning/fog_learning/data/given.py": {"datetime"},  # the timestamps in a DataFrame
-    "learning/fog_learning/inference/columns.py": {"datetime"},  # those in a request
 }
 
 
