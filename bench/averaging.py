@@ -13,9 +13,9 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.program.child import environment
-from fog_learning.backend.plain import PlainBackend
-from fog_learning.job.reading import job_from
-from fog_learning.ops.arrays import Arrays
+from fog_learning.core.arrays import Arrays
+from fog_learning.core.job_reader import job_from
+from fog_learning.training.backends.plain import PlainBackend
 
 SIZES: Final = (1_000_000, 4_000_000, 16_000_000)
 """Parameters: the model of the round bench, and up to 64 MB."""

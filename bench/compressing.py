@@ -17,11 +17,11 @@ import numpy as np
 from bench.rounds import JOB, NODES
 from bench.roundtime import running
 from fog_agent.worker.heap import keep_freed_memory
-from fog_learning.codecs.coding import decode, encode
-from fog_learning.codecs.positions import write_positions
-from fog_learning.codecs.scheme import Scheme
-from fog_learning.codecs.sizes import size_of
-from fog_learning.ops.arrays import Array
+from fog_learning.compression.codecs.coding import decode, encode
+from fog_learning.compression.codecs.positions import write_positions
+from fog_learning.core.arrays import Array
+from fog_learning.core.costs.codec_sizes import size_of
+from fog_learning.job.scheme import Scheme
 
 BARS: Final[dict[str, tuple[str, float, str]]] = {
     "rice_ratio": ("at most", 1.05, "bits of random positions / their entropy, at the worst fraction"),

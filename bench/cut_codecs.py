@@ -12,12 +12,12 @@ import msgspec
 import numpy as np
 
 from fog_common.wire.api.verbs import ReadJob
-from fog_learning.codecs.cuts import CutCodec, cut_name
+from fog_learning.core.arrays import Array
+from fog_learning.core.costs.cut_codecs import CutCodec, cut_name
 from fog_learning.data import load_dataset
-from fog_learning.export.trial import TrialSession
-from fog_learning.inference.segments import packed, unpacked
 from fog_learning.job.compression import CodecChoice
-from fog_learning.ops.arrays import Array
+from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.inference.segments import packed, unpacked
 from fog_sim.costs import torch_backend
 from fog_sim.experiments.early_exit_runs import LIMIT_S, ExitSetup
 from fog_sim.links import PRESETS

@@ -24,7 +24,7 @@ from fog_common.errors import FogError
 from fog_common.wire.api.plans import PlanReport
 from fog_common.wire.api.verbs import ReadNode, SubmitJob
 from fog_coordinator.placement.planner import can_plan
-from fog_learning.job.reading import load_job
+from fog_learning.core.job_reader import load_job
 from fog_learning.job.sections import job_spec
 from fogctl.show.output import Output, write
 from fogctl.watching import follow

@@ -118,7 +118,7 @@ def memory() -> dict[str, dict[str, Any]]:
 
 def _serving_mb(kind: Callable[..., LocalFleet]) -> float:
     from bench.serving.served import IMAGES, SHAPE, Served, memory_mb
-    from fog_learning.inference.messages import InferTensor
+    from fog_learning.serving.inference.messages import InferTensor
     from foglearn.inference import InferenceClient
 
     with (

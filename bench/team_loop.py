@@ -11,7 +11,7 @@ from torch import nn
 
 from fog_learning.environments.opening import open_environment
 from fog_learning.job.sections import JobFile
-from fog_learning.reinforcement.plan import team_plan
+from fog_learning.methods.marl.plan import team_plan
 
 
 def train(job: JobFile) -> tuple[int, float]:

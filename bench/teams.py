@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import yaml
 
-from fog_learning.job.reading import job_from
+from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile, job_spec
 
 BARS: Final[dict[str, tuple[str, float, str]]] = {

@@ -112,7 +112,7 @@ def _workers(config: AgentConfig) -> str:
                 f"allow_models: no module {module!r} can be imported here; install it beside foglearn, or name its folder in PYTHONPATH"
             )
     if config.methods:
-        from fog_learning.methods import METHODS
+        from fog_learning.core.registry import METHODS
 
         METHODS.allow(config.methods)
     if config.spawner and not _is_socket(config.spawner):
@@ -127,7 +127,7 @@ def _workers(config: AgentConfig) -> str:
 
 def _policy(config: AgentConfig, gauges: Gauges) -> str:
     if config.policy.methods:
-        from fog_learning.methods import METHODS
+        from fog_learning.core.registry import METHODS
 
         known = sorted({*METHODS, *config.methods})
         if unknown := [name for name in config.policy.methods if name not in (*known, "stats")]:

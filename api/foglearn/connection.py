@@ -21,7 +21,7 @@ from fog_common.wire.api.fleet import NodeSummary
 from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.verbs import ListJobs, ListNodes, Ping
 from fog_common.wire.data_stats import MIN_ROWS
-from fog_learning.methods import METHODS
+from fog_learning.core.registry import METHODS
 from foglearn import submission
 from foglearn.client import Client
 from foglearn.data_stats import WAIT_S, data_stats

@@ -27,8 +27,8 @@ from fog_common.wire.parts import smallest
 from fog_common.wire.serving import Signature
 from fog_common.wire.text import printable
 from fog_common.wire.types import LARGEST
-from fog_learning.inference.checks import data_problem
-from fog_learning.inference.messages import MAX_TENSOR_BYTES, InferAnswer, InferRefusal, InferReply, InferRequest, InferTensor
+from fog_learning.serving.inference.checks import data_problem
+from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferAnswer, InferRefusal, InferReply, InferRequest, InferTensor
 from foglearn.client import Client
 
 PATIENCE_S: Final = 1.0

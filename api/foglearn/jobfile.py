@@ -13,8 +13,8 @@ from typing import Any, TypeAlias
 
 from fog_common import config
 from fog_common.errors import ConfigError
-from fog_learning.job.effects import warnings_in
-from fog_learning.job.reading import job_in
+from fog_learning.core.job_checks.unused_keys import warnings_in
+from fog_learning.core.job_reader import job_in
 from fog_learning.job.sections import job_spec
 from foglearn.bundled import bundled_files
 

@@ -10,11 +10,11 @@ import numpy as np
 
 from fog_common.errors import ConfigError, WireError
 from fog_common.wire.serving import ServedColumn, Signature, TensorSpec
-from fog_learning.inference.arrays import array_tensor, tensor_array, values_problem
-from fog_learning.inference.checks import DTYPES, fits
-from fog_learning.inference.columns import cells, column_inputs, inputs_are_columns, is_by_name, lacking_columns, some_names
-from fog_learning.inference.messages import InferAnswer, InferTensor
-from fog_learning.inference.scores import class_probabilities
+from fog_learning.data.served_columns import cells, column_inputs, fits, inputs_are_columns, is_by_name, lacking_columns, some_names
+from fog_learning.serving.inference.arrays import array_tensor, tensor_array, values_problem
+from fog_learning.serving.inference.checks import DTYPES
+from fog_learning.serving.inference.messages import InferAnswer, InferTensor
+from fog_learning.serving.inference.scores import class_probabilities
 from foglearn.inference import InferenceClient
 
 if TYPE_CHECKING:

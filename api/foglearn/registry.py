@@ -36,7 +36,7 @@ from foglearn.result import check_folder, described, write_whole
 if TYPE_CHECKING:
     import builtins
 
-    from fog_learning.models.result_file import Supplied
+    from fog_learning.serving.results.result_file import Supplied
 
 
 class Registry:
@@ -194,8 +194,8 @@ def model_source(file: Path, given: Supplied | None = None, note: Callable[[str]
     check_upload(file)
     if file.suffix == ".onnx":
         return _whole_onnx(file, note)
-    from fog_learning.models.card import stored_card
-    from fog_learning.models.result_file import Supplied, assumptions, file_card, mapped
+    from fog_learning.core.model_card import stored_card
+    from fog_learning.serving.results.result_file import Supplied, assumptions, file_card, mapped
 
     try:
         content = mapped(file)
@@ -216,7 +216,7 @@ def _whole_onnx(file: Path, note: Callable[[str], None] | None) -> Path | bytes:
                 return file
     except (OSError, ValueError):  # the upload or the check says what is wrong
         return file
-    from fog_learning.export.external import joined_model
+    from fog_learning.serving.export.external import joined_model
 
     if (joined := joined_model(file)) is None:
         return file
@@ -238,9 +238,9 @@ def is_base(file: Path) -> bool:
     """Tell whether a file is plain safetensors: neither it, its tensors nor a JSON file of its name describe a model. FormatError for a newer result."""
     if file.suffix != ".safetensors" or file.with_suffix(".json").exists():
         return False
-    from fog_learning.models.card import stored_card, tensor_shapes
-    from fog_learning.models.result_file import mapped
-    from fog_learning.models.version1 import weights_card
+    from fog_learning.core.model_card import stored_card, tensor_shapes
+    from fog_learning.core.model_card_v1 import weights_card
+    from fog_learning.serving.results.result_file import mapped
 
     try:
         content = mapped(file)
@@ -254,7 +254,7 @@ def is_base(file: Path) -> bool:
 
 def check_base(file: Path) -> None:
     """Raise ConfigError unless the file is whole safetensors within the limits. Only its header is read."""
-    from fog_learning.models.result_file import mapped
+    from fog_learning.serving.results.result_file import mapped
 
     check_upload(file)
     try:
@@ -333,7 +333,7 @@ def _scale(version: ModelVersion, node: str) -> Scale | None:
 
 def _pull_source(client: Client, version: ModelVersion, path: Path) -> Path:
     """The weights of a job get their card; a pushed file stays as it is."""
-    from fog_learning.models.result_file import check_replaceable
+    from fog_learning.serving.results.result_file import check_replaceable
 
     check_replaceable(path)
     download(client, version.source, path)
@@ -355,7 +355,7 @@ def _pull_export(client: Client, export: Export, stem: Path, blocks: bool, scale
     for path, file in files.items():
         download(client, file, path)
     if scale is not None:
-        from fog_learning.export.scale import bake_scale
+        from fog_learning.serving.export.scale import bake_scale
 
         first = next(iter(files))
         write_whole(first, bake_scale(first.read_bytes(), scale))

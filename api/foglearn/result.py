@@ -96,8 +96,8 @@ def fetch(client: Client, job: str, folder: Path, round_: str = "") -> dict[str,
 
 def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Path) -> dict[str, Any]:
     """As `fetch`. read: digest -> the bytes of a stored file."""
-    from fog_learning.models.card import own_path
-    from fog_learning.models.result_file import check_replaceable
+    from fog_learning.core.model_card import own_path
+    from fog_learning.serving.results.result_file import check_replaceable
 
     job = body.job
     name = f"{job}.{body.round}" if body.round else job
@@ -129,9 +129,9 @@ def _write_own(body: JobResult, read: Callable[[str], memoryview], shared: memor
     """Write the whole model of each node, and remove an older file of a node without one; returns their part of --json."""
     if body.model is None or not body.status.own_models:
         return {}
-    from fog_learning.job.groups import job_of
+    from fog_learning.core.model_card import own_file, own_path
     from fog_learning.job.sections import JobFile
-    from fog_learning.models.card import own_file, own_path
+    from fog_learning.models.groups import job_of
 
     job, groups = msgspec.convert(body.status.spec, JobFile), {slot.slot: slot.model for slot in body.status.slots}
     paths = {model.node: own_path(weights, model.node) for model in body.status.own_models}
@@ -159,7 +159,7 @@ def check_folder(folder: Path) -> None:
 
 def described(content: memoryview, card: ModelCard | None) -> tuple[bytes | memoryview, ...]:
     """The weights with the description of their model; as they are if they hold no tensors (a backend that stands in for torch)."""
-    from fog_learning.models.card import result_metadata
+    from fog_learning.core.model_card import result_metadata
 
     try:
         return tensors.labelled(content, result_metadata(card)) if card is not None else (content,)

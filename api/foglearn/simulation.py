@@ -18,13 +18,13 @@ from fog_common.errors import ConfigError, FogError, Refused, TimedOut
 from fog_common.wire.api.jobs import JobResult, JobStatus
 from fog_common.wire.api.states import ENDED
 from fog_common.wire.api.verbs import FetchResult, ReadJob
-from fog_learning.job.groups import check_fleet, model_sections
-from fog_learning.job.reading import job_from
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import METHODS
 from fog_learning.job.sections import MAX_NODES, JobFile
 from fog_learning.job.weights import with_local_weights
-from fog_learning.methods import METHODS
 from fog_learning.models import is_allowed
-from fog_learning.models.shipped import NOT_SUBMITTED
+from fog_learning.models.groups import check_fleet, model_sections
+from fog_learning.models.user_code import NOT_SUBMITTED
 from fog_sim import costs
 from fog_sim.faults import load_schedule
 from fog_sim.links import fleet
@@ -38,7 +38,7 @@ from foglearn.result import Result
 from foglearn.settings import settings
 
 if TYPE_CHECKING:
-    from fog_learning.backend.base import Backend
+    from fog_learning.core.backend import Backend
 
 CHUNK_BYTES: Final = {"chunk": 256 * 1024, "message": 1 << 31}
 

@@ -22,7 +22,7 @@ from msgspec import Struct
 from fog_common.errors import FogError
 from fog_common.wire.api.states import ENDED, FINISHED
 from fog_common.wire.api.verbs import ReadJob
-from fog_learning.job.reading import load_job
+from fog_learning.core.job_reader import load_job
 from fog_learning.job.sections import job_spec
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from fog_common.wire.api.rows import RowCosts, RowsMoved
+from fog_common.wire.api.row_movement import RowCosts, RowsMoved
 from fog_common.wire.api.verbs import ReadNode, SubmitJob
 from fogctl.show.output import aligned
 from foglearn.client import Client

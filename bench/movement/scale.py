@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import Any, Final
 
-from fog_learning.movement.problem import ErrorCost
+from fog_learning.protocols.offload.movement.problem import ErrorCost
 from fog_sim.experiments.naware_solvers import CLOSE, INTERVALS, alone
 
 BARS: Final[dict[str, tuple[str, float, str]]] = {

@@ -14,9 +14,9 @@ from typing import Any, Final
 from bench.scale.agents import FLEET, JOB, StandInAgent, job_file, stand_ins
 from fog_common.bus.base import BusEvent, Connected, Received
 from fog_common.wire.messages import Desired, Request
+from fog_coordinator.api import verbs
 from fog_coordinator.core import Core
 from fog_coordinator.exchange import Exchange
-from fog_coordinator.reading import verbs
 from fog_coordinator.state.effects import Answer, JournalRecord, Tell
 
 LATENCY_S: Final = 0.01

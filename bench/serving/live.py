@@ -15,7 +15,7 @@ import numpy as np
 
 from bench.serving.clients import http_loop, posted
 from bench.serving.served import IMAGES, IN_FLIGHT, SHAPE, TURN_S, TURNS, Served, memory_mb, reference
-from fog_learning.inference.messages import InferTensor
+from fog_learning.serving.inference.messages import InferTensor
 from foglearn.fleet.local_fleet import LocalFleet
 from foglearn.inference import InferenceClient
 

@@ -19,11 +19,11 @@ from bench.serving.clients import bare_loop
 from fog_common.wire.api.jobs import CARD, ModelCard
 from fog_common.wire.api.verbs import PushModel, ReadPush, SubmitJob
 from fog_common.wire.inputs import Inputs
-from fog_learning.backend.onnx import runtime_session
-from fog_learning.export.source import export_source
+from fog_learning.core.arrays import Arrays
 from fog_learning.models import resolve_model
 from fog_learning.models.drawn import first_weights
-from fog_learning.ops.arrays import Arrays
+from fog_learning.serving.export.source import export_source
+from fog_learning.serving.onnx_backend import runtime_session
 from foglearn.client import Client
 from foglearn.files import upload
 from foglearn.fleet.local_fleet import LocalFleet

@@ -56,9 +56,11 @@ def _old_name(module: str, name: str, successor: ModuleType | None = None) -> An
     """The object that `module.name` stands for. ImportError if it is gone for good, AttributeError if it is unknown."""
     if name.startswith("__"):
         raise _unknown(module, name)
-    from fog_common.aliases import NAMES, Gone, Kept
+    from fog_common.aliases import MODULES, NAMES, Gone, Kept
 
     old = f"{module}.{name}"
+    if old in MODULES:
+        return import_module(old)
     row = NAMES.get(old)
     if row is None:
         if successor is None:
@@ -131,4 +133,5 @@ class _Finder:
         if (found := find_spec(new)) is None:
             return None
         loader: Any = _Loader(new)
-        return ModuleSpec(name, loader, origin=found.origin, is_package=found.submodule_search_locations is not None)
+        is_package = found.submodule_search_locations is not None or any(each.startswith(f"{name}.") for each in MODULES)
+        return ModuleSpec(name, loader, origin=found.origin, is_package=is_package)

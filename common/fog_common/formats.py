@@ -7,7 +7,7 @@ Where each format is marked and converted:
 - checkpoints (key `format`): fog_learning/migrations.py
 - the agent's state files (`format_version`): fog_agent/node/state_files.py, fog_agent/node/assignment_files.py
 - the journal (row `format` of the table `meta`): fog_coordinator/state/migrations.py
-- results (`foglearn_format`): fog_learning/models/result_file.py
+- results (`foglearn_format`): fog_learning/serving/results/result_file.py
 - records of the registry: fog_coordinator/models/records.py
 """
 

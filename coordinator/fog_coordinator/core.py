@@ -2,7 +2,7 @@
 
 Call a handler, then perform what `take()` returns, in order: a `Record` is durable before the `Tell`s behind it leave. Call
 `on_timer(now)` when `next_timer()` is reached. `now`: seconds of one clock that never goes back, also not over restarts; `wall` has the date.
-Requests of people are answered above the core, by fog_coordinator.reading.verbs.
+Requests of people are answered above the core, by fog_coordinator.api.verbs.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ from fog_coordinator.enrolment import Enrolments
 from fog_coordinator.files.holdings import Holdings
 from fog_coordinator.lifecycle import admission, pausing, revoking
 from fog_coordinator.lifecycle.adoption import Adoption
-from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.lifecycle.settling import Settling
 from fog_coordinator.lifecycle.watchdog import BY_USER, Watchdog
 from fog_coordinator.models.projects import project_digests
 from fog_coordinator.models.registrar import Registrar
 from fog_coordinator.models.results import ResultFiles
 from fog_coordinator.serving.ingress import Ingress
-from fog_coordinator.state.aside import readable
 from fog_coordinator.state.audit import Audit
-from fog_coordinator.state.book import Book, Check
 from fog_coordinator.state.callers import Callers
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Answer, Effect, Row, ShareResult, Tables, Tell
 from fog_coordinator.state.invariants import violations
+from fog_coordinator.state.job_table import Check, JobTable
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.operators import Operators
+from fog_coordinator.state.quarantine import readable
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.senders import Senders
@@ -51,7 +51,7 @@ from fog_coordinator.state.storage import Storage
 from fog_coordinator.state.story import Story, workers_of
 from fog_coordinator.state.strangers import Strangers
 from fog_coordinator.state.troubles import with_nodes
-from fog_coordinator.state.wall import WallClock
+from fog_coordinator.state.wall_clock import WallClock
 
 
 class Core:
@@ -87,7 +87,7 @@ class Core:
         read, self.aside = readable(tables or {})
         """aside: what of the journal cannot be read, for a person."""
         self.audit = Audit(body for _, body in read.get("audit", []))
-        self._docket = Docket(nonce, read, rules, self.check, secret, nodes, credentials)
+        self._docket = FleetState(nonce, read, rules, self.check, secret, nodes, credentials)
         self.files = Holdings(files or MemoryFiles(), self._docket.desk.files_of, self._docket.out, credentials)
         if self.aside:  # the rows that cannot be read may claim any file
             self.files.claims.append(self.files.store.names)
@@ -113,7 +113,7 @@ class Core:
         return self._docket.registry
 
     @property
-    def book(self) -> Book:
+    def book(self) -> JobTable:
         return self._docket.book
 
     @property

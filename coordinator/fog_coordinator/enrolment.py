@@ -17,14 +17,14 @@ from fog_common.wire.api.trust import NodeRecord
 from fog_common.wire.api.verbs import EnrolNodes
 from fog_common.wire.clocks import utc
 from fog_common.wire.enrolment import EnrolAnswer, EnrolRefusal, EnrolRequest, Renewal
-from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.state.audit import Audit
 from fog_coordinator.state.broker_users import BrokerGuest
 from fog_coordinator.state.effects import Row, Tables, Tell
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.operators import Operators
 from fog_coordinator.state.tickets import EnrolTicket, decode_ticket
-from fog_coordinator.state.wall import WallClock
+from fog_coordinator.state.wall_clock import WallClock
 
 REMEMBERED_S: Final = 86_400.0
 """Time after its expiry for which a ticket stays, so that a late node hears why it is refused."""
@@ -34,7 +34,7 @@ OFFER_S: Final = 600.0
 
 class Enrolments:
     def __init__(
-        self, docket: Docket, tables: Tables, audit: Audit, operators: Operators, admit: Callable[[float, str, NodeRecord], None], wall: WallClock
+        self, docket: FleetState, tables: Tables, audit: Audit, operators: Operators, admit: Callable[[float, str, NodeRecord], None], wall: WallClock
     ) -> None:
         """admit: as Core.admit."""
         self._docket, self._audit, self._operators, self._admit = docket, audit, operators, admit

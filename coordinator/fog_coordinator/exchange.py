@@ -24,14 +24,14 @@ from fog_common.wire.logs import LogPiece
 from fog_common.wire.messages import Announce, Control, Goodbye, Heartbeat, Presence, Reply, Request
 from fog_common.wire.parts import MAX_MESSAGE_BYTES, ControlCodec, smallest
 from fog_coordinator.accounts.own_models import believed_models
-from fog_coordinator.accounts.ration import Ration
+from fog_coordinator.accounts.rate_limit import RateLimit
+from fog_coordinator.api import verbs
 from fog_coordinator.core import Core
 from fog_coordinator.files.holdings import NOT_NAMED
 from fog_coordinator.files.uploads import FilePeer
-from fog_coordinator.letters import Came, Letters
 from fog_coordinator.lifecycle.revoking import LAST_WORD
 from fog_coordinator.models.results import ResultFiles, result_files
-from fog_coordinator.reading import verbs
+from fog_coordinator.result_intake import Came, ResultIntake
 from fog_coordinator.state import broker_users
 from fog_coordinator.state.effects import Answer, Erase, Tell
 from fog_coordinator.state.effects import Effect as CoreEffect
@@ -92,12 +92,12 @@ class Exchange:
         self._fleet = fleet
         self._publish = publish
         self._codec = ControlCodec(f"coordinator-{boots}")
-        self._ration = Ration(BYTES_AT_ONCE, BYTES_PER_S)
+        self._ration = RateLimit(BYTES_AT_ONCE, BYTES_PER_S)
         self._max_payload = 0
         """Largest payload that the broker announces, in bytes; 0 = unknown."""
         self._file_limit = (0.0, 0)
         """(time until which it holds, `_longest` for frames of files)."""
-        self._letters = Letters(fleet, boots, publish, self._place_of, self._sealer_of)
+        self._letters = ResultIntake(fleet, boots, publish, self._place_of, self._sealer_of)
         self._revoked = Strangers(core.rules.resend_s)
         """Revoked nodes that were told so lately."""
         self._out: list[Effect] = []

@@ -14,8 +14,8 @@ from typing import Final
 from panels import Json, bars, dashboard, heatmap, series, stat, table, variable
 
 from fog_common.telemetry.metrics import TRAINING
-from fog_learning.methods import METHODS
-from fog_learning.methods.base import Headline, Method
+from fog_learning.core.method import Headline, Method
+from fog_learning.core.registry import METHODS
 
 FOLDER: Final = Path(__file__).with_name("dashboards")
 SITE: Final = variable("site", "label_values(fog_node_up, site)", "Site")

@@ -15,12 +15,12 @@ from fog_learning.data import Columns
 from fog_learning.data.arrays import for_torch, holds
 from fog_learning.data.asked import Asked, load_asked, matched
 from fog_learning.data.table_files import table_suffix
-from fog_learning.inference.arrays import tensor_array
 from fog_learning.job.table_format import TableFormat
-from fog_learning.models.loaded import LoadedModel, load
-from fog_learning.models.result_file import Supplied, assumptions
+from fog_learning.serving.inference.arrays import tensor_array
+from fog_learning.serving.results.loaded import LoadedModel, load
+from fog_learning.serving.results.result_file import Supplied, assumptions
 from fogctl.raw_rows import posted_rows, served_form
-from fogctl.rows import WHOLE, anomaly_answers, fitting_rows, posted_request, row_answers, source_files
+from fogctl.request_rows import WHOLE, anomaly_answers, fitting_rows, posted_request, row_answers, source_files
 
 if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]

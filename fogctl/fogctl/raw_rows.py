@@ -16,10 +16,10 @@ from fog_common.wire.inputs import InputColumn
 from fog_common.wire.serving import Signature, TensorSpec
 from fog_learning.data import Columns
 from fog_learning.data.asked import Asked, asked_values, load_asked
+from fog_learning.data.served_columns import column_inputs, served_columns
 from fog_learning.data.tables import texts_of
-from fog_learning.inference.arrays import tensor_array
-from fog_learning.inference.columns import column_inputs, served_columns
-from fog_learning.inference.messages import InferTensors
+from fog_learning.serving.inference.arrays import tensor_array
+from fog_learning.serving.inference.messages import InferTensors
 from foglearn.prediction import input_arrays
 
 if TYPE_CHECKING:

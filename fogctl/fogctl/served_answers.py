@@ -14,13 +14,13 @@ from fog_common.wire.anomalies import ANOMALY, SCORE
 from fog_common.wire.serving import Signature
 from fog_learning.data import Columns
 from fog_learning.data.asked import Asked, matched
-from fog_learning.inference.arrays import tensor_array
-from fog_learning.inference.checks import request_problem
-from fog_learning.inference.columns import column_inputs, inputs_are_columns
-from fog_learning.inference.messages import InferRequest
+from fog_learning.data.served_columns import column_inputs, inputs_are_columns
 from fog_learning.job.table_format import TableFormat
+from fog_learning.serving.inference.arrays import tensor_array
+from fog_learning.serving.inference.checks import request_problem
+from fog_learning.serving.inference.messages import InferRequest
 from fogctl.raw_rows import rows_by_input, served_rows, takes_raw_rows
-from fogctl.rows import WHOLE, anomaly_answers, fitting_rows, posted_request, row_answers, source_files
+from fogctl.request_rows import WHOLE, anomaly_answers, fitting_rows, posted_request, row_answers, source_files
 from foglearn.inference import InferenceClient
 from foglearn.prediction import cast, predict
 

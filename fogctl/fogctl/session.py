@@ -63,7 +63,7 @@ class Session:
 
     def allow_methods(self) -> None:
         """Let this process load the methods that the settings name. ConfigError if settings or methods are wrong."""
-        from fog_learning.methods import METHODS
+        from fog_learning.core.registry import METHODS
 
         METHODS.allow(self.methods())
 

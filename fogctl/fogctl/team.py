@@ -13,6 +13,7 @@ import fog_learning
 from fog_common.errors import ConfigError
 from fog_common.wire.api.slots import OwnModelShown
 from fog_common.wire.text import printable
+from fog_learning.core.registry import plan_of
 from fog_learning.environments.episodes import ActingPolicy, play_episodes
 from fog_learning.environments.film.files import check_format, write_flight
 from fog_learning.environments.film.flight import record_flight
@@ -21,8 +22,7 @@ from fog_learning.environments.opening import open_environment
 from fog_learning.environments.spaces import Spaces
 from fog_learning.environments.uav_settings import UavSettings
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import plan_of
-from fog_learning.reinforcement.plan import TeamPlan
+from fog_learning.methods.marl.plan import TeamPlan
 from fogctl.show.output import aligned
 
 

@@ -12,7 +12,7 @@ from fog_common import deprecation
 from fog_common.errors import ConfigError
 
 if TYPE_CHECKING:
-    from fog_learning.models.loaded import LoadedModel
+    from fog_learning.serving.results.loaded import LoadedModel
 
 deprecation.install()
 
@@ -56,16 +56,16 @@ def load(
             cannot be built here, or has another frozen base than in the job.
         Refused: Its module is not allowed.
     """
-    from fog_learning.models.result_file import Supplied, assumptions, learner_card
+    from fog_learning.serving.results.result_file import Supplied, assumptions, learner_card
 
     supplied = Supplied(str(trained_on), scale, model)
     if (card := learner_card(Path(path), supplied)) is not None:
-        from fog_learning.models.learner_result import load_learner
+        from fog_learning.serving.results.learner import load_learner
 
         if node:
             raise ConfigError(f"{path} is the result of a Learner, which is the same for all nodes; leave out `node`")
         return load_learner(Path(path), card, allow_models, project, datasets or {}, weights or {})
-    from fog_learning.models import loaded
+    from fog_learning.serving.results import loaded
 
     opened = loaded.load(path, node, allow_models, supplied, {name: str(file) for name, file in (weights or {}).items()})
     for text in assumptions(opened.card):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from fog_learning.costs.demands import Demands
+from fog_learning.core.costs.demands import Demands
+from fog_learning.core.registry import METHODS
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import METHODS
 from fog_learning.models import ModelSpec
 
 Needs = Callable[[JobFile, Any, ModelSpec, int, int], tuple[Demands, ...]]

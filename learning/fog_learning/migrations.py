@@ -16,11 +16,12 @@ from msgspec.structs import fields, replace
 
 from fog_common.errors import WireError
 from fog_common.formats import FORMAT
-from fog_common.runtime.closed import saved_rounds
+from fog_common.runtime.checkpoints import Codebook, Record
+from fog_common.runtime.closed_rounds import saved_rounds
 from fog_common.runtime.machine import Command, Finish, Machine, Peer, RoundRecord, Run, Send
-from fog_common.runtime.saves import Codebook, Record
+from fog_learning.core.ledger import Ledger
+from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import resolve_method
 from fog_learning.methods.centralized.center import Center
 from fog_learning.methods.fcddt.trunk import Trunk
 from fog_learning.methods.fog.aggregator import Aggregator
@@ -29,9 +30,8 @@ from fog_learning.methods.fog.trainer import Leaf
 from fog_learning.methods.gossip.messages import Report
 from fog_learning.methods.gossip.observer import Observer
 from fog_learning.methods.gossip.peer import GossipPeer
-from fog_learning.rounds.ledger import Ledger
-from fog_learning.star.server import Server
-from fog_learning.star.trainer import Trainer
+from fog_learning.protocols.star.server import Server
+from fog_learning.protocols.star.trainer import Trainer
 
 
 class _Old(Struct):

@@ -10,7 +10,7 @@ from fog_common.wire import tensors
 from fog_common.wire.serving import Export, Signature, TensorSpec
 from fog_coordinator.models.checks import CheckOutcome
 from fog_coordinator.state.effects import CheckModel
-from fog_learning.models.card import read_card
+from fog_learning.core.model_card import read_card
 
 CHECK_S: Final = 0.5
 """Virtual seconds that a check takes."""
@@ -33,7 +33,7 @@ def run_check(check: CheckModel, store: FileStore) -> CheckOutcome:
 
 
 def _exported(check: CheckModel, store: FileStore, content: bytes) -> CheckOutcome:
-    from fog_learning.export.source import check_claimed, export_source, is_result
+    from fog_learning.serving.export.source import check_claimed, export_source, is_result
 
     if check.claimed is not None:
         return CheckOutcome(check, "sound", check_claimed(check.claimed, store, content, check.card))

@@ -16,9 +16,9 @@ from fog_common.wire.api.shown import shown
 from fog_common.wire.api.verbs import Body, Question
 from fog_common.wire.messages import Reply, Request
 from fog_common.wire.serving import Export, Signature
+from fog_coordinator.api import verbs
 from fog_coordinator.core import Core
 from fog_coordinator.exchange import Accept, Exchange, Store, Turned, Unsent, filters
-from fog_coordinator.reading import verbs
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Answer, CheckModel, Erase, EraseFiles, JournalRecord, Row, ShareResult, Tell
 from fog_coordinator.state.rules import Rules

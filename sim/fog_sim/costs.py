@@ -10,14 +10,14 @@ from typing import Any, Final
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from fog_learning.backend.base import Backend, open_backend
-from fog_learning.costs.demands import TRAIN, value_bytes
-from fog_learning.job.groups import GROUP, job_of
+from fog_learning.core.backend import Backend, open_backend
+from fog_learning.core.costs.demands import TRAIN, value_bytes
+from fog_learning.core.method import Method
+from fog_learning.core.op import Work
+from fog_learning.core.registry import method_of, plan_of, resolve_method
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import method_of, plan_of, resolve_method
-from fog_learning.methods.base import Method
 from fog_learning.models import ModelSpec, resolve_model
-from fog_learning.ops.row import Work
+from fog_learning.models.groups import GROUP, job_of
 
 HOST_FLOPS: Final = 50e9
 """The machine that simulates counts as a cloud node when a Learner's seconds on it become FLOPs."""
@@ -112,7 +112,7 @@ def learner_backend(
     job: JobFile, slots: dict[str, int], roster_size: int, allow_models: tuple[str, ...] = (), weights: Mapping[str, str] | None = None
 ) -> tuple[Backend, Costs]:
     """The job's Learner, whose costs are the times of its trial on this machine. Arguments as of `torch_backend`."""
-    from fog_learning.backend.learner import LearnerBackend
+    from fog_learning.training.backends.learner import LearnerBackend
 
     folder = job.learner.project if job.learner is not UNSET else ""
     project = Path(folder) if folder and isinstance(folder, str) else None
@@ -129,7 +129,7 @@ def standin_backend(job: JobFile, slots: dict[str, int], roster_size: int, **opt
     """Ops on exact integers instead of tensors, for fault schedules. options: of StandinBackend."""
     if method_of(job).serves:
         return open_backend("standin_sessions", job, slots, roster_size), nominal_costs(job, 0)
-    from fog_learning.backend.standin import StandinBackend
+    from fog_sim.standins.integers import StandinBackend
 
     backend = StandinBackend(job, slots, roster_size, **options)
     return backend, nominal_costs(job, backend.size)
@@ -137,6 +137,6 @@ def standin_backend(job: JobFile, slots: dict[str, int], roster_size: int, **opt
 
 def shares_backend(job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, Costs]:
     """Ops on shares of slots instead of tensors, so that the final weights tell the slots in them."""
-    from fog_learning.backend.shares import SharesBackend
+    from fog_sim.standins.shares import SharesBackend
 
     return SharesBackend(job, slots, roster_size), nominal_costs(job, 256)

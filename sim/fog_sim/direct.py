@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from fog_agent.worker.hosting import grouped
 from fog_common.errors import JobFailed
-from fog_common.runtime.gate import MayMove
+from fog_common.runtime.consent_gate import MayMove
 from fog_common.runtime.machine import (
     Blob,
     Cancel,
@@ -41,9 +41,9 @@ from fog_common.runtime.refs import BlobTable, Refs
 from fog_common.runtime.task_log import MemoryLog
 from fog_common.runtime.walk import map_refs, refs_in
 from fog_coordinator.state.troubles import listed
-from fog_learning.backend.base import Backend
+from fog_learning.core.backend import Backend
+from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import resolve_method
 
 OP_S: Final = 0.001
 """Seconds that every op is said to have taken, so that no run depends on this machine's speed."""

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from fog_common.errors import WireError
 from fog_common.files.store import MemoryFiles
-from fog_common.runtime.saves import Record
-from fog_common.runtime.shelf import Shelf, kept
+from fog_common.runtime.checkpoint_index import CheckpointIndex, kept
+from fog_common.runtime.checkpoints import Record
 from fog_common.runtime.task_log import MemoryLog
 from fog_common.wire.held import JobEnd
 from fog_common.wire.messages import DesiredJob
@@ -70,8 +70,8 @@ class JobDisk:
     def read(self, digest: str) -> memoryview | None:
         return self.blobs.get(digest)
 
-    def load(self) -> Shelf:
-        shelf = Shelf()
+    def load(self) -> CheckpointIndex:
+        shelf = CheckpointIndex()
         for record, replica in self.records:
             shelf.add(record, replica)
         return shelf

@@ -8,8 +8,8 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from fog_common.errors import OpError
-from fog_learning.backend.base import OpResult
-from fog_learning.backend.torch import TorchBackend
+from fog_learning.core.backend import OpResult
+from fog_learning.training.backends.torch import TorchBackend
 
 MEASURED_BYTES: Final = 1 << 28
 """Limit of the kept values whose error was measured: a root that goes on from its Save measures again."""

@@ -11,7 +11,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fog_common.errors import ConfigError, JobFailed
-from fog_common.runtime.gate import MayMove
+from fog_common.runtime.consent_gate import MayMove
 from fog_common.runtime.machine import Blob, Failed, Finish, Peer, Ref, RoundRecord, Run
 from fog_common.runtime.task_log import TaskLog
 from fog_common.wire.api.states import ENDED, RUNNING
@@ -21,9 +21,9 @@ from fog_common.wire.own_models import OwnLack
 from fog_common.wire.serving import StoredFile
 from fog_coordinator.models.results import ResultFiles
 from fog_coordinator.state.jobs import Job
-from fog_learning.backend.base import Backend
+from fog_learning.core.backend import Backend
+from fog_learning.core.registry import method_of, own_terms
 from fog_learning.job.sections import Budgets, JobFile, job_spec
-from fog_learning.methods import method_of, own_terms
 from fog_sim.costs import OpenBackend, torch_backend
 from fog_sim.direct import DirectTasks
 from fog_sim.links import PRESETS

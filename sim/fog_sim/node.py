@@ -26,7 +26,7 @@ from fog_common.telemetry.speed import Speed, speed_facts
 from fog_common.wire.data_stats import StatsAnswer
 from fog_common.wire.logs import LogPiece
 from fog_common.wire.messages import Placement, Profile, WorkerState
-from fog_learning.inference.messages import InferReply, InferRequest
+from fog_learning.serving.inference.messages import InferReply, InferRequest
 from fog_sim.disk import SimDisk
 from fog_sim.faults import KEEPALIVE_S
 from fog_sim.kernel import Wakeup

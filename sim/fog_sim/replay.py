@@ -7,12 +7,12 @@ from typing import Any
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Handle, Ref
-from fog_learning.backend.base import Backend
-from fog_learning.buffered.messages import Base, TurnUpdate
-from fog_learning.buffered.stepping import SlotUpdate, advance
+from fog_learning.core.backend import Backend
+from fog_learning.core.registry import plan_of
+from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import plan_of
-from fog_learning.star.settings import StarSettings
+from fog_learning.protocols.buffered.messages import Base, TurnUpdate
+from fog_learning.protocols.buffered.stepping import SlotUpdate, advance
 
 
 def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[int]]]) -> Any:

@@ -14,25 +14,25 @@ from fog_agent.worker.core import WorkerCore
 from fog_agent.worker.effects import Connect, Note, Prepare, Reslot, Subscribe, Trace, Unsubscribe
 from fog_agent.worker.frames import State, WorkerSetup
 from fog_agent.worker.hosting import Prepared
-from fog_agent.worker.keeping import keep
+from fog_agent.worker.personalised_model import keep
 from fog_agent.worker.tickets import Tickets
 from fog_common.bus.base import BrokerConfig, BusEvent
 from fog_common.energy.hardware import Board
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, OpError
 from fog_common.identity.roles import Keys
-from fog_common.runtime.collecting import KEEP
+from fog_common.runtime.checkpoints import Record
 from fog_common.runtime.effects import Compute, Persist, Withdraw
+from fog_common.runtime.personalised_models import KEEP
 from fog_common.runtime.requests import Respond
-from fog_common.runtime.saves import Record
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire.messages import DesiredJob, Profile, WorkerState
 from fog_coordinator.placement.simple import data_task
-from fog_learning.backend.base import Backend
-from fog_learning.inference.messages import InferReply, InferRequest
+from fog_learning.core.backend import Backend
+from fog_learning.core.op_table import GRANT
+from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import method_of
-from fog_learning.rounds.granting import GRANT
+from fog_learning.serving.inference.messages import InferReply, InferRequest
 from fog_sim.costs import Costs
 from fog_sim.disk import SimDisk
 from fog_sim.kernel import Kernel, Wakeup

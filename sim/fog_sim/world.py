@@ -16,15 +16,15 @@ from fog_agent.supervisor import AgentLimits
 from fog_common.errors import ConfigError, TimedOut
 from fog_common.identity.roles import HolderKind, Keys
 from fog_common.ids import CLOUD_SITE, COORDINATOR
-from fog_common.runtime.saves import Record
+from fog_common.runtime.checkpoints import Record
 from fog_common.wire.api.shown import shown
 from fog_common.wire.api.states import ENDED
 from fog_common.wire.api.verbs import ListJobs, ReadJob
 from fog_common.wire.messages import DesiredJob, Profile
-from fog_coordinator.reading.status import shown_state
+from fog_coordinator.api.status import shown_state
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.rules import Rules
-from fog_learning.job.reading import job_from
+from fog_learning.core.job_reader import job_from
 from fog_sim.cell import Cell
 from fog_sim.coordinator import SimCoordinator
 from fog_sim.costs import OpenBackend

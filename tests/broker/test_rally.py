@@ -7,8 +7,8 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 
-from fog_agent.worker.rally import MESSAGES, message_seconds
-from fog_agent.worker.store import save_seconds
+from fog_agent.worker.checkpoint_store import save_seconds
+from fog_agent.worker.message_cost import MESSAGES, message_seconds
 from fog_common.bus.base import BrokerConfig
 from fog_common.bus.mqtt import MqttBus
 from fog_common.wire import topics

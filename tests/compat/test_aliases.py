@@ -146,7 +146,7 @@ def test_old_radios_keep_their_joules_per_byte() -> None:
 
 @quietly
 def test_the_old_table_of_needs_gives_demands() -> None:
-    from fog_learning.methods import plan_of
+    from fog_learning.core.registry import plan_of
     from fog_learning.models import resolve_model
 
     needs = resolved("fog_learning.methods.needs.NEEDS")

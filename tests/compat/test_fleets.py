@@ -19,13 +19,13 @@ from e2e.conftest import PATIENCE_S, Fleet
 from fog_agent.node import probes
 from fog_agent.node.state import StateDir
 from fog_agent.worker.hosting import current, program_of
-from fog_common.runtime.closed import ClosedRounds
-from fog_common.runtime.saves import Codebook
+from fog_common.runtime.checkpoints import Codebook
+from fog_common.runtime.closed_rounds import ClosedRounds
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.wire.api.shown import shown
-from fog_coordinator.state.aside import READERS
-from fog_learning.job.reading import job_from
-from fog_learning.methods import METHODS
+from fog_coordinator.state.quarantine import READERS
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import METHODS
 from fogctl import app
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.following import until_answering, whole_status

@@ -22,12 +22,12 @@ from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
 from fog_common.formats import FORMAT, FormatError
 from fog_common.wire.api.models import ModelVersion
+from fog_coordinator.api import models
 from fog_coordinator.core import Core
 from fog_coordinator.models.registry import MOST_REMOVED
-from fog_coordinator.reading import models
 from fog_coordinator.shell.journal import Journal
 from fog_coordinator.state.effects import EraseFiles, JournalRecord, Row
-from fog_learning.export.source import export_source
+from fog_learning.serving.export.source import export_source
 
 HERE = Path(__file__).parent
 YEAR_S = 3e7

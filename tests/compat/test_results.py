@@ -25,17 +25,18 @@ from fog_common.formats import FORMAT, FormatError
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import JobResult
 from fog_common.wire.messages import Request
+from fog_coordinator.api import verbs
 from fog_coordinator.core import Core
-from fog_coordinator.reading import verbs
 from fog_coordinator.shell.journal import Journal
 from fog_coordinator.shell.results import Results
 from fog_coordinator.state.effects import Answer
-from fog_learning.backend.stored import load_weights
+from fog_learning.core import model_card_v1
 from fog_learning.data.base import stratified_split
 from fog_learning.data.version1 import measured_inputs
-from fog_learning.export.source import export_source
-from fog_learning.models import resolve_model, version1
-from fog_learning.models.loaded import LoadedModel
+from fog_learning.models import resolve_model
+from fog_learning.serving.export.source import export_source
+from fog_learning.serving.results.loaded import LoadedModel
+from fog_learning.training.backends.base_weights import load_weights
 from fogctl.app import run
 from foglearn.result import write_result
 
@@ -130,7 +131,7 @@ def test_a_custom_model_is_named_by_the_user(tmp_path: Path, monkeypatch: pytest
     ],
 )
 def test_each_model_of_version_1_is_known_by_its_tensors(model: dict[str, Any]):
-    card = version1.weights_card("j", resolve_model(model, (3, 32, 32), 6).parameter_shapes())
+    card = model_card_v1.weights_card("j", resolve_model(model, (3, 32, 32), 6).parameter_shapes())
     assert card is not None
     assert (card.model, card.outputs) == (model, 6)
 

@@ -19,7 +19,7 @@ import pytest
 import torch
 
 from fog_common.program.ports import free_port
-from fog_learning.ops.values import Weights, encode
+from fog_learning.core.torch_weights import Weights, encode
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from support.broker import needs

@@ -10,7 +10,7 @@ import pytest
 
 from fog_common.wire.api.states import FAILED, FINISHED
 from fog_common.wire.api.verbs import ReadJob
-from fog_learning.ops.arrays import Arrays
+from fog_learning.core.arrays import Arrays
 from fogctl.app import run
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from foglearn.result import fetch

@@ -11,7 +11,7 @@ import pytest
 
 from e2e.conftest import Fleet
 from fog_common.wire.api.shown import shown
-from fog_sim.campaign.books import unlike_one_process
+from fog_sim.campaign.oracles import unlike_one_process
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE
 from foglearn.following import whole_status

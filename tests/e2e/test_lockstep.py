@@ -40,11 +40,11 @@ from fog_common.runtime.machine import (
     Send,
     Started,
 )
-from fog_learning.backend.base import OpResult
+from fog_learning.core.backend import OpResult
+from fog_learning.core.ledger import Ledger
+from fog_learning.core.method import Headline, Method, Role
+from fog_learning.core.op import Op
 from fog_learning.job.sections import Evaluation, JobFile
-from fog_learning.methods.base import Headline, Method, Role
-from fog_learning.ops.row import Op
-from fog_learning.rounds.ledger import Ledger
 from support.extension import offer
 from support.few import few
 
@@ -194,7 +194,7 @@ def rounds(job: JobFile, plan: Struct) -> int:
 def turn(backend: Any, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
     import torch
 
-    from fog_learning.ops.values import Weights
+    from fog_learning.core.torch_weights import Weights
 
     value = turned(int(inputs["value"]["x"]) if "value" in inputs else 0, int(numbers["by"]))
     return {"value": Weights({"x": torch.as_tensor(value, dtype=torch.float64)})}, {"value": float(value)}
@@ -245,7 +245,7 @@ ASK_S: Final = 0.05
 
 @pytest.fixture
 def allowed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    from fog_learning.methods import METHODS
+    from fog_learning.core.registry import METHODS
 
     offer(tmp_path / "site", monkeypatch, "turns", Path(__file__), "TURNS")
     with METHODS.allowed(["turns"]):
@@ -255,7 +255,7 @@ def allowed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.mark.usefixtures("allowed")
 @pytest.mark.parametrize("seed", few(range(12), 1, 1))
 def test_simulated_tasks_go_back_together_and_end_as_if_nothing_had_happened(seed: int):
-    from fog_common.runtime.saves import Record
+    from fog_common.runtime.checkpoints import Record
     from fog_sim.costs import torch_backend
     from fog_sim.faults import Fault, Schedule
     from fog_sim.links import PRESETS
@@ -296,7 +296,7 @@ def test_simulated_tasks_go_back_together_and_end_as_if_nothing_had_happened(see
 @pytest.mark.usefixtures("allowed")
 @pytest.mark.parametrize("seed", few(range(200), 10, 40))
 def test_in_any_order_of_events_and_crashes_the_values_are_those_of_an_undisturbed_run(seed: int):
-    from fog_learning.job.reading import job_from
+    from fog_learning.core.job_reader import job_from
     from support.schedules import Faults, Schedule
 
     def turn(task: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> tuple[dict[str, Any], dict[str, float]]:

@@ -38,11 +38,11 @@ from fog_common.runtime.machine import (
     Started,
     Waiting,
 )
-from fog_learning.backend.base import OpResult
+from fog_learning.core.backend import OpResult
+from fog_learning.core.ledger import Ledger
+from fog_learning.core.method import Headline, Method, Role
+from fog_learning.core.op import Op
 from fog_learning.job.sections import Evaluation, JobFile
-from fog_learning.methods.base import Headline, Method, Role
-from fog_learning.ops.row import Op
-from fog_learning.rounds.ledger import Ledger
 from support.extension import offer
 
 PARTS: Final = 2
@@ -152,7 +152,7 @@ def part_of(number: int, part: int, length: int) -> float:
 def _scalar(value: float) -> Any:
     import torch
 
-    from fog_learning.ops.values import Weights
+    from fog_learning.core.torch_weights import Weights
 
     return Weights({"x": torch.as_tensor(value, dtype=torch.float64)})
 

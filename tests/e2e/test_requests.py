@@ -14,7 +14,7 @@ from bench.attacks.fleet import MEMBER, GuardedFleet
 
 from fog_agent.http.request import JSON_LENGTH
 from fog_common.wire.api.verbs import ReadJob
-from fog_learning.inference.messages import InferTensor
+from fog_learning.serving.inference.messages import InferTensor
 from fogctl import app
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.following import poll

@@ -14,7 +14,7 @@ import pytest
 import torch
 
 import fog_learning
-from fog_learning.ops.values import decode
+from fog_learning.core.torch_weights import decode
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from support.commands import Commands
 from support.paths import ROOT

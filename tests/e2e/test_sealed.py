@@ -15,8 +15,8 @@ from fog_common.bus.mqtt import MqttBus
 from fog_common.files.folder import FileFolder
 from fog_common.wire import topics
 from fog_common.wire.api.verbs import FetchResult, PushModel, ReadPush
-from fog_learning.export.source import export_source
-from fog_learning.export.trial import TrialSession
+from fog_learning.serving.export.source import export_source
+from fog_learning.serving.export.trial import TrialSession
 from foglearn.client import Client
 from foglearn.files import upload
 from foglearn.fleet.broker import find_mosquitto

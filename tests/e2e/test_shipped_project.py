@@ -12,7 +12,7 @@ import pytest
 from e2e.conftest import Fleet
 from fog_common.files.store import stored_file
 from fog_common.wire.api.verbs import PushWeights, SubmitJob
-from fog_learning.ops.arrays import Arrays
+from fog_learning.core.arrays import Arrays
 from fogctl.jobfile import read_spec
 from foglearn.files import upload
 from foglearn.projects import ship

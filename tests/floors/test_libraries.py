@@ -16,8 +16,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fog_learning.movement import planning, solvers
-from fog_learning.movement.problem import movement_problem
+from fog_learning.protocols.offload.movement import planning, solvers
+from fog_learning.protocols.offload.movement.problem import movement_problem
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.tls_fleet import TlsFleet
 from support.broker import needs

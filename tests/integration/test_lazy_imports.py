@@ -52,14 +52,14 @@ def test_a_process_imports_only_what_it_uses():
     """torch.optim's first use and the meta device each import hundreds of modules: more than a second and 35 MB or more per worker."""
     code = """
 import sys
-from fog_learning.backend.base import open_backend
+from fog_learning.core.backend import open_backend
 from fog_learning.job.sections import JobFile
 
 def loaded(*names):
     print(*(name for name in names if name in sys.modules), sep=",")
 
 def opened(name, **more):
-    loaded("torch", "numpy", "fog_learning.backend.standin", "fog_learning.backend.shares")
+    loaded("torch", "numpy", "fog_sim.standins.integers", "fog_sim.standins.shares")
     return open_backend(name, JobFile("j", {"name": "fedavg"}, {"name": "cnn"}), {"t": 0}, 4, **more)
 
 opened("standin")
@@ -74,7 +74,7 @@ backend.run("evaluate", "s", backend.run("mean", "s", {"sum": total}, {})[0], {}
 loaded("sympy", "torch._dynamo", "sklearn", "scipy", "pandas")
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    standin, shares = "fog_learning.backend.standin", "fog_learning.backend.shares"
+    standin, shares = "fog_sim.standins.integers", "fog_sim.standins.shares"
     assert done.stdout.splitlines() == ["", standin, f"{standin},{shares}", "torch,numpy", ""], done.stderr
     assert done.stderr == ""
 
@@ -90,8 +90,8 @@ def test_the_worker_needs_neither_torch_nor_onnx_and_turns_the_runtimes_telemetr
 
 def test_tables_import_neither_numpy_nor_torch():
     code = (
-        "import sys, fog_learning.tables, fog_learning.models, fog_learning.data, fog_learning.data.partition, fog_learning.ops\n"
-        "import fog_learning.backend.standin\n"
+        "import sys, fog_learning.data.table_reader, fog_learning.models, fog_learning.data, fog_learning.data.partition, fog_learning.ops\n"
+        "import fog_sim.standins.integers\n"
         "fog_learning.models.resolve_model({'name': 'vgg16'}, (3, 32, 32), 10)\n"
         "print(*(m for m in ('numpy', 'torch', 'sklearn', 'PIL', 'pyarrow', 'python_calamine') if m in sys.modules))"
     )
@@ -102,8 +102,8 @@ def test_tables_import_neither_numpy_nor_torch():
 def test_solvers_are_loaded_when_a_problem_needs_one() -> None:
     program = (
         "import sys\n"
-        "from fog_learning.movement.planning import cheapest_plan\n"
-        "from fog_learning.movement.problem import movement_problem\n"
+        "from fog_learning.protocols.offload.movement.planning import cheapest_plan\n"
+        "from fog_learning.protocols.offload.movement.problem import movement_problem\n"
         "heavy = lambda: [name for name in ('torch', 'scipy', 'ortools') if name in sys.modules]\n"
         "cheapest_plan(movement_problem([[3]], compute_cost=1, error_cost=2))\n"
         "before = heavy()\n"

@@ -19,9 +19,9 @@ from fog_agent.process.workers import children
 from fog_common.errors import ConfigError
 from fog_common.wire.api.verbs import ReadJob
 from fog_common.wire.serving import ProviderState
-from fog_learning.backend.onnx import OnnxBackend
-from fog_learning.job.reading import job_from
-from fog_learning.providers.comparison import TOLERANCE
+from fog_learning.core.job_reader import job_from
+from fog_learning.serving.onnx_backend import OnnxBackend
+from fog_learning.serving.providers.comparison import TOLERANCE
 from fogctl import app
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.following import poll
@@ -33,7 +33,7 @@ from support.serving import serve_live, serving_job
 
 
 def in_a_process(code: str) -> str:
-    head = "from fog_learning.providers import child, sessions\nfrom fog_learning.providers.survey import SQUARE\n"
+    head = "from fog_learning.serving.providers import child, sessions\nfrom fog_learning.serving.providers.survey import SQUARE\n"
     return subprocess.check_output([sys.executable, "-c", head + code], text=True)
 
 

@@ -7,10 +7,10 @@ from typing import Any, Final
 import torch
 from msgspec.structs import replace
 
-from fog_learning.backend.torch import TorchBackend
+from fog_learning.core.torch_weights import Weights, as_arrays
 from fog_learning.job.sections import Data, JobFile, Partition, Privacy, Train
-from fog_learning.ops.average import on_grid
-from fog_learning.ops.values import Weights, as_arrays
+from fog_learning.strategies.fedavg import on_grid
+from fog_learning.training.backends.torch import TorchBackend
 
 JOB: Final = JobFile(
     name="digits",

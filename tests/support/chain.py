@@ -13,10 +13,10 @@ from fog_common.runtime.machine import Delivered, Event, Handle, Machine, Peer, 
 from fog_common.runtime.requests import Deployed, Requested, Respond
 from fog_common.wire.serving import Deployment, Export, Release
 from fog_common.wire.split import Hop, NodeSplit, SegmentChain
-from fog_learning.backend.base import open_backend
-from fog_learning.inference.messages import InferAnswer, InferRequest, InferTensor
-from fog_learning.job.reading import job_from
-from fog_learning.methods import resolve_method
+from fog_learning.core.backend import open_backend
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import resolve_method
+from fog_learning.serving.inference.messages import InferAnswer, InferRequest, InferTensor
 from fog_sim.campaign.blocks import INPUT, StandinBlocks
 from support.serving import serving_job
 

@@ -11,16 +11,16 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_common.runtime.lean import copy_of
-from fog_learning.backend.arrays import run_plain
+from fog_common.runtime.delta_replicas import copy_of
 from fog_learning.compression.descriptor import OPS
-from fog_learning.job.reading import job_from
+from fog_learning.compression.ops import decoded
+from fog_learning.compression.vectors import VectorForm
+from fog_learning.core.array_backend import run_plain
+from fog_learning.core.arrays import Array, Arrays
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.op import Op
+from fog_learning.core.op_table import rows
 from fog_learning.job.sections import JobFile
-from fog_learning.ops import rows
-from fog_learning.ops.arrays import Array, Arrays
-from fog_learning.ops.coded import VectorForm
-from fog_learning.ops.compress import decoded
-from fog_learning.ops.row import Op
 from support.schedules import Schedule, Seat
 
 Value = dict[str, Any]

@@ -15,7 +15,7 @@ from fog_common.identity.authority import Authority
 from fog_common.wire.api.data_stats import DataStats, RelayedStats
 from fog_common.wire.api.verbs import ListNodes, ReadDataStats
 from fog_common.wire.data_stats import StatsAnswer, StatsOrder, StatsQuery
-from fog_learning.stats.answer import answer
+from fog_learning.data.stats.answer import answer
 from foglearn.data_stats import data_stats
 from foglearn.signer import Signer
 from support.identities import keyring

@@ -13,7 +13,7 @@ from support.extension import offer
 TOY = """
 from msgspec import Struct
 from fog_common.runtime.machine import Machine
-from fog_learning.methods.base import Headline, Method, Role
+from fog_learning.core.method import Headline, Method, Role
 
 class Plan(Struct, frozen=True, forbid_unknown_fields=True):
     turns: int = 3

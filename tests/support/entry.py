@@ -12,16 +12,16 @@ from fog_agent.worker.effects import Note, PublishReply, Trace
 from fog_agent.worker.frames import State, WorkerSetup
 from fog_common.bus.base import BrokerConfig, Connected
 from fog_common.files.store import MemoryFiles
+from fog_common.runtime.checkpoint_index import CheckpointIndex
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.machine import Peer
 from fog_common.runtime.refs import NoDisk
 from fog_common.runtime.requests import Respond
-from fog_common.runtime.shelf import Shelf
 from fog_common.wire.messages import DesiredJob, Placement
 from fog_common.wire.serving import Deployment, Export, Release, ServingState, Signature, TensorSpec
-from fog_learning.backend.base import open_backend
-from fog_learning.inference.messages import InferRequest, InferTensor
-from fog_learning.job.reading import job_from
+from fog_learning.core.backend import open_backend
+from fog_learning.core.job_reader import job_from
+from fog_learning.serving.inference.messages import InferRequest, InferTensor
 
 SIGNATURE: Final = Signature((TensorSpec("x", "FP32", (-1, 3)),), (TensorSpec("y", "FP32", (-1, 3)),), classes=("a", "b", "c"))
 PEER: Final = Peer("entry-pi-1", "entry", 0, "pi-1", "home", "edge", incarnation=1, since=1)
@@ -49,7 +49,7 @@ class HandWorker:
         self.backend = open_backend(backend, self.job, {}, 1)
         self.core = WorkerCore(WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), "", "digits", 1), 0.0)
         self.core.on_assign(0.0, desired(None, **plan))
-        self.core.on_prepared(0.0, hosting.Prepared(self.job, self.backend, NoDisk(), Shelf()))
+        self.core.on_prepared(0.0, hosting.Prepared(self.job, self.backend, NoDisk(), CheckpointIndex()))
         self.core.on_bus(0.0, Connected())
         assert self.core.host is not None, self.core.problems
         self.host = self.core.host

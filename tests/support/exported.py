@@ -8,12 +8,12 @@ import msgspec
 
 from fog_common.wire.api.jobs import CARD, ModelCard
 from fog_common.wire.inputs import Inputs
-from fog_learning.export.files import ExportFiles
-from fog_learning.export.source import export_source
-from fog_learning.export.trial import TrialSession
+from fog_learning.core.arrays import Arrays
 from fog_learning.models import resolve_model
 from fog_learning.models.drawn import first_weights
-from fog_learning.ops.arrays import Arrays
+from fog_learning.serving.export.files import ExportFiles
+from fog_learning.serving.export.source import export_source
+from fog_learning.serving.export.trial import TrialSession
 
 
 def with_card(weights: dict[str, Any], card: ModelCard) -> bytes:

@@ -10,7 +10,7 @@ import pytest
 
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.verbs import ReadModel
-from fog_learning.export.files import ExportFiles
+from fog_learning.serving.export.files import ExportFiles
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation

@@ -17,8 +17,8 @@ from fog_common.runtime.machine import (
     Run,
     Save,
 )
-from fog_learning.backend.shares_ops import OPS, SLOTS, examples, gain, shares
 from fog_learning.job.sections import JobFile, Stragglers, Train
+from fog_sim.standins.shares_ops import OPS, SLOTS, examples, gain, shares
 from support.schedules import Faults, Schedule, Seat
 from support.trees import star
 

@@ -7,7 +7,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from fog_common.runtime.gate import MayMove
+from fog_common.runtime.checkpoints import Codebook, Program, Record
+from fog_common.runtime.consent_gate import MayMove
 from fog_common.runtime.machine import (
     Blob,
     Cast,
@@ -35,12 +36,11 @@ from fog_common.runtime.machine import (
     WakeAt,
     Woke,
 )
-from fog_common.runtime.saves import Codebook, Program, Record
 from fog_common.runtime.walk import map_refs, refs_in
 from fog_common.wire.consent import Sharer
-from fog_learning.backend.base import Backend
+from fog_learning.core.backend import Backend
+from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import resolve_method
 
 
 class Inline:

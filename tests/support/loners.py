@@ -28,11 +28,11 @@ from fog_common.runtime.machine import (
     Send,
     Started,
 )
+from fog_learning.core.ledger import Ledger
+from fog_learning.core.method import Method, OwnKind, Role, ledger_of
+from fog_learning.core.op_table import rows
+from fog_learning.core.registry import METHODS
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import METHODS
-from fog_learning.methods.base import Method, OwnKind, Role, ledger_of
-from fog_learning.ops import rows
-from fog_learning.rounds.ledger import Ledger
 from support.extension import offer
 
 STEPS = 3

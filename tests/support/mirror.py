@@ -11,13 +11,13 @@ from http.client import HTTPConnection, HTTPResponse
 from typing import Any
 from urllib.parse import urlsplit
 
-from fog_agent.http.app import InferenceApp
 from fog_agent.http.config import HttpConfig
+from fog_agent.http.routes import InferenceApp
 from fog_agent.http.server import HttpServer
 from fog_common.runtime.requests import Offering
 from fog_common.wire.serving import Signature, TensorSpec
-from fog_learning.inference.checks import request_problem
-from fog_learning.inference.messages import InferAnswer, InferRefusal, InferReply, InferRequest
+from fog_learning.serving.inference.checks import request_problem
+from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferReply, InferRequest
 
 X = TensorSpec("x", "FP32", (-1, 2))
 SIGNATURE = Signature((X,), (X,), classes=("cat", "bär"))

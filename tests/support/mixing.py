@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from fog_learning.clusters.graphs import Weights
+from fog_learning.protocols.tree.graphs import Weights
 
 
 def error_bound(eigenvalue: float, turns: int, spread: float, share: float = 1.0) -> float:

@@ -7,7 +7,7 @@ import itertools
 import numpy as np
 from scipy.optimize import linprog
 
-from fog_learning.movement.problem import ErrorCost, MovementPlan, MovementProblem, movement_problem
+from fog_learning.protocols.offload.movement.problem import ErrorCost, MovementPlan, MovementProblem, movement_problem
 
 
 def random_problem(seed: int, error: ErrorCost, limits: bool = True) -> MovementProblem:

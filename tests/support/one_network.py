@@ -10,11 +10,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from fog_learning.backend.torch import TorchBackend
 from fog_learning.job.sections import Data, Evaluation, JobFile, Train
 from fog_learning.job.views import View
 from fog_learning.models.build import build
 from fog_learning.models.spec import ModelSpec
+from fog_learning.training.backends.torch import TorchBackend
 from support.uncut import FLOAT32_RATES, MODELS, OPTIMIZERS, STEPS
 
 TRANSFORMS = ("none", "gaussian_blur", "horizontal_flip", "vertical_flip", "random_erasure", "random_crop")

@@ -14,12 +14,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import elu, mse_loss
 
-from fog_learning.backend.base import OpResult
+from fog_learning.core.arrays import Arrays
+from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile, job_spec
-from fog_learning.ops.arrays import Arrays
-from fog_learning.reinforcement.mixing import first_mixer
-from fog_learning.reinforcement.plan import team_plan
-from fog_learning.reinforcement.replay import drawn
+from fog_learning.methods.marl.ops.mixing import first_mixer
+from fog_learning.methods.marl.ops.replay import drawn
+from fog_learning.methods.marl.plan import team_plan
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation

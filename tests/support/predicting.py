@@ -12,9 +12,9 @@ import torch
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD, ModelCard
 from fog_common.wire.inputs import Inputs
+from fog_learning.core.torch_weights import Weights, encode
 from fog_learning.models import resolve_model
 from fog_learning.models.build import build
-from fog_learning.ops.values import Weights, encode
 from support.cli import data_of, error_of, run
 
 WARM = Inputs((2,), (1e8, 0.0), (1.0, 1.0), features=("at", "noise"), classes=("cold", "warm"))

@@ -10,10 +10,10 @@ import numpy as np
 from fog_common.files.store import MemoryFiles
 from fog_common.wire.inputs import Scale
 from fog_common.wire.serving import EarlyExit, Release
-from fog_learning.backend.sessions import SessionBackend
-from fog_learning.export.files import model_files
-from fog_learning.export.precision import with_float16, with_int8
-from fog_learning.export.result import result_model
+from fog_learning.serving.export.files import model_files
+from fog_learning.serving.export.precision import with_float16, with_int8
+from fog_learning.serving.export.result import result_model
+from fog_learning.serving.session_backend import SessionBackend
 from support.exported import small_result
 
 SHAPE: Final = (1, 8, 8)

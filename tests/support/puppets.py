@@ -8,13 +8,13 @@ from typing import Any, ClassVar
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from fog_common.runtime.checkpoint_index import CheckpointIndex
+from fog_common.runtime.checkpoints import Codebook, Program
+from fog_common.runtime.consent_gate import RowGate
 from fog_common.runtime.effects import Compute, Listen, Persist, Raised
-from fog_common.runtime.gate import RowGate
 from fog_common.runtime.host import Host
 from fog_common.runtime.machine import Command, Event, Machine, PassedRows, Peer, Ref, RowMessage
 from fog_common.runtime.refs import BlobTable, Refs
-from fog_common.runtime.saves import Codebook, Program
-from fog_common.runtime.shelf import Shelf
 from fog_common.transfer.endpoint import Address, Arrived, Content, Endpoint, LetterRefused, PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.messages import DesiredJob, Placement
@@ -131,7 +131,7 @@ class Puppets:
         self.hosts: dict[str, Host] = {}
         self.lockstep, self.gates = lockstep, gates
         self.disks = {node: JobDisk({}, []) for node in nodes}
-        self.shelves: dict[str, Shelf] = {}
+        self.shelves: dict[str, CheckpointIndex] = {}
         self.persists: list[tuple[str, Persist]] = []
         self.computes: list[tuple[str, Compute]] = []
         self.seen: list[str] = []

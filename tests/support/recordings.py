@@ -12,16 +12,16 @@ import numpy as np
 
 from compat.record_fleets import FLEETS, NODES, write_table
 from fog_agent.node.state import StateDir
-from fog_agent.worker.store import JobStore
+from fog_agent.worker.checkpoint_store import CheckpointStore
 from fog_common.files.folder import FileFolder
 from fog_common.files.store import FileStore
-from fog_common.runtime import saves
+from fog_common.runtime import checkpoints
 from fog_common.runtime.machine import Blob
 from fog_common.wire import tensors
 from fog_coordinator.shell.journal import Journal
 from fog_coordinator.state.effects import Tables
 from fog_coordinator.state.jobs import Job, decode_job
-from fog_learning.backend.torch import TorchBackend
+from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import torch_backend
 from fog_sim.links import fleet
 from fog_sim.shape import NodePlace
@@ -45,7 +45,7 @@ class Recording:
         write_table(folder / "data")
         self.said = json.loads((folder / "ended.json").read_text())
         """The status of `ended`, as the coordinator of that commit gave it."""
-        self.checkpoints = {path: saves.read(path.read_bytes(), str(path)) for path in self.checkpoint_files()}
+        self.checkpoints = {path: checkpoints.read(path.read_bytes(), str(path)) for path in self.checkpoint_files()}
 
     def checkpoint_files(self) -> list[Path]:
         return sorted(path for path in self.folder.glob(f"*/jobs/{KILLED}/saves/*/*") if path.suffix in (".save", ".replica"))
@@ -78,7 +78,7 @@ class Recording:
         for name, node in world.nodes.items():
             with closing(StateDir(self.folder / name)) as state:
                 node.disk.incarnations, node.disk.submitted = state.incarnations(), state.submitted
-            store = JobStore(self.folder / name, KILLED)
+            store = CheckpointStore(self.folder / name, KILLED)
             shelf = store.load()
             for task in sorted({*shelf.own(), *dict(shelf.replicas())}):
                 for label in shelf.labels(task):

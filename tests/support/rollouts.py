@@ -9,7 +9,7 @@ from fog_common.files.store import stored_file
 from fog_common.wire.api.rollouts import SETTLED, RolloutStatus
 from fog_common.wire.api.verbs import ReadRollout
 from fog_coordinator.core import Core
-from fog_learning.inference.messages import InferAnswer, InferReply
+from fog_learning.serving.inference.messages import InferAnswer, InferReply
 from support.serving import REQUEST, ServingWorld
 
 NODES = ("node-1", "node-2", "node-3")

@@ -18,6 +18,8 @@ from typing import Any
 import msgspec
 
 from fog_common.errors import OpError
+from fog_common.runtime.checkpoint_index import kept
+from fog_common.runtime.checkpoints import Codebook, Program
 from fog_common.runtime.machine import (
     Blob,
     Cancel,
@@ -44,12 +46,10 @@ from fog_common.runtime.machine import (
     WakeAt,
     Woke,
 )
-from fog_common.runtime.saves import Codebook, Program
-from fog_common.runtime.shelf import kept
 from fog_common.runtime.walk import map_refs, refs_in
 from fog_common.telemetry.metrics import refused
+from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import resolve_method
 from support.seats import Faults, Letter, Seat
 
 Op = Callable[[str, dict[str, Any], dict[str, Any]], tuple[dict[str, Any], dict[str, float]]]

@@ -10,7 +10,7 @@ from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.serving import ServerShown, ServingShown
 from fog_common.wire.api.verbs import ReadJob, SubmitJob
 from fog_common.wire.serving import Export, Signature, TensorSpec
-from fog_learning.inference.messages import InferAnswer, InferReply, InferRequest, InferTensor
+from fog_learning.serving.inference.messages import InferAnswer, InferReply, InferRequest, InferTensor
 from foglearn.client import Client
 from foglearn.following import until_answering
 from support.operated import Operated
@@ -24,7 +24,7 @@ def serving_job(model: str = "m", name: str = "s", **sections: Any) -> dict[str,
 
 
 def standin_version(content: bytes, name: str = "m", signature: Signature = SIGNATURE, memory_bytes: int = 0, **fields: Any) -> ModelVersion:
-    """content: see fog_learning.backend.standin_sessions."""
+    """content: see fog_sim.standins.sessions."""
     file = stored_file(content)
     return ModelVersion(name=name, source=file, format="onnx", exports={"float32": Export("float32", file, signature, memory_bytes)}, **fields)
 

@@ -12,11 +12,11 @@ from torch import nn
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD, ModelCard, SourceInputs
 from fog_common.wire.inputs import Inputs
+from fog_learning.core.torch_weights import Weights, encode
 from fog_learning.job.views import View
 from fog_learning.models import resolve_model
 from fog_learning.models.joint import network
 from fog_learning.models.sources import JointSpec, branch
-from fog_learning.ops.values import Weights, encode
 
 MODEL: dict[str, Any] = {"name": "mlp", "hidden": [4, 3]}
 

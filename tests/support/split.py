@@ -8,9 +8,9 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.wire.api.serving import CutShown
-from fog_learning.export.files import ExportFiles
-from fog_learning.export.trial import TrialSession
-from fog_learning.inference.messages import InferAnswer, InferReply, InferRequest, InferTensor
+from fog_learning.serving.export.files import ExportFiles
+from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.inference.messages import InferAnswer, InferReply, InferRequest, InferTensor
 from fog_sim.costs import torch_backend
 from fog_sim.links import Fleet, LinkModel, NodeModel, Station
 from fog_sim.shape import NodePlace

@@ -32,10 +32,10 @@ from fog_common.wire.messages import (
 from fog_common.wire.planes import Planes
 from fog_common.wire.table_delta import expanded
 from fog_common.wire.types import LARGEST
+from fog_coordinator.api import verbs
 from fog_coordinator.core import Core
-from fog_coordinator.reading import verbs
-from fog_coordinator.state.book import Check
 from fog_coordinator.state.effects import Answer, Effect, JournalRecord, ShareResult, Tables, Tell
+from fog_coordinator.state.job_table import Check
 from fog_coordinator.state.jobs import decode_job
 from fog_coordinator.state.rules import Rules
 

@@ -7,7 +7,7 @@ import signal
 import threading
 from typing import Any, Final
 
-from fog_learning.providers.child import serve
+from fog_learning.serving.providers.child import serve
 
 CRASH, HANG, REFUSE = -1.0, -2.0, -3.0
 FAULTS: Final = {b"crash": CRASH, b"hang": HANG, b"refuse": REFUSE}

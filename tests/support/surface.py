@@ -112,10 +112,10 @@ def _keys(types: dict[str, Any]) -> Iterator[str]:
 
 
 def job_keys() -> Iterator[str]:
-    from fog_learning.costs.objectives import OBJECTIVES
+    from fog_learning.core.registry import METHODS
+    from fog_learning.job.objectives import OBJECTIVES
     from fog_learning.job.registered import RegisteredModel
     from fog_learning.job.sections import JobFile
-    from fog_learning.methods import METHODS
     from fog_learning.models import MODELS, check_model
     from fog_learning.models.exits import ExitKeys
 
@@ -150,8 +150,8 @@ def configuration_keys() -> Iterator[str]:
 
 def routes() -> Iterator[str]:
     from fog_agent import scrape as agent
-    from fog_agent.http.app import ENDPOINTS, InferenceApp
     from fog_agent.http.config import HttpConfig
+    from fog_agent.http.routes import ENDPOINTS, InferenceApp
     from fog_coordinator.shell import scrape as coordinator
 
     with mock.patch.object(agent, "Pages") as of_agent, mock.patch.object(coordinator, "Pages") as of_coordinator:

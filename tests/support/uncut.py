@@ -13,9 +13,9 @@ import numpy as np
 import torch
 from torch.nn.functional import cross_entropy
 
-from fog_learning.backend.torch import TorchBackend
 from fog_learning.job.sections import Data, Evaluation, JobFile, Partition, Train
 from fog_learning.models.build import build
+from fog_learning.training.backends.torch import TorchBackend
 
 MODELS: Final[dict[str, tuple[dict[str, Any], int]]] = {
     "mlp": ({"name": "mlp", "hidden": [16, 12, 8]}, 4),

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from itertools import groupby
 from typing import Final
 
+from fog_learning.core.registry import METHODS
 from fog_learning.job.registered import RegisteredModel
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import METHODS
 from fog_learning.models import MODELS
 from fog_learning.models.exits import ExitKeys
 from tools.reference import markdown

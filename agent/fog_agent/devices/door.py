@@ -25,7 +25,7 @@ from fog_common.wire.devices import DeviceTable
 from fog_common.wire.parts import smallest
 from fog_common.wire.serving import Signature
 from fog_common.wire.text import printable
-from fog_learning.inference.messages import InferAnswer, InferRefusal, tensor_bytes
+from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, tensor_bytes
 
 MESSAGE_BYTES: Final = 1_000_000
 """Longest request, and longest reply."""

@@ -16,8 +16,8 @@ from fog_agent.http.request import ID_CHARS, PostedRequest, parse_request
 from fog_agent.http.response import encode_answer, needed_outputs
 from fog_common.wire.serving import Signature
 from fog_common.wire.types import Word
-from fog_learning.inference.checks import ITEM_BYTES
-from fog_learning.inference.messages import InferAnswer, InferRequest, InferTensor
+from fog_learning.serving.inference.checks import ITEM_BYTES
+from fog_learning.serving.inference.messages import InferAnswer, InferRequest, InferTensor
 
 BINARY: Final = 1
 """First byte of the binary form; no JSON begins with it."""

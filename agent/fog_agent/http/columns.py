@@ -10,10 +10,9 @@ from typing import Final, NamedTuple
 
 from fog_agent.http.values import struct_code
 from fog_common.wire.serving import ServedColumn, TensorSpec
-from fog_learning.inference.checks import fits
-from fog_learning.inference.columns import cells
-from fog_learning.inference.messages import InferTensor
-from fog_learning.inference.texts import packed_texts
+from fog_learning.data.served_columns import cells, fits
+from fog_learning.serving.inference.messages import InferTensor
+from fog_learning.serving.inference.texts import packed_texts
 
 MOST_CELLS: Final = 200_000
 """Values of a request by name. Each becomes an object, on the thread of the server."""

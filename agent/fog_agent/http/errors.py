@@ -9,7 +9,7 @@ import msgspec
 
 from fog_common.errors import WireError
 from fog_common.wire.text import printable
-from fog_learning.inference.messages import STATUS
+from fog_learning.serving.inference.messages import STATUS
 
 _STATUS: Final = {"unauthorized": 401, "unsupported": 415} | {str(reason): status for reason, status in STATUS.items()}
 

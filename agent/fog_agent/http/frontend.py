@@ -33,7 +33,7 @@ class HttpFrontend:
         if not self._wanted:
             return
         try:
-            from fog_agent.http.app import InferenceApp
+            from fog_agent.http.routes import InferenceApp
             from fog_agent.http.server import HttpServer
 
             app = InferenceApp(self._worker, self._config)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from fog_common.runtime.requests import Offering
-from fog_learning.inference.messages import InferReply, InferRequest
+from fog_learning.serving.inference.messages import InferReply, InferRequest
 
 
 class Inference(Protocol):

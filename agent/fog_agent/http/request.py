@@ -19,10 +19,10 @@ from fog_agent.http.errors import HttpError
 from fog_agent.http.values import binary_values, from_json, json_values
 from fog_common.wire.serving import Datatype, Signature
 from fog_common.wire.types import FEW, LARGEST, Dims, Whole, Word
-from fog_learning.inference.checks import ITEM_BYTES
-from fog_learning.inference.columns import column_inputs, is_by_name, lacking_columns
-from fog_learning.inference.messages import MAX_TENSOR_BYTES, InferTensor
-from fog_learning.inference.texts import MOST_TEXTS, packed_texts
+from fog_learning.data.served_columns import column_inputs, is_by_name, lacking_columns
+from fog_learning.serving.inference.checks import ITEM_BYTES
+from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferTensor
+from fog_learning.serving.inference.texts import MOST_TEXTS, packed_texts
 
 JSON_LENGTH: Final = "Inference-Header-Content-Length"
 MAX_STRINGS: Final = 20_000

@@ -24,7 +24,7 @@ def _measured(config: AgentConfig, query: StatsQuery) -> StatsAnswer:
             raise ConfigError("it has no such data set")
         identity = () if config.identity is None else msgspec.structs.astuple(config.identity)
         order = StatsOrder(config.node, query, path, "class_counts" in config.policy.withhold, identity)
-        output, failure = run_module("fog_learning.stats.answer", given=msgspec.msgpack.encode(order))
+        output, failure = run_module("fog_learning.data.stats.answer", given=msgspec.msgpack.encode(order))
         if failure:
             raise ConfigError(f"its reader has ended: {failure}")
         return msgspec.msgpack.decode(output, type=StatsAnswer)

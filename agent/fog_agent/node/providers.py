@@ -21,7 +21,7 @@ def providers_text(named: Sequence[str] | None) -> str:
         if named:
             raise ConfigError(f"providers: onnxruntime is not installed; install a build with {named[0]} ({ADVICE}), or remove the key")
         return "none: onnxruntime is not installed, so this node cannot serve"
-    output, failure = run_module("fog_learning.providers.survey", *(named or ()))
+    output, failure = run_module("fog_learning.serving.providers.survey", *(named or ()))
     if failure and named:
         raise ConfigError(f"providers: onnxruntime cannot be tried: {failure}; install it again ({ADVICE})")
     if failure:

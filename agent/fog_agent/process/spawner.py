@@ -177,9 +177,9 @@ def warm_up() -> None:
         import torch
 
         torch.set_num_threads(1)
-        for module in ("backend.torch", "backend.speed", "ops.train", "ops.evaluate"):
-            importlib.import_module(f"fog_learning.{module}")
-        importlib.import_module("fog_learning.methods").METHODS.load()
+        for module in ("backends.torch", "backends.speed", "ops"):
+            importlib.import_module(f"fog_learning.training.{module}")
+        importlib.import_module("fog_learning.core.registry").METHODS.load()
     gc.collect()
     gc.freeze()  # otherwise the collector touches, and so copies, every shared page
 

@@ -22,12 +22,12 @@ from fog_common.runtime.peers import groups_on
 from fog_common.wire.messages import DesiredJob, TaskState, WorkerState
 from fog_common.wire.modules import pinned_modules
 from fog_common.wire.projects import job_learner_files
-from fog_learning.backend.base import Backend, open_backend
+from fog_learning.core.backend import Backend, open_backend
+from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
 from fog_learning.job.weights import local_name, pinned_base
-from fog_learning.methods import method_of
 from fog_learning.models import is_allowed
-from fog_learning.models.shipped import admit_module
+from fog_learning.models.user_code import admit_module
 
 log = logging.getLogger(__name__)
 
@@ -73,7 +73,7 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
             options |= {"allow_models": (), "on_unfit": lambda why: _end("it needs the Learner's files, so a new worker starts with them")}
         return open_backend("learner", job, *slots, roles=roles, trial=desired.inputs is None, **options)
     if desired.light and setup.backend == "torch" and find_spec("numpy") is not None:
-        from fog_learning.backend.plain import PlainBackend
+        from fog_learning.training.backends.plain import PlainBackend
 
         plain = PlainBackend(job, *slots, on_unfit=_end, **options)
         if plain.knows_model or find_spec("torch") is None:

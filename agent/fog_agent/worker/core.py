@@ -5,7 +5,7 @@ Call a handler, then perform the effects of `take()`, in order, until it returns
 Phases (the agent passes them on in every report):
 
     starting   --assigned-->   preparing      a process without a job file
-    starting   --doubted-->    refused        the table is not believed (fog_agent.worker.warrant); a later phase ignores such a table
+    starting   --doubted-->    refused        the table is not believed (fog_agent.worker.table_trust); a later phase ignores such a table
     preparing  --prepared-->   connecting     the shell builds the backend and runs the preflight
     preparing  --refused-->    refused        the preflight, or the method, found problems
     refused    --assigned-->   preparing      every new assignment tries again: the node may be repaired
@@ -13,7 +13,7 @@ Phases (the agent passes them on in every report):
     ready      --connected-->  ready          the connection is back
 
 Rules: an assignment in a later phase is a placement for the host; one that comes while the backend is prepared replaces the earlier one.
-Saves go to the disk one at a time (fog_agent.worker.saving). Reports go to the agent every REPORT_S, urgent ones LEAST_S after the last report.
+Saves go to the disk one at a time (fog_agent.worker.checkpoint_queue). Reports go to the agent every REPORT_S, urgent ones LEAST_S after the last report.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_agent.worker import hosting
+from fog_agent.worker.checkpoint_queue import CheckpointQueue
 from fog_agent.worker.effects import Connect, Effect, Note, Prepare, Reslot, Subscribe, Trace, Unsubscribe
 from fog_agent.worker.figures import WorkerFigures
 from fog_agent.worker.frames import State, WorkerSetup
 from fog_agent.worker.hosting import Prepared
-from fog_agent.worker.odometer import Odometer
-from fog_agent.worker.saving import Saving
+from fog_agent.worker.table_trust import ReadKeys, TableTrust
 from fog_agent.worker.unnamed import alone
-from fog_agent.worker.warrant import ReadKeys, Warrant
+from fog_agent.worker.usage import UsageCounter
 from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, Received
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, WireError
@@ -45,8 +45,8 @@ from fog_common.wire import topics
 from fog_common.wire.messages import DesiredJob, WorkerState
 from fog_common.wire.parts import smallest
 from fog_common.wire.planes import Planes
-from fog_learning.methods import method_of
-from fog_learning.ops import Op
+from fog_learning.core.op_table import Op
+from fog_learning.core.registry import method_of
 
 if TYPE_CHECKING:
     from fog_agent.devices.door import DeviceDoor
@@ -72,8 +72,8 @@ class WorkerCore:
 
     def __init__(self, setup: WorkerSetup, now: float, joules: Callable[[], Parts] = Parts, read_keys: ReadKeys | None = None) -> None:
         """joules: modelled joules of this process so far. read_keys: None on a node without an identity."""
-        self.setup, self._warrant = setup, Warrant(setup, read_keys)
-        self._odometer = Odometer(joules)
+        self.setup, self._warrant = setup, TableTrust(setup, read_keys)
+        self._odometer = UsageCounter(joules)
         self.phase = "starting"
         self.host: Host | None = None
         self.desired: DesiredJob | None = None
@@ -102,7 +102,7 @@ class WorkerCore:
         """Task -> round in which its first op ended."""
         self._faults = 0
         """Errors of this program that ended neither the job nor the process."""
-        self._saving = Saving()
+        self._saving = CheckpointQueue()
         self._listening: tuple[str, ...] = ()
         self._report_at = now
         self._urgent_at = now

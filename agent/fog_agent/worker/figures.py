@@ -6,12 +6,12 @@ import math
 from collections.abc import Mapping
 from sys import intern
 
+from fog_common.runtime.checkpoints import Record
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.host import Host
-from fog_common.runtime.saves import Record
 from fog_common.transfer.letters import PublishFrame
 from fog_common.wire.planes import SAVED, SENT_AS, ByteUse
-from fog_learning.ops import Op
+from fog_learning.core.op_table import Op
 
 
 class WorkerFigures:

@@ -15,14 +15,14 @@ from fog_common.errors import FogError, OpError, WireError
 from fog_common.files.store import FileStore
 from fog_common.formats import FORMAT
 from fog_common.ids import TIERS
-from fog_common.runtime.collecting import MESSAGES, OwnTerms
+from fog_common.runtime.checkpoint_index import CheckpointIndex
+from fog_common.runtime.checkpoints import Codebook, Program, Record, unknown_version
+from fog_common.runtime.consent_gate import RowGate
 from fog_common.runtime.effects import Compute
-from fog_common.runtime.gate import RowGate
 from fog_common.runtime.host import Host
 from fog_common.runtime.machine import Numbers, OpNumbers, Peer
+from fog_common.runtime.personalised_models import MESSAGES, OwnTerms
 from fog_common.runtime.refs import BlobTable, Codec, Disk, Refs
-from fog_common.runtime.saves import Codebook, Program, Record, unknown_version
-from fog_common.runtime.shelf import Shelf
 from fog_common.runtime.task_log import TaskLog
 from fog_common.sealing.sealer import Sealer
 from fog_common.transfer.endpoint import Address, Endpoint, TransferLimits
@@ -31,13 +31,13 @@ from fog_common.wire.consent import RowPolicies, Statistic
 from fog_common.wire.inputs import ExampleSet
 from fog_common.wire.messages import DesiredJob
 from fog_common.wire.text import printable
-from fog_learning.backend.base import Backend, OpResult, OpRunner
-from fog_learning.job.groups import GROUP
+from fog_learning.core.backend import Backend, OpResult, OpRunner
+from fog_learning.core.class_counts import COUNT, is_class_count
+from fog_learning.core.method import Role
+from fog_learning.core.op import Op
+from fog_learning.core.registry import method_of, own_terms, resolve_method
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import method_of, own_terms, resolve_method
-from fog_learning.methods.base import Role
-from fog_learning.ops.row import Op
-from fog_learning.training.counts import COUNT, is_class_count
+from fog_learning.models.groups import GROUP
 
 
 class Prepared(Struct, frozen=True):
@@ -47,7 +47,7 @@ class Prepared(Struct, frozen=True):
     backend: Backend
     """After its preflight."""
     disk: Disk
-    shelf: Shelf
+    shelf: CheckpointIndex
     speed: dict[str, float] = {}
     """The node's measured speed, as gauges (fog_common.telemetry.speed)."""
 
@@ -98,7 +98,7 @@ def open_host(
     incarnation: int,
     codec: Codec,
     disk: Disk,
-    shelf: Shelf,
+    shelf: CheckpointIndex,
     chunk_bytes: int,
     memory_bytes: int = 0,
     rows: RowPolicies = RowPolicies(),

@@ -9,12 +9,12 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from fog_agent.node import probes
+from fog_agent.worker.checkpoint_store import save_seconds
 from fog_agent.worker.frames import WorkerSetup
-from fog_agent.worker.rally import message_seconds
-from fog_agent.worker.store import save_seconds
+from fog_agent.worker.message_cost import message_seconds
 from fog_common.bus.mqtt import MqttBus
 from fog_common.wire import topics
-from fog_learning.backend.base import Backend
+from fog_learning.core.backend import Backend
 
 
 def measured_speed(setup: WorkerSetup, backend: Backend, folder: Path) -> dict[str, float]:

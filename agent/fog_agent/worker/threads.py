@@ -29,18 +29,18 @@ from msgspec import Struct
 
 from fog_agent.worker import hosting, pipe
 from fog_agent.worker.backends import first_backend, with_providers
+from fog_agent.worker.checkpoint_store import CheckpointStore
+from fog_agent.worker.checkpoint_thread import CheckpointThread, Saved, SaveRefused, SaveUnfit
 from fog_agent.worker.core import WorkerCore
-from fog_agent.worker.diary import Diary
-from fog_agent.worker.disk import DiskThread, Saved, SaveRefused, SaveUnfit
 from fog_agent.worker.effects import Connect, Note, Prepare, PublishReply, Reslot, Subscribe, Trace, Unsubscribe
 from fog_agent.worker.frames import Assign, State, Stop, WorkerSetup
 from fog_agent.worker.heap import keep_freed_memory, return_freed_memory
 from fog_agent.worker.hosting import Prepared
-from fog_agent.worker.keeping import keep, write_model
 from fog_agent.worker.lanes import BUS_SHORT_S, Lender, OpLanes, Soon
+from fog_agent.worker.log_lines import LogLines
 from fog_agent.worker.opqueue import OpDone, OpFailed
+from fog_agent.worker.personalised_model import keep, write_model
 from fog_agent.worker.speed import measured_speed
-from fog_agent.worker.store import JobStore
 from fog_agent.worker.tickets import NO_TASK, Tickets
 from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
@@ -51,12 +51,12 @@ from fog_common.identity.config import IdentityConfig
 from fog_common.identity.roles import Keys
 from fog_common.program import child
 from fog_common.program.logs import log_to_stderr
-from fog_common.runtime.collecting import KEEP
 from fog_common.runtime.effects import Compute, Persist, Withdraw
+from fog_common.runtime.personalised_models import KEEP
 from fog_common.runtime.requests import Offering, Requested, Respond
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire.messages import DesiredJob
-from fog_learning.inference.messages import InferReply, InferRequest
+from fog_learning.serving.inference.messages import InferReply, InferRequest
 
 if TYPE_CHECKING:
     from fog_agent.http.frontend import HttpFrontend
@@ -79,7 +79,7 @@ class Worker:
     """One worker process: performs the core's effects and passes events to it."""
 
     def __init__(self, sock: socket.socket, setup: WorkerSetup) -> None:
-        self._diary = Diary()
+        self._diary = LogLines()
         self.core = WorkerCore(setup, time.monotonic(), self._joules, None if setup.identity is None else partial(_read_keys, setup.identity))
         self._sock = sock
         self._setup = setup
@@ -98,7 +98,7 @@ class Worker:
         """(resident bytes, time of the read)."""
         self._bus: MqttBus | None = None
         self._prepared: Prepared | None = None
-        self._disk: DiskThread | None = None
+        self._disk: CheckpointThread | None = None
         self._http: HttpFrontend | None = None
         self._ended = threading.Event()
 
@@ -108,7 +108,7 @@ class Worker:
         """Run until the daemon sends Stop or is gone; returns 0, or 3 if another worker holds the job's folder."""
         threading.Thread(target=self._read_pipe, name="pipe", daemon=True).start()
         try:
-            self._store = JobStore(self._setup.state_dir, self._setup.job)
+            self._store = CheckpointStore(self._setup.state_dir, self._setup.job)
             lock = _lock(self._store.folder / "lock")
         except BlockingIOError:
             log.error("another worker of this job holds its folder job=%s", self._setup.job)
@@ -270,8 +270,8 @@ class Worker:
 
     def _build(self, desired: DesiredJob) -> Prepared | list[str]:
         """The backend after its preflight, or the problems that the preflight found."""
-        from fog_learning.job.reading import job_from
-        from fog_learning.methods import METHODS
+        from fog_learning.core.job_reader import job_from
+        from fog_learning.core.registry import METHODS
 
         METHODS.allow(self._setup.methods)
         setup, job = self._setup, job_from(desired.spec, f"job {desired.job}")
@@ -290,7 +290,7 @@ class Worker:
 
             self._http = HttpFrontend(self, setup.http)
             self._http.open()
-        self._disk = DiskThread(self._store, host.refs.blobs.get, self.handle)
+        self._disk = CheckpointThread(self._store, host.refs.blobs.get, self.handle)
         self._disk.start()
         self._bus = MqttBus(setup.broker, f"{setup.node}-{setup.job}-{setup.incarnation}", self._on_bus)
         self._bus.subscribe(*filters)

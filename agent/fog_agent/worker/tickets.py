@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from fog_common.runtime.requests import Respond
-from fog_learning.inference.messages import InferRefusal, InferReply
+from fog_learning.serving.inference.messages import InferRefusal, InferReply
 
 NO_TASK: Final = InferRefusal("not_ready", "this node is not serving now; try again later, or ask another one")
 

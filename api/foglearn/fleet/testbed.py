@@ -18,9 +18,9 @@ import numpy as np
 
 from fog_common.wire.api.serving import CutShown
 from fog_common.wire.api.verbs import CancelJob, PushModel, ReadPush, SubmitJob
-from fog_learning.export.trial import TrialSession
-from fog_learning.inference.cutting import block_flops
-from fog_learning.ops.arrays import Array
+from fog_learning.core.arrays import Array
+from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.inference.cutting import block_flops
 from fog_sim.experiments.split_setting import (
     CLOUD,
     DEVICE,

@@ -15,7 +15,7 @@ import numpy as np
 from bench.chaos.serving.model import NAME, Rows, digest_of, rows_of
 from bench.chaos.serving.verdict import Call, Ending, Reply
 from fog_common.errors import TimedOut
-from fog_learning.inference.messages import InferTensor
+from fog_learning.serving.inference.messages import InferTensor
 from foglearn.inference import InferenceClient
 
 DEADLINE_S: Final = 2.0

@@ -11,8 +11,8 @@ from numpy.typing import NDArray
 
 from fog_common.wire.api.jobs import CARD, ModelCard
 from fog_common.wire.inputs import Inputs
+from fog_learning.core.arrays import Arrays
 from fog_learning.models import resolve_model
-from fog_learning.ops.arrays import Arrays
 
 NAME: Final = "loop"
 WIDTH: Final = 4

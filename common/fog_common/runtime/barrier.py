@@ -17,15 +17,15 @@ import msgspec
 
 from fog_common.errors import OpError
 from fog_common.formats import FORMAT
+from fog_common.runtime.checkpoints import Record
+from fog_common.runtime.delta_replicas import NO_BASE
 from fog_common.runtime.effects import Compute, Persist, Tidings, Withdraw
-from fog_common.runtime.hosted import Hosted
-from fog_common.runtime.lean import NO_BASE
+from fog_common.runtime.host_state import HostState
 from fog_common.runtime.machine import Cancel, Cast, Close, Command, Finish, Handle, Measure, Ref, Rewind, Run, RunOn, Save, Send, WakeAt
 from fog_common.runtime.outbound import Outbound
-from fog_common.runtime.reception import Reception
 from fog_common.runtime.refs import is_transient, refuse_transient
 from fog_common.runtime.requests import Offering, Respond
-from fog_common.runtime.saves import Record
+from fog_common.runtime.serving import Serving
 from fog_common.runtime.task import OpenTask
 from fog_common.runtime.walk import map_refs, refs_in
 from fog_common.telemetry.metrics import refused
@@ -33,7 +33,7 @@ from fog_common.wire.text import printable
 
 
 class Barrier:
-    def __init__(self, hosted: Hosted, outbound: Outbound, reception: Reception) -> None:
+    def __init__(self, hosted: HostState, outbound: Outbound, reception: Serving) -> None:
         self._reception = reception
         self._hosted = hosted
         self._outbound = outbound

@@ -6,11 +6,11 @@ from typing import Any
 
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.faults import Faults
-from fog_common.runtime.hosted import Hosted
+from fog_common.runtime.host_state import HostState
 from fog_common.runtime.machine import Failed, Numbers, Ran, Ref
 
 
-def ran(hosted: Hosted, compute: Compute, outputs: dict[str, Any], numbers: Numbers, seconds: float) -> Ran:
+def ran(hosted: HostState, compute: Compute, outputs: dict[str, Any], numbers: Numbers, seconds: float) -> Ran:
     """Store the outputs of an op that is done; returns its event."""
     task, result = hosted.tasks.get(compute.task), None
     refs: dict[str, Ref] = {}
@@ -25,7 +25,7 @@ def ran(hosted: Hosted, compute: Compute, outputs: dict[str, Any], numbers: Numb
     return Ran(compute.tag, refs, numbers, seconds, result)
 
 
-def end(hosted: Hosted, compute: Compute, event: Ran | Failed) -> None:
+def end(hosted: HostState, compute: Compute, event: Ran | Failed) -> None:
     """Give the event to the task, unless that has cancelled the op or gone back, and note it for the task's present round."""
     hosted.refs.spend(compute.refs.values())
     task = hosted.tasks.get(compute.task)

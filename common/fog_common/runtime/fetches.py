@@ -1,6 +1,6 @@
 """Fetches of a host: for each task placed here, a request to the node that had it before for its newest Save.
 
-If that node has none, or does not answer (fog_common.runtime.patience), the task's buddy is asked, then those again that did not answer: a task
+If that node has none, or does not answer (fog_common.runtime.timeouts), the task's buddy is asked, then those again that did not answer: a task
 begins anew only if everybody has said that there is no Save.
 """
 
@@ -10,18 +10,18 @@ from msgspec import Struct, structs
 
 from fog_common.runtime.effects import Fetch
 from fog_common.runtime.machine import Peer
-from fog_common.runtime.mail import Key, Mail
-from fog_common.runtime.patience import Patience
+from fog_common.runtime.outbox import Key, Outbox
 from fog_common.runtime.table import Table
+from fog_common.runtime.timeouts import Timeouts
 from fog_common.transfer.endpoint import Letter
 
 
 class Fetches:
-    def __init__(self, mail: Mail) -> None:
+    def __init__(self, mail: Outbox) -> None:
         self._mail = mail
         self._asked: dict[str, _Asked] = {}  # by task
         self._done: set[tuple[str, int]] = set()  # (task, since) that need not be asked for again
-        self.patience = Patience(lambda _, node: mail.received(node))
+        self.patience = Timeouts(lambda _, node: mail.received(node))
 
     def source(self, table: Table, peer: Peer) -> str:
         """The node to ask before the task begins here, its buddy if that was asked last; '' if none."""

@@ -26,20 +26,20 @@ from typing import Any, Final
 
 from fog_common.runtime import computes
 from fog_common.runtime.barrier import Barrier
+from fog_common.runtime.checkpoint_index import CheckpointIndex
+from fog_common.runtime.checkpoints import Program, Record
+from fog_common.runtime.consent_gate import MayMove, RowGate
+from fog_common.runtime.delta_replicas import NO_BASE
 from fog_common.runtime.effects import Compute, Effect, Persist, Raised
-from fog_common.runtime.gate import MayMove, RowGate
-from fog_common.runtime.hosted import Hosted
+from fog_common.runtime.host_state import HostState
 from fog_common.runtime.inbound import Inbound
-from fog_common.runtime.lean import NO_BASE
 from fog_common.runtime.machine import Blob, Failed, Machine, Numbers, Peer, Woke
-from fog_common.runtime.mail import Mail
 from fog_common.runtime.outbound import Outbound
+from fog_common.runtime.outbox import Outbox
 from fog_common.runtime.placing import Placer
-from fog_common.runtime.reception import Reception
 from fog_common.runtime.refs import Refs
 from fog_common.runtime.requests import Offering
-from fog_common.runtime.saves import Program, Record
-from fog_common.runtime.shelf import Shelf
+from fog_common.runtime.serving import Serving
 from fog_common.runtime.states import task_states
 from fog_common.runtime.stepping import Stepping
 from fog_common.runtime.sweep import sweep
@@ -70,7 +70,7 @@ class Host:
         build: Callable[[Peer], Machine],
         refs: Refs,
         endpoint: Endpoint,
-        shelf: Shelf,
+        shelf: CheckpointIndex,
         gate: RowGate = RowGate(),
     ) -> None:
         """build: makes the initial machine of a task. incarnation: of this worker process, from 1. gate: for rows; the default lets none pass."""
@@ -80,11 +80,11 @@ class Host:
         self.refs = refs
         self.endpoint = endpoint
         self.shelf = shelf
-        self._hosted = Hosted(me, job, incarnation, program, build, refs, endpoint, shelf, gate)
+        self._hosted = HostState(me, job, incarnation, program, build, refs, endpoint, shelf, gate)
         self.stimuli = self._hosted.stimuli
         endpoint.address_of = self._hosted.address_of
         self._outbound = Outbound(self._hosted)
-        self._reception = Reception(self._hosted)
+        self._reception = Serving(self._hosted)
         self._barrier = Barrier(self._hosted, self._outbound, self._reception)
         self._placing = Placer(self._hosted, self._outbound, self._barrier)
         self._inbound = Inbound(self._hosted, self._barrier, self._placing)
@@ -296,7 +296,7 @@ class Host:
         return self._hosted.gate.may_move(self._hosted.table)
 
     @property
-    def mail(self) -> Mail:
+    def mail(self) -> Outbox:
         return self._hosted.mail
 
     @property

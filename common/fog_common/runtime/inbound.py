@@ -22,13 +22,13 @@ from typing import Any, Final
 
 from fog_common.errors import WireError
 from fog_common.runtime.barrier import Barrier
+from fog_common.runtime.checkpoints import Record
+from fog_common.runtime.delta_replicas import NO_BASE, unpacked
 from fog_common.runtime.effects import HOST, Fetch, Missing, Replica, Tidings, decode_host_message
-from fog_common.runtime.hosted import Hosted
-from fog_common.runtime.lean import NO_BASE, unpacked
+from fog_common.runtime.host_state import HostState
 from fog_common.runtime.machine import Blob, Delivered, Frequent
-from fog_common.runtime.mail import Key
+from fog_common.runtime.outbox import Key
 from fog_common.runtime.placing import Placer
-from fog_common.runtime.saves import Record
 from fog_common.runtime.walk import refs_in
 from fog_common.transfer.endpoint import Letter
 
@@ -39,7 +39,7 @@ FAULTS: Final = 3
 
 
 class Inbound:
-    def __init__(self, hosted: Hosted, barrier: Barrier, placing: Placer) -> None:
+    def __init__(self, hosted: HostState, barrier: Barrier, placing: Placer) -> None:
         self._hosted = hosted
         self._barrier = barrier
         self._placing = placing

@@ -6,10 +6,10 @@ import msgspec
 from msgspec import UNSET
 
 from fog_common.ids import CLOUD_SITE, COORDINATOR
-from fog_common.runtime.collecting import Collector
 from fog_common.runtime.effects import RESULT, Result
-from fog_common.runtime.hosted import Hosted
+from fog_common.runtime.host_state import HostState
 from fog_common.runtime.machine import Blob, Cast, Delivered, Finish, Peer, RowMessage, Send, Started
+from fog_common.runtime.personalised_models import Collector
 from fog_common.runtime.spool import WINDOW
 from fog_common.runtime.task import OpenTask
 from fog_common.runtime.walk import map_refs
@@ -21,7 +21,7 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 class Outbound:
-    def __init__(self, hosted: Hosted) -> None:
+    def __init__(self, hosted: HostState) -> None:
         self._hosted = hosted
 
     def perform(self, now: float, task: OpenTask, command: Send | Cast | Finish) -> None:

@@ -22,11 +22,11 @@ The host then takes letters that waited for this view (fog_common.runtime.inboun
 from __future__ import annotations
 
 from fog_common.runtime.barrier import Barrier
+from fog_common.runtime.checkpoints import Record
 from fog_common.runtime.effects import Listen
-from fog_common.runtime.hosted import Hosted
+from fog_common.runtime.host_state import HostState
 from fog_common.runtime.machine import Finish, Joined, Left, Peer, Rewound, Started
 from fog_common.runtime.outbound import Outbound
-from fog_common.runtime.saves import Record
 from fog_common.runtime.spool import Spool
 from fog_common.runtime.table import Table
 from fog_common.runtime.task import OpenTask
@@ -34,7 +34,7 @@ from fog_common.wire.messages import DesiredJob
 
 
 class Placer:
-    def __init__(self, hosted: Hosted, outbound: Outbound, barrier: Barrier) -> None:
+    def __init__(self, hosted: HostState, outbound: Outbound, barrier: Barrier) -> None:
         self._hosted = hosted
         self._outbound = outbound
         self._barrier = barrier

@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_common.runtime.mail import Mail
+from fog_common.runtime.outbox import Outbox
 from fog_common.runtime.table import Table
 from fog_common.transfer.endpoint import Endpoint
 from fog_common.wire.topics import SESSION_MARK, Route
@@ -39,7 +39,7 @@ class _Call(Struct):
 
 
 class IngressSessions:
-    def __init__(self, endpoint: Endpoint, mail: Mail) -> None:
+    def __init__(self, endpoint: Endpoint, mail: Outbox) -> None:
         self._endpoint, self._mail = endpoint, mail
         self._calls: dict[str, _Call] = {}
         """By session, in the order of their last frames."""

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from fog_common.runtime.hosted import Hosted
+from fog_common.runtime.host_state import HostState
 from fog_common.wire.messages import TaskState
 
 
-def task_states(hosted: Hosted, now: float) -> tuple[TaskState, ...]:
+def task_states(hosted: HostState, now: float) -> tuple[TaskState, ...]:
     states = []
     for name, task in hosted.tasks.items():
         at = task.job_now(now)

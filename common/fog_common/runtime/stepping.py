@@ -1,23 +1,23 @@
 """Steps of machines, and what becomes of one that raises an error.
 
-The machine goes back to its state before the step (fog_common.runtime.past). Then a message is dropped, and counts against the node that sent
+The machine goes back to its state before the step (fog_common.runtime.rollback). Then a message is dropped, and counts against the node that sent
 it; a local request is refused; an op counts as failed; any other event ends the task with the reason.
 """
 
 from __future__ import annotations
 
 from fog_common.runtime.barrier import Barrier
-from fog_common.runtime.collecting import Giver, Handing
 from fog_common.runtime.effects import Raised
-from fog_common.runtime.hosted import Hosted
+from fog_common.runtime.host_state import HostState
 from fog_common.runtime.machine import Command, Delivered, Event, Failed, Finish, Ran
+from fog_common.runtime.personalised_models import Giver, Handing
 from fog_common.runtime.requests import Requested, Respond
 from fog_common.runtime.task import OpenTask
 from fog_common.wire.text import printable
 
 
 class Stepping:
-    def __init__(self, hosted: Hosted, barrier: Barrier) -> None:
+    def __init__(self, hosted: HostState, barrier: Barrier) -> None:
         self._hosted = hosted
         self._barrier = barrier
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from fog_common.runtime.hosted import Hosted
+from fog_common.runtime.host_state import HostState
 from fog_common.runtime.machine import Blob, Delivered, Handle
 from fog_common.runtime.walk import refs_in
 
 
-def sweep(hosted: Hosted) -> None:
+def sweep(hosted: HostState) -> None:
     """Drop unreachable values and bytes."""
     handles: set[tuple[str, str]] = set()
     digests: set[str] = {*hosted.endpoint.digests(), *hosted.mail.digests()}

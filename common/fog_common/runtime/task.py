@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 
-from fog_common.runtime.closed import ClosedRounds
-from fog_common.runtime.collecting import Collector, Giver
+from fog_common.runtime.checkpoints import Record
+from fog_common.runtime.closed_rounds import ClosedRounds
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.machine import Cast, Finish, Machine, Peer, Rewind, Send
-from fog_common.runtime.past import Past
-from fog_common.runtime.saves import Record
+from fog_common.runtime.personalised_models import Collector, Giver
+from fog_common.runtime.rollback import Rollback
 from fog_common.runtime.spool import Spool
 
 
@@ -21,7 +21,7 @@ class OpenTask:
         """Host time at which the task's job time was 0."""
         self.closed = closed
         """Root task only: rounds that the coordinator has not acknowledged."""
-        self.past = Past(machine)
+        self.past = Rollback(machine)
         self.epoch = epoch
         """Number of this task among all that the host opened; the end of an op of an earlier one is ignored."""
         self.wake_at: float | None = None

@@ -170,7 +170,7 @@ class ExitCounts(Struct, frozen=True):
 
 
 class ExitTable(Struct, frozen=True):
-    """The side heads on training rows of one node that the job has held out; `fog_learning.exits.choice` reads it."""
+    """The side heads on training rows of one node that the job has held out; `fog_learning.serving.exits.choice` reads it."""
 
     rows: Whole
     thresholds: Annotated[tuple[Ratio, ...], Meta(min_length=1, max_length=64)]

@@ -117,7 +117,7 @@ def seat(fleet: str, user: str) -> str:
 
 
 def rally(fleet: str, site: str, node: str, job: str) -> str:
-    """Where a job's worker sends messages to itself to measure their cost (fog_agent.worker.rally)."""
+    """Where a job's worker sends messages to itself to measure their cost (fog_agent.worker.message_cost)."""
     return D2D.at(fleet=fleet, site=site, node=node, sender=node, kind=f"rally~{job}~")
 
 

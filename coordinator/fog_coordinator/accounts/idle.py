@@ -11,11 +11,11 @@ from msgspec import Struct
 from fog_common.runtime.faults import OpFault
 from fog_common.wire.api.states import FAILED, FINISHED
 from fog_common.wire.messages import WorkerState
-from fog_coordinator.lifecycle.docket import Docket
-from fog_coordinator.state.book import Entry
+from fog_coordinator.lifecycle.fleet_state import FleetState
+from fog_coordinator.state.job_table import Entry
 from fog_coordinator.state.jobs import WorkerEnds
 from fog_coordinator.state.troubles import cut, grouped, listed
-from fog_learning.rounds.closing import needed
+from fog_learning.protocols.rounds.closing import needed
 
 CRASH_LOOP: Final = 2
 """Ends of a node's workers, without lasting work between, from which on they are no accident."""
@@ -98,7 +98,7 @@ def idle_lines(entry: Entry) -> list[str]:
     return [f"{listed(list(group.nodes))} {group.text}" for group in grouped(lacks)]
 
 
-def judge(now: float, entry: Entry, docket: Docket) -> None:
+def judge(now: float, entry: Entry, docket: FleetState) -> None:
     """Fail a finished job to which more nodes gave nothing in any round than its quorum allows to be missing. Its model stays."""
     job = entry.job
     if job.state != FINISHED:

@@ -11,13 +11,13 @@ from fog_common.wire.api.states import ENDED, FAILED, PAUSED, PLACED, PREPARING,
 from fog_common.wire.messages import Heartbeat, TaskState, WorkerState
 from fog_coordinator.accounts.energy import forget_readings, share_energy
 from fog_coordinator.accounts.idle import judge, note_end, note_faults
-from fog_coordinator.accounts.ration import Ration
+from fog_coordinator.accounts.rate_limit import RateLimit
 from fog_coordinator.accounts.reports import finite_rounds, note_saves, possible
 from fog_coordinator.accounts.spending import spend
-from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.lifecycle.watchdog import Watchdog
-from fog_coordinator.state.book import Entry
 from fog_coordinator.state.counts import flat
+from fog_coordinator.state.job_table import Entry
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.rules import READY
@@ -35,9 +35,9 @@ HISTORY_LAG: Final = 4
 
 
 class Intake:
-    def __init__(self, docket: Docket, watchdog: Watchdog) -> None:
+    def __init__(self, docket: FleetState, watchdog: Watchdog) -> None:
         self._docket, self._watchdog = docket, watchdog
-        self._ration = Ration(LINES, 1.0 / LINE_EVERY_S)
+        self._ration = RateLimit(LINES, 1.0 / LINE_EVERY_S)
 
     def heartbeat(self, now: float, beat: Heartbeat) -> Node | None:
         """Take in a heartbeat and return its node; None for a node that must announce itself first."""

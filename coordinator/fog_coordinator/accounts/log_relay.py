@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from fog_common.wire.api.verbs import ReadWorkerLog
 from fog_common.wire.logs import LogPiece, LogQuery
-from fog_coordinator.accounts.ration import Ration
+from fog_coordinator.accounts.rate_limit import RateLimit
 from fog_coordinator.state.effects import EffectQueue, Tell
 
 MOST_OPEN: Final = 128
@@ -36,7 +36,7 @@ class LogRelay:
     def __init__(self, nonce: str, out: EffectQueue) -> None:
         self._nonce, self._out = nonce, out
         self._open: dict[tuple[str, ReadWorkerLog], OpenQuery] = {}
-        self._ration = Ration(2 * QUERIES_PER_S, QUERIES_PER_S)
+        self._ration = RateLimit(2 * QUERIES_PER_S, QUERIES_PER_S)
         self._tickets = 0
 
     def fetch(self, now: float, user: str, question: ReadWorkerLog, site: str) -> tuple[LogPiece | None, float]:

@@ -11,10 +11,10 @@ from fog_common.transfer.frames import is_hash
 from fog_common.wire.own_models import OwnLack, overlaid
 from fog_common.wire.tensors import Buffer, layout
 from fog_coordinator.models.card import card
-from fog_coordinator.state.book import Entry
-from fog_learning.job.groups import job_of
-from fog_learning.methods import own_terms
+from fog_coordinator.state.job_table import Entry
+from fog_learning.core.registry import own_terms
 from fog_learning.models import is_own, resolve_model
+from fog_learning.models.groups import job_of
 
 
 def believed_models(

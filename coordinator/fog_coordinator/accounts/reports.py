@@ -11,10 +11,10 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.messages import WorkerState
 from fog_common.wire.types import FEW
-from fog_coordinator.state.book import Entry
+from fog_coordinator.state.job_table import Entry
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
-from fog_learning.rounds.worth import without_parts
+from fog_learning.core.source_contributions import without_parts
 
 MOST_PER_S: Final = 1e11
 """Bytes, seconds or whatever else one worker counts, in a second: more than any machine does."""

@@ -10,7 +10,7 @@ from fog_common.errors import WireError
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.states import ENDED
 from fog_common.wire.tensors import Buffer, layout_of
-from fog_coordinator.state.book import Entry
+from fog_coordinator.state.job_table import Entry
 
 FAST: Final = 20.0
 """Rounds per second of a job that has not reported any."""

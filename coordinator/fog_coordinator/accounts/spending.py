@@ -6,14 +6,14 @@ from typing import Final
 
 from fog_common.wire.api.states import RUNNING
 from fog_coordinator.accounts import budgets
-from fog_coordinator.lifecycle.docket import Docket
-from fog_coordinator.state.book import Entry
+from fog_coordinator.lifecycle.fleet_state import FleetState
+from fog_coordinator.state.job_table import Entry
 from fog_learning.job.sections import Budgets
 
 NO_BUDGETS: Final = Budgets()
 
 
-def spend(now: float, entry: Entry, docket: Docket, *reporters: str) -> None:
+def spend(now: float, entry: Entry, docket: FleetState, *reporters: str) -> None:
     """Warn when WARN_AT of a budget is used; when all of it is, ask the root for its present model. reporters: nodes with new figures."""
     job = entry.job
     if job.state != RUNNING or job.stop or entry.file.budgets == NO_BUDGETS:

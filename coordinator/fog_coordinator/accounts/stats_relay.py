@@ -12,7 +12,7 @@ from msgspec import Struct
 from fog_common.wire.api.data_stats import RelayedStats
 from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.data_stats import StatsAnswer, StatsAsk, StatsQuery
-from fog_coordinator.accounts.ration import Ration
+from fog_coordinator.accounts.rate_limit import RateLimit
 from fog_coordinator.state.effects import EffectQueue, Tell
 from fog_coordinator.state.nodes import Node
 
@@ -35,7 +35,7 @@ class StatsRelay:
         self._out = out
         self._open: dict[tuple[str, str, str], OpenStats] = {}
         """By user, node and ticket."""
-        self._ration = Ration(8.0, 4.0)
+        self._ration = RateLimit(8.0, 4.0)
 
     def fetch(self, now: float, user: str, node: Node, ask: StatsAsk) -> RelayedStats:
         key = (user, node.node, ask.ticket)

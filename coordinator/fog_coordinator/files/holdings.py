@@ -14,7 +14,7 @@ from fog_common.identity.roles import Holder
 from fog_common.wire.api.files import UploadState
 from fog_common.wire.pieces import PieceLack
 from fog_common.wire.serving import StoredFile
-from fog_coordinator.accounts.ration import Ration
+from fog_coordinator.accounts.rate_limit import RateLimit
 from fog_coordinator.files.grants import FileGrant
 from fog_coordinator.files.scrubber import Scrubber
 from fog_coordinator.files.uploads import FilePeer, Uploads
@@ -45,7 +45,7 @@ class Holdings:
         self.uploads = Uploads(store)
         self._scrubber = Scrubber(store)
         self._readers: dict[FilePeer, FileGrant] = {}
-        self._ration = Ration(COPIES, 1 / COPY_EVERY_S)
+        self._ration = RateLimit(COPIES, 1 / COPY_EVERY_S)
         self._expires: dict[str, float] = {}
         """Digest -> time from which the file goes unless it is claimed."""
         self._sweep_at: float | None = None

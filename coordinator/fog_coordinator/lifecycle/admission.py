@@ -29,16 +29,16 @@ from fog_coordinator.placement.groups import group_on, ungrouped
 from fog_coordinator.placement.places import most_alike
 from fog_coordinator.serving.members import first_seats
 from fog_coordinator.serving.state import Serving
-from fog_coordinator.state.book import Book
+from fog_coordinator.state.job_table import JobTable
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.seats import Seat
 from fog_coordinator.state.troubles import listed, merged
+from fog_learning.core.method import Method
+from fog_learning.core.registry import rounds_of
 from fog_learning.job.sections import JobFile, job_spec
-from fog_learning.methods import rounds_of
-from fog_learning.methods.base import Method
 
 MOST_NAMED: Final = 20
 """Nodes that a line names."""
@@ -46,14 +46,14 @@ MOST_NAMED: Final = 20
 
 def checked(spec: Mapping[str, Any]) -> tuple[JobFile, Method]:
     """The job file and its method. ConfigError if this program cannot run it."""
-    from fog_learning.job.reading import job_from
-    from fog_learning.methods import method_of
+    from fog_learning.core.job_reader import job_from
+    from fog_learning.core.registry import method_of
 
     job = job_from(spec)
     return job, method_of(job)
 
 
-def admit(now: float, book: Book, registry: Registry, rules: Rules) -> Iterator[tuple[Job, str]]:
+def admit(now: float, book: JobTable, registry: Registry, rules: Rules) -> Iterator[tuple[Job, str]]:
     """Start the jobs that can start, in the order of submission; a waiting job keeps its claim on the nodes that it needs.
 
     Yields each job whose state or reason has changed, with a line for its log.

@@ -29,8 +29,8 @@ from fog_common.wire.held import JobEnd, Pause
 from fog_common.wire.messages import DesiredJob, Identify, Placement
 from fog_coordinator.accounts.reports import note_saves
 from fog_coordinator.lifecycle.admission import mark_heirs, unadmitted
-from fog_coordinator.lifecycle.alike import agree
-from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.lifecycle.consistency import agree
+from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.lifecycle.pausing import halt, resume
 from fog_coordinator.lifecycle.vocabulary import note_layout
 from fog_coordinator.placement.eligible import role_needs
@@ -39,16 +39,16 @@ from fog_coordinator.serving.adopted import adopt_cuts, adopted_serving
 from fog_coordinator.serving.helpers import restore_rooms
 from fog_coordinator.serving.members import add_seat, drop_seats
 from fog_coordinator.serving.versions import cutting_of, restore_scales
-from fog_coordinator.state.book import Entry
 from fog_coordinator.state.effects import Tell
+from fog_coordinator.state.job_table import Entry
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.rules import READY
 from fog_coordinator.state.seats import Seat
 from fog_coordinator.state.troubles import listed
+from fog_learning.core.method import Method
+from fog_learning.core.registry import rounds_of
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import rounds_of
-from fog_learning.methods.base import Method
 
 SHOW_S: Final = 10.0
 """Time in which a node shows a newer table that it claims to know."""
@@ -70,7 +70,7 @@ class _Showing:
 
 
 class Adoption:
-    def __init__(self, docket: Docket) -> None:
+    def __init__(self, docket: FleetState) -> None:
         self._docket = docket
         self._asked: dict[tuple[str, bool], float] = {}
         """(job, whether the node has only a part of its table) -> time of the last question for that; `job/node` if it serves."""
@@ -331,7 +331,7 @@ def _note(known: dict[K, V], key: K, value: V) -> None:
         del known[next(iter(known))]
 
 
-def _pause(now: float, job: Job, pause: Pause, docket: Docket) -> None:
+def _pause(now: float, job: Job, pause: Pause, docket: FleetState) -> None:
     """Pause a job that has just got its table. The view stays, so that any later table of a node still counts."""
     if job.under_way:
         job.started_at, job.paused_s = now - pause.age_s, 0.0

@@ -11,7 +11,7 @@ from fog_coordinator.moves.moves import take_over
 from fog_coordinator.placement import simple, tree
 from fog_coordinator.placement.eligible import eligible, short, slot_task
 from fog_coordinator.placement.groups import group_on
-from fog_coordinator.state.book import Entry
+from fog_coordinator.state.job_table import Entry
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.registry import Registry

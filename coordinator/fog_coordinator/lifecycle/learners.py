@@ -18,11 +18,11 @@ from fog_common.wire.types import LARGEST
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.troubles import listed
-from fog_learning.costs.demands import LIGHT_BYTES, TRAIN
-from fog_learning.costs.place import Place
+from fog_learning.core.costs.demands import LIGHT_BYTES, TRAIN
+from fog_learning.core.method import Method
+from fog_learning.core.round_settings import StarSettings
+from fog_learning.job.place import Place
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.base import Method
-from fog_learning.star.settings import StarSettings
 
 COPIES: Final = 7
 """Of the shared arrays in a worker, for a role that does not say how many it holds."""

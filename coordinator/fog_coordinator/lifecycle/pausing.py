@@ -10,8 +10,8 @@ from __future__ import annotations
 from typing import Final
 
 from fog_common.wire.api.states import OFFLINE, PAUSED, QUEUED, RUNNING, WAITING
-from fog_coordinator.lifecycle.alike import agree
-from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.lifecycle.consistency import agree
+from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.lifecycle.preflight import lacking
 from fog_coordinator.lifecycle.vocabulary import note_layout
 from fog_coordinator.state.jobs import Job
@@ -23,7 +23,7 @@ PAUSE_VIEWS: Final = 1000
 it misses, and must not catch up with the pause before it has read a node's table."""
 
 
-def pause(now: float, job: Job, docket: Docket, user: str) -> None:
+def pause(now: float, job: Job, docket: FleetState, user: str) -> None:
     """End the workers of a job that has not ended, free its nodes, and stop its clock."""
     halt(now, job, f"paused by {user}")
     job.view += PAUSE_VIEWS if job.seats else 0
@@ -46,14 +46,14 @@ def halt(now: float, job: Job, why: str) -> None:
             seat.fetch, seat.fetched = "", False
 
 
-def resume(now: float, job: Job, docket: Docket, text: str) -> None:
+def resume(now: float, job: Job, docket: FleetState, text: str) -> None:
     """Put a paused job back into the queue, at its old place. text: line for the log."""
     job.state, job.since, job.why = QUEUED if job.seats else WAITING, now, text
     docket.log(now, job, text)
     docket.write(job)
 
 
-def go_on(now: float, job: Job, docket: Docket) -> None:
+def go_on(now: float, job: Job, docket: FleetState) -> None:
     """Let a resumed job run if it waits for no node. Unlike the first preflight this never fails the job, which has a model to lose."""
     root = job.seat(job.root)
     home = root.node if root is not None else ""

@@ -15,12 +15,12 @@ from fog_common.wire.projects import job_learner_files
 from fog_common.wire.serving import StoredFile
 from fog_coordinator.models.modules import check_model_name, held_module, named_module
 from fog_coordinator.models.registry import ModelRegistry, only_code, only_weights
+from fog_learning.core.method import Method
+from fog_learning.core.model_card import card_for
 from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.job.weights import in_registry, pinned_base, with_local_weights
-from fog_learning.methods.base import Method
 from fog_learning.models import model_name
-from fog_learning.models.card import card_for
 
 
 def pin(file: JobFile, method: Method, models: ModelRegistry) -> tuple[JobFile, tuple[StoredFile, ...]]:

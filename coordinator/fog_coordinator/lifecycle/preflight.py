@@ -7,7 +7,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from fog_coordinator.lifecycle.alike import misfit, unequal
+from fog_coordinator.lifecycle.consistency import misfit, unequal
 from fog_coordinator.placement.eligible import absent, worker_of
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
@@ -15,7 +15,7 @@ from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import READY, REFUSED, Rules
 from fog_coordinator.state.troubles import mistakes
 from fog_learning.job.sections import JobFile
-from fog_learning.rounds.closing import needed
+from fog_learning.protocols.rounds.closing import needed
 
 Lack = Literal[
     "absent",  # the node is not there: see eligible.absent

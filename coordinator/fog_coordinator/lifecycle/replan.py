@@ -13,8 +13,8 @@ from fog_coordinator.placement.eligible import eligible, task_of, worker_of
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.registry import Registry
+from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.base import Method
 from fog_learning.models import is_own
 
 

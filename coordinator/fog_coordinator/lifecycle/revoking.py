@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.states import PLACED
 from fog_common.wire.messages import Desired
-from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.lifecycle.settling import Settling
 from fog_coordinator.lifecycle.watchdog import Watchdog
 from fog_coordinator.serving.members import review
@@ -20,7 +20,7 @@ LAST_WORD: Final = Desired(0, "", revoked=True)
 ignores any Desired that is still on its way."""
 
 
-def revoke(now: float, name: str, operator: str, docket: Docket, watchdog: Watchdog) -> None:
+def revoke(now: float, name: str, operator: str, docket: FleetState, watchdog: Watchdog) -> None:
     """The node loses all rights and counts as gone for long. Its jobs have new tables on return, and nothing that it has saved is used."""
     registry = docket.registry
     docket.revocations.revoke(name, operator)
@@ -50,7 +50,7 @@ def revoke(now: float, name: str, operator: str, docket: Docket, watchdog: Watch
     docket.tell_changed(now)
 
 
-def _forget_saves(now: float, job: Job, name: str, docket: Docket) -> None:
+def _forget_saves(now: float, job: Job, name: str, docket: FleetState) -> None:
     """A task that fetches its Save from the node asks the node with the newest other one, or begins anew."""
     for places in job.saves.values():
         places.pop(name, None)

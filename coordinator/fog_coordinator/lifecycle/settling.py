@@ -9,8 +9,8 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.states import FAILED, PLACED, PREPARING, RUNNING
 from fog_common.wire.types import FEW
 from fog_coordinator.lifecycle import admission
-from fog_coordinator.lifecycle.alike import agree, lost_columns, note_scales
-from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.lifecycle.consistency import agree, lost_columns, note_scales
+from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.lifecycle.frozen import agree_on_base
 from fog_coordinator.lifecycle.pausing import go_on
 from fog_coordinator.lifecycle.preflight import deserted, missing, preflight
@@ -18,15 +18,15 @@ from fog_coordinator.lifecycle.replan import replan
 from fog_coordinator.lifecycle.vocabulary import encoded_inputs, note_layout
 from fog_coordinator.moves.view import settle
 from fog_coordinator.placement.eligible import occupied
-from fog_coordinator.serving.life import admit_services, begin_service
-from fog_coordinator.state.book import Entry
+from fog_coordinator.serving.lifecycle import admit_services, begin_service
+from fog_coordinator.state.job_table import Entry
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.troubles import cut
-from fog_learning.methods import plan_of
+from fog_learning.core.registry import plan_of
 
 
 class Settling:
-    def __init__(self, docket: Docket) -> None:
+    def __init__(self, docket: FleetState) -> None:
         self._docket = docket
 
     def admit(self, now: float) -> None:

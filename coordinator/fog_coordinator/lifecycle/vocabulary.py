@@ -6,13 +6,13 @@ from fog_common.errors import ConfigError, WireError
 from fog_common.identity.roles import Keys
 from fog_common.sealing.vocabulary import Vocabulary, check_words, opened_words, words_of
 from fog_common.wire.inputs import ExampleSet, Inputs
-from fog_coordinator.lifecycle.alike import own_examples, raw_inputs
-from fog_coordinator.state.book import Entry
+from fog_coordinator.lifecycle.consistency import own_examples, raw_inputs
+from fog_coordinator.state.job_table import Entry
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
+from fog_learning.core.result_layout import shared_layout
 from fog_learning.data.columns import fleet_vocabulary, is_widened, kinds_of, model_for, widened
 from fog_learning.models import resolve_model
-from fog_learning.models.layout import shared_layout
 
 
 def encoded_inputs(job: Job, registry: Registry, keys: Keys | None) -> Inputs | None:

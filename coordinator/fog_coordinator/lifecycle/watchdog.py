@@ -7,17 +7,17 @@ from typing import Final
 from fog_common.wire.api.states import CANCELLED, PLACED, PREPARING, QUEUED, RUNNING, WAITING
 from fog_coordinator.accounts.spending import spend
 from fog_coordinator.lifecycle import join
-from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.lifecycle.replan import relocate
 from fog_coordinator.placement.eligible import is_there, occupied, worker_of
 from fog_coordinator.serving.cutter import Cutter
 from fog_coordinator.serving.director import Director
 from fog_coordinator.serving.members import review
-from fog_coordinator.state.book import Entry
+from fog_coordinator.state.job_table import Entry
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.registry import Registry
-from fog_learning.methods import own_terms
+from fog_learning.core.registry import own_terms
 
 LOOK_AGAIN: Final = 10
 """Number of sweeps after which every table is settled again, even without a change."""
@@ -29,7 +29,7 @@ BY_USER: Final = "cancelled by its user"
 class Watchdog:
     """Sweeps every `sweep_s`. Silence of nodes does not count while the bus is down (`connected`)."""
 
-    def __init__(self, docket: Docket) -> None:
+    def __init__(self, docket: FleetState) -> None:
         self._docket = docket
         self.director = Director(docket)
         self._cutter = Cutter(docket)

@@ -11,12 +11,12 @@ from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.anomalies import Threshold
 from fog_common.wire.api.jobs import ModelCard, SourceInputs
 from fog_common.wire.types import LARGEST
-from fog_coordinator.state.book import Entry
+from fog_coordinator.state.job_table import Entry
+from fog_learning.core.anomaly_scores import THRESHOLD
+from fog_learning.core.model_card import job_card
+from fog_learning.core.registry import own_terms
 from fog_learning.data.scaling import scale_of
 from fog_learning.job.views import WHOLE
-from fog_learning.methods import own_terms
-from fog_learning.models.card import job_card
-from fog_learning.rounds.scores import THRESHOLD
 
 
 def card(entry: Entry, kept: int = 0, last: Iterable[RoundRecord] = ()) -> ModelCard:

@@ -13,7 +13,7 @@ from fog_common.wire.projects import LearnerFiles, job_learner_files
 from fog_common.wire.serving import StoredFile
 from fog_coordinator.files.holdings import Holdings
 from fog_coordinator.models.registry import ModelRegistry
-from fog_coordinator.state.book import Book
+from fog_coordinator.state.job_table import JobTable
 from fog_learning.job.weights import pinned_base
 
 
@@ -26,7 +26,7 @@ def check_files(spec: Mapping[str, Any], files: Holdings) -> None:
         raise ConfigError(f"weights: the coordinator does not have the file of {lost}; push it again")
 
 
-def project_digests(book: Book, models: ModelRegistry) -> Iterator[str]:
+def project_digests(book: JobTable, models: ModelRegistry) -> Iterator[str]:
     """List the archives that stay: those of results, and of jobs until they are removed, so that a second try uploads nothing."""
     learners = (*(_of_job(job.spec) for job in book.jobs), *map(_of_result, models))
     return (learner.shipped.file.digest for learner in learners if learner.shipped is not None)

@@ -13,16 +13,16 @@ from fog_common.wire.api.models import ModelVersion, files_of
 from fog_common.wire.api.verbs import PushModel, RemoveModel
 from fog_common.wire.serving import Export, StoredFile
 from fog_coordinator.files.holdings import Holdings
-from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.models.card import card
 from fog_coordinator.models.checks import CheckOutcome
 from fog_coordinator.models.registry import check_of, needs_torch
 from fog_coordinator.models.results import ResultFiles
 from fog_coordinator.models.uses import model_uses
 from fog_coordinator.state.audit import Audit
-from fog_coordinator.state.book import Entry
+from fog_coordinator.state.job_table import Entry
 from fog_coordinator.state.operators import Operators
-from fog_learning.rounds.worth import without_parts
+from fog_learning.core.source_contributions import without_parts
 
 ADOPTION_S: Final = 300.0
 """Time after a start in which the versions from before it stay: nodes may still bring a job that the journal lacks, and that serves one."""
@@ -46,7 +46,7 @@ DATA_KEYS: Final = (
 
 
 class Registrar:
-    def __init__(self, docket: Docket, files: Holdings, audit: Audit, operators: Operators, complete: bool) -> None:
+    def __init__(self, docket: FleetState, files: Holdings, audit: Audit, operators: Operators, complete: bool) -> None:
         """complete: all jobs of the journal could be read; otherwise any version may be in use."""
         self._docket, self._models, self._files, self._audit, self._operators = docket, docket.models, files, audit, operators
         self._complete = complete

@@ -14,7 +14,7 @@ from fog_common.runtime.machine import Blob
 from fog_common.wire.api.models import files_of
 from fog_common.wire.own_models import OwnLack
 from fog_common.wire.serving import Export, StoredFile
-from fog_learning.methods.base import EXPORTS, Method
+from fog_learning.core.method import EXPORTS, Method
 
 MAX_DESCRIPTION_BYTES: Final = 4_000_000
 """Of the JSON that describes a card or exports."""

@@ -7,12 +7,12 @@ from fog_common.wire.modules import pinned_modules
 from fog_coordinator.models.projects import job_bases, result_bases
 from fog_coordinator.models.registry import ModelRegistry
 from fog_coordinator.serving.reports import serving_state
-from fog_coordinator.state.book import Book
+from fog_coordinator.state.job_table import JobTable
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
 
 
-def model_uses(book: Book, nodes: Registry, models: ModelRegistry) -> dict[str, tuple[ModelUse, ...]]:
+def model_uses(book: JobTable, nodes: Registry, models: ModelRegistry) -> dict[str, tuple[ModelUse, ...]]:
     """`NAME:N` -> its uses by jobs that have not ended and, of a module or of base weights, by versions that were trained with it."""
     uses: dict[str, tuple[ModelUse, ...]] = {}
     for job in (entry.job for entry in book.live):

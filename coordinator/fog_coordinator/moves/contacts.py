@@ -18,8 +18,8 @@ from typing import Final, Literal
 
 from fog_common.runtime.machine import Peer
 from fog_common.wire.messages import Placement
+from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.base import Method
 
 TaskGroup = tuple[Literal["all", "public", "node", "task", "role", "cluster"], str]
 """Kind and name. A cluster has the name of its head, which is no part of it."""

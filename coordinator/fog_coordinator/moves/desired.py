@@ -24,9 +24,9 @@ from fog_coordinator.moves.contacts import Contacts
 from fog_coordinator.moves.excerpts import Excerpt, Excerpts
 from fog_coordinator.moves.paused import PausedTables
 from fog_coordinator.serving.deployment import deployment_of
-from fog_coordinator.state.book import Book, Entry
 from fog_coordinator.state.effects import Tell
 from fog_coordinator.state.job_keys import JobKeys, key_holder
+from fog_coordinator.state.job_table import Entry, JobTable
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.registry import Registry
@@ -35,7 +35,7 @@ from fog_coordinator.state.seal import Seal
 
 
 class Desk:
-    def __init__(self, nonce: str, registry: Registry, book: Book, rules: Rules, seal: Seal, keys: JobKeys) -> None:
+    def __init__(self, nonce: str, registry: Registry, book: JobTable, rules: Rules, seal: Seal, keys: JobKeys) -> None:
         self._nonce = nonce
         self.seal = seal
         self.keys = keys

@@ -7,7 +7,7 @@ from typing import Final
 from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.messages import TaskState, WorkerState
 from fog_common.wire.text import printable
-from fog_coordinator.lifecycle.alike import misfit
+from fog_coordinator.lifecycle.consistency import misfit
 from fog_coordinator.placement.eligible import worker_of
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import STOPPED, Node

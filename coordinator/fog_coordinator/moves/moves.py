@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from fog_common.wire.api.states import OFFLINE, RUNNING
-from fog_coordinator.lifecycle.alike import misfit
+from fog_coordinator.lifecycle.consistency import misfit
 from fog_coordinator.moves.live import finishes
 from fog_coordinator.moves.recovery import holders, inherited_at, newest, recovery
 from fog_coordinator.placement import tree

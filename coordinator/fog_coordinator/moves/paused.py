@@ -11,7 +11,7 @@ from fog_common.wire.messages import DesiredJob
 from fog_common.wire.table_delta import header
 from fog_coordinator.moves.excerpts import Excerpts
 from fog_coordinator.serving.deployment import deployment_of
-from fog_coordinator.state.book import Entry
+from fog_coordinator.state.job_table import Entry
 from fog_coordinator.state.seal import Seal
 
 

@@ -18,9 +18,9 @@ from fog_coordinator.placement.planner import Plan
 from fog_coordinator.placement.spread import spread
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
-from fog_learning.costs.place import Place
+from fog_learning.core.method import Method
+from fog_learning.job.place import Place
 from fog_learning.job.sections import JobFile, Placing
-from fog_learning.methods.base import Method
 
 Open = Mapping[str, Sequence[Node]]
 """Task id -> nodes that may take the task now."""

@@ -17,9 +17,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from fog_common.facts import Links
-from fog_learning.costs.demands import Demands, Phase
-from fog_learning.costs.objectives import OBJECTIVES, Cost
-from fog_learning.costs.place import USUAL_LINK, Place
+from fog_learning.core.costs.demands import Demands, Phase
+from fog_learning.job.objectives import OBJECTIVES, Cost
+from fog_learning.job.place import USUAL_LINK, Place
 from fog_learning.job.sections import Placing
 
 CHUNK_BYTES: Final = 256 * 1024

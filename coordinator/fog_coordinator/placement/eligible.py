@@ -19,7 +19,7 @@ from fog_common.wire.api.states import OFFLINE, ONLINE, PLACED
 from fog_common.wire.api.trust import Right
 from fog_common.wire.messages import Profile, WorkerState
 from fog_common.wire.versions import cannot_seal, cannot_serve_strings
-from fog_coordinator.lifecycle.alike import misfit
+from fog_coordinator.lifecycle.consistency import misfit
 from fog_coordinator.placement import planner
 from fog_coordinator.placement.free import worker_bytes
 from fog_coordinator.placement.places import described
@@ -30,12 +30,12 @@ from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import READY, REFUSED, Rules
 from fog_coordinator.state.seats import Seat, kind_of
 from fog_coordinator.state.troubles import cut
-from fog_learning.costs.demands import LIGHT_BYTES, WORKER_BYTES
-from fog_learning.costs.place import Place
-from fog_learning.job.groups import job_of
+from fog_learning.core.costs.demands import LIGHT_BYTES, WORKER_BYTES
+from fog_learning.core.method import Method
+from fog_learning.core.registry import method_of
+from fog_learning.job.place import Place
 from fog_learning.job.sections import JobFile, Nodes, Placing, Where
-from fog_learning.methods import method_of
-from fog_learning.methods.base import Method
+from fog_learning.models.groups import job_of
 
 Kind = Literal["unseen", "offline", "leaving", "unheard", "busy", "record", "torch", "onnx", "scale", "constraint", "memory", "refused", "data"]
 Bound = Literal["slot", "free", "tree"]

@@ -7,10 +7,10 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_learning.costs.demands import WORKER_BYTES, interpreter_bytes
+from fog_learning.core.costs.demands import WORKER_BYTES, interpreter_bytes
+from fog_learning.core.method import Method, Role
+from fog_learning.core.registry import plan_of
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import plan_of
-from fog_learning.methods.base import Method, Role
 
 MOST_ASSIGNMENTS: Final = 1024
 """So many assignments of several free tasks are all looked at."""

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.troubles import listed
-from fog_learning.job.groups import group_of
 from fog_learning.job.sections import JobFile
+from fog_learning.models.groups import group_of
 
 
 def group_on(file: JobFile, slot: int, name: str, node: Node | None) -> str:

@@ -18,10 +18,10 @@ from fog_common.wire.serving import EarlyExit, Export
 from fog_common.wire.split import MOST_HOPS, Hop, LinkFigures, SegmentChain
 from fog_coordinator.placement.chain import Segment, best_chains
 from fog_coordinator.placement.cost import links_of, transfer_s, value
-from fog_learning.costs.objectives import Cost
-from fog_learning.costs.place import Place
-from fog_learning.inference.cutting import Coding, CutKeys, block_flops, blocks_bytes, coding_before, row_bytes, tensor_before
+from fog_learning.job.objectives import Cost
+from fog_learning.job.place import Place
 from fog_learning.job.sections import Placing
+from fog_learning.serving.inference.cutting import Coding, CutKeys, block_flops, blocks_bytes, coding_before, row_bytes, tensor_before
 
 ENVELOPE_BYTES: Final = 266
 """Of a message beside its rows, with its acknowledgement: half of `cut_bytes` of `python -m bench --only cut`, without the scores."""

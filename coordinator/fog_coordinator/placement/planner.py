@@ -26,13 +26,13 @@ from fog_coordinator.placement.cost import links_of, messaging_s, step_cost, val
 from fog_coordinator.placement.free import MOST_ASSIGNMENTS, FreeTask, free_tasks, worker_bytes
 from fog_coordinator.placement.greedy import greedy, room_for_all
 from fog_coordinator.placement.shortlist import shortlist
-from fog_learning.costs.demands import Demands, role_bytes
-from fog_learning.costs.objectives import Cost
-from fog_learning.costs.place import Place
+from fog_learning.core.costs.demands import Demands, role_bytes
+from fog_learning.core.job_checks.startable import check_placement
+from fog_learning.core.method import Method
+from fog_learning.core.registry import method_of, resolve_method
+from fog_learning.job.objectives import Cost
+from fog_learning.job.place import Place
 from fog_learning.job.sections import JobFile, Placing
-from fog_learning.job.startable import check_placement
-from fog_learning.methods import method_of, resolve_method
-from fog_learning.methods.base import Method
 from fog_learning.models import BlockFacts, ModelSpec, is_own, model_name, resolve_model
 
 Told = Sequence[BlockReport]

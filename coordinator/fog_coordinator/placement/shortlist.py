@@ -11,8 +11,8 @@ from collections.abc import Collection, Sequence
 from itertools import zip_longest
 from typing import Final
 
-from fog_learning.costs.objectives import OBJECTIVES
-from fog_learning.costs.place import Place
+from fog_learning.job.objectives import OBJECTIVES
+from fog_learning.job.place import Place
 
 MOST_PRICED: Final = 4096
 """Candidates times (data nodes + BASE): about 50 ms of the coordinator's time for a model of four blocks."""

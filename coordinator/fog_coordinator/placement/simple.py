@@ -14,8 +14,8 @@ from fog_coordinator.placement.free import FreeTask
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.seats import Seat
+from fog_learning.core.method import Method
 from fog_learning.job.sections import Nodes
-from fog_learning.methods.base import Method
 
 
 def matching(nodes: Nodes, fleet: Iterable[Node]) -> list[Node]:

@@ -20,8 +20,8 @@ from fog_common.ids import CLOUD_SITE, TIERS
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.seats import Seat
+from fog_learning.core.method import Role
 from fog_learning.job.sections import Layer, Topology
-from fog_learning.methods.base import Role
 
 ROOT: Final = -1
 MEMBER: Final = "member"

@@ -27,9 +27,9 @@ from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.seats import Seat
 from fog_coordinator.state.troubles import merged
-from fog_learning.costs.place import Place
-from fog_learning.inference.cutting import AUTO
+from fog_learning.job.place import Place
 from fog_learning.job.sections import Placing
+from fog_learning.serving.inference.cutting import AUTO
 
 MEASURE_S: Final = 60.0
 """Longest wait of a first chain for measurements."""

@@ -12,9 +12,9 @@ from msgspec import Meta, Struct, field
 from fog_common.wire.serving import Export
 from fog_common.wire.split import NodeSplit, SegmentChain
 from fog_common.wire.types import FEW, MANY, Amount, Finite, Task, Text, Whole
+from fog_coordinator.placement.hysteresis import Hysteresis
 from fog_coordinator.placement.inference import has_room
-from fog_coordinator.placement.steady import Steady
-from fog_learning.inference.cutting import AUTO, CutKeys
+from fog_learning.serving.inference.cutting import AUTO, CutKeys
 
 MOST_OLDER: Final = 4
 """Replaced chains of one version that stay, whatever the entry says."""
@@ -36,7 +36,7 @@ class CutChoice(Struct):
     """Earlier choices, which stay until the entry has no request on them."""
     measured: bool = False
     """False: it stands only until the nodes have measured their blocks and links."""
-    steady: Steady = field(default_factory=Steady)
+    steady: Hysteresis = field(default_factory=Hysteresis)
     predicted: tuple[Amount, Amount, Amount] | None = None
     """(seconds, joules, bytes) of a row."""
 

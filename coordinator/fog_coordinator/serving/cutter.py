@@ -9,14 +9,14 @@ from itertools import islice
 from typing import Final
 
 from fog_common.wire.api.states import UNKNOWN
-from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.placement.eligible import is_there
 from fog_coordinator.serving.chooser import CutChooser
 from fog_coordinator.serving.cuts import Cutting
 from fog_coordinator.serving.helpers import HelperPool
 from fog_coordinator.serving.members import drop_seats
 from fog_coordinator.serving.reports import serving_state
-from fog_coordinator.state.book import Entry
+from fog_coordinator.state.job_table import Entry
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.seats import Seat
 from fog_coordinator.state.troubles import listed
@@ -60,7 +60,7 @@ class _Memory:
 
 
 class Cutter:
-    def __init__(self, docket: Docket) -> None:
+    def __init__(self, docket: FleetState) -> None:
         self._docket = docket
         self._jobs: dict[str, _Memory] = {}
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from fog_common.errors import FogError
 from fog_common.telemetry.requests import REQUESTS
 from fog_common.wire.api.states import RUNNING
-from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.placement.eligible import UNHEARD, absent, worker_of
 from fog_coordinator.serving.candidate import checked_candidate
 from fog_coordinator.serving.reports import failed_behind, failed_versions, serving_state
@@ -33,7 +33,7 @@ SILENT_S: Final = 30.0
 
 
 class Director:
-    def __init__(self, docket: Docket) -> None:
+    def __init__(self, docket: FleetState) -> None:
         self._docket = docket
         self._last: dict[str, tuple[float, dict[str, float]]] = {}
         """Job -> (time of its last step, node -> its requests then)."""

@@ -23,10 +23,10 @@ from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.seats import Seat
 from fog_coordinator.state.troubles import merged
-from fog_learning.costs.demands import SERVING_BYTES
-from fog_learning.costs.place import Place
+from fog_learning.core.costs.demands import SERVING_BYTES
+from fog_learning.core.method import Method
+from fog_learning.job.place import Place
 from fog_learning.job.sections import JobFile, Where
-from fog_learning.methods.base import Method
 
 FOR_ALL_SITES: Final = TIERS[-2:]
 NAMED: Final = 3

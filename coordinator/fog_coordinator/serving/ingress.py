@@ -14,7 +14,7 @@ from fog_common.wire.api.states import PAUSED
 from fog_common.wire.api.verbs import OpenInference
 from fog_common.wire.text import printable
 from fog_common.wire.topics import SESSION_MARK
-from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.serving.reports import serving_state
 from fog_coordinator.state.callers import REMEDY
 from fog_coordinator.state.jobs import Job
@@ -27,7 +27,7 @@ TARGETS: Final = 32
 
 
 class Ingress:
-    def __init__(self, docket: Docket, operators: Operators) -> None:
+    def __init__(self, docket: FleetState, operators: Operators) -> None:
         """Users that are no operators any more leave the tables with the next view."""
         self._docket, self._operators = docket, operators
         for entry in docket.book.live:

@@ -9,17 +9,17 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 
 from fog_common.wire.api.states import OFFLINE
-from fog_coordinator.lifecycle.docket import Docket
+from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.placement import simple
 from fog_coordinator.placement.eligible import Refusal, TaskNeeds, note_refusal, refusals, refused
-from fog_coordinator.state.book import Entry
+from fog_coordinator.state.job_table import Entry
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.seats import Seat
 from fog_coordinator.state.troubles import listed, merged
+from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.base import Method
 
 
 def applicants(job: Job, file: JobFile, method: Method, nodes: Iterable[Node], jobs: Sequence[Job]) -> list[tuple[Node, tuple[Refusal, ...]]]:
@@ -43,7 +43,7 @@ def first_seats(job: Job, file: JobFile, method: Method, registry: Registry, job
     return "" if job.seats else "; ".join(reasons) or f"no node is known that is {simple.described(file.nodes)}"
 
 
-def review(now: float, entry: Entry, nodes: Iterable[Node], docket: Docket) -> None:
+def review(now: float, entry: Entry, nodes: Iterable[Node], docket: FleetState) -> None:
     """Seat those of these nodes that may join, and let go those that the job may not use any more; all in one view."""
     job, file, registry = entry.job, entry.file, docket.registry
     members = [node for node in simple.matching(file.nodes, filter(None, map(registry.get, job.roster))) if not node.shut]
@@ -94,7 +94,7 @@ def drop_seats(job: Job, nodes: Collection[str]) -> None:
     job.seats, job.roster = [*seats, *(seat for seat in job.seating.free if seat.node not in nodes)], [seat.node for seat in seats]
 
 
-def _has_lapsed(now: float, job: Job, node: Node, docket: Docket) -> bool:
+def _has_lapsed(now: float, job: Job, node: Node, docket: FleetState) -> bool:
     if node.state == OFFLINE:
         return now - node.since >= docket.rules.orphan_after_s
     return node.leaving or refused(node, job) is not None

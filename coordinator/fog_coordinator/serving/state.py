@@ -13,7 +13,7 @@ from fog_common.wire.types import FEW, MANY, Whole
 from fog_coordinator.serving.cuts import Cutting
 from fog_coordinator.serving.rollout import Rollout
 from fog_coordinator.state.seats import Seat
-from fog_learning.inference.cutting import blocks_bytes
+from fog_learning.serving.inference.cutting import blocks_bytes
 
 
 class ServedVersion(Struct, frozen=True):

@@ -8,10 +8,10 @@ from fog_common.wire.serving import EarlyExit, Export, Precision
 from fog_coordinator.models.registry import ModelRegistry, NoExport
 from fog_coordinator.serving.cuts import Cutting
 from fog_coordinator.serving.state import ServedVersion, Serving
-from fog_learning.exits.choice import chosen_exits
-from fog_learning.inference.cutting import CutKeys
+from fog_learning.core.registry import plan_of
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import plan_of
+from fog_learning.serving.exits.choice import chosen_exits
+from fog_learning.serving.inference.cutting import CutKeys
 
 
 def restore_scales(serving: Serving | None, models: ModelRegistry) -> None:

@@ -37,8 +37,8 @@ from fog_coordinator.shell.service import Clock, Item, Service
 from fog_coordinator.shell.version_copies import VersionCopies
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Tables
-from fog_coordinator.state.wall import WallClock
-from fog_learning.methods import METHODS
+from fog_coordinator.state.wall_clock import WallClock
+from fog_learning.core.registry import METHODS
 
 log = logging.getLogger(__name__)
 

@@ -1,4 +1,4 @@
-"""Performs CheckModel with `python -m fog_learning.export`, which limits its own memory and time. The coordinator never parses a model."""
+"""Performs CheckModel with `python -m fog_learning.serving.export`, which limits its own memory and time. The coordinator never parses a model."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from fog_coordinator.state.effects import CheckModel
 
 log = logging.getLogger(__name__)
 
-EXPORTER: Final = (sys.executable, "-m", "fog_learning.export")
+EXPORTER: Final = (sys.executable, "-m", "fog_learning.serving.export")
 LONGEST_S: Final = 3600.0
 """For a child that outlives its own limits."""
 LONGEST_WHY: Final = 500

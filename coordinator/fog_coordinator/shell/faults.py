@@ -7,7 +7,7 @@ import traceback
 from typing import Final
 
 from fog_coordinator.core import Core
-from fog_coordinator.state.book import Entry
+from fog_coordinator.state.job_table import Entry
 from fog_coordinator.state.jobs import Job
 
 log = logging.getLogger(__name__)

@@ -18,13 +18,13 @@ from fog_common.program.inbox import Inbox, StopAsked
 from fog_common.program.notify import Pulse, notify
 from fog_common.wire import topics
 from fog_common.wire.clocks import utc
+from fog_coordinator.api.exporter import Exporter
 from fog_coordinator.core import Core
 from fog_coordinator.exchange import Accept, Effect, Exchange, Store, Turned, Unsent, filters
-from fog_coordinator.letters import Came
 from fog_coordinator.models.card import card
 from fog_coordinator.models.checks import CheckOutcome
 from fog_coordinator.read_only import ReadOnlyExchange
-from fog_coordinator.reading.exporter import Exporter
+from fog_coordinator.result_intake import Came
 from fog_coordinator.shell.faults import Blame
 from fog_coordinator.shell.journal import Journal, JournalError
 from fog_coordinator.shell.results import Results

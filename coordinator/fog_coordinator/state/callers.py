@@ -19,8 +19,8 @@ from fog_common.wire.messages import Reply, Request
 from fog_common.wire.proofs import CoordinatorStamp
 from fog_common.wire.versions import SEALS_SINCE
 from fog_coordinator.state.credentials import Credentials
-from fog_coordinator.state.wall import WallClock
-from fog_learning.models.card import without_words
+from fog_coordinator.state.wall_clock import WallClock
+from fog_learning.core.model_card import without_words
 
 FRESH_S: Final = 300.0
 """Age of its stamp up to which a request counts."""

@@ -14,8 +14,8 @@ from fog_common.runtime.slots import Slots
 from fog_common.wire.types import Finite, Whole
 from fog_coordinator.state.effects import Row
 from fog_coordinator.state.troubles import cut
-from fog_learning.rounds.rating import OWN
-from fog_learning.rounds.worth import ADDS, SHARE, by_slot, without_parts
+from fog_learning.core.evaluation_sums import OWN
+from fog_learning.core.source_contributions import ADDS, SHARE, by_slot, without_parts
 
 LOG_LINES: Final = 500
 MAX_ROUND: Final = 1_000_000_000

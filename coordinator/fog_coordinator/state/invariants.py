@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 from fog_common.wire.api.states import ENDED, PLACED, RUNNING
 from fog_coordinator.serving.cuts import MOST_OLDER, Cutting, HelperIndex
-from fog_coordinator.state.book import Book, Entry
+from fog_coordinator.state.job_table import Entry, JobTable
 from fog_coordinator.state.jobs import Job
 
 
-def violations(book: Book) -> Iterator[str]:
+def violations(book: JobTable) -> Iterator[str]:
     """One sentence for each rule that a job breaks."""
     orders = [entry.job.order for entry in book]
     if len(orders) != len(set(orders)):

@@ -42,17 +42,17 @@ from fog_common.wire.types import (
     Words,
 )
 from fog_coordinator.placement.free import worker_bytes
+from fog_coordinator.placement.hysteresis import Hysteresis
 from fog_coordinator.placement.planner import Plan
-from fog_coordinator.placement.steady import Steady
 from fog_coordinator.serving.state import Serving
 from fog_coordinator.state.effects import Row
 from fog_coordinator.state.meters import MOST_METERS, Metering, SentMeter
 from fog_coordinator.state.seating import Seating
 from fog_coordinator.state.seats import Seat
-from fog_learning.costs.demands import SERVING_BYTES
+from fog_learning.core.costs.demands import SERVING_BYTES
+from fog_learning.core.method import Method
 from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.base import Method
 
 Passage = Annotated[str, Meta(max_length=1_000_000)]
 """What the coordinator wrote itself for a person, out of the texts of many nodes."""
@@ -224,7 +224,7 @@ class Job(Struct, dict=True):
     a newer one of this node, started on a second machine with the same id."""
     starts: Annotated[dict[Id, Amount], Meta(max_length=MANY)] = {}
     """node -> seconds that its last worker took to start."""
-    steady: Steady = field(default_factory=Steady)
+    steady: Hysteresis = field(default_factory=Hysteresis)
     pinned: tuple[Id, Whole] | None = None
     """(name, version) of the model of the registry with which it was submitted."""
     files: Annotated[tuple[StoredFile, ...], Meta(max_length=FEW)] = ()

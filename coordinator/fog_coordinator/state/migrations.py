@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from fog_common.wire.api.states import ENDED
-from fog_coordinator.reading.usage import energy
+from fog_coordinator.api.usage import energy
 from fog_coordinator.state.effects import Row, Tables
 from fog_coordinator.state.history import ClosedRound
 from fog_coordinator.state.jobs import Job

@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 from msgspec.structs import replace
 
 from fog_common.facts import NodeFacts
-from fog_learning.costs.place import GUESSED_FLOPS, USUAL_FLOPS
+from fog_learning.job.place import GUESSED_FLOPS, USUAL_FLOPS
 
 MOST: Final = 1000.0
 """A machine with an accelerator computes about a hundred times as fast as the usual one of its tier."""

@@ -92,7 +92,7 @@ class Seat(Struct):
 
     @property
     def bound(self) -> Literal["slot", "free", "tree"]:
-        """Binding of the task's role (see fog_learning.methods.base.Role)."""
+        """Binding of the task's role (see fog_learning.core.method.Role)."""
         return "slot" if self.slot >= 0 else "tree" if self.home[0] else "free"
 
     @property

@@ -9,7 +9,7 @@ from fogctl.show.output import number, whole_table
 
 
 def answer_lines(found: dict[str, Any]) -> list[Any]:
-    """found: as `fogctl.rows.row_answers` gives it."""
+    """found: as `fogctl.request_rows.row_answers` gives it."""
     rated = [f"{name} {number(found[name])} on {found['labelled']} samples" for name in ("accuracy", "rmse") if found.get(name) is not None]
     if "anomalies" in found:
         rated.append(f"{found['anomalies']} of {found['rows']} samples are anomalies")

@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Final
 
 from fog_common.wire.api.jobs import Figure, JobStatus, RoundShown
-from fog_learning.training.counts import RESERVED
+from fog_learning.core.class_counts import RESERVED
 from fogctl.show.output import duration, figure_text, label, listing, size
 from fogctl.show.usage import joules_text, marked
 

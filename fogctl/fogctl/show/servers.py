@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 from fog_common.wire.api.serving import ServerShown, ServingShown
 from fog_common.wire.serving import Signature
-from fog_learning.inference.columns import column_order
+from fog_learning.data.served_columns import column_order
 from fogctl.show.output import listing
 from foglearn.following import server_notes
 

@@ -11,7 +11,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelDetails, ModelRow, ModelVersion
 from fog_common.wire.serving import Export, Signature, TensorSpec
-from fog_learning.inference.columns import column_order, some_names
+from fog_learning.data.served_columns import column_order, some_names
 from fogctl.show.output import aligned, listing, moment, number, size
 
 COLUMNS: Final = ("model", "tags", "from", "result", "size", "exports", "used by", "created", "digest")
@@ -114,7 +114,7 @@ def _lost(export: Export) -> str:
 
 
 def _exits(ref: str, export: Export) -> str:
-    from fog_learning.exits.choice import chosen_exits
+    from fog_learning.serving.exits.choice import chosen_exits
 
     heads = f"side heads after {', '.join(export.exits)}"
     if export.exit_table is None:

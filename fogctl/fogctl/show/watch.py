@@ -20,7 +20,7 @@ from fogctl.show.classes import class_lines
 from fogctl.show.heat_map import heat_map_lines
 from fogctl.show.history import ONE_PEER, unnamed_figures
 from fogctl.show.output import Output, aligned, duration, figure_text, label, listing, size, step_time, visible, write
-from fogctl.show.rows import moved_rows
+from fogctl.show.row_movement import moved_rows
 from fogctl.show.servers import server_lines
 from fogctl.show.slots import adaptation_rows, evaluated_text, node_rows, participation_rows, peer_rows
 from fogctl.show.sources import source_rows

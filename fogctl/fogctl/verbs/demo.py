@@ -59,8 +59,8 @@ def register(app: typer.Typer) -> None:
     ) -> None:
         """Train with several agents on this machine, through a real MQTT broker."""
         from fog_agent.config import text_path
-        from fog_learning.job.reading import job_from
-        from fog_learning.methods import method_of
+        from fog_learning.core.job_reader import job_from
+        from fog_learning.core.registry import method_of
         from fogctl.show.written import written_lines
         from foglearn.jobfile import refuse_registered
         from foglearn.result import check_folder, fetch
@@ -120,9 +120,9 @@ def run_demo(
     """Run a job on a local fleet; gives (the fleet, data for --json, closing table for a person). JobFailed with the job's reason, ConfigError for a
     job or options that the fleet cannot serve."""
     from fog_common.errors import ConfigError
-    from fog_learning.job.groups import check_fleet
-    from fog_learning.job.reading import job_from
+    from fog_learning.core.job_reader import job_from
     from fog_learning.job.weights import with_local_weights
+    from fog_learning.models.groups import check_fleet
     from fogctl.show.watch import summary_lines
     from fogctl.watching import follow
     from foglearn.fleet.local_fleet import LocalFleet

@@ -52,8 +52,8 @@ def export(
     The export runs on a node that has the model's data.
     """
     from fog_common.config import suggest
-    from fog_learning.export.limits import NO_INT8
     from fog_learning.models import is_own
+    from fog_learning.serving.export.limits import NO_INT8
     from fogctl.show.versions import version_lines
     from foglearn.following import poll
 

@@ -47,7 +47,7 @@ def infer(
         raise ConfigError(f"--id: expected at most {ID_LENGTH} printable characters")
     if find_spec("numpy") is None:
         raise ConfigError("reading samples needs numpy, and for images pillow: pip install numpy pillow")
-    from fogctl.rows import table_format, with_input
+    from fogctl.request_rows import table_format, with_input
     from fogctl.served_answers import served_answers
     from foglearn.inference import InferenceClient
 

@@ -58,7 +58,7 @@ def submit(
 ) -> None:
     """Validate a job file and submit it to the coordinator."""
     from fog_common.errors import ConfigError
-    from fog_learning.methods import METHODS
+    from fog_learning.core.registry import METHODS
     from foglearn import submission
 
     session.allow_methods()

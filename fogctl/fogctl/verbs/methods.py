@@ -15,7 +15,7 @@ app = typer.Typer(no_args_is_help=False, invoke_without_command=True, help="List
 @command(app, "list", connects=False)
 def list_(session: Session) -> None:
     """List the methods that a job file can name."""
-    from fog_learning.methods import METHODS
+    from fog_learning.core.registry import METHODS
 
     session.allow_methods()
     methods = [METHODS[name] for name in sorted(METHODS)]
@@ -29,7 +29,7 @@ def show(session: Session, name: Annotated[str, typer.Argument(metavar="NAME", h
     import msgspec
 
     from fog_common.errors import ConfigError
-    from fog_learning.methods import METHODS
+    from fog_learning.core.registry import METHODS
 
     session.allow_methods()
     if name not in METHODS:

@@ -108,7 +108,7 @@ def init(
     import sys
 
     from fog_common.errors import ConfigError
-    from fog_learning.job.reading import load_job
+    from fog_learning.core.job_reader import load_job
     from fog_learning.models import is_allowed
 
     job = load_job(file)
@@ -119,8 +119,8 @@ def init(
     if "" not in sys.path:
         sys.path.append("")  # last, so that a torch.py there is not taken for torch
     try:
-        from fog_learning.backend.stored import whole_file
-        from fog_learning.backend.torch import TorchBackend
+        from fog_learning.training.backends.base_weights import whole_file
+        from fog_learning.training.backends.torch import TorchBackend
     except ImportError as error:
         raise ConfigError(f"creating the initial weights needs torch here: {error}") from None
     backend = TorchBackend(job, {}, 1, allow_models=allow_model or (), device="cpu")
@@ -144,7 +144,7 @@ def _own_facts(spec: ModelSpec) -> tuple[tuple[BlockFacts, ...], dict[str, str]]
         sys.path.append("")  # last, so that a torch.py there is not taken for torch
     try:
         from fog_learning.models.build import build
-        from fog_learning.models.imported import facts
+        from fog_learning.models.module_cuts import facts
     except ImportError as error:
         raise ConfigError(f"{spec.factory}: showing a custom model needs torch here: {error}") from None
     return facts(build(spec), spec.input_shape)

@@ -9,11 +9,11 @@ from typing import Annotated, Final
 import typer
 
 from fog_common.wire.api.plans import DryRun, PlannedTask
-from fog_learning.costs.objectives import OBJECTIVES
+from fog_learning.job.objectives import OBJECTIVES
 from fogctl.jobfile import NameOption, SetOption, read_spec
 from fogctl.session import Session, command
 from fogctl.show.output import duration, listing, size, step_time
-from fogctl.show.rows import planned_lines
+from fogctl.show.row_movement import planned_lines
 
 FIGURES: Final = {"flops": "speed", "op_s": "speed", "rtt_s": "round trip", "bytes_s": "link rate", "message_s": "message cost"}
 

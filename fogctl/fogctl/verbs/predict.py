@@ -49,7 +49,7 @@ def predict(
 ) -> None:
     """Run the model of a finished job on the samples in a file, on this machine."""
     from fog_common.errors import ConfigError
-    from fog_learning.models.result_file import learner_card
+    from fog_learning.serving.results.result_file import learner_card
 
     if learner_card(result.expanduser()) is not None:
         raise ConfigError(
@@ -59,7 +59,7 @@ def predict(
     if find_spec("torch") is None:
         raise ConfigError("running a model needs torch: pip install 'foglearn[torch]'")
     from fogctl.answers import answers
-    from fogctl.rows import table_format, with_input
+    from fogctl.request_rows import table_format, with_input
 
     found = with_input(
         files,

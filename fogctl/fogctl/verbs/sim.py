@@ -153,7 +153,7 @@ def _by_seed(setting: SimSetting, methods: tuple[str, ...], seeds: int, parallel
 
 def _run(setting: Any, methods: tuple[str, ...]) -> SimResult:
     """setting: a SimSetting. The runner evaluates these annotations, and that name is not imported at start-up."""
-    from fog_learning.methods import METHODS
+    from fog_learning.core.registry import METHODS
     from fog_sim.runs.progress import advance
 
     METHODS.allow(methods)

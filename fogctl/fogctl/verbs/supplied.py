@@ -9,7 +9,7 @@ import typer
 from fog_common.errors import ConfigError
 
 if TYPE_CHECKING:
-    from fog_learning.models.result_file import Supplied
+    from fog_learning.serving.results.result_file import Supplied
 
 TrainedOnOption = Annotated[
     str,
@@ -38,7 +38,7 @@ ModelOption = Annotated[
 def supplied(trained_on: str, scale: str, model: str) -> Supplied:
     """Parse the three options. Raises ConfigError, which names the option."""
     from fog_common import config
-    from fog_learning.models.result_file import Supplied
+    from fog_learning.serving.results.result_file import Supplied
 
     numbers = config.assignment(f"scale={scale}", "--scale")[1] if scale else None
     section = config.assignment(f"model={model}", "--model")[1] if model else None

@@ -20,11 +20,11 @@ from typing import Final
 from msgspec import UNSET
 
 from fog_common.errors import ConfigError
-from fog_learning.codecs.scheme import Scheme
+from fog_learning.core.op_table import rows
 from fog_learning.job.checks import refuse_idle
+from fog_learning.job.scheme import Scheme
 from fog_learning.job.sections import JobFile
 from fog_learning.models import is_own
-from fog_learning.ops import rows
 
 OPS: Final = rows("first_reference", "code_change", "follow_changes", "bind_changes", "code_update", "accumulate_coded", "apply_sum", "expand_update")
 CODING_COPIES: Final = 8

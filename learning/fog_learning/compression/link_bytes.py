@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from fog_learning.codecs.scheme import Scheme
-from fog_learning.codecs.sizes import LOCAL_SHARE, payload_bytes
-from fog_learning.costs.demands import value_bytes
+from fog_learning.core.costs.codec_sizes import LOCAL_SHARE, payload_bytes
+from fog_learning.core.costs.demands import value_bytes
 from fog_learning.job.blocks import shared_blocks
+from fog_learning.job.scheme import Scheme
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 

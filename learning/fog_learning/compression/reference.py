@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from fog_common.runtime.machine import Numbers, Ref, Run, Tag
-from fog_learning.codecs.scheme import Scheme
 from fog_learning.compression.held import ChangeLog, CodedChange, HeldModel
 from fog_learning.compression.messages import Delivery
+from fog_learning.job.scheme import Scheme
 
 
 class ReferenceModel(Struct):

@@ -8,10 +8,10 @@ from typing import Final
 from msgspec import Struct, field
 
 from fog_common.runtime.machine import Command, Handle, Ref, Run, Tag
-from fog_learning.codecs.scheme import Scheme
 from fog_learning.compression.held import ChangeLog, CodedChange, HeldModel
 from fog_learning.compression.messages import CHANGES
 from fog_learning.compression.reference import ReferenceModel
+from fog_learning.job.scheme import Scheme
 
 MODELS: Final = 4
 """A new checkpoint replaces the changes once they have as many bytes as so many models."""

@@ -21,8 +21,8 @@ from fog_learning.data.images import IMAGE_SUFFIXES, asked_images
 from fog_learning.data.labels import Labels
 from fog_learning.data.npz import asked_arrays
 from fog_learning.data.table_files import table_suffix
+from fog_learning.data.table_reader import SUFFIXES
 from fog_learning.data.windows import asked_windows, series_files
-from fog_learning.tables import SUFFIXES
 
 if TYPE_CHECKING:
     import numpy as np

@@ -14,9 +14,9 @@ from fog_learning.data.base import Columns, DataError
 from fog_learning.data.choice import LABEL_COLUMNS, Choice, all_places, id_column, listed, named_places
 from fog_learning.data.encoding import encoded
 from fog_learning.data.labels import word
+from fog_learning.data.table_reader import Column, Table, TableFiles
+from fog_learning.data.table_reader.spelling import is_missing_word
 from fog_learning.data.tables import check_column, opened, texts_of
-from fog_learning.tables import Column, Table, TableFiles
-from fog_learning.tables.spelling import is_missing_word
 
 if TYPE_CHECKING:
     import numpy as np

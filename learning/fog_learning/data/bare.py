@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from fog_learning.data.arrays import check_numbers
 from fog_learning.data.base import DataError
 from fog_learning.data.npz import channels_first
-from fog_learning.inference.checks import fits
+from fog_learning.data.served_columns import fits
 
 if TYPE_CHECKING:
     import numpy as np

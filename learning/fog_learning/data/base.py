@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from fog_common.wire.inputs import ColumnKind, InputColumn, Scale
 from fog_common.wire.windows import Windowing
+from fog_learning.data.errors import DataError as DataError  # noqa: PLC0414
+from fog_learning.data.errors import NoData as NoData  # noqa: PLC0414
+from fog_learning.data.errors import Unclear as Unclear  # noqa: PLC0414
 from fog_learning.data.streams import stream
-from fog_learning.data_errors import DataError as DataError  # noqa: PLC0414
-from fog_learning.data_errors import NoData as NoData  # noqa: PLC0414
-from fog_learning.data_errors import Unclear as Unclear  # noqa: PLC0414
 from fog_learning.job.table_format import TableFormat
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from fog_learning.data import load_dataset
 from fog_learning.data.base import DataError, Unclear
 from fog_learning.data.choice import listed
 from fog_learning.data.table_files import table_files
-from fog_learning.tables import open_table
+from fog_learning.data.table_reader import open_table
 
 SHOWN: Final = 10
 """Classes and columns that are named."""

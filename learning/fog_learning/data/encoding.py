@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fog_common.wire.inputs import PERIODS_S, InputColumn
 from fog_learning.data.columns import UNSCALED
-from fog_learning.tables.table import Column
+from fog_learning.data.table_reader.table import Column
 
 if TYPE_CHECKING:
     import numpy as np

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from fog_common.wire.inputs import InputColumn
 from fog_learning.data.arrays import MOST, exact_dtype, unusable
 from fog_learning.data.base import Columns, DataError, Unclear
-from fog_learning.tables import Table
+from fog_learning.data.table_reader import Table
 
 if TYPE_CHECKING:
     import numpy as np

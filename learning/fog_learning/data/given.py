@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 from fog_common.wire.inputs import InputColumn
 from fog_common.wire.serving import ServedColumn
 from fog_learning.data.encoding import encoded
-from fog_learning.inference.columns import cells
-from fog_learning.tables.spelling import BOOLEANS, is_missing
-from fog_learning.tables.table import Column
-from fog_learning.tables.times import seconds
+from fog_learning.data.served_columns import cells
+from fog_learning.data.table_reader.spelling import BOOLEANS, is_missing
+from fog_learning.data.table_reader.table import Column
+from fog_learning.data.table_reader.times import seconds
 
 if TYPE_CHECKING:
     import numpy as np
@@ -50,7 +50,7 @@ def _column(wanted: InputColumn, given: Any) -> Column:
         why = "infinite" if np.isinf(numbers[row]) else "missing, and the model has nothing to fill in (data.missing)"
         raise ValueError(f"column {wanted.name}, row {row}: the value is {why}")
     if wanted.kind == "time":
-        from fog_learning.tables.typed import since_1970
+        from fog_learning.data.table_reader.typed import since_1970
 
         numbers = since_1970(numbers)[0]
     return Column(wanted.kind, numbers)

@@ -13,7 +13,7 @@ from fog_learning.data.labels import natural
 if TYPE_CHECKING:
     import numpy as np
 
-    from fog_learning.tables import Column, Table
+    from fog_learning.data.table_reader import Column, Table
 
     Array = np.ndarray[Any, Any]
 

@@ -13,7 +13,7 @@ from fog_learning.data.choice import LABEL_COLUMNS, listed
 from fog_learning.data.images import IMAGE_SUFFIXES, images_in
 from fog_learning.data.labels import natural
 from fog_learning.data.parts import parts_of, visible
-from fog_learning.tables import SUFFIXES
+from fog_learning.data.table_reader import SUFFIXES
 
 _ABOUT: Final = re.compile(r"(read_?me|licen[cs]e|copying|notice|notes|changelog|citation|requirements|(md5|sha\d+)sums?)(\b|_).*", re.IGNORECASE)
 """Names of text files that describe a data set."""

@@ -23,9 +23,9 @@ from fog_learning.data.ids import found_ids
 from fog_learning.data.labels import Labels, word
 from fog_learning.data.parts import LabelledRows, assembled
 from fog_learning.data.table_files import table_files
+from fog_learning.data.table_reader import Column, Table, TableFiles, open_table
+from fog_learning.data.table_reader.spelling import MARKS
 from fog_learning.job.table_format import TableFormat
-from fog_learning.tables import Column, Table, TableFiles, open_table
-from fog_learning.tables.spelling import MARKS
 
 if TYPE_CHECKING:
     import numpy as np

@@ -21,8 +21,8 @@ from fog_learning.data.labels import Labels, natural, numbered, word
 from fog_learning.data.parts import HOLDOUT
 from fog_learning.data.series import SEE, Series, moment, series_of
 from fog_learning.data.table_files import table_files
+from fog_learning.data.table_reader import Column, Table, TableFiles, open_table
 from fog_learning.data.tables import check_column
-from fog_learning.tables import Column, Table, TableFiles, open_table
 
 if TYPE_CHECKING:
     import numpy as np

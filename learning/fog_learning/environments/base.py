@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
+from fog_learning.core.arrays import Array
 from fog_learning.environments.spaces import Spaces
-from fog_learning.ops.arrays import Array
 
 
 class Observed(NamedTuple):

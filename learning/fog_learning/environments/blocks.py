@@ -10,9 +10,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from fog_learning.core.arrays import Array
 from fog_learning.environments.base import Observed, Stepped
 from fog_learning.environments.blocks_settings import BlocksSettings
-from fog_learning.ops.arrays import Array
 
 
 class CompetingLinks:

@@ -8,8 +8,8 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.errors import OpError
+from fog_learning.core.arrays import Array
 from fog_learning.environments.base import Environment, Observed, Stepped
-from fog_learning.ops.arrays import Array
 
 _BY_AGENT: Final = ("Observed.observations", "Stepped.own", "Stepped.split")
 

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from fog_learning.core.arrays import Array
 from fog_learning.environments.base import Environment, Stepped
-from fog_learning.ops.arrays import Array
 
 ActingPolicy = Callable[[Array], Array]
 """Observations (E, n, *Spaces.observation) -> actions (E, n)."""

@@ -11,10 +11,10 @@ import numpy as np
 from gymnasium.spaces import Box, Discrete, flatdim, flatten
 
 from fog_common.errors import ConfigError, OpError
+from fog_learning.core.arrays import Array
 from fog_learning.environments.base import Observed, Stepped
 from fog_learning.environments.settings import GymnasiumSettings
 from fog_learning.environments.spaces import Spaces
-from fog_learning.ops.arrays import Array
 
 HARMLESS: Final = ("gymnasium.envs.classic_control.", "gymnasium.envs.toy_text.", "gymnasium.envs.box2d.")
 """Gymnasium's own environments that read no file and import no module by an argument."""

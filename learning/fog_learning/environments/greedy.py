@@ -8,8 +8,8 @@ import numpy as np
 import torch
 from torch import nn
 
+from fog_learning.core.arrays import Array
 from fog_learning.environments.episodes import ActingPolicy
-from fog_learning.ops.arrays import Array
 
 
 def greedy_policy(networks: Sequence[nn.Module]) -> ActingPolicy:

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from fog_learning.core.arrays import Array
 from fog_learning.environments.base import Environment, Observed, Stepped
 from fog_learning.environments.settings import joint
-from fog_learning.ops.arrays import Array
 
 
 class JointAgent:

@@ -7,9 +7,9 @@ from typing import Final
 
 import numpy as np
 
+from fog_learning.core.arrays import Array
 from fog_learning.environments.base import Observed, Stepped
 from fog_learning.environments.uav_settings import HEADINGS, UavSettings
-from fog_learning.ops.arrays import Array
 
 CANDIDATES: Final = 16
 """A cluster's centre is that of so many random cells which is farthest from the earlier centres."""

@@ -9,9 +9,9 @@ from typing import Final
 from msgspec import UNSET, Struct
 
 from fog_common.errors import ConfigError
-from fog_learning.costs.objectives import OBJECTIVES, Prices
 from fog_learning.job.aggregation import SPARE
 from fog_learning.job.idle import Idle
+from fog_learning.job.objectives import OBJECTIVES, Prices
 from fog_learning.job.sections import Data, Evaluation, GivenScale, JobFile, Partition, Topology
 
 MOST_KEPT: Final = 10

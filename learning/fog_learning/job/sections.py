@@ -2,7 +2,7 @@
 
 Sections `method` and `model` carry the parameters of the named method or model; their types are the `Plan` of the method
 (fog_learning.methods) and the parameters of the model (fog_learning.models). Ranges stand in the types, so that they hold for
-a job from any source; `fog_learning.job.reading` reads files and checks all sections together.
+a job from any source; `fog_learning.core.job_reader` reads files and checks all sections together.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from msgspec.structs import replace
 from fog_common.ids import Id
 from fog_common.wire.consent import Sharing
 from fog_common.wire.inputs import ColumnKind
-from fog_learning.costs.objectives import DEFAULT_OBJECTIVE, OBJECTIVES, Prices
 from fog_learning.job.adaptation import Adaptation
 from fog_learning.job.aggregation import Aggregation, Rule
 from fog_learning.job.arrivals import Arrivals
 from fog_learning.job.asynchrony import Asynchrony
 from fog_learning.job.compression import Compression
 from fog_learning.job.learner import LearnerSection
+from fog_learning.job.objectives import DEFAULT_OBJECTIVE, OBJECTIVES, Prices
 from fog_learning.job.own_models import OwnModels
 from fog_learning.job.participation import Participation
 from fog_learning.job.public import PublicData
@@ -512,5 +512,5 @@ NEWER_SECTIONS: Final = ("models", "compression", "rounds", "adaptation", "own_m
 
 
 def job_spec(job: JobFile) -> dict[str, Any]:
-    """The job as builtins with all defaults, as fog_learning.job.reading.job_from reads and the coordinator stores it."""
+    """The job as builtins with all defaults, as fog_learning.core.job_reader.job_from reads and the coordinator stores it."""
     return {key: value for key, value in msgspec.to_builtins(job).items() if value is not None or key not in NEWER_SECTIONS}

@@ -12,11 +12,11 @@ from torch import nn
 
 from fog_common.errors import ConfigError
 from fog_learning.models.branched import BranchedNetwork
+from fog_learning.models.custom_checks import complete
 from fog_learning.models.drawn import first_weights
 from fog_learning.models.layers import Conv, Flatten, GroupNorm, Layer, Linear, MaxPool, Relu, Shape
-from fog_learning.models.own import complete
-from fog_learning.models.shipped import NOT_SUBMITTED, run_module
 from fog_learning.models.spec import ModelSpec
+from fog_learning.models.user_code import NOT_SUBMITTED, run_module
 
 
 def build(spec: ModelSpec, first: int = 0, last: int | None = None, seed: int = 0, dtype: torch.dtype = torch.float32) -> nn.Module:
@@ -29,7 +29,7 @@ def build(spec: ModelSpec, first: int = 0, last: int | None = None, seed: int = 
         module = _imported(spec, seed).to(dtype)
         if first == 0 and last is None:
             return module
-        from fog_learning.models.imported import segment
+        from fog_learning.models.module_cuts import segment
 
         return segment(module, spec.input_shape, first, last)
     shape, blocks = spec.shape_before(first), OrderedDict[str, nn.Module]()

@@ -8,8 +8,8 @@ from contextlib import suppress
 import torch
 from torch import Tensor, nn
 
-from fog_learning.models.imported import trial_examples
 from fog_learning.models.layers import Shape
+from fog_learning.models.module_cuts import trial_examples
 
 
 def frozen_names(module: nn.Module, input_shape: Shape, first: Mapping[str, Tensor]) -> frozenset[str]:

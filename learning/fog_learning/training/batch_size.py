@@ -15,8 +15,8 @@ from msgspec import UNSET
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from fog_learning.backend.models import Models
-from fog_learning.backend.tensors import TensorBackend
+from fog_learning.training.backends.models import Models
+from fog_learning.training.backends.tensors import TensorBackend
 
 MOST_ROWS: Final = 512
 BUDGET_BYTES: Final = 256 << 20

@@ -17,7 +17,7 @@ from flwr.compat.common import recorddict_compat as legacy
 from flwr.proto.recorddict_pb2 import RecordDict as StoredRecords
 
 from fog_common.errors import ConfigError, OpError
-from fog_learning.training.counts import RESERVED, TRAIN
+from fog_learning.core.class_counts import RESERVED, TRAIN
 from fog_learning.training.flower_server import FlowerProject, named_arrays
 from fog_learning.training.learner import Arrays, Context, Learner, Round
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from fog_learning.training.counts import (
+from fog_learning.core.class_counts import (
     COUNT,
     LARGEST,
     MATRIX_CLASSES,

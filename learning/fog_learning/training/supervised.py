@@ -1,6 +1,6 @@
 """The built-in training loop, and `SupervisedLearner`, which offers it as a Learner.
 
-A job with `model:` reaches the loop through the ops in fog_learning.ops, a job with `learner:` through the class. Both call `train_round` and
+A job with `model:` reaches the loop through the ops in fog_learning.training.ops, a job with `learner:` through the class. Both call `train_round` and
 `evaluate_rows`, so they give the same bits.
 """
 
@@ -20,27 +20,27 @@ from torch.nn.functional import cross_entropy
 
 from fog_common.errors import ConfigError, OpError
 from fog_common.runtime.machine import Numbers
-from fog_learning.backend.dense import DenseNetwork
-from fog_learning.backend.rows import Examples, RowSource
-from fog_learning.backend.tensors import TensorBackend
-from fog_learning.backend.torch import TorchBackend
+from fog_learning.core import arrays
+from fog_learning.core.class_counts import MOST_CLASSES
+from fog_learning.core.evaluation_sums import EXAMPLES, rated_numbers
+from fog_learning.core.job_checks.train_options import check_class_weights
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import plan_of
+from fog_learning.core.round_settings import StarSettings
+from fog_learning.core.torch_weights import Weights, as_arrays, as_weights
 from fog_learning.data.known import known
-from fog_learning.job.reading import job_from
 from fog_learning.job.sections import JobFile
-from fog_learning.job.train_options import check_class_weights
-from fog_learning.methods import plan_of
-from fog_learning.ops import arrays
-from fog_learning.ops.average import on_grid
-from fog_learning.ops.losses import Measure
-from fog_learning.ops.optimise import STEPS, update
-from fog_learning.ops.values import Weights, as_arrays, as_weights
-from fog_learning.ops.vetting import is_finite
-from fog_learning.rounds.rating import EXAMPLES, rated_numbers
-from fog_learning.star.settings import StarSettings
+from fog_learning.strategies.fedavg import on_grid
+from fog_learning.strategies.validation import is_finite
+from fog_learning.training.backends.dense import DenseNetwork
+from fog_learning.training.backends.row_sources import Examples, RowSource
+from fog_learning.training.backends.tensors import TensorBackend
+from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.training.batch_size import evaluation_batch
-from fog_learning.training.counts import MOST_CLASSES
 from fog_learning.training.learner import Arrays, Context, Learner, Round
+from fog_learning.training.losses import Measure
 from fog_learning.training.metrics import as_numbers, class_counts
+from fog_learning.training.optimizers import STEPS, update
 
 Gradients = list[Tensor | None]
 """By the trained parameters of a module; None for one that the loss does not depend on."""

@@ -7,16 +7,16 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from fog_learning.backend.arrays import run_plain
-from fog_learning.backend.standin import StandinBackend, examples
+from fog_learning.compression.ops import REST, decoded
+from fog_learning.compression.vectors import VectorForm
+from fog_learning.core.array_backend import run_plain
+from fog_learning.core.arrays import Array, Arrays
+from fog_learning.core.registry import method_of
 from fog_learning.job.asynchrony import Asynchrony
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import method_of
-from fog_learning.ops.arrays import Array, Arrays
-from fog_learning.ops.coded import VectorForm
-from fog_learning.ops.compress import REST, decoded
-from fog_sim.campaign.books import Verdict
+from fog_sim.campaign.oracles import Verdict
 from fog_sim.replay import replay
+from fog_sim.standins.integers import StandinBackend, examples
 
 VALUES: Final = 256
 TOLERANCE: Final = 1e-6

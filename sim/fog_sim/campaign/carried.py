@@ -12,11 +12,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from fog_learning.backend.base import OpResult
+from fog_learning.compression.ops import REST, decoded
+from fog_learning.core.arrays import Array
+from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile
-from fog_learning.ops.arrays import Array
-from fog_learning.ops.compress import REST, decoded
-from fog_sim.campaign.books import Verdict
+from fog_sim.campaign.oracles import Verdict
 from fog_sim.campaign.vectors import TOLERANCE, VectorBook
 
 

@@ -1,6 +1,6 @@
 """Random fault schedules in virtual time, and what must hold whatever happens. `python -m fog_sim.campaign.chaos --schedules 5000`.
 
-Ops are exact numbers (fog_sim.campaign.books), so that what is counted can be checked, and not only that something comes out:
+Ops are exact numbers (fog_sim.campaign.oracles), so that what is counted can be checked, and not only that something comes out:
 
 - the final weights are those of the updates that the history names, round by round; no slot is counted twice;
 - an update that a trainer's Save has made durable is counted, where the job takes late ones, unless the job was over before it came;
@@ -52,11 +52,10 @@ from msgspec.structs import replace
 from fog_common.config import read
 from fog_common.wire.consent import Circle, RowPolicies
 from fog_coordinator.state.rules import Rules
-from fog_learning.backend.base import Backend
-from fog_learning.job.reading import job_from
+from fog_learning.core.backend import Backend
+from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile
 from fog_sim.campaign import serving, split
-from fog_sim.campaign.books import JointBook, RingBook, StarBook, TreeBook, Verdict
 from fog_sim.campaign.buffered import BufferBook, CodedBufferBook
 from fog_sim.campaign.carried import CarryBook
 from fog_sim.campaign.coded import CodedBook
@@ -66,9 +65,10 @@ from fog_sim.campaign.duals import DualBook
 from fog_sim.campaign.granted import GrantBook
 from fog_sim.campaign.inspector import Inspector, Played
 from fog_sim.campaign.learners import LearnerBook
+from fog_sim.campaign.moving_rows import RowBook
+from fog_sim.campaign.oracles import JointBook, RingBook, StarBook, TreeBook, Verdict
 from fog_sim.campaign.paused import LostPause
 from fog_sim.campaign.personal import PersonalBook
-from fog_sim.campaign.rows import RowBook
 from fog_sim.campaign.sampled import unlike_the_draw
 from fog_sim.campaign.shared import SharedBook
 from fog_sim.campaign.superposed import AirBook

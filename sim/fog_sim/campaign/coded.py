@@ -11,16 +11,16 @@ from msgspec import Struct
 from msgspec.structs import astuple
 
 from fog_common.runtime.machine import Machine
-from fog_learning.backend.base import OpResult
-from fog_learning.backend.shares_ops import examples
+from fog_learning.compression.error_feedback import Residual
 from fog_learning.compression.receipts import Receipts
-from fog_learning.compression.residual import Residual
+from fog_learning.compression.vectors import digest_of
+from fog_learning.core.arrays import Array, Arrays
+from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile
-from fog_learning.ops.arrays import Array, Arrays
-from fog_learning.ops.coded import digest_of
-from fog_sim.campaign.books import Verdict
+from fog_sim.campaign.oracles import Verdict
 from fog_sim.campaign.senders import CALL, SenderBooks
 from fog_sim.campaign.vectors import TOLERANCE, VectorBook
+from fog_sim.standins.shares_ops import examples
 
 _Part = TypeVar("_Part")
 

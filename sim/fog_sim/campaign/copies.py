@@ -7,11 +7,11 @@ from typing import Any
 
 import numpy as np
 
-from fog_learning.backend.base import OpResult
+from fog_learning.core.arrays import Array
+from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile
-from fog_learning.ops.arrays import Array
-from fog_sim.campaign.books import Verdict
 from fog_sim.campaign.last_models import LastModels, scores
+from fog_sim.campaign.oracles import Verdict
 from fog_sim.campaign.vectors import TOLERANCE, VectorBook
 
 

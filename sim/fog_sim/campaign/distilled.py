@@ -12,13 +12,13 @@ from zlib import crc32
 import numpy as np
 
 from fog_common.runtime.slots import Slots
-from fog_learning.backend.arrays import run_plain
-from fog_learning.backend.base import OpResult
-from fog_learning.backend.shares_ops import examples
+from fog_learning.core.array_backend import run_plain
+from fog_learning.core.arrays import Array, Arrays
+from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile
-from fog_learning.ops.arrays import Array, Arrays
-from fog_sim.campaign.books import Verdict
+from fog_sim.campaign.oracles import Verdict
 from fog_sim.campaign.vectors import TOLERANCE, VectorBook
+from fog_sim.standins.shares_ops import examples
 
 Trainings = tuple[tuple[int, int], ...]
 CLASSES: Final = 4

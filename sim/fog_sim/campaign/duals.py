@@ -13,13 +13,13 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from fog_learning.backend.base import OpResult
-from fog_learning.backend.shares_ops import examples
+from fog_learning.core.arrays import Array, Arrays
+from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile
-from fog_learning.ops.arrays import Array, Arrays
-from fog_learning.ops.dual import TINY, ascend, batch_rows
-from fog_sim.campaign.books import Verdict
+from fog_learning.methods.fmtl.ops.dual_ascent import TINY, ascend, batch_rows
+from fog_sim.campaign.oracles import Verdict
 from fog_sim.campaign.vectors import VectorBook
+from fog_sim.standins.shares_ops import examples
 
 CLASSES, FEATURES = 3, 4
 TOLERANCE: Final = 1e-9

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from fog_sim.campaign.books import StarBook, Verdict
+from fog_sim.campaign.oracles import StarBook, Verdict
 from fog_sim.links import SchedulerModel
 from fog_sim.radio.station import GrantUse
 

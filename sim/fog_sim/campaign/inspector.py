@@ -7,10 +7,10 @@ from typing import Final
 
 from msgspec import Struct
 
+from fog_common.runtime.checkpoints import Record, decoder_of
 from fog_common.runtime.machine import Machine
-from fog_common.runtime.saves import Record, decoder_of
 from fog_common.wire.messages import Placement
-from fog_learning.methods import method_of
+from fog_learning.core.registry import method_of
 from fog_sim.faults import Fault
 from fog_sim.world import Simulation
 

@@ -9,8 +9,8 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_learning.backend.base import OpResult
-from fog_learning.ops.arrays import Array
+from fog_learning.core.arrays import Array
+from fog_learning.core.backend import OpResult
 
 TOLERANCE: Final = 1e-6
 RECENT: Final = 6

@@ -11,14 +11,14 @@ import numpy as np
 
 from fog_common.errors import Refused
 from fog_common.wire.inputs import Inputs
-from fog_learning.backend.base import OpResult
-from fog_learning.backend.learner import LearnerBackend
+from fog_learning.core.arrays import Arrays
+from fog_learning.core.backend import OpResult
+from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import method_of
-from fog_learning.ops.arrays import Arrays
+from fog_learning.training.backends.learner import LearnerBackend
 from fog_sim.campaign import traced
-from fog_sim.campaign.books import Verdict
 from fog_sim.campaign.last_models import LastModels
+from fog_sim.campaign.oracles import Verdict
 from fog_sim.replay import replay
 
 

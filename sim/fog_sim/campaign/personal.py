@@ -7,10 +7,10 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from fog_common.runtime.machine import Numbers
-from fog_learning.backend.standin import Value
+from fog_learning.core.registry import plan_of
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import plan_of
-from fog_sim.campaign.books import StarBook, Verdict
+from fog_sim.campaign.oracles import StarBook, Verdict
+from fog_sim.standins.integers import Value
 
 
 class Rated(NamedTuple):

@@ -14,11 +14,11 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from fog_common.runtime.machine import Blob, Ref
+from fog_learning.compression.error_feedback import Residual
+from fog_learning.compression.ops import REST
 from fog_learning.compression.receipts import Receipts
-from fog_learning.compression.residual import Residual
-from fog_learning.ops.arrays import Array, Arrays
-from fog_learning.ops.coded import VectorForm, digest_of
-from fog_learning.ops.compress import REST
+from fog_learning.compression.vectors import VectorForm, digest_of
+from fog_learning.core.arrays import Array, Arrays
 from fog_sim.campaign.vectors import TOLERANCE
 
 CALL: Final = "call"

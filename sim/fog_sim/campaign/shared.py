@@ -9,11 +9,11 @@ from typing import Any
 from fog_common.errors import OpError
 from fog_common.runtime.slots import Slots
 from fog_common.wire.consent import RowPolicies, Sharer, row_refusal
-from fog_learning.backend.standin import Value
 from fog_learning.job.sections import JobFile
-from fog_learning.sharing.messages import sets_of
-from fog_learning.sharing.sharer import KEEPER
-from fog_sim.campaign.books import StarBook
+from fog_learning.protocols.offload.sharing.messages import sets_of
+from fog_learning.protocols.offload.sharing.sharer import KEEPER
+from fog_sim.campaign.oracles import StarBook
+from fog_sim.standins.integers import Value
 
 
 class SharedBook(StarBook):

@@ -30,8 +30,8 @@ from fog_common.wire.consent import Circle, RowPolicies
 from fog_common.wire.serving import Deployment
 from fog_common.wire.split import SegmentChain
 from fog_coordinator.serving.state import Serving
-from fog_learning.inference.messages import InferRequest, InferTensor, InferTensors
-from fog_learning.inference.passing import FLIGHTS
+from fog_learning.serving.inference.messages import InferRequest, InferTensor, InferTensors
+from fog_learning.serving.inference.passing import FLIGHTS
 from fog_sim.campaign import serving
 from fog_sim.campaign.blocks import BLOCK_BYTES, BORDERS, EXITS, INPUT, OUTPUT, StandinBlocks
 from fog_sim.campaign.clients import BACK_S, ClientBook

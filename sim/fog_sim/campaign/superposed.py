@@ -9,12 +9,12 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.runtime.slots import Slots
-from fog_learning.backend.shares_ops import examples
-from fog_learning.ops.arrays import Arrays
-from fog_sim.campaign.books import Verdict
+from fog_learning.core.arrays import Arrays
+from fog_sim.campaign.oracles import Verdict
 from fog_sim.campaign.vectors import BUFFER, SHAPES, VectorBook
 from fog_sim.links import watts
 from fog_sim.radio.air import AirUplink
+from fog_sim.standins.shares_ops import examples
 from fog_sim.world import Simulation
 
 EXACT: Final = 1e-9

@@ -18,11 +18,11 @@ from weakref import WeakKeyDictionary
 import msgspec
 import numpy as np
 
-from fog_learning.backend.base import OpResult, open_backend
+from fog_learning.core.arrays import Array
+from fog_learning.core.backend import OpResult, open_backend
 from fog_learning.job.sections import JobFile
-from fog_learning.ops.arrays import Array
-from fog_learning.reinforcement.plan import team_plan
-from fog_sim.campaign.books import Verdict
+from fog_learning.methods.marl.plan import team_plan
+from fog_sim.campaign.oracles import Verdict
 from fog_sim.local import LocalRun, run_local
 
 

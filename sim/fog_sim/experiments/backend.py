@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from fog_learning.backend.base import Backend
+from fog_learning.core.backend import Backend
+from fog_learning.core.registry import method_of
 from fog_learning.data import Columns, Dataset, load_dataset
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import method_of
 from fog_sim.costs import Costs, model_costs
 from fog_sim.exact import ExactBackend
 

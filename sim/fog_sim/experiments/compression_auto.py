@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.facts import NodeLink
-from fog_learning.choosing.ladder import ROUNDS
+from fog_learning.compression.auto.ladder import ROUNDS
 from fog_sim.experiments.base import ExperimentSettings, Outcome, TableRow, held, mean_std
 from fog_sim.experiments.compression_runs import CodecPair, LeanStar
 from fog_sim.experiments.stage import CLOUD, Stage, StageTask, star

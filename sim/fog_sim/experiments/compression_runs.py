@@ -7,7 +7,7 @@ from typing import Any, Final, Literal
 from msgspec import Struct, field
 
 from fog_common.wire.planes import ByteUse
-from fog_learning.codecs.scheme import Scheme
+from fog_learning.job.scheme import Scheme
 from fog_sim.experiments.stage import CLOUD, Finished, Stage, star
 from fog_sim.links import LAN, NodeModel
 

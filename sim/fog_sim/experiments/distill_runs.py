@@ -7,9 +7,9 @@ from typing import Any, Final
 
 from msgspec import Struct, field
 
+from fog_learning.core.evaluation_sums import OWN
+from fog_learning.core.source_contributions import by_slot
 from fog_learning.data.known import DATASETS
-from fog_learning.rounds.rating import OWN
-from fog_learning.rounds.worth import by_slot
 from fog_sim.experiments.stage import Finished, Stage, star
 from fog_sim.links import LAN
 

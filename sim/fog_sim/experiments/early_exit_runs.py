@@ -14,15 +14,15 @@ from fog_common.files.store import load_file
 from fog_common.wire.api.models import files_of
 from fog_common.wire.api.verbs import ReadModel
 from fog_common.wire.serving import EarlyExit, TensorSpec
+from fog_learning.core.arrays import Array
 from fog_learning.data import load_dataset
-from fog_learning.exits.choice import chosen_exits
-from fog_learning.exits.confidence import confidence
-from fog_learning.exits.table import endings
-from fog_learning.export.files import BATCH_ROWS, ExportFiles
-from fog_learning.export.trial import TrialSession
-from fog_learning.inference.cutting import Coding, row_bytes
-from fog_learning.inference.segments import packed, unpacked
-from fog_learning.ops.arrays import Array
+from fog_learning.serving.exits.choice import chosen_exits
+from fog_learning.serving.exits.confidence import confidence
+from fog_learning.serving.exits.table import endings
+from fog_learning.serving.export.files import BATCH_ROWS, ExportFiles
+from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.inference.cutting import Coding, row_bytes
+from fog_learning.serving.inference.segments import packed, unpacked
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.runs.progress import advance

@@ -11,8 +11,8 @@ import numpy as np
 
 from fog_common.wire.api.slots import PairsShown
 from fog_common.wire.pairs import pair_matrix
-from fog_learning.methods import METHODS
-from fog_learning.ops.arrays import Array
+from fog_learning.core.arrays import Array
+from fog_learning.core.registry import METHODS
 from fog_sim.experiments.base import ExperimentSettings, HeatMap, Outcome, ResultTable, TableRow, held
 from fog_sim.experiments.fmtl_runs import GLOBAL, LOCAL, MOCHA, PULLED, HarRun
 from fog_sim.experiments.har import RECIPE, TimeSplit, har_file

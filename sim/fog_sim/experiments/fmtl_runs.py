@@ -9,13 +9,13 @@ import numpy as np
 from msgspec import Struct
 
 from fog_common.wire.inputs import Scale
-from fog_learning.backend.base import Backend
-from fog_learning.backend.torch import TorchBackend
+from fog_learning.core.arrays import Array
+from fog_learning.core.backend import Backend
+from fog_learning.core.evaluation_sums import OWN
 from fog_learning.data import Columns, Dataset
 from fog_learning.job.sections import JobFile
-from fog_learning.ops.arrays import Array
-from fog_learning.ops.relation import SMOOTHING
-from fog_learning.rounds.rating import OWN
+from fog_learning.methods.fmtl.ops.relations import SMOOTHING
+from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import Costs, model_costs
 from fog_sim.experiments.har import ACTIVITIES, TimeSplit, read_windows, scaled
 from fog_sim.experiments.stage import Stage, star

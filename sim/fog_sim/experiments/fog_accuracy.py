@@ -12,12 +12,12 @@ import numpy as np
 import torch
 from msgspec import convert
 
-from fog_learning.backend.torch import TorchBackend
-from fog_learning.clusters.agreement import Agreement
-from fog_learning.clusters.graphs import metropolis
-from fog_learning.clusters.messages import Consensus
-from fog_learning.job.reading import job_from
-from fog_learning.ops.values import Weights
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.torch_weights import Weights
+from fog_learning.protocols.tree.agreement import Agreement
+from fog_learning.protocols.tree.graphs import metropolis
+from fog_learning.protocols.tree.messages import Consensus
+from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.experiments.backend import read_once
 from fog_sim.experiments.fog_grid import ClusterSchedule, Workload
 

@@ -7,16 +7,16 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from fog_learning.backend.base import OpResult
+from fog_learning.core.backend import OpResult
+from fog_learning.core.registry import resolve_method
+from fog_learning.core.torch_weights import Weights
 from fog_learning.data.known import known_shape
 from fog_learning.job.sections import JobFile
-from fog_learning.joint.costs import sizes
-from fog_learning.joint.settings import JointSettings
-from fog_learning.methods import resolve_method
 from fog_learning.methods.centralized import traffic as centralized
 from fog_learning.models import ModelSpec, resolve_model
-from fog_learning.ops.values import Weights
-from fog_learning.star import traffic as fedavg
+from fog_learning.protocols.star import traffic as fedavg
+from fog_learning.protocols.vertical.costs import sizes
+from fog_learning.protocols.vertical.settings import JointSettings
 from fog_sim.cell import Cell, Terminal
 from fog_sim.costs import Costs, model_costs
 from fog_sim.exact import ExactBackend

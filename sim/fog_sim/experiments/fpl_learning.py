@@ -16,10 +16,10 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy
 
 from fog_common.runtime.machine import Numbers
-from fog_learning.backend.torch import TorchBackend
-from fog_learning.job.reading import job_from
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.torch_weights import Weights
 from fog_learning.job.sections import JobFile
-from fog_learning.ops.values import Weights
+from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.training.batch_size import MOST_ROWS
 from fog_sim.experiments.backend import read_once
 
@@ -152,7 +152,7 @@ class JointModel:
         return ViewRating(numbers["loss"], numbers["accuracy"])
 
     def numbers(self, worth: bool) -> Numbers:
-        """On the test part; worth: with what each source is worth (fog_learning.rounds.worth)."""
+        """On the test part; worth: with what each source is worth (fog_learning.core.source_contributions)."""
         parts = {f"branch{slot}": branch["weights"] for slot, branch in enumerate(self._branches)}
         return self._backend.run("joint_rate", "", {"segment0": self._segment["weights"], **parts}, {"worth": int(worth)})[1]
 

@@ -8,8 +8,8 @@ from statistics import fmean
 import torch
 from msgspec import Struct
 
-from fog_learning.backend.torch import TorchBackend
-from fog_learning.rounds.worth import ADDS, SHARE
+from fog_learning.core.source_contributions import ADDS, SHARE
+from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.experiments.base import ExperimentSettings, Line, Outcome, Plot, TableRow, above, mean_std
 from fog_sim.experiments.fpl_learning import SOURCES, FiveSources, JointModel, opened
 from fog_sim.experiments.fpl_runs import FULL, JOINT, QUICK

@@ -11,8 +11,8 @@ import numpy as np
 from msgspec import Struct
 
 from fog_common.errors import ConfigError
+from fog_learning.core.arrays import Array
 from fog_learning.data import places
-from fog_learning.ops.arrays import Array
 
 FILE: Final = "uci-har-windows.npz"
 ACTIVITIES: Final = 6

@@ -12,13 +12,13 @@ from msgspec import Struct
 
 from fog_common.errors import OpError
 from fog_common.runtime.machine import Handle, Ref, Run
-from fog_learning.backend.base import OpResult
-from fog_learning.backend.torch import TorchBackend
+from fog_learning.core.backend import OpResult
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.torch_weights import Weights
 from fog_learning.job.aggregation import Rule
-from fog_learning.job.reading import job_from
 from fog_learning.job.sections import JobFile
-from fog_learning.ops.values import Weights
-from fog_learning.rounds.merging import merge, take
+from fog_learning.strategies.commands import merge, take
+from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.experiments.backend import read_once
 from fog_sim.experiments.base import ExperimentSettings, Outcome, TableRow, held, mean_std
 

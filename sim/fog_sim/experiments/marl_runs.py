@@ -11,17 +11,17 @@ from msgspec import Struct, to_builtins
 from msgspec.structs import asdict, replace
 
 from fog_common.wire.planes import ByteUse
-from fog_learning.backend.torch import TorchBackend
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import resolve_method
 from fog_learning.data.streams import stream
 from fog_learning.environments.episodes import play_episodes
 from fog_learning.environments.film.flight import FlightRecord, record_flight
 from fog_learning.environments.greedy import greedy_policy
 from fog_learning.environments.opening import open_environment
 from fog_learning.environments.uav_settings import UavSettings
-from fog_learning.job.reading import job_from
-from fog_learning.methods import resolve_method
+from fog_learning.methods.marl.plan import team_plan
 from fog_learning.models import resolve_model
-from fog_learning.reinforcement.plan import team_plan
+from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.experiments.base import difference
 from fog_sim.experiments.stage import Stage, StageTask, star
 from fog_sim.local import run_local

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from fog_learning.job.reading import job_from
+from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile
 from fog_sim.costs import torch_backend
 from fog_sim.experiments.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, above, difference, mean_std

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from fog_learning.movement.planning import cheapest_plan
-from fog_learning.movement.problem import MovementPlan, MovementProblem
+from fog_learning.protocols.offload.movement.planning import cheapest_plan
+from fog_learning.protocols.offload.movement.problem import MovementPlan, MovementProblem
 from fog_sim.experiments.base import ExperimentSettings, Outcome, held
 from fog_sim.experiments.naware_fleet import MovingFleet, mean, random_graph
 from fog_sim.experiments.naware_runs import falls, opened, points, sweep, train

@@ -11,8 +11,8 @@ import numpy as np
 
 from fog_learning.data.known import known_shape
 from fog_learning.models import resolve_model
-from fog_learning.movement.planning import cheapest_plan
-from fog_learning.movement.problem import MovementPlan, MovementProblem, full_mesh
+from fog_learning.protocols.offload.movement.planning import cheapest_plan
+from fog_learning.protocols.offload.movement.problem import MovementPlan, MovementProblem, full_mesh
 from fog_sim.experiments.base import ExperimentSettings, Outcome, above, held
 from fog_sim.experiments.naware_fleet import LinkEnds, MovingFleet, PointCosts, hierarchy, mean, small_world
 from fog_sim.experiments.naware_learning import MODELS

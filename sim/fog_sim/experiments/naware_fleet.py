@@ -11,8 +11,8 @@ from numpy.typing import NDArray
 
 from fog_learning.data.arrivals import arrival_counts
 from fog_learning.job.arrivals import Arrivals
-from fog_learning.movement.planning import cheapest_plan
-from fog_learning.movement.problem import Integers, MovementPlan, MovementProblem, full_mesh, movement_problem, plan_of
+from fog_learning.protocols.offload.movement.planning import cheapest_plan
+from fog_learning.protocols.offload.movement.problem import Integers, MovementPlan, MovementProblem, full_mesh, movement_problem, plan_of
 
 LinkEnds = NDArray[np.int64]
 Setting = Literal["A", "B", "C", "D"]

@@ -7,13 +7,13 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from fog_learning.backend.rows import as_sent
-from fog_learning.backend.torch import TorchBackend
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.torch_weights import Weights
 from fog_learning.data.arrivals import arriving_rows
-from fog_learning.job.reading import job_from
 from fog_learning.job.sections import JobFile
-from fog_learning.movement.problem import MovementPlan, MovementProblem
-from fog_learning.ops.values import Weights
+from fog_learning.protocols.offload.movement.problem import MovementPlan, MovementProblem
+from fog_learning.training.backends.row_sources import as_sent
+from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.experiments.backend import read_once
 from fog_sim.experiments.naware_fleet import MovingFleet
 

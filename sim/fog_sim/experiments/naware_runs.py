@@ -7,7 +7,7 @@ from functools import partial
 from itertools import pairwise
 from typing import Final
 
-from fog_learning.movement.problem import MovementPlan, MovementProblem
+from fog_learning.protocols.offload.movement.problem import MovementPlan, MovementProblem
 from fog_sim.experiments.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, above, held, mean_std
 from fog_sim.experiments.naware_fleet import MovingFleet, PointCosts, mean
 from fog_sim.experiments.naware_learning import accuracy

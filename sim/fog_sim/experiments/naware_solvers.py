@@ -15,10 +15,10 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.program.tether import die_with_parent
-from fog_learning.movement.network import FlowNetwork, build_network, most_processed
-from fog_learning.movement.planning import cheapest_plan
-from fog_learning.movement.problem import ErrorCost, MovementProblem, full_mesh, movement_problem
-from fog_learning.movement.solvers import by_highs
+from fog_learning.protocols.offload.movement.network import FlowNetwork, build_network, most_processed
+from fog_learning.protocols.offload.movement.planning import cheapest_plan
+from fog_learning.protocols.offload.movement.problem import ErrorCost, MovementProblem, full_mesh, movement_problem
+from fog_learning.protocols.offload.movement.solvers import by_highs
 
 MODULE: Final = "fog_sim.experiments.naware_solvers"
 INTERVALS: Final = 100

@@ -9,7 +9,7 @@ from typing import Final
 import numpy as np
 from msgspec.structs import replace
 
-from fog_learning.movement.problem import MovementPlan, MovementProblem, plan_of
+from fog_learning.protocols.offload.movement.problem import MovementPlan, MovementProblem, plan_of
 from fog_sim.experiments.base import ExperimentSettings, Outcome, TableRow, mean_std
 from fog_sim.experiments.naware_fleet import MovingFleet
 from fog_sim.experiments.naware_learning import PlannedTraining

@@ -12,9 +12,9 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from fog_common.runtime.slots import Slots
-from fog_learning.backend.torch import TorchBackend
+from fog_learning.core.job_reader import job_from
 from fog_learning.job.participation import SAMPLING_RULES
-from fog_learning.job.reading import job_from
+from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.experiments.backend import read_once
 from fog_sim.experiments.base import ExperimentSettings, Outcome, TableRow, mean_std
 from fog_sim.experiments.stage import CLOUD, Stage, star

@@ -8,10 +8,10 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from fog_learning.backend.base import Backend, OpResult
-from fog_learning.backend.torch import TorchBackend
+from fog_learning.core.backend import Backend, OpResult
 from fog_learning.job.sections import JobFile
-from fog_learning.rounds.adapting import adapted_name
+from fog_learning.protocols.rounds.adapting import adapted_name
+from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import Costs, model_costs
 from fog_sim.experiments.backend import read_once
 from fog_sim.experiments.stage import Stage, star

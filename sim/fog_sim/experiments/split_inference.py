@@ -8,8 +8,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_learning.codecs.cuts import CutType
-from fog_learning.inference.cutting import AUTO, INPUT, NONE
+from fog_learning.core.costs.cut_codecs import CutType
+from fog_learning.serving.inference.cutting import AUTO, INPUT, NONE
 from fog_sim.experiments.base import ExperimentSettings, Outcome, ResultTable, TableRow, held
 from fog_sim.experiments.split_runs import PERIOD_S, TOLERANCE, FollowFigures, WayFigures, followed, in_simulator, in_turns, simulated
 from fog_sim.experiments.split_setting import CLOUD, DEVICE, EDGE, LINKS, PRIVATE, SHAPES, SPEEDS, WAN, OpenTestbed, ServedWay, export_of

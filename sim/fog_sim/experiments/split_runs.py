@@ -12,9 +12,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.errors import TimedOut
-from fog_learning.export.trial import TrialSession
-from fog_learning.inference.cutting import AUTO
-from fog_learning.ops.arrays import Array
+from fog_learning.core.arrays import Array
+from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.inference.cutting import AUTO
 from fog_sim.experiments.split_setting import OpenTestbed, ServedWay, Testbed, export_of, picture
 from fog_sim.experiments.split_world import SimTestbed
 

@@ -15,13 +15,13 @@ from fog_common.wire.api.jobs import CARD, ModelCard
 from fog_common.wire.api.serving import CutShown
 from fog_common.wire.consent import Circle, RowPolicies
 from fog_common.wire.inputs import Inputs
-from fog_learning.codecs.cuts import CutType
-from fog_learning.export.files import ExportFiles
-from fog_learning.export.source import export_source
-from fog_learning.inference.cutting import AUTO, INPUT, NONE
+from fog_learning.core.arrays import Array, Arrays
+from fog_learning.core.costs.cut_codecs import CutType
 from fog_learning.models import resolve_model
 from fog_learning.models.drawn import first_weights
-from fog_learning.ops.arrays import Array, Arrays
+from fog_learning.serving.export.files import ExportFiles
+from fog_learning.serving.export.source import export_source
+from fog_learning.serving.inference.cutting import AUTO, INPUT, NONE
 from fog_sim.links import PRESETS, LinkModel, NodeModel
 
 DEVICE, PRIVATE, EDGE, CLOUD = "device", "private-device", "edge-1", "cloud-1"

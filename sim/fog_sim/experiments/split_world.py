@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.serving import CutShown, ServingShown
 from fog_common.wire.api.verbs import CancelJob, ReadJob
-from fog_learning.inference.messages import InferAnswer, InferReply, InferRequest, InferTensor
-from fog_learning.ops.arrays import Array
+from fog_learning.core.arrays import Array
+from fog_learning.serving.inference.messages import InferAnswer, InferReply, InferRequest, InferTensor
 from fog_sim.costs import torch_backend
 from fog_sim.experiments.split_setting import DEVICE, EDGE, KEEPS_INPUTS, LINKS, PRIVATE, SPEEDS, TIER_OF, WAN, ServedWay, export_of
 from fog_sim.links import WIRED, Fleet, Station

@@ -16,13 +16,13 @@ from fog_agent.supervisor import AgentLimits
 from fog_common.errors import ConfigError, JobFailed, TimedOut
 from fog_common.facts import NodeLink
 from fog_common.ids import COORDINATOR
+from fog_common.runtime.checkpoints import Record
 from fog_common.runtime.machine import Peer, RoundRecord
-from fog_common.runtime.saves import Record
 from fog_common.wire.messages import DesiredJob, Placement, Profile, TaskState
 from fog_common.wire.planes import SENT_AS, ByteUse
-from fog_learning.job.groups import group_of
-from fog_learning.job.reading import job_from
-from fog_learning.methods import own_terms, resolve_method, rounds_of
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import own_terms, resolve_method, rounds_of
+from fog_learning.models.groups import group_of
 from fog_sim.cell import Cell, Terminal
 from fog_sim.costs import OpenBackend
 from fog_sim.kernel import Kernel

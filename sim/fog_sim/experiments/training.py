@@ -8,13 +8,13 @@ from typing import Any, Final, Literal
 
 from msgspec import Struct
 
-from fog_learning.job.reading import job_from
+from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.centralized import traffic as centralized
 from fog_learning.methods.fcddt import traffic as fcddt
 from fog_learning.methods.fcddt.messages import Plan, cut_at
 from fog_learning.models import ModelSpec, resolve_model
-from fog_learning.star import traffic as fedavg
+from fog_learning.protocols.star import traffic as fedavg
 from fog_sim.experiments.base import Column, ExperimentSettings, ResultTable, held
 from fog_sim.experiments.stage import Finished, Stage, star
 from fog_sim.links import LAN

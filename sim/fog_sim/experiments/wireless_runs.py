@@ -7,8 +7,8 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_learning.backend.torch import TorchBackend
-from fog_learning.job.reading import job_from
+from fog_learning.core.job_reader import job_from
+from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.cell import Cell
 from fog_sim.experiments.backend import read_once
 from fog_sim.experiments.stage import CLOUD, Stage, star

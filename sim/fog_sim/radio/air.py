@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Protocol
 
 from fog_common.energy.model import Parts
-from fog_learning.backend.base import Backend
-from fog_learning.methods.base import Method
+from fog_learning.core.backend import Backend
+from fog_learning.core.method import Method
 from fog_sim.cell import Cell
 from fog_sim.kernel import Action, Kernel
 from fog_sim.lane import Port

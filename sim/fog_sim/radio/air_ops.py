@@ -20,11 +20,11 @@ from msgspec import Struct
 
 from fog_common.errors import OpError
 from fog_common.runtime.machine import WHOLE
-from fog_learning.backend.arrays import ArrayBackend
-from fog_learning.backend.base import Backend, OpResult
-from fog_learning.ops.arrays import Array, Arrays, narrowed, widened
-from fog_learning.ops.average import on_grid
-from fog_learning.rounds.batching import add_each
+from fog_learning.core.array_backend import ArrayBackend
+from fog_learning.core.arrays import Array, Arrays, narrowed, widened
+from fog_learning.core.backend import Backend, OpResult
+from fog_learning.strategies.batching import add_each
+from fog_learning.strategies.fedavg import on_grid
 from fog_sim.radio.superposition import AirChannel, Superposed
 
 REPORT: Final = "#report"

@@ -7,7 +7,7 @@ from bisect import bisect_left
 import numpy as np
 
 from fog_common.errors import ConfigError
-from fog_learning.movement.problem import Floats
+from fog_learning.protocols.offload.movement.problem import Floats
 
 Pairs = list[tuple[int, int]]
 """(node, block), as row and column."""

@@ -11,7 +11,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fog_learning.movement.problem import Floats
+from fog_learning.protocols.offload.movement.problem import Floats
 from fog_sim.links import FADING, CellModel, watts
 
 Figures = float | Floats

@@ -11,7 +11,7 @@ import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
-from fog_learning.movement.problem import Floats
+from fog_learning.protocols.offload.movement.problem import Floats
 from fog_sim.links import CellModel
 from fog_sim.radio.assignment import Pairs, most_worth, soonest
 from fog_sim.radio.channel import Channel

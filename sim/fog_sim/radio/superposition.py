@@ -12,7 +12,7 @@ from random import Random
 import numpy as np
 from msgspec import Struct
 
-from fog_learning.ops.arrays import Array
+from fog_learning.core.arrays import Array
 from fog_sim.links import CellModel
 from fog_sim.radio.channel import Channel
 from fog_sim.radio.grants import Applicant, Grant

@@ -23,8 +23,8 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.runtime.machine import Peer
 from fog_common.wire.messages import DesiredJob, Placement
 from fog_common.wire.modules import ShippedModule
-from fog_learning.backend.base import Backend
-from fog_learning.job.reading import job_from
+from fog_learning.core.backend import Backend
+from fog_learning.core.job_reader import job_from
 from support.shipped import module_file, ran_in
 
 ADA, EVE = (signing.private_key(signing.new_key()) for _ in range(2))

@@ -13,9 +13,9 @@ from support.paths import TESTS
 PROGRAM = """
 import json, sys
 from pathlib import Path
-import fog_coordinator.shell.app, fog_coordinator.shell.service, fog_coordinator.shell.scrape, fog_coordinator.reading.exporter
+import fog_coordinator.shell.app, fog_coordinator.shell.service, fog_coordinator.shell.scrape, fog_coordinator.api.exporter
 from fog_learning.job.sections import job_spec
-from fog_learning.job.reading import load_job
+from fog_learning.core.job_reader import load_job
 from fog_common.files.store import stored_file
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.serving import Border, Export, Signature, TensorSpec

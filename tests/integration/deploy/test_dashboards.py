@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from fog_common.telemetry.metrics import METRICS, series_names
 from fog_coordinator.shell.config import load_config
-from fog_learning.methods import METHODS
-from fog_learning.methods.base import LOSS, Headline
+from fog_learning.core.method import LOSS, Headline
+from fog_learning.core.registry import METHODS
 from support.panels import DASHBOARDS, DEPLOY, load, metric_names, queries
 from support.prometheus import promtool
 

@@ -10,7 +10,7 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from fog_coordinator.reading.exporter import Exporter
+from fog_coordinator.api.exporter import Exporter
 from fog_sim.costs import torch_backend
 from fog_sim.links import LAN, Fleet, NodeModel, Station
 from fog_sim.shape import NodePlace, uniform

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fog_learning.ops.arrays import Arrays
+from fog_learning.core.arrays import Arrays
 from support.cli import data_of, run
 
 EXAMPLE = str(Path(__file__).parents[3] / "examples" / "multi-task.yaml")

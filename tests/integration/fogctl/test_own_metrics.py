@@ -17,7 +17,7 @@ from sklearn.metrics import confusion_matrix, f1_score, recall_score
 
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.verbs import FetchResult, ReadJob
-from fog_coordinator.reading.exporter import Exporter
+from fog_coordinator.api.exporter import Exporter
 from fog_sim import worker
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS

@@ -20,12 +20,12 @@ from fog_agent.http.response import encode_answer, model_metadata, needed_output
 from fog_common.errors import ConfigError
 from fog_common.runtime.requests import Offering
 from fog_common.wire.serving import Release
-from fog_learning.backend.onnx import CpuGraph, runtime_session
-from fog_learning.export.source import export_source
-from fog_learning.inference.checks import request_problem
-from fog_learning.inference.computing import _alone, feed_of
-from fog_learning.inference.messages import InferAnswer, InferRequest
-from fog_learning.inference.session import ModelSession
+from fog_learning.serving.export.source import export_source
+from fog_learning.serving.inference.checks import request_problem
+from fog_learning.serving.inference.computing import _alone, feed_of
+from fog_learning.serving.inference.messages import InferAnswer, InferRequest
+from fog_learning.serving.inference.session import ModelSession
+from fog_learning.serving.onnx_backend import CpuGraph, runtime_session
 from fogctl.served_answers import served_answers
 from fogctl.show.answers import answer_lines
 from foglearn.prediction import input_arrays, predict

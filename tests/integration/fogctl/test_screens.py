@@ -19,15 +19,15 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.logs import WorkerLog
 from fog_common.wire.api.verbs import ReadJob
+from fog_coordinator.api import servers
 from fog_coordinator.placement.planner import model_of
-from fog_coordinator.reading import servers
 from fog_coordinator.serving.reports import serving_state
-from fog_learning.backend.standin import StandinBackend
 from fog_learning.job.sections import JobFile
 from fog_sim.costs import Costs, model_costs
 from fog_sim.experiments.base import Experiment, Outcome, ResultTable, TableRow
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.shape import NodePlace
+from fog_sim.standins.integers import StandinBackend
 from fog_sim.world import Simulation
 from fogctl.app import app
 from fogctl.verbs.doctor import Check

@@ -14,7 +14,7 @@ from fog_agent.policy import Policy
 from fog_common.files.store import stored_file
 from fog_common.wire.api.trust import NodeRecord
 from fog_coordinator.core import Core
-from fog_learning.inference.messages import InferRefusal
+from fog_learning.serving.inference.messages import InferRefusal
 from fog_sim import coordinator
 from support.operated import Operated, spec
 from support.serving import ServingWorld, serving_job

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from fog_common.wire import topics
 from fog_common.wire.consent import Circle, RowPolicies, RowPolicy
-from fog_learning.backend.base import Backend, OpResult
+from fog_learning.core.backend import Backend, OpResult
+from fog_learning.core.torch_weights import Weights
 from fog_learning.job.sections import JobFile
-from fog_learning.ops.values import Weights
 from fog_sim.campaign import chaos
 from fog_sim.costs import Costs, torch_backend
 from fog_sim.world import Simulation

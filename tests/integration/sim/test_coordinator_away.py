@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 import pytest
 
-from fog_common.runtime.saves import Record
+from fog_common.runtime.checkpoints import Record
 from fog_coordinator.state.history import ClosedRound
 from fog_sim.costs import standin_backend
 from fog_sim.faults import Fault, Kind, Schedule

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from fog_learning.ops.values import decode
+from fog_learning.core.torch_weights import decode
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import fleet

@@ -34,7 +34,7 @@ def finished(world: Simulation, rounds: int = 2) -> dict[str, Any]:
 @pytest.mark.slow
 def test_the_work_per_node_does_not_grow_with_the_fleet():
     def work(nodes: int) -> Counter[str]:
-        with lines_by_file("fog_sim", "fog_agent/worker", "fog_common/runtime", "fog_common/transfer", "fog_learning/star") as lines:
+        with lines_by_file("fog_sim", "fog_agent/worker", "fog_common/runtime", "fog_common/transfer", "fog_learning/protocols/star") as lines:
             finished(fleet(nodes))
         return lines
 
@@ -84,7 +84,7 @@ def test_a_node_reports_only_its_own_rows_of_the_shared_backend():
 
 def test_updates_in_batches_give_the_same_weights_sooner(monkeypatch: pytest.MonkeyPatch):
     singly = finished(fleet(11, torch_backend))
-    monkeypatch.setattr("fog_learning.rounds.batching.BATCH", 4)
+    monkeypatch.setattr("fog_learning.strategies.batching.BATCH", 4)
     batched = finished(fleet(11, torch_backend))
     assert batched["digest"] == singly["digest"] and batched["wall_s"] < singly["wall_s"]
 

@@ -15,11 +15,11 @@ from fog_common.runtime.machine import Peer
 from fog_common.wire import tensors
 from fog_common.wire.messages import DesiredJob, Placement
 from fog_common.wire.table_delta import delta, expanded
-from fog_learning.backend.torch import TorchBackend
-from fog_learning.job.groups import GROUP, check_fleet
-from fog_learning.job.reading import job_from
+from fog_learning.core.job_checks.startable import check_startable
+from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import job_spec
-from fog_learning.job.startable import check_startable
+from fog_learning.models.groups import GROUP, check_fleet
+from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.campaign import chaos
 from fog_sim.costs import torch_backend
 from fog_sim.experiments.stage import Stage, star

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from fog_agent.supervisor import MOST_ENDS
 from fog_common.wire.api.verbs import ReadNode
-from fog_learning.methods import METHODS
+from fog_learning.core.registry import METHODS
 from fog_sim.campaign import chaos
 from fog_sim.costs import standin_backend
 from fog_sim.faults import Fault, Schedule

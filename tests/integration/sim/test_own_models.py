@@ -14,10 +14,10 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Blob
 from fog_common.wire import tensors
 from fog_common.wire.api.verbs import CancelJob, FetchResult, ReadJob, StopJob
-from fog_learning.backend.torch import TorchBackend
-from fog_learning.job.groups import GROUP
-from fog_learning.job.reading import job_from
-from fog_learning.methods import METHODS
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import METHODS
+from fog_learning.models.groups import GROUP
+from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.campaign import chaos
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from fog_learning.job.reading import job_from
-from fog_learning.methods import METHODS
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import METHODS
 from fog_sim.campaign import chaos
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Kind

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Command, Delivered, Event, Send
-from fog_learning.job.reading import job_from
-from fog_learning.rater.messages import ModelRated
-from fog_learning.rater.task import Rater
+from fog_learning.core.job_reader import job_from
+from fog_learning.protocols.evaluator.messages import ModelRated
+from fog_learning.protocols.evaluator.task import Evaluator
 from fog_sim.campaign import chaos
 from fog_sim.costs import OpenBackend, shares_backend, torch_backend
 from fog_sim.faults import Fault, Kind, Schedule
@@ -80,10 +80,10 @@ def test_ratings_outlive_the_rater_and_the_root(kind: Kind, node: str):
     "answer", [{"ticket": (0, 0), "part": {"accuracy": 1.0}}, {"part": {"accuracy": 7.0}}, {"part": {"error/0": -1.0}}, {"why": "no"}]
 )
 def test_a_hostile_rater_costs_only_the_ratings(answer: dict[str, Any], monkeypatch: pytest.MonkeyPatch):
-    def step(rater: Rater, event: Event, now: float) -> list[Command]:
+    def step(rater: Evaluator, event: Event, now: float) -> list[Command]:
         return [Send(event.sender, ModelRated(**{"ticket": event.message.ticket, **answer}))] if isinstance(event, Delivered) else []
 
-    monkeypatch.setattr(Rater, "step", step)
+    monkeypatch.setattr(Evaluator, "step", step)
     assert set(ratings(fleet(), spec_of(rounds=12, wait_s=30, **ELSEWHERE))) == {None}
 
 
@@ -108,7 +108,7 @@ def test_the_promises_of_the_campaign_hold_with_a_rater():
 
 @pytest.mark.parametrize("method", ["fedavg", "fog", "gossip"])
 def test_a_stopped_job_shows_the_rounds_that_its_rater_still_owes(method: str, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(Rater, "step", lambda *_: [])
+    monkeypatch.setattr(Evaluator, "step", lambda *_: [])
     world, saved = fleet(torch_backend), {0}
     world.on_saved = lambda node, record, replica: saved.add(record.label if node == "cloud-1" and not replica else 0)
     job = world.submit(spec_of(method, rounds=100, wait_s=100, **ELSEWHERE))

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Ref
-from fog_learning.clusters import member
+from fog_learning.protocols.tree import member
 from fog_sim.campaign import chaos
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Schedule

@@ -15,10 +15,10 @@ from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.inputs import Scale
 from fog_common.wire.messages import Request
 from fog_common.wire.serving import ServedColumn, TensorSpec
+from fog_coordinator.api import verbs
 from fog_coordinator.models.registry import NoExport
-from fog_coordinator.reading import verbs
 from fog_coordinator.state.operators import Operators
-from fog_learning.inference.session import ModelSession
+from fog_learning.serving.inference.session import ModelSession
 from fog_sim.faults import Kind
 from fog_sim.worker import SimWorker
 from support.rollouts import NODES, RolloutWorld, everywhere

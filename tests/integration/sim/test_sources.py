@@ -15,8 +15,8 @@ from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD
 from fog_common.wire.tensors import layout_of
 from fog_coordinator.models.card import card
-from fog_learning.backend.torch import TorchBackend
 from fog_learning.job.sections import JobFile
+from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import Costs, model_costs
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import PRESETS

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.verbs import OpenInference
 from fog_common.wire.consent import Circle, RowPolicies
-from fog_learning.inference.messages import InferAnswer, InferRefusal
+from fog_learning.serving.inference.messages import InferAnswer, InferRefusal
 from fog_sim.shape import NodePlace
 from support.few import few
 from support.split import FAST, FLEET, PLACES, SLOW, SplitWorld, cnn, is_right, picture

@@ -12,13 +12,13 @@ from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.verbs import PlanJob
 from fog_common.wire.inputs import Scale
 from fog_common.wire.serving import ExitCounts, ExitTable
-from fog_coordinator.reading.serving_metrics import add_serving
-from fog_learning.costs.demands import SERVING_BYTES
-from fog_learning.exits.confidence import confidence
-from fog_learning.export.files import ExportFiles
-from fog_learning.export.trial import TrialSession
-from fog_learning.inference.cutting import blocks_bytes
-from fog_learning.inference.messages import InferAnswer
+from fog_coordinator.api.serving_metrics import add_serving
+from fog_learning.core.costs.demands import SERVING_BYTES
+from fog_learning.serving.exits.confidence import confidence
+from fog_learning.serving.export.files import ExportFiles
+from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.inference.cutting import blocks_bytes
+from fog_learning.serving.inference.messages import InferAnswer
 from fogctl.show.servers import server_lines
 from support.exported import small_export
 from support.split import SHAPE, SLOW, SplitWorld, cnn, is_right, picture

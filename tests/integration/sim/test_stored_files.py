@@ -14,7 +14,7 @@ from fog_common.wire import pieces, topics
 from fog_common.wire.pieces import PieceQuery
 from fog_common.wire.serving import FileState
 from fog_sim.campaign import chaos
-from fog_sim.campaign.books import StarBook
+from fog_sim.campaign.oracles import StarBook
 from fog_sim.costs import nominal_costs
 from fog_sim.faults import Fault, Kind, Schedule
 from fog_sim.links import Fleet, LinkModel

@@ -15,8 +15,8 @@ from fog_common.wire.api.verbs import ReadJob
 from fog_coordinator.state.history import LOG_LINES, Log
 from fog_coordinator.state.quotes import TOGETHER_S, Quotes
 from fog_coordinator.state.troubles import mistakes
-from fog_learning.backend.standin import StandinBackend
 from fog_sim.costs import nominal_costs
+from fog_sim.standins.integers import StandinBackend
 from fogctl.show.output import Output
 from fogctl.show.watch import Watch, details
 from foglearn.following import checked_end

@@ -17,7 +17,7 @@ from fog_common.runtime.effects import HOST, RESULT
 from fog_common.transfer import frames
 from fog_common.wire.api.jobs import ByteParts, JobStatus
 from fog_common.wire.api.verbs import ReadJob
-from fog_learning.job.reading import job_from
+from fog_learning.core.job_reader import job_from
 from fog_sim import worker
 from fog_sim.campaign import chaos
 from fog_sim.costs import standin_backend, torch_backend

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.saves import Record
+from fog_common.runtime.checkpoints import Record
 from fog_sim.campaign import chaos
 from fog_sim.campaign.inspector import Played
 from fog_sim.costs import standin_backend

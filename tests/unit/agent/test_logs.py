@@ -14,7 +14,7 @@ from fog_agent.node import logfile
 from fog_agent.node.logfile import LogFile
 from fog_agent.policy import Policy
 from fog_agent.process.workers import Ended, WorkerEvent, Workers
-from fog_agent.worker.diary import Diary
+from fog_agent.worker.log_lines import LogLines
 from fog_common.errors import WireError
 from fog_common.program.logs import without_stamp
 from fog_common.wire import messages
@@ -90,7 +90,7 @@ def test_other_files_and_longer_pieces_do_not_pass_the_decoder(message: LogQuery
 
 
 def test_a_worker_logs_its_tasks_and_problems_sparingly():
-    diary = Diary()
+    diary = LogLines()
     reports = [(TaskState("server", 1, round=now, finished=now > 12),) for now in range(15)] + [()]
     states = [WorkerState("digits", 1, "ready", tasks=tasks, problems=("disk full",)) for tasks in reports]
     texts = [note.text for now, state in enumerate(states) for note in diary.notes(now, state)]

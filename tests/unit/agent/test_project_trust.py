@@ -24,7 +24,7 @@ from fog_common.files.store import stored_file
 from fog_common.runtime.machine import Peer
 from fog_common.wire.messages import DesiredJob, Placement
 from fog_common.wire.projects import ShippedProject
-from fog_learning.job.reading import job_from
+from fog_learning.core.job_reader import job_from
 
 ADA, EVE = (signing.private_key(signing.new_key()) for _ in range(2))
 TRUST = ModuleTrust(keys=(signing.public_line(ADA) + " ada",))

@@ -14,7 +14,7 @@ from fog_agent.identity.join import _present_text
 from fog_common.errors import ConfigError
 from fog_common.program.credentials import credential
 from fog_common.program.sizes import read_at_most
-from fog_learning.backend.stored import load_weights
+from fog_learning.training.backends.base_weights import load_weights
 from fogctl.app import run
 from foglearn.files import upload
 from foglearn.keys import read_key

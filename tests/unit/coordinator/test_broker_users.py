@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from fog_common.errors import WireError
 from fog_common.wire.api.trust import NodeRecord
 from fog_common.wire.api.verbs import AddDevices
+from fog_coordinator.api.devices import add_devices, list_devices
 from fog_coordinator.core import Core
-from fog_coordinator.reading.devices import add_devices, list_devices
 from fog_coordinator.state.broker_users import AGAIN_S, BARRED, LATE_S, BrokerGuest, BrokerUsers
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import EffectQueue, JournalRecord, TellBroker

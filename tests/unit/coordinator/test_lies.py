@@ -18,10 +18,10 @@ from fog_common.wire.planes import Planes
 from fog_common.wire.types import LARGEST
 from fog_coordinator.core import Core
 from fog_coordinator.lifecycle import adoption
-from fog_coordinator.state.aside import READERS, readable
 from fog_coordinator.state.counts import MAX_SUMS, Tally, decode_tally
 from fog_coordinator.state.effects import JournalRecord
 from fog_coordinator.state.jobs import Job
+from fog_coordinator.state.quarantine import READERS, readable
 from support.few import few
 from support.liars import Liar, mutated
 from support.running_jobs import fleet, running, trained

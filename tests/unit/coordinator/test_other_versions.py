@@ -7,8 +7,8 @@ import pytest
 from fog_common.program.version import VERSION
 from fog_common.wire.messages import Announce, Profile, Request
 from fog_common.wire.versions import OLDEST_PEER, is_before
+from fog_coordinator.api import verbs
 from fog_coordinator.core import Core
-from fog_coordinator.reading import verbs
 from fog_coordinator.state.effects import Answer, Tell
 from support.releases import last_release
 

@@ -16,13 +16,13 @@ from fog_common.telemetry.metrics import METRICS
 from fog_common.wire import messages, topics
 from fog_common.wire.api.verbs import QUESTIONS, Question
 from fog_learning import data
-from fog_learning.costs.objectives import OBJECTIVES
+from fog_learning.core.op import function_of
+from fog_learning.core.registry import METHODS, resolve_method
 from fog_learning.data import idx, images, npz, tables
+from fog_learning.job.objectives import OBJECTIVES
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import METHODS, resolve_method
-from fog_learning.ops.row import function_of
-from fog_learning.star.trainer import Trainer
-from fog_learning.star.trainer_ops import TrainerOps
+from fog_learning.protocols.star.trainer import Trainer
+from fog_learning.protocols.star.trainer_ops import TrainerOps
 from foglearn.fleet.mosquitto import access_list
 from support.extension import offer
 from support.source import product

@@ -9,7 +9,7 @@ import tomllib
 from collections.abc import Iterator
 from typing import Final
 
-from fog_learning.methods import METHODS
+from fog_learning.core.registry import METHODS
 from support.source import ROOT, circles, deployment, imported, imports, product
 
 # -- imports: TYPE_CHECKING blocks and imports inside functions count as edges --
@@ -65,9 +65,13 @@ READS: Final = {"common/fog_common/config.py": ["open()"]}
 PERFORMS: Final = {"open", "print", "input", "breakpoint", "exec", "eval"}
 
 
+def is_ops(module: str) -> bool:
+    return "ops" in module.split(".")[-2:] and module.startswith(("fog_learning.methods", "fog_learning.protocols"))
+
+
 def pure_modules() -> list[str]:
     sources = PURE["source_modules"]
-    return [name for name in product() if any(name == source or name.startswith(f"{source}.") for source in sources)]
+    return [name for name in product() if any(name == source or name.startswith(f"{source}.") for source in sources) and not is_ops(name)]
 
 
 def deciding() -> set[str]:
@@ -100,9 +104,18 @@ def test_the_contract_names_all_of_the_coordinator_but_its_shell() -> None:
 
 
 def test_the_contract_names_whole_packages_and_follows_imports() -> None:
-    whole = {"fog_common.runtime", "fog_common.transfer", "fog_common.wire", "fog_learning.rounds", "fog_learning.clusters", "fog_learning.methods"}
+    whole = {
+        "fog_common.runtime",
+        "fog_common.transfer",
+        "fog_common.wire",
+        "fog_learning.protocols.rounds",
+        "fog_learning.protocols.tree",
+        "fog_learning.methods",
+    }
     assert whole | {"fog_agent.core", "fog_agent.worker.core"} <= set(PURE["source_modules"])
-    assert not PURE.get("allow_indirect_imports") and not PURE.get("ignore_imports")
+    assert not PURE.get("allow_indirect_imports")
+    assert PURE["ignore_imports"] == ["fog_learning.**.ops -> **", "fog_learning.**.ops.* -> **"]
+    assert not [name for name in deciding() if is_ops(name)], "a machine names an op, and never imports it"
     assert {"torch", "numpy", "socket", "threading", "time"} <= set(PURE["forbidden_modules"])
 
 
@@ -119,7 +132,7 @@ def test_deciding_code_and_the_shipped_methods_load_without_tensors_or_a_broker(
     program = (
         "import importlib, sys\n"
         f"for name in {pure_modules()!r}: importlib.import_module(name)\n"
-        "from fog_learning.methods import METHODS\n"
+        "from fog_learning.core.registry import METHODS\n"
         "METHODS.load()\n"
         f"print([name for name in {heavy!r} if name in sys.modules])"
     )
@@ -152,8 +165,8 @@ ALLOWED = {
     "fogctl/fogctl/verbs/enroll.py": {"time.time"},  # whether new certificates would have expired
     "api/foglearn/fleet/identities.py": {"time.time"},  # the end of a new certificate
     "fogctl/fogctl/verbs/nodes.py": {"time.gmtime", "time.strftime"},  # formats the end of a certificate
-    "learning/fog_learning/tables/times.py": {"datetime"},  # reads the timestamps in a table
-    "learning/fog_learning/tables/records.py": {"datetime"},  # the durations in a workbook
+    "learning/fog_learning/data/table_reader/times.py": {"datetime"},  # reads the timestamps in a table
+    "learning/fog_learning/data/table_reader/records.py": {"datetime"},  # the durations in a workbook
     "learning/fog_learning/data/given.py": {"datetime"},  # the timestamps in a DataFrame
 }
 

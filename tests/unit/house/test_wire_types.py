@@ -15,7 +15,7 @@ from fog_coordinator.state.counts import TallyRow
 from fog_coordinator.state.history import ClosedRound, LogLine
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import NodeRow
-from fog_learning.methods import METHODS
+from fog_learning.core.registry import METHODS
 
 LATER: Final = {"Reply.body"}
 """Only from the coordinator: fogctl decodes it as the type that its question names."""

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from fog_common.bus.base import BusEvent, Received
 from fog_common.energy.hardware import LTE
 from fog_common.facts import Links, NodeLink
-from fog_learning.costs.place import USUAL_LINK
+from fog_learning.job.place import USUAL_LINK
 from fog_sim.kernel import Kernel
 from fog_sim.lane import Port
 from fog_sim.links import PRESETS, LinkModel

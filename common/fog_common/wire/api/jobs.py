@@ -12,7 +12,7 @@ from msgspec import UNSET, Struct, UnsetType
 from fog_common.wire.anomalies import Threshold
 from fog_common.wire.api.classes import ClassMetrics
 from fog_common.wire.api.plans import PlanReport, RowsStay, StepBytes
-from fog_common.wire.api.rows import RowsMoved
+from fog_common.wire.api.row_movement import RowsMoved
 from fog_common.wire.api.serving import ServingShown
 from fog_common.wire.api.slots import EvaluatedPeer, NodeRatings, OwnModelShown, PairsShown, PeerModelShown, SlotShown
 from fog_common.wire.inputs import Inputs, Scale

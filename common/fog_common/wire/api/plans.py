@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from fog_common.wire.api.rows import RowPlace
+from fog_common.wire.api.row_movement import RowPlace
 
 
 class PlanPart(Struct, frozen=True, kw_only=True):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from fog_learning.core.arrays import Array
 from fog_learning.environments.episodes import ActingPolicy, steps_of
 from fog_learning.environments.joined import JointAgent
 from fog_learning.environments.uav import UavField
 from fog_learning.environments.uav_settings import UavSettings
-from fog_learning.ops.arrays import Array
 
 Xy = tuple[float, float]
 

@@ -29,9 +29,9 @@ from fog_common.runtime.machine import (
     Started,
     Waiting,
 )
+from fog_learning.core.evaluation_sums import rated_numbers
+from fog_learning.core.ledger import Ledger
 from fog_learning.methods.centralized.messages import AskSamples, NoSamples, Plan, Samples
-from fog_learning.rounds.ledger import Ledger
-from fog_learning.rounds.rating import rated_numbers
 
 OPT = Handle("opt")
 

@@ -1,10 +1,10 @@
-"""Demands of centralized training: a cycle is a step (fog_learning.costs.demands)."""
+"""Demands of centralized training: a cycle is a step (fog_learning.core.costs.demands)."""
 
 from __future__ import annotations
 
 from msgspec import Struct
 
-from fog_learning.costs.demands import TRAIN, UPDATE_FLOPS, Demands, Phase, activations, evaluation, worker_bytes
+from fog_learning.core.costs.demands import TRAIN, UPDATE_FLOPS, Demands, Phase, activations, evaluation, worker_bytes
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.centralized.messages import Plan
 from fog_learning.models import ModelSpec

@@ -24,14 +24,14 @@ from msgspec import Struct
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
+from fog_learning.core.method import LOSS, RATING, Method, Role, ledger_of
+from fog_learning.core.op_table import rows
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.base import LOSS, RATING, Method, Role, ledger_of
 from fog_learning.methods.centralized.center import Center
 from fog_learning.methods.centralized.demands import demands
 from fog_learning.methods.centralized.messages import AskSamples, NoSamples, Plan, Samples
 from fog_learning.methods.centralized.source import SampleSource
 from fog_learning.methods.centralized.traffic import traffic
-from fog_learning.ops import rows
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:

@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from fog_common.runtime.machine import RoundRecord
-from fog_learning.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, role_bytes, value_bytes
-from fog_learning.costs.traffic import Count
+from fog_learning.core.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, role_bytes, value_bytes
+from fog_learning.core.costs.traffic import Count
+from fog_learning.core.op import Arguments, Work, counted_steps
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.distill.plan import DistillPlan
 from fog_learning.models import ModelSpec
-from fog_learning.ops.row import Arguments, Work, counted_steps
-from fog_learning.star.own_state import UNDONE
+from fog_learning.protocols.star.own_state import UNDONE
 
 
 def digest_steps(numbers: Arguments) -> float:

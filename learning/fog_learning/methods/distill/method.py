@@ -3,7 +3,7 @@
 fd: Jeong et al. 2018, "Communication-efficient on-device machine learning", Algorithm 1. fedmd: Li and Wang 2019, "FedMD", with probabilities in
 place of class scores. dsfl: Itahara et al. 2021, "Distillation-based semi-supervised federated learning", section III.
 
-The protocol is that of `fog_learning.star`. A call brings a consensus in place of weights, and an update holds outputs (`ops.outputs`):
+The protocol is that of `fog_learning.protocols.star`. A call brings a consensus in place of weights, and an update holds outputs (`ops.outputs`):
 
 | op                   | inputs               | numbers in                      | outputs      | numbers out             |
 |----------------------|----------------------|---------------------------------|--------------|-------------------------|
@@ -27,31 +27,31 @@ from msgspec.structs import asdict, replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
+from fog_learning.core.method import LOSS, RATING, Method, OwnKind, Role
+from fog_learning.core.op import counted_steps
+from fog_learning.core.op_table import OPS, Op, rows
+from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.checks import refuse_idle
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.base import LOSS, RATING, Method, OwnKind, Role
 from fog_learning.methods.distill import costs
 from fog_learning.methods.distill.plan import DistillPlan
 from fog_learning.methods.distill.server import ConsensusServer
 from fog_learning.methods.distill.student import Student
-from fog_learning.ops import OPS, Op, rows
-from fog_learning.ops.row import counted_steps
-from fog_learning.star import descriptor as star
-from fog_learning.star.messages import NoUpdate, RoundCall, Update
-from fog_learning.star.settings import StarSettings
-from fog_learning.star.trainer_ops import TrainerOps
+from fog_learning.protocols.star import descriptor as star
+from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update
+from fog_learning.protocols.star.trainer_ops import TrainerOps
 
 _OPS: Final = (
     *(
-        Op(name=name, function=f"fog_learning.ops.outputs:{name}", family="average", engine="plain", flops=costs.consensus_flops)
+        Op(name=name, function=f"fog_learning.methods.distill.ops.consensus:{name}", family="average", engine="plain", flops=costs.consensus_flops)
         for name in ("first_consensus", "add_outputs", "next_consensus")
     ),
-    Op(name="digest", function="fog_learning.ops.students:digest", family="train", flops=costs.digest_flops, steps=costs.digest_steps),
+    Op(name="digest", function="fog_learning.methods.distill.ops.student:digest", family="train", flops=costs.digest_flops, steps=costs.digest_steps),
     Op(
         name="revisit",
-        function="fog_learning.ops.students:revisit",
-        trial="fog_learning.ops.students:try_revisit",
+        function="fog_learning.methods.distill.ops.student:revisit",
+        trial="fog_learning.methods.distill.ops.student:try_revisit",
         family="train",
         flops=costs.revisit_flops,
         steps=counted_steps,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Event, Run
-from fog_learning.star.messages import Update
-from fog_learning.star.server import Server
+from fog_learning.protocols.star.messages import Update
+from fog_learning.protocols.star.server import Server
 
 
 class ConsensusServer(Server, kw_only=True):

@@ -7,7 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Cancel, Command, Handle, Ref, Run, Tag
-from fog_learning.star.trainer import Called, Trainer
+from fog_learning.protocols.star.trainer import Called, Trainer
 
 DIGESTING: Final = "learning from the consensus"
 

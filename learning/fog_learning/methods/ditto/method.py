@@ -1,6 +1,6 @@
 """Ditto (Li et al. 2021, Algorithm 1): federated averaging, beside which each node trains a model of its own that is pulled to the shared one.
 
-The protocol is that of `fog_learning.star`. The ops take and give as `train` and `evaluate_local` do; `own` is the node's whole model.
+The protocol is that of `fog_learning.protocols.star`. The ops take and give as `train` and `evaluate_local` do; `own` is the node's whole model.
 """
 
 from __future__ import annotations
@@ -12,20 +12,20 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Machine, Peer
-from fog_learning.costs.demands import Demands
+from fog_learning.core.costs.demands import Demands
+from fog_learning.core.job_checks.train_options import idle_in_one_step
+from fog_learning.core.method import OwnKind
+from fog_learning.core.op import Arguments
+from fog_learning.core.op_table import OPS
+from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.checks import refuse_idle
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import Count, JobFile, NotNegative
-from fog_learning.job.train_options import idle_in_one_step
-from fog_learning.methods.base import OwnKind
 from fog_learning.models import ModelSpec
-from fog_learning.ops import OPS
-from fog_learning.ops.row import Arguments
-from fog_learning.star import descriptor as star
-from fog_learning.star import personal
-from fog_learning.star.demands import demands as star_demands
-from fog_learning.star.settings import StarSettings
-from fog_learning.star.trainer_ops import TrainerOps
+from fog_learning.protocols.star import descriptor as star
+from fog_learning.protocols.star import personal
+from fog_learning.protocols.star.demands import demands as star_demands
+from fog_learning.protocols.star.trainer_ops import TrainerOps
 
 
 class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -47,12 +47,12 @@ def _steps(numbers: Arguments) -> float:
 TRAIN: Final = replace(
     OPS["train"],
     name="train_both",
-    function="fog_learning.ops.pulled:train_both",
+    function="fog_learning.methods.ditto.ops:train_both",
     trial="",
     flops=lambda work, numbers: 3.0 * work.batch * _steps(numbers),
     steps=_steps,
 )
-RATE: Final = replace(OPS["evaluate_local"], name="evaluate_own", function="fog_learning.ops.pulled:evaluate_own")
+RATE: Final = replace(OPS["evaluate_local"], name="evaluate_own", function="fog_learning.methods.ditto.ops:evaluate_own")
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:

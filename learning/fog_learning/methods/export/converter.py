@@ -8,9 +8,9 @@ from msgspec import field
 
 from fog_common.runtime.machine import Command, Event, Failed, Finish, Machine, Numbers, Ran, Run, Started, Waiting
 from fog_common.wire.serving import Precision
-from fog_learning.exits.choice import LEAST_ROWS
-from fog_learning.export.limits import EXIT_ROWS, judged_metric, loss_refusal
-from fog_learning.rounds.rating import EXAMPLES
+from fog_learning.core.evaluation_sums import EXAMPLES
+from fog_learning.serving.exits.choice import LEAST_ROWS
+from fog_learning.serving.export.limits import EXIT_ROWS, judged_metric, loss_refusal
 
 _WITHHOLDS: Final = "withholds evaluation results (policy in its agent's configuration)"
 

@@ -15,14 +15,14 @@ from msgspec import Struct
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
-from fog_learning.export.limits import NO_INT8
-from fog_learning.export.plan import ExportPlan
+from fog_learning.core.method import Method, Role, no_rounds
+from fog_learning.core.op import Op
 from fog_learning.job.checks import refuse_idle
 from fog_learning.job.registered import card_learner, registered_model
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.base import Method, Role, no_rounds
 from fog_learning.methods.export.converter import Converter
-from fog_learning.ops.row import Op
+from fog_learning.serving.export.limits import NO_INT8
+from fog_learning.serving.export.plan import ExportPlan
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
@@ -49,8 +49,15 @@ METHOD = Method(
     roles=(Role("converter", Converter, bound="slot", light=True),),
     messages=(),
     ops=(
-        Op(name="convert_model", function="fog_learning.export.ops:convert_model", family="convert", engine="exports", files=True, tells="rating"),
-        Op(name="hand_in_files", function="fog_learning.export.ops:hand_in_files", family="convert", engine="exports"),
+        Op(
+            name="convert_model",
+            function="fog_learning.serving.export.ops:convert_model",
+            family="convert",
+            engine="exports",
+            files=True,
+            tells="rating",
+        ),
+        Op(name="hand_in_files", function="fog_learning.serving.export.ops:hand_in_files", family="convert", engine="exports"),
     ),
     root="converter",
     build=build,

@@ -1,4 +1,4 @@
-"""Demands of fcddt: a cycle is a step, and each cut is one way to run the job (fog_learning.costs.demands)."""
+"""Demands of fcddt: a cycle is a step, and each cut is one way to run the job (fog_learning.core.costs.demands)."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_learning.costs.demands import BACKWARD, TRAIN, UPDATE_FLOPS, Demands, Phase, activations, evaluation, value_bytes, worker_bytes
-from fog_learning.costs.traffic import row_bytes, target_bytes
+from fog_learning.core.costs.demands import BACKWARD, TRAIN, UPDATE_FLOPS, Demands, Phase, activations, evaluation, value_bytes, worker_bytes
+from fog_learning.core.costs.traffic import row_bytes, target_bytes
+from fog_learning.core.method import AUTO
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.base import AUTO
 from fog_learning.methods.fcddt.messages import Plan, cut_at
 from fog_learning.models import ModelSpec
 

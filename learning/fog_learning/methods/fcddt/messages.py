@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Ref
 from fog_common.wire.types import AnyFloat, Round, Text, Whole, Word
-from fog_learning.codecs.cuts import CutCodec
+from fog_learning.core.costs.cut_codecs import CutCodec
 from fog_learning.job.sections import Count
 
 MICRO_BATCH_BYTES: Final = 512 * 1024

@@ -59,17 +59,17 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
-from fog_learning.codecs.cuts import check_cut_codec
+from fog_learning.core.costs.cut_codecs import check_cut_codec
+from fog_learning.core.method import AUTO, LOSS, RATING, Method, ModelFacts, Role, Segments, ledger_of
+from fog_learning.core.op_table import rows
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.base import AUTO, LOSS, RATING, Method, ModelFacts, Role, Segments, ledger_of
 from fog_learning.methods.fcddt.demands import demands
 from fog_learning.methods.fcddt.front import Front
 from fog_learning.methods.fcddt.messages import Cut, Features, FrontRows, Go, Heads, Local, NoStep, Plan, Step, cut_at
 from fog_learning.methods.fcddt.traffic import traffic
 from fog_learning.methods.fcddt.trunk import Trunk
 from fog_learning.models import MODELS, nominal_spec
-from fog_learning.ops import rows
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:

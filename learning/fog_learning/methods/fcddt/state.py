@@ -13,9 +13,9 @@ from fog_common.runtime.machine import (
     Ref,
     Waiting,
 )
+from fog_learning.core.ledger import Ledger
 from fog_learning.methods.fcddt.messages import FrontRows, Heads, Local, NoStep, Plan
-from fog_learning.rounds.ledger import Ledger
-from fog_learning.rounds.sums import Sums
+from fog_learning.protocols.rounds.sums import Sums
 
 
 class TrunkState(Machine):

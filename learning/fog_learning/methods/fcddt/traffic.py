@@ -12,8 +12,8 @@ from math import prod
 from msgspec import Struct
 
 from fog_common.runtime.machine import RoundRecord
-from fog_learning.costs.demands import value_bytes as job_value_bytes
-from fog_learning.costs.traffic import Count, Traffic, row_bytes, target_bytes
+from fog_learning.core.costs.demands import value_bytes as job_value_bytes
+from fog_learning.core.costs.traffic import Count, Traffic, row_bytes, target_bytes
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fcddt.messages import Plan, cut_at
 from fog_learning.models import ModelSpec

@@ -29,10 +29,10 @@ from fog_common.runtime.machine import (
     Started,
     Tag,
 )
+from fog_learning.core.evaluation_sums import rated_numbers
 from fog_learning.methods.fcddt.messages import MICRO_BATCHES, Cut, Features, FrontRows, Go, Heads, Local, NoStep, Step
 from fog_learning.methods.fcddt.state import TrunkState
-from fog_learning.rounds.rating import rated_numbers
-from fog_learning.rounds.sums import Sums
+from fog_learning.protocols.rounds.sums import Sums
 
 LOCAL, TRUNK, OPT, GRAPH = (Handle(name) for name in ("local", "trunk", "opt", "graph"))
 """Values that ops update in place, so that a step allocates no lasting memory."""

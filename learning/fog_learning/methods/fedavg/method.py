@@ -1,25 +1,25 @@
-"""Federated averaging. The protocol and its ops are those of `fog_learning.star`; nodes may share rows, see `fog_learning.sharing`.
-With the section `rounds` they are those of `fog_learning.buffered`."""
+"""Federated averaging. The protocol and its ops are those of `fog_learning.protocols.star`; nodes may share rows, see `fog_learning.protocols.offload.sharing`.
+With the section `rounds` they are those of `fog_learning.protocols.buffered`."""
 
 from __future__ import annotations
 
 from msgspec import Struct
 
 from fog_common.runtime.machine import Machine, Peer
-from fog_learning.buffered.descriptor import asynchronous
-from fog_learning.choosing.checks import checked_auto
 from fog_learning.compression import descriptor as compression
+from fog_learning.compression.auto.checks import checked_auto
+from fog_learning.core.method import LOSS, RATING, Method, Role
+from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.base import LOSS, RATING, Method, Role
-from fog_learning.rater import descriptor as rater
-from fog_learning.rounds import first_weights
-from fog_learning.sharing import descriptor as sharing
-from fog_learning.sharing.keeper import RowKeeper
-from fog_learning.star import descriptor as star
-from fog_learning.star.demands import demands
-from fog_learning.star.settings import StarSettings
-from fog_learning.star.traffic import traffic
-from fog_learning.star.trainer import Trainer
+from fog_learning.protocols.buffered.descriptor import asynchronous
+from fog_learning.protocols.evaluator import descriptor as rater
+from fog_learning.protocols.offload.sharing import descriptor as sharing
+from fog_learning.protocols.offload.sharing.keeper import RowKeeper
+from fog_learning.protocols.rounds import first_weights
+from fog_learning.protocols.star import descriptor as star
+from fog_learning.protocols.star.demands import demands
+from fog_learning.protocols.star.traffic import traffic
+from fog_learning.protocols.star.trainer import Trainer
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:

@@ -1,6 +1,6 @@
 """FedPer (Arivazhagan et al. 2019, Algorithms 1 and 2): nodes average the model's base, and each keeps a head of its own.
 
-This is the star with `layers` (fog_learning.star.descriptor), whose blocks are named from the other side.
+This is the star with `layers` (fog_learning.protocols.star.descriptor), whose blocks are named from the other side.
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ from msgspec import Struct
 from msgspec.structs import force_setattr, replace
 
 from fog_common.errors import ConfigError
+from fog_learning.core.method import ModelFacts
+from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.blocks import BUT, shared_blocks
 from fog_learning.job.sections import BlockName, JobFile
-from fog_learning.methods.base import ModelFacts
 from fog_learning.models import is_own
-from fog_learning.star import descriptor as star
-from fog_learning.star import personal
-from fog_learning.star.settings import StarSettings
+from fog_learning.protocols.star import descriptor as star
+from fog_learning.protocols.star import personal
 
 
 class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -8,12 +8,12 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.runtime.machine import RoundRecord
-from fog_learning.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, role_bytes, value_bytes
-from fog_learning.costs.traffic import Count
+from fog_learning.core.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, role_bytes, value_bytes
+from fog_learning.core.costs.traffic import Count
+from fog_learning.core.op import Arguments, Work
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fmtl.plan import MultiTaskPlan
 from fog_learning.models import ModelSpec
-from fog_learning.ops.row import Arguments, Work
 
 SERVER_COPIES: Final = 10
 """Last layers that the server holds for each node: sums, updates, calls, and products in float64."""

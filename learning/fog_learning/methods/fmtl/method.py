@@ -1,4 +1,4 @@
-"""Federated multi-task learning: MOCHA (Smith et al. 2017, Algorithm 1). Messages, quorum and recovery are those of `fog_learning.star`.
+"""Federated multi-task learning: MOCHA (Smith et al. 2017, Algorithm 1). Messages, quorum and recovery are those of `fog_learning.protocols.star`.
 
 | op              | inputs                          | numbers in                              | outputs                 | numbers out          |
 |-----------------|---------------------------------|-----------------------------------------|-------------------------|----------------------|
@@ -24,26 +24,26 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_common.wire.pairs import MOST_PAIRED
+from fog_learning.core.method import LOSS, RATING, Headline, Method, OwnKind, Role, ledger_of
+from fog_learning.core.op import Op
+from fog_learning.core.op_table import OPS
+from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.checks import refuse_idle
 from fog_learning.job.sections import Evaluation, JobFile
-from fog_learning.methods.base import LOSS, RATING, Headline, Method, OwnKind, Role, ledger_of
 from fog_learning.methods.fmtl import costs
 from fog_learning.methods.fmtl.plan import MultiTaskPlan
 from fog_learning.methods.fmtl.server import OwnCalls, RelatingServer
 from fog_learning.methods.fmtl.solver import SubproblemSolver
 from fog_learning.models import is_own
-from fog_learning.ops import OPS
-from fog_learning.ops.row import Op
-from fog_learning.rounds.closing import Closing
-from fog_learning.rounds.conduct import Conduct
-from fog_learning.rounds.sampling import ClientSampler
-from fog_learning.star.messages import NoUpdate, RoundCall, Update
-from fog_learning.star.settings import StarSettings
-from fog_learning.star.trainer_ops import TrainerOps
+from fog_learning.protocols.rounds.closing import Closing
+from fog_learning.protocols.rounds.sampling import ClientSampler
+from fog_learning.protocols.rounds.strikes import Strikes
+from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update
+from fog_learning.protocols.star.trainer_ops import TrainerOps
 
 GAP: Final = Headline("gap", "duality gap of a row", better="less")
-ON_ROWS: Final = "fog_learning.ops.dual_rows:"
-PLAIN: Final = "fog_learning.ops.relation:"
+ON_ROWS: Final = "fog_learning.methods.fmtl.ops.solver:"
+PLAIN: Final = "fog_learning.methods.fmtl.ops.relations:"
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
@@ -62,7 +62,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         closing=Closing(job.stragglers),
         rules=replace(rules, rule="clipped"),  # This rule keeps the updates until the round closes.
         clips=rules.rule == "clipped",
-        conduct=Conduct(rules.strikes),
+        conduct=Strikes(rules.strikes),
         trainers=OwnCalls(ClientSampler.of(job)),
     )
 

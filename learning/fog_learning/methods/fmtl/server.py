@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Cast, Command, Event, Finish, OpNumbers, Peer, Ran, Ref, RoundRecord, Run, RunOn, Send, Started
 from fog_common.wire.pairs import MOST_PAIRED
+from fog_learning.core.evaluation_sums import weighted_mean
 from fog_learning.methods.fmtl.plan import MultiTaskPlan
-from fog_learning.rounds.rating import weighted_mean
-from fog_learning.star.messages import RoundCall, Update
-from fog_learning.star.server import Server
-from fog_learning.star.trainers import Trainers
+from fog_learning.protocols.star.messages import RoundCall, Update
+from fog_learning.protocols.star.server import Server
+from fog_learning.protocols.star.trainers import Trainers
 
 MAP_BITS: Final = 3
 """An update of Ω is told if its number has at most so many significant bits: 1 to 8, then four of each doubling. So a long history stays small."""

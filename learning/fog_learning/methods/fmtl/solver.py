@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Event, Numbers, Ran, Ref, Run, Save
-from fog_learning.star.trainer import Called, Trainer
+from fog_learning.protocols.star.trainer import Called, Trainer
 
 
 class SubproblemSolver(Trainer, kw_only=True):

@@ -28,16 +28,16 @@ from fog_common.runtime.machine import (
     Woke,
 )
 from fog_common.runtime.slots import Slots
-from fog_learning.clusters.coded_messages import Lagging
-from fog_learning.clusters.cohort import Cohort
-from fog_learning.clusters.head import ClusterHead
-from fog_learning.clusters.member import ClusterMember
-from fog_learning.clusters.member_coding import base_of
-from fog_learning.clusters.messages import Agreed, Call, Contribution, Lacking, NoContribution, Ready, Settled, Stuck, Unserved
 from fog_learning.compression.messages import Stamp
 from fog_learning.methods.fog.coding import InnerCoding, without_models
 from fog_learning.methods.fog.plan import Blocks, Plan
-from fog_learning.rounds.alarm import Alarm
+from fog_learning.protocols.rounds.alarm import Alarm
+from fog_learning.protocols.tree.coded_messages import Lagging
+from fog_learning.protocols.tree.cohort import Cohort
+from fog_learning.protocols.tree.head import ClusterHead
+from fog_learning.protocols.tree.member import ClusterMember
+from fog_learning.protocols.tree.member_coding import base_of
+from fog_learning.protocols.tree.messages import Agreed, Call, Contribution, Lacking, NoContribution, Ready, Settled, Stuck, Unserved
 
 
 class Aggregator(Alarm, kw_only=True):

@@ -10,21 +10,21 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Command, Numbers, Peer, Ref, Run, Tag
-from fog_learning.clusters.head import ClusterHead
-from fog_learning.clusters.head_coding import HeadCoding
-from fog_learning.clusters.member_coding import MemberCoding
-from fog_learning.clusters.messages import Agreed
-from fog_learning.codecs.scheme import Scheme
 from fog_learning.compression.descriptor import check_compression, is_drawn, seed_of
+from fog_learning.compression.error_feedback import Residual
 from fog_learning.compression.follower import Follower
 from fog_learning.compression.held import ChangeLog, HeldModel
 from fog_learning.compression.reference import ReferenceModel
-from fog_learning.compression.residual import Residual
 from fog_learning.compression.trail import ChangeTrail
 from fog_learning.job.checks import refuse_idle
+from fog_learning.job.scheme import Scheme
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fog.plan import Plan
 from fog_learning.methods.fog.residuals import HeadResidual, TreeReceipts
+from fog_learning.protocols.tree.head import ClusterHead
+from fog_learning.protocols.tree.head_coding import HeadCoding
+from fog_learning.protocols.tree.member_coding import MemberCoding
+from fog_learning.protocols.tree.messages import Agreed
 
 
 class LeafCoding(Struct):

@@ -29,14 +29,42 @@ from msgspec import UNSET, Struct
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
-from fog_learning.clusters.agreement import Agreement
-from fog_learning.clusters.awaited import Awaited
-from fog_learning.clusters.calling import Calling
-from fog_learning.clusters.coded_messages import Lagging, LeanCall, ModelWay
-from fog_learning.clusters.head import ClusterHead
-from fog_learning.clusters.intake import Vetted
-from fog_learning.clusters.member import ClusterMember
-from fog_learning.clusters.messages import (
+from fog_learning.compression import descriptor as compression
+from fog_learning.core.job_checks.train_options import idle_in_one_step
+from fog_learning.core.method import LOSS, RATING, Method, ModelFacts, Role, ledger_of
+from fog_learning.core.op_table import rows
+from fog_learning.job.checks import refuse_idle, refuse_rule
+from fog_learning.job.idle import Idle
+from fog_learning.job.sections import JobFile
+from fog_learning.methods.fog.aggregator import Aggregator
+from fog_learning.methods.fog.coding import TreeCodecs, check_coding
+from fog_learning.methods.fog.plan import Blocks, Plan
+from fog_learning.methods.fog.root import Root
+from fog_learning.methods.fog.trainer import Leaf
+from fog_learning.models import MODELS, nominal_spec
+from fog_learning.protocols.evaluator import descriptor as rater
+from fog_learning.protocols.evaluator.messages import EVALUATOR
+from fog_learning.protocols.evaluator.remote import RemoteEvaluation
+from fog_learning.protocols.evaluator.task import Evaluator
+from fog_learning.protocols.offload.movement import descriptor as movement
+from fog_learning.protocols.offload.movement.lost_rows import Eras
+from fog_learning.protocols.offload.movement.planner import FlowPlanner
+from fog_learning.protocols.offload.movement.settings import check_movement, may_have
+from fog_learning.protocols.offload.sharing import descriptor as sharing
+from fog_learning.protocols.offload.sharing.keeper import RowKeeper
+from fog_learning.protocols.rounds import first_weights
+from fog_learning.protocols.rounds.closing import Closing
+from fog_learning.protocols.rounds.learner_state import LearnerState
+from fog_learning.protocols.rounds.sampling import ClientSampler
+from fog_learning.protocols.rounds.strikes import Strikes
+from fog_learning.protocols.tree.agreement import Agreement
+from fog_learning.protocols.tree.awaited import Awaited
+from fog_learning.protocols.tree.calling import Calling
+from fog_learning.protocols.tree.coded_messages import Lagging, LeanCall, ModelWay
+from fog_learning.protocols.tree.head import ClusterHead
+from fog_learning.protocols.tree.intake import Vetted
+from fog_learning.protocols.tree.member import ClusterMember
+from fog_learning.protocols.tree.messages import (
     Call,
     Consensus,
     Contribution,
@@ -52,37 +80,9 @@ from fog_learning.clusters.messages import (
     Stuck,
     Unserved,
 )
-from fog_learning.clusters.mixing import Mixing, Share
-from fog_learning.clusters.places import Places
-from fog_learning.clusters.tradeoff import Chooser
-from fog_learning.compression import descriptor as compression
-from fog_learning.job.checks import refuse_idle, refuse_rule
-from fog_learning.job.idle import Idle
-from fog_learning.job.sections import JobFile
-from fog_learning.job.train_options import idle_in_one_step
-from fog_learning.methods.base import LOSS, RATING, Method, ModelFacts, Role, ledger_of
-from fog_learning.methods.fog.aggregator import Aggregator
-from fog_learning.methods.fog.coding import TreeCodecs, check_coding
-from fog_learning.methods.fog.plan import Blocks, Plan
-from fog_learning.methods.fog.root import Root
-from fog_learning.methods.fog.trainer import Leaf
-from fog_learning.models import MODELS, nominal_spec
-from fog_learning.movement import descriptor as movement
-from fog_learning.movement.eras import Eras
-from fog_learning.movement.planner import FlowPlanner
-from fog_learning.movement.settings import check_movement, may_have
-from fog_learning.ops import rows
-from fog_learning.rater import descriptor as rater
-from fog_learning.rater.messages import RATER
-from fog_learning.rater.remote import RemoteRating
-from fog_learning.rater.task import Rater
-from fog_learning.rounds import first_weights
-from fog_learning.rounds.closing import Closing
-from fog_learning.rounds.conduct import Conduct
-from fog_learning.rounds.learner_state import LearnerState
-from fog_learning.rounds.sampling import ClientSampler
-from fog_learning.sharing import descriptor as sharing
-from fog_learning.sharing.keeper import RowKeeper
+from fog_learning.protocols.tree.mixing import Mixing, Share
+from fog_learning.protocols.tree.places import Places
+from fog_learning.protocols.tree.tradeoff import Chooser
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
@@ -100,8 +100,8 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         return plan.rows.planner(plan.local_steps)
     if peer.role == sharing.ROLE.name:
         return RowKeeper()
-    if peer.role == RATER:
-        return Rater()
+    if peer.role == EVALUATOR:
+        return Evaluator()
     if peer.role == "trainer":
         stock = None if plan.rows is None else plan.rows.stock(peer.slot, plan.local_steps, job.train.rounds * plan.in_block(1))
         sharer, coding = sharing.sharer(job, peer.slot), codecs.leaf() if codecs else UNSET
@@ -114,7 +114,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         agreement=Agreement(peer.task, job.seed, plan.uplink, plan.consensus),
         awaited=Awaited(plan.absent_s),
         closing=Closing(job.stragglers),
-        intake=Vetted(job.averaging, Conduct(job.averaging.strikes), Places(peer.task, heads=peer.layer != 1)),
+        intake=Vetted(job.averaging, Strikes(job.averaging.strikes), Places(peer.task, heads=peer.layer != 1)),
     )
     if plan.rows is not None:
         head.intake.eras, head.intake.conduct.may_have = Eras(), may_have(job)
@@ -134,7 +134,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         me=peer.task,
         head=head,
         sampler=ClientSampler.of(job),
-        remote=RemoteRating.of(job, peer),
+        remote=RemoteEvaluation.of(job, peer),
         coding=codecs.root(job) if codecs else UNSET,
         first_weights=first_weights.FirstWeightsRequest.of(job),
     )
@@ -251,7 +251,7 @@ METHOD = Method(
     source="Hosseinalipour et al. 2020",
     plan=Plan,
     roles=(
-        Role("server", Root, bound="free", light=True, stateful=True, copies=7, talks_to=("aggregator", "trainer", RATER)),
+        Role("server", Root, bound="free", light=True, stateful=True, copies=7, talks_to=("aggregator", "trainer", EVALUATOR)),
         Role(
             "aggregator", Aggregator, bound="tree", light=True, clustered=True, stateful=True, copies=7, talks_to=("server", "aggregator", "trainer")
         ),

@@ -6,10 +6,10 @@ from typing import Literal
 
 from msgspec import Struct
 
-from fog_learning.clusters.messages import Consensus
-from fog_learning.clusters.tradeoff import LinkCosts, Objective
 from fog_learning.job.sections import MAX_NODES, BlockName, Count, Fraction, NotNegative
-from fog_learning.movement.settings import Movement, RowPlan
+from fog_learning.protocols.offload.movement.settings import Movement, RowPlan
+from fog_learning.protocols.tree.messages import Consensus
+from fog_learning.protocols.tree.tradeoff import LinkCosts, Objective
 
 
 class Plan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

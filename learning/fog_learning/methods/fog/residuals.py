@@ -9,11 +9,11 @@ from msgspec import Struct, field
 
 from fog_common.runtime.machine import Event, Joined, Numbers, OpNumbers, Ref, Rewound, Run, Started, Tag
 from fog_common.runtime.slots import Slots
-from fog_learning.clusters.places import Places
-from fog_learning.codecs.scheme import Scheme
 from fog_learning.compression.held import HeldModel
 from fog_learning.compression.messages import Receipt, Stamp
 from fog_learning.compression.receipts import Receipts
+from fog_learning.job.scheme import Scheme
+from fog_learning.protocols.tree.places import Places
 
 KEPT: Final = 2
 """Residuals that a head keeps of aggregates that have counted, and as many of others; a root that falls back needs the older ones."""

@@ -27,19 +27,19 @@ from fog_common.runtime.machine import (
     Waiting,
     Woke,
 )
-from fog_learning.clusters.cohort import Cohort
-from fog_learning.clusters.head import ClusterHead
-from fog_learning.clusters.messages import Agreed, Contribution, Lacking, NoContribution, Ready, Settled, Stuck, Unserved
 from fog_learning.compression import held
+from fog_learning.core.evaluation_sums import rated_numbers
+from fog_learning.core.ledger import Ledger
 from fog_learning.methods.fog.coding import RootCoding, without_models
 from fog_learning.methods.fog.plan import Blocks, Plan
-from fog_learning.rater.remote import RemoteRating, rated_remotely
-from fog_learning.rounds.alarm import Alarm
-from fog_learning.rounds.first_weights import FirstWeightsRequest, asks_first_weights
-from fog_learning.rounds.ledger import Ledger
-from fog_learning.rounds.rating import rated_numbers
-from fog_learning.rounds.sampling import ClientSampler
-from fog_learning.rounds.train_metrics import measure_loss
+from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
+from fog_learning.protocols.rounds.alarm import Alarm
+from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
+from fog_learning.protocols.rounds.sampling import ClientSampler
+from fog_learning.protocols.rounds.train_metrics import measure_loss
+from fog_learning.protocols.tree.cohort import Cohort
+from fog_learning.protocols.tree.head import ClusterHead
+from fog_learning.protocols.tree.messages import Agreed, Contribution, Lacking, NoContribution, Ready, Settled, Stuck, Unserved
 
 
 class Root(Alarm, kw_only=True):
@@ -55,12 +55,12 @@ class Root(Alarm, kw_only=True):
     base: Ref | None = None
     """deep: the newest whole model; `weights` after a round that averaged all blocks."""
     since: float = 0.0
-    remote: RemoteRating | None = None
+    remote: RemoteEvaluation | None = None
     coding: RootCoding | UnsetType = UNSET
     first_weights: FirstWeightsRequest | UnsetType = UNSET
 
     @asks_first_weights
-    @rated_remotely
+    @evaluated_remotely
     def react(self, event: Event, now: float) -> list[Command]:
         below, head = self.head.intake.coding, self.head
         if not self.coding or not below:

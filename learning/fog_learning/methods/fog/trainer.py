@@ -8,22 +8,22 @@ from msgspec import UNSET, UnsetType
 
 from fog_common.runtime.machine import Command, Delivered, Event, Failed, Measure, Numbers, Ran, Ref, Rewound, Run, Save, Send, Started, Waiting, Woke
 from fog_common.runtime.slots import Slots
-from fog_learning.clusters.member import ClusterMember
-from fog_learning.clusters.member_coding import base_of
-from fog_learning.clusters.messages import Call, Lacking, NoContribution
 from fog_learning.compression.descriptor import seed_of
-from fog_learning.compression.residual import SentUpdate
+from fog_learning.compression.error_feedback import SentUpdate
 from fog_learning.methods.fog.coding import LeafCoding
 from fog_learning.methods.fog.plan import Blocks, Plan
-from fog_learning.movement.messages import Flows, RowParcel, Used
-from fog_learning.movement.stock import Stock
-from fog_learning.rounds.alarm import Alarm
-from fog_learning.rounds.first_weights import gives_first_weights
-from fog_learning.rounds.learner_state import LearnerState
-from fog_learning.rounds.sampling import gained, reported
-from fog_learning.rounds.train_metrics import measure_loss
-from fog_learning.sharing.messages import SharedSet
-from fog_learning.sharing.sharer import SampleSharer
+from fog_learning.protocols.offload.movement.messages import Flows, RowParcel, Used
+from fog_learning.protocols.offload.movement.row_queue import Stock
+from fog_learning.protocols.offload.sharing.messages import SharedSet
+from fog_learning.protocols.offload.sharing.sharer import SampleSharer
+from fog_learning.protocols.rounds.alarm import Alarm
+from fog_learning.protocols.rounds.first_weights import gives_first_weights
+from fog_learning.protocols.rounds.learner_state import LearnerState
+from fog_learning.protocols.rounds.sampling import gained, reported
+from fog_learning.protocols.rounds.train_metrics import measure_loss
+from fog_learning.protocols.tree.member import ClusterMember
+from fog_learning.protocols.tree.member_coding import base_of
+from fog_learning.protocols.tree.messages import Call, Lacking, NoContribution
 
 RowMessages = RowParcel | Used | Flows | SharedSet
 

@@ -1,6 +1,6 @@
 """Flexible parallel learning, FPL: several sources see the same examples, a junction layer learns what each is worth.
 
-The protocol and its ops are those of `fog_learning.joint`. The junction layer is fully connected, from the features of all sources to the input
+The protocol and its ops are those of `fog_learning.protocols.vertical`. The junction layer is fully connected, from the features of all sources to the input
 of the next block. Features of a source that takes no part count as 0.
 """
 
@@ -11,9 +11,9 @@ from typing import Annotated, Literal, Self
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from fog_learning.joint.costs import demands, joining, traffic
-from fog_learning.joint.settings import MESSAGES, JointSettings, build, check, cut, idle, ops, preflight, roles
-from fog_learning.methods.base import LOSS, RATING, Method, Segments
+from fog_learning.core.method import LOSS, RATING, Method, Segments
+from fog_learning.protocols.vertical.costs import demands, joining, traffic
+from fog_learning.protocols.vertical.settings import MESSAGES, JointSettings, build, check, cut, idle, ops, preflight, roles, shapes
 
 
 class JunctionLayer(Struct, frozen=True, forbid_unknown_fields=True):
@@ -68,7 +68,7 @@ METHOD = Method(
     preflight=preflight,
     demands=demands,
     traffic=traffic,
-    segments=Segments("junction.before", cut, joining),
+    segments=Segments("junction.before", cut, joining, shapes),
     lockstep=True,
     branches=True,
 )

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from fog_common.errors import ConfigError
-from fog_learning.clusters.public import PublicCopies, usual_step
-from fog_learning.codecs.scheme import Scheme
 from fog_learning.job.checks import refuse_idle
+from fog_learning.job.scheme import Scheme
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.gossip.messages import Plan
+from fog_learning.protocols.tree.public import PublicCopies, usual_step
 
 
 def _scheme(job: JobFile) -> Scheme | None:

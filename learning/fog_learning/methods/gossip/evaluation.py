@@ -10,9 +10,9 @@ from collections.abc import Iterable
 
 from msgspec import Struct, field
 
-from fog_common.runtime.collecting import GRACE_S
 from fog_common.runtime.machine import Cast, Command, Numbers, Ref, Send, Waiting
-from fog_learning.rater.messages import ModelRated, RateModel, Ticket
+from fog_common.runtime.personalised_models import GRACE_S
+from fog_learning.protocols.evaluator.messages import ModelRated, RateModel, Ticket
 
 
 class Request(Struct):

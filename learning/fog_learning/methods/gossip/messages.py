@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import Fading, Numbers, Ref
 from fog_common.runtime.slots import Slots
 from fog_common.wire.types import MANY, Names, Round, Text, Whole, Word
-from fog_learning.clusters.messages import Consensus
 from fog_learning.job.sections import Count, Fraction, NotNegative
+from fog_learning.protocols.tree.messages import Consensus
 
 SKETCHES: Final = 32
 """Newest reports that a peer's spool keeps with their sketches."""

@@ -44,33 +44,33 @@ from msgspec import Struct
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
-from fog_learning.clusters.messages import Consensus
-from fog_learning.clusters.mixing import Mixing, Share
 from fog_learning.compression.descriptor import CODING_COPIES
+from fog_learning.core.job_checks.train_options import idle_in_one_step
+from fog_learning.core.method import LOSS, RATING, Method, Role, ledger_of
+from fog_learning.core.op_table import rows
 from fog_learning.job.checks import refuse_idle, refuse_rule
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
-from fog_learning.job.train_options import idle_in_one_step
-from fog_learning.methods.base import LOSS, RATING, Method, Role, ledger_of
 from fog_learning.methods.gossip.collection import WINDOW
 from fog_learning.methods.gossip.copies import check_copies, public_copies
 from fog_learning.methods.gossip.messages import AskModel, Halted, Here, Model, Plan, Report, Silent, Told
 from fog_learning.methods.gossip.observer import Observer
 from fog_learning.methods.gossip.peer import GossipPeer
-from fog_learning.ops import rows
-from fog_learning.rater import descriptor as rater
-from fog_learning.rater.messages import RATER
-from fog_learning.rater.remote import RemoteRating
-from fog_learning.rater.task import Rater
-from fog_learning.rounds.learner_state import LearnerState
+from fog_learning.protocols.evaluator import descriptor as rater
+from fog_learning.protocols.evaluator.messages import EVALUATOR
+from fog_learning.protocols.evaluator.remote import RemoteEvaluation
+from fog_learning.protocols.evaluator.task import Evaluator
+from fog_learning.protocols.rounds.learner_state import LearnerState
+from fog_learning.protocols.tree.messages import Consensus
+from fog_learning.protocols.tree.mixing import Mixing, Share
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     assert isinstance(plan, Plan)
-    if peer.role == RATER:
-        return Rater()
+    if peer.role == EVALUATOR:
+        return Evaluator()
     if peer.role == "observer":
-        return Observer(ledger=ledger_of(job), seed=job.seed, remote=RemoteRating.of(job, peer), wait_s=plan.wait_s)
+        return Observer(ledger=ledger_of(job), seed=job.seed, remote=RemoteEvaluation.of(job, peer), wait_s=plan.wait_s)
     mixing = Mixing(clip=job.averaging.clip or 0.0, copies=public_copies(job, plan, peer.slot))
     state = LearnerState.of(job, rounds=1)  # a peer repeats only the round that it has not finished
     return GossipPeer(plan=plan, me=peer.task, slot=peer.slot, seed=job.seed, rounds=job.train.rounds, mixing=mixing, state=state)
@@ -109,7 +109,7 @@ METHOD = Method(
     source="Lian et al. 2017, Algorithm 1; tracking: Liu et al. 2023, Algorithm 1",
     plan=Plan,
     roles=(
-        Role("observer", Observer, bound="free", light=True, stateful=True, copies=WINDOW + 3, talks_to=("peer", RATER), casts_to=("peer",)),
+        Role("observer", Observer, bound="free", light=True, stateful=True, copies=WINDOW + 3, talks_to=("peer", EVALUATOR), casts_to=("peer",)),
         Role("peer", GossipPeer, bound="slot", heritable=True, copies=6, talks_to=("peer", "observer"), casts_to=("peer",)),
         rater.role("observer"),
     ),

@@ -32,17 +32,17 @@ from fog_common.runtime.machine import (
     WakeAt,
 )
 from fog_common.wire.types import FEW
+from fog_learning.core.evaluation_sums import federated_numbers, rated_numbers
+from fog_learning.core.ledger import Ledger
+from fog_learning.core.source_contributions import without_parts
 from fog_learning.methods.gossip.collection import TAG, Collection
 from fog_learning.methods.gossip.evaluation import PeerEvaluations
 from fog_learning.methods.gossip.messages import AskModel, Halted, Plan, Report, Told
-from fog_learning.rater.messages import ModelRated
-from fog_learning.rater.remote import RemoteRating, rated_remotely
-from fog_learning.rounds import origin
-from fog_learning.rounds.conduct import MOST_EXAMPLES
-from fog_learning.rounds.ledger import Ledger
-from fog_learning.rounds.rating import federated_numbers, rated_numbers
-from fog_learning.rounds.train_metrics import LOSS, mean_metrics, train_metrics
-from fog_learning.rounds.worth import without_parts
+from fog_learning.protocols.evaluator.messages import ModelRated
+from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
+from fog_learning.protocols.rounds import origin
+from fog_learning.protocols.rounds.strikes import MOST_EXAMPLES
+from fog_learning.protocols.rounds.train_metrics import LOSS, mean_metrics, train_metrics
 
 MOST_SKETCHES: Final = 128
 """Sketches that the observer keeps of rounds to come, or more if the peers' graph may let one peer run so far ahead of another. After an outage
@@ -85,7 +85,7 @@ class Observer(Machine):
     """Round before the last -> the peer whose model is rated; '' if there was no peer to ask."""
     result: Ref | None = None
     since: float = 0.0
-    remote: RemoteRating | None = None
+    remote: RemoteEvaluation | None = None
     wait_s: float = Plan().wait_s
     owners: dict[str, Owner] = field(default_factory=dict)
     """Of all peers so far."""
@@ -115,7 +115,7 @@ class Observer(Machine):
         self._collect(now)
         return [*closed, *self._advance(now)]
 
-    @rated_remotely
+    @evaluated_remotely
     def step(self, event: Event, now: float) -> list[Command]:
         return [] if self.ledger.over else [*self._react(event, now), *self._advance(now)]
 

@@ -30,14 +30,14 @@ from fog_common.runtime.machine import (
     Woke,
 )
 from fog_common.runtime.slots import Slots
-from fog_learning.clusters.graphs import make_graph, metropolis, over_sites, without
-from fog_learning.clusters.mixing import Epoch, Mixing, Share
 from fog_learning.methods.gossip.messages import AskModel, Cut, Halted, Here, Instance, Model, Plan, Report, Silent, Told
-from fog_learning.rater.messages import ModelRated, RateModel
-from fog_learning.rounds.alarm import Alarm
-from fog_learning.rounds.conduct import MOST_EXAMPLES
-from fog_learning.rounds.learner_state import LearnerState
-from fog_learning.rounds.train_metrics import measure_loss, train_metrics
+from fog_learning.protocols.evaluator.messages import ModelRated, RateModel
+from fog_learning.protocols.rounds.alarm import Alarm
+from fog_learning.protocols.rounds.learner_state import LearnerState
+from fog_learning.protocols.rounds.strikes import MOST_EXAMPLES
+from fog_learning.protocols.rounds.train_metrics import measure_loss, train_metrics
+from fog_learning.protocols.tree.graphs import make_graph, metropolis, over_sites, without
+from fog_learning.protocols.tree.mixing import Epoch, Mixing, Share
 
 _OPS = {
     "init": "creating the initial weights",

@@ -20,7 +20,7 @@ ReplayCursor = tuple[Round, Whole, Whole, Whole]
 BEGINNING: Final = (0, 0, *NO_ATTEMPT)
 MOST_BYTES: Final = 64 << 20
 BodyBytes = Annotated[bytes, Meta(max_length=MOST_BYTES)]
-"""See fog_learning.reinforcement.payloads."""
+"""See fog_learning.methods.marl.ops.payloads."""
 
 
 def outdoes(attempt: Attempt, known: Attempt) -> bool:
@@ -111,7 +111,7 @@ class Moves(Frequent, Carrying, frozen=True, tag="Moves"):
 
 class EpisodesOver(Carrying, frozen=True, tag="EpisodesOver"):
     """World -> agents and mixer. transitions: of the exploring episodes. report: the receiver's rewards and what it has not seen yet
-    (fog_learning.reinforcement.replay); empty for a mixer without a replay. gain, served: return and served fraction, for the mixer."""
+    (fog_learning.methods.marl.ops.replay); empty for a mixer without a replay. gain, served: return and served fraction, for the mixer."""
 
     attempt: Attempt
     transitions: Round

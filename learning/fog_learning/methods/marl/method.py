@@ -1,6 +1,6 @@
 """Multi-agent deep Q-learning: independent learners, value decomposition (VDN) and QMIX, each agent on a node of its own.
 
-The protocol is in `mixer`, the ops are in fog_learning.reinforcement.
+The protocol is in `mixer`, the ops are in fog_learning.methods.marl.ops.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
+from fog_learning.core.ledger import Ledger
+from fog_learning.core.method import LOSS, Headline, Method, OwnKind, Role
 from fog_learning.environments.uav_settings import UavSettings
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import Evaluation, JobFile
-from fog_learning.methods.base import LOSS, Headline, Method, OwnKind, Role
 from fog_learning.methods.marl.agent import AgentTask
 from fog_learning.methods.marl.costs import demands, mixer_flops, traffic
 from fog_learning.methods.marl.messages import MESSAGES, MOST_BYTES
 from fog_learning.methods.marl.mixer import MixerTask
-from fog_learning.methods.marl.rows import OPS, SHARING_OPS, STEP_FLOPS
+from fog_learning.methods.marl.op_table import OPS, SHARING_OPS, STEP_FLOPS
+from fog_learning.methods.marl.plan import TeamPlan
 from fog_learning.methods.marl.state import AGENT, MIXER, WORLD
 from fog_learning.methods.marl.world import WorldTask
 from fog_learning.models import Shape
-from fog_learning.reinforcement.plan import TeamPlan
-from fog_learning.rounds.ledger import Ledger
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:

@@ -52,6 +52,7 @@ from fog_common.runtime.machine import (
     Woke,
 )
 from fog_common.wire.text import printable
+from fog_learning.core.ledger import Ledger
 from fog_learning.methods.marl.messages import (
     BEGINNING,
     NO_ATTEMPT,
@@ -70,9 +71,8 @@ from fog_learning.methods.marl.messages import (
     SharedNetwork,
     Uncalled,
 )
+from fog_learning.methods.marl.plan import TeamPlan
 from fog_learning.methods.marl.state import AGENT, LEARNED, MIXER, PRACTICE, REPLAY, WORLD, QLearning, slots_of
-from fog_learning.reinforcement.plan import TeamPlan
-from fog_learning.rounds.ledger import Ledger
 
 _Answer = Mustered | QValues | Practised | RoundKept
 

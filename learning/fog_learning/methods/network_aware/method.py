@@ -1,6 +1,6 @@
 """Network-aware learning: federated averaging over rows that arrive during the job and are processed where it costs least.
 
-The protocol of the rounds is that of `fog_learning.star`, that of the rows `fog_learning.movement.stock`.
+The protocol of the rounds is that of `fog_learning.protocols.star`, that of the rows `fog_learning.protocols.offload.movement.row_queue`.
 """
 
 from __future__ import annotations
@@ -10,19 +10,19 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from fog_common.runtime.machine import Machine, Peer
+from fog_learning.core.method import LOSS, RATING, Method, Role
+from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.checks import refuse_idle
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.base import LOSS, RATING, Method, Role
-from fog_learning.movement.descriptor import COST, MESSAGES, OPS
-from fog_learning.movement.eras import Eras
-from fog_learning.movement.planner import FlowPlanner
-from fog_learning.movement.settings import Movement, RowPlan, check_movement, may_have
-from fog_learning.rater import descriptor as rater
-from fog_learning.star import descriptor as star
-from fog_learning.star.server import Server
-from fog_learning.star.settings import StarSettings
-from fog_learning.star.trainer import Trainer
+from fog_learning.protocols.evaluator import descriptor as rater
+from fog_learning.protocols.offload.movement.descriptor import COST, MESSAGES, OPS
+from fog_learning.protocols.offload.movement.lost_rows import Eras
+from fog_learning.protocols.offload.movement.planner import FlowPlanner
+from fog_learning.protocols.offload.movement.settings import Movement, RowPlan, check_movement, may_have
+from fog_learning.protocols.star import descriptor as star
+from fog_learning.protocols.star.server import Server
+from fog_learning.protocols.star.trainer import Trainer
 
 
 class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -1,6 +1,6 @@
 """Per-FedAvg (Fallah et al. 2020, Algorithm 1 and section 5): nodes average a model that is good after one step on a node's own rows.
 
-The protocol is that of `fog_learning.star`. A node's model is made of the shared one by that step, so a trainer keeps nothing.
+The protocol is that of `fog_learning.protocols.star`. A node's model is made of the shared one by that step, so a trainer keeps nothing.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Machine, OpNumbers, Peer
-from fog_learning.costs.demands import Demands
+from fog_learning.core.costs.demands import Demands
+from fog_learning.core.method import OwnKind
+from fog_learning.core.op import counted_steps
+from fog_learning.core.op_table import OPS, rows
+from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.checks import refuse_idle
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile, Positive
-from fog_learning.methods.base import OwnKind
 from fog_learning.models import ModelSpec
-from fog_learning.ops import OPS, rows
-from fog_learning.ops.row import counted_steps
-from fog_learning.star import descriptor as star
-from fog_learning.star import personal
-from fog_learning.star.demands import demands as star_demands
-from fog_learning.star.settings import StarSettings
-from fog_learning.star.trainer_ops import TrainerOps
+from fog_learning.protocols.star import descriptor as star
+from fog_learning.protocols.star import personal
+from fog_learning.protocols.star.demands import demands as star_demands
+from fog_learning.protocols.star.trainer_ops import TrainerOps
 
 GRADIENTS: Final = {"first_order": 2, "hessian_free": 4}
 """Of one step, by form."""
@@ -46,7 +46,7 @@ class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
 TRAIN: Final = replace(
     OPS["train"],
     name="train_meta",
-    function="fog_learning.ops.meta:train_meta",
+    function="fog_learning.methods.per_fedavg.ops:train_meta",
     trial="",
     flops=lambda work, numbers: 3.0 * work.batch * counted_steps(numbers) * GRADIENTS[str(numbers["form"])],
 )

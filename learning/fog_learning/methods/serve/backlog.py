@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from fog_learning.inference.messages import InferRequest
 from fog_learning.methods.serve.versions import RunningVersion
+from fog_learning.serving.inference.messages import InferRequest
 
 
 class Caller(Struct, frozen=True, gc=False):

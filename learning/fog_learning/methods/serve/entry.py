@@ -13,15 +13,15 @@ from fog_common.runtime.machine import Command, Delivered, Event, Failed, Machin
 from fog_common.runtime.requests import Deployed, Dismissed, Offering, Requested, Respond
 from fog_common.telemetry.requests import ROWS, count_request, observe
 from fog_common.wire.serving import ServingState
-from fog_learning.inference.checks import request_problem
-from fog_learning.inference.messages import InferAnswer, InferRefusal, InferReply, InferRequest, InferTensors, RefusalReason, tensor_bytes
-from fog_learning.inference.ops import ShadowResult
+from fog_learning.core.op import TOUCH_FLOPS
 from fog_learning.methods.serve.backlog import Admitted, Caller, RequestQueue
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.remembered import KeptAnswer, Remembered
 from fog_learning.methods.serve.shadowing import Shadowing
 from fog_learning.methods.serve.versions import NodeVersions
-from fog_learning.ops.row import TOUCH_FLOPS
+from fog_learning.serving.inference.checks import request_problem
+from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferReply, InferRequest, InferTensors, RefusalReason, tensor_bytes
+from fog_learning.serving.inference.ops import ShadowResult
 
 
 class EntryTask(Machine, kw_only=True):

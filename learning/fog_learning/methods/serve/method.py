@@ -1,7 +1,7 @@
 """Serving: each chosen node answers requests with a model of the registry, until the job is stopped (ADR 29, ADR 32, ADR 33).
 
 Tasks save nothing. An entry talks to no other task, unless the model is cut: then segments compute its later blocks. Messages and ops are
-those of fog_learning.inference.
+those of fog_learning.serving.inference.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from msgspec import Struct
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
-from fog_learning.inference.cutting import AUTO
-from fog_learning.inference.messages import MESSAGES
-from fog_learning.inference.ops import INFERENCE_OPS
-from fog_learning.inference.passing import PASSED
+from fog_learning.core.method import Method, Role, no_rounds
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.base import Method, Role, no_rounds
 from fog_learning.methods.serve.entry import EntryTask
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.prober import Prober
 from fog_learning.methods.serve.segment import HelperTask
 from fog_learning.methods.serve.split_entry import SplitEntry
+from fog_learning.serving.inference.cutting import AUTO
+from fog_learning.serving.inference.messages import MESSAGES
+from fog_learning.serving.inference.ops import INFERENCE_OPS
+from fog_learning.serving.inference.passing import PASSED
 
 PROBED_AFTER: Final = 5
 """Requests of an entry between two measurements of a link, at least."""

@@ -10,10 +10,10 @@ from msgspec import Struct
 from fog_common.runtime.machine import Failed, OpNumbers, Ran, Ref, RunOn
 from fog_common.wire.serving import Release
 from fog_common.wire.split import SegmentChain
-from fog_learning.inference.cutting import block_flops
+from fog_learning.core.op import TOUCH_FLOPS
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.versions import same_session
-from fog_learning.ops.row import TOUCH_FLOPS
+from fog_learning.serving.inference.cutting import block_flops
 
 SAMPLES: Final = 3
 """Ops of which the shortest gives a block's time. As many ops without a run give the op's own cost, which a segment pays only once."""

@@ -6,9 +6,9 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from fog_learning.inference.cutting import CutKeys
-from fog_learning.inference.messages import MAX_TENSOR_BYTES
-from fog_learning.inference.ops import AgreeBy
+from fog_learning.serving.inference.cutting import CutKeys
+from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
+from fog_learning.serving.inference.ops import AgreeBy
 
 
 class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):

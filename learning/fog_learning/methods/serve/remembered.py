@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from fog_learning.inference.messages import InferTensors, tensor_bytes
 from fog_learning.methods.serve.backlog import Caller
 from fog_learning.methods.serve.plan import Plan
+from fog_learning.serving.inference.messages import InferTensors, tensor_bytes
 
 
 class KeptAnswer(Struct, frozen=True, array_like=True, gc=False):

@@ -12,14 +12,14 @@ from fog_common.runtime.machine import Command, Delivered, Event, Failed, Joined
 from fog_common.runtime.requests import Deployed, Offering, Requested, Respond
 from fog_common.wire.serving import Deployment, ServingState
 from fog_common.wire.split import SplitState
-from fog_learning.codecs.cuts import cut_name
-from fog_learning.inference.cutting import row_bytes, tensor_before
-from fog_learning.inference.messages import MAX_TENSOR_BYTES
-from fog_learning.inference.ops import Advance
-from fog_learning.inference.passing import FLIGHTS, Declined, LinkPing, LinkPong, Onward, Scores
+from fog_learning.core.costs.cut_codecs import cut_name
 from fog_learning.methods.serve.parts import TAG, BlockSpan, LoadedPart, NodeParts
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.prober import PINGS, Prober
+from fog_learning.serving.inference.cutting import row_bytes, tensor_before
+from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
+from fog_learning.serving.inference.ops import Advance
+from fog_learning.serving.inference.passing import FLIGHTS, Declined, LinkPing, LinkPong, Onward, Scores
 
 
 class Leg(Struct, frozen=True, gc=False):

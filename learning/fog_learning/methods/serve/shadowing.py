@@ -9,10 +9,10 @@ from msgspec import Struct, field
 
 from fog_common.runtime.machine import RunOn
 from fog_common.wire.serving import ShadowCounts
-from fog_learning.inference.ops import ShadowResult, ShadowTrial
 from fog_learning.methods.serve.backlog import Admitted, RequestQueue
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.versions import RunningVersion
+from fog_learning.serving.inference.ops import ShadowResult, ShadowTrial
 
 COPIES: Final = 256
 COPIES_BYTES: Final = 4 << 20

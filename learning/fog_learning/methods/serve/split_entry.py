@@ -16,15 +16,27 @@ from fog_common.telemetry.requests import ROWS
 from fog_common.wire.serving import ServingState
 from fog_common.wire.split import SplitState
 from fog_common.wire.text import printable
-from fog_learning.codecs.cuts import cut_name
-from fog_learning.inference.messages import MAX_TENSOR_BYTES, InferRefusal, InferRequest, InferTensor, InferTensors, RefusalReason
-from fog_learning.inference.ops import Advance
-from fog_learning.inference.passing import EARLY, FAILED, FLIGHTS, NOT_FINITE, Declined, LinkPing, LinkPong, Onward, PackedRows, RowEnds, Scores
+from fog_learning.core.costs.cut_codecs import cut_name
 from fog_learning.methods.serve.backlog import Admitted
 from fog_learning.methods.serve.entry import EntryTask
 from fog_learning.methods.serve.parts import TAG, BlockSpan, NodeParts
 from fog_learning.methods.serve.prober import PINGS, Prober
 from fog_learning.methods.serve.ways import EntryWay, Ways
+from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferRefusal, InferRequest, InferTensor, InferTensors, RefusalReason
+from fog_learning.serving.inference.ops import Advance
+from fog_learning.serving.inference.passing import (
+    EARLY,
+    FAILED,
+    FLIGHTS,
+    NOT_FINITE,
+    Declined,
+    LinkPing,
+    LinkPong,
+    Onward,
+    PackedRows,
+    RowEnds,
+    Scores,
+)
 
 AGAIN_S: Final = 2.0
 """Time between two questions to a segment that is not ready."""

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from fog_common.runtime.machine import Ref
 from fog_common.wire.serving import Deployment, Export, Release
-from fog_learning.inference.checks import has_free_axes
+from fog_learning.serving.inference.checks import has_free_axes
 
 
 class RunningVersion(Struct, frozen=True, gc=False):

@@ -11,10 +11,10 @@ from msgspec import Struct
 
 from fog_common.runtime.machine import Ref
 from fog_common.wire.split import SegmentChain
-from fog_learning.inference.cutting import row_bytes, tensor_before
-from fog_learning.inference.messages import MAX_TENSOR_BYTES
-from fog_learning.inference.passing import LinkPong
 from fog_learning.methods.serve.parts import BlockSpan, NodeParts
+from fog_learning.serving.inference.cutting import row_bytes, tensor_before
+from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
+from fog_learning.serving.inference.passing import LinkPong
 
 LEAST_PATIENCE_S: Final = 1.0
 FIRST_FLIGHT_S: Final = 0.5

@@ -1,6 +1,6 @@
 """Split learning on vertically divided data: several sources see the same examples, the first shared block takes all their features side by side.
 
-The protocol and its ops are those of `fog_learning.joint`. The number of sources is fixed: the first shared block is as wide as they are many.
+The protocol and its ops are those of `fog_learning.protocols.vertical`. The number of sources is fixed: the first shared block is as wide as they are many.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ from typing import Self
 
 from msgspec.structs import replace
 
-from fog_learning.joint.costs import demands, joining, traffic
-from fog_learning.joint.settings import MESSAGES, JointSettings, build, check, cut, idle, ops, preflight, roles
-from fog_learning.methods.base import LOSS, RATING, Method, Segments
+from fog_learning.core.method import LOSS, RATING, Method, Segments
+from fog_learning.protocols.vertical.costs import demands, joining, traffic
+from fog_learning.protocols.vertical.settings import MESSAGES, JointSettings, build, check, cut, idle, ops, preflight, roles, shapes
 
 
 class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -48,7 +48,7 @@ METHOD = Method(
     preflight=preflight,
     demands=demands,
     traffic=traffic,
-    segments=Segments("before", cut, joining),
+    segments=Segments("before", cut, joining, shapes),
     lockstep=True,
     branches=True,
 )

@@ -20,7 +20,7 @@ from fog_coordinator.models.registrar import ADOPTION_S
 from fog_coordinator.models.results import ResultFiles, result_files
 from fog_coordinator.state.effects import Row
 from fog_coordinator.state.operators import Operators
-from fog_learning.methods import METHODS
+from fog_learning.core.registry import METHODS
 from fog_sim.checker import CHECK_S
 from support.exported import small_export, small_result
 from support.operated import Operated, spec

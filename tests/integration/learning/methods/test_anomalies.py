@@ -17,11 +17,11 @@ import foglearn
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
 from fog_common.wire.anomalies import Threshold
+from fog_learning.core.model_card import read_card
 from fog_learning.data import Columns, load_dataset
-from fog_learning.export.ops import convert_model
-from fog_learning.export.source import export_source
-from fog_learning.export.trial import TrialSession
-from fog_learning.models.card import read_card
+from fog_learning.serving.export.ops import convert_model
+from fog_learning.serving.export.source import export_source
+from fog_learning.serving.export.trial import TrialSession
 from support.anomalies import JOB, pumps, write_pumps
 from support.cli import data_of, run
 from support.exported import small_result

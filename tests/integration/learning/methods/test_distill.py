@@ -9,13 +9,13 @@ import pytest
 import torch
 
 from fog_common.errors import ConfigError, OpError
-from fog_learning.backend.plain import PlainBackend
+from fog_learning.core.arrays import Arrays
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import resolve_method
 from fog_learning.data import load_dataset
 from fog_learning.data.streams import stream
-from fog_learning.job.reading import job_from
-from fog_learning.methods import resolve_method
-from fog_learning.ops.arrays import Arrays
-from fog_learning.ops.outputs import others_mean
+from fog_learning.methods.distill.ops.consensus import others_mean
+from fog_learning.training.backends.plain import PlainBackend
 from fog_sim.costs import model_costs
 from fog_sim.exact import ExactBackend
 from fog_sim.experiments.stage import Stage, star

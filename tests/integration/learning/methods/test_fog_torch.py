@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 import torch
 
-from fog_learning.backend.base import OpResult
-from fog_learning.backend.torch import TorchBackend
-from fog_learning.clusters.graphs import metropolis, ring
-from fog_learning.job.reading import job_from
+from fog_learning.core.backend import OpResult
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.torch_weights import Weights
 from fog_learning.job.sections import JobFile
-from fog_learning.ops.values import Weights
+from fog_learning.protocols.tree.graphs import metropolis, ring
+from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import Costs, model_costs
 from fog_sim.exact import ExactBackend
 from fog_sim.experiments.stage import Stage, StageTask, star

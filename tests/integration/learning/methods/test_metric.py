@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from torch import Tensor
 
-from fog_learning.methods import METHODS
-from fog_learning.methods.base import BY_LOSS, LOSS, Headline
-from fog_learning.ops.losses import LOSSES
+from fog_learning.core.method import BY_LOSS, LOSS, Headline
+from fog_learning.core.registry import METHODS
+from fog_learning.training.losses import LOSSES
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation

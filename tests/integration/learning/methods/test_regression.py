@@ -17,11 +17,11 @@ from fog_common.errors import ConfigError
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD
 from fog_coordinator.models.card import card
-from fog_learning.backend.torch import TorchBackend
+from fog_learning.core.evaluation_sums import pooled, rated_numbers
+from fog_learning.core.job_reader import job_from, load_job
 from fog_learning.data import Columns, load_dataset
-from fog_learning.job.reading import job_from, load_job
 from fog_learning.job.sections import Evaluation, JobFile, job_spec
-from fog_learning.rounds.rating import pooled, rated_numbers
+from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation

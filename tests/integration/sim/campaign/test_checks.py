@@ -12,15 +12,15 @@ from bench.chaos.watch import Closing, Watch, figures
 from blake3 import blake3
 from msgspec.structs import replace
 
-from fog_learning.backend import shares_ops
-from fog_learning.backend.standin import examples
-from fog_learning.job.reading import job_from
+from fog_learning.core.job_reader import job_from
 from fog_sim.campaign import chaos
-from fog_sim.campaign.books import StarBook, TreeBook, Verdict
+from fog_sim.campaign.oracles import StarBook, TreeBook, Verdict
 from fog_sim.campaign.sampled import unlike_the_draw
 from fog_sim.costs import standin_backend
 from fog_sim.faults import ON_FLEET, ON_NODES, Fault, Schedule
 from fog_sim.shape import uniform
+from fog_sim.standins import shares_ops
+from fog_sim.standins.integers import examples
 from fog_sim.world import Simulation
 
 SHORT = replace(chaos.STAR, job={**chaos.JOB, "train": {"rounds": 4}}, nodes=tuple(uniform(3)), slots=3)

@@ -9,10 +9,10 @@ import pytest
 from bench.attacks.coded import forged
 from msgspec.structs import replace
 
+from fog_learning.compression import ops
+from fog_learning.compression.error_feedback import Residual
 from fog_learning.compression.receipts import Receipts
-from fog_learning.compression.residual import Residual
-from fog_learning.ops import compress
-from fog_learning.ops.arrays import CODE, Arrays
+from fog_learning.core.arrays import CODE, Arrays
 from fog_sim.campaign import chaos
 from fog_sim.faults import Fault, Schedule
 from support.few import few
@@ -74,24 +74,24 @@ def test_a_loss_that_is_not_named_is_found(monkeypatch: pytest.MonkeyPatch):
 
 
 def test_a_mean_that_is_off_by_one_in_a_hundred_thousand_is_found(monkeypatch: pytest.MonkeyPatch):
-    accumulate = compress.accumulate
+    accumulate = ops.accumulate
 
     def greedy(backend: Any, task: str, inputs: Any, numbers: Any) -> Any:
         inputs["add"]["a.weight"] *= 1.00001
         return accumulate(backend, task, inputs, numbers)
 
-    monkeypatch.setattr(compress, "accumulate", greedy)
+    monkeypatch.setattr(ops, "accumulate", greedy)
     assert "from the sum of the rounds' means" in violations()
 
 
 def test_a_trainer_with_another_model_is_found(monkeypatch: pytest.MonkeyPatch):
-    follow = compress._followed
+    follow = ops._followed
 
     def careless(form: Any, vector: Any, known: Any, changes: Any, numbers: Any) -> Any:
         return follow(form, vector * 1.001 if "digest" in numbers else vector, known, changes, numbers)
 
-    monkeypatch.setattr(compress, "_followed", careless)
-    monkeypatch.setattr(compress, "digest_of", lambda *values: 1 + int(1e6 * abs(float(values[0].get("a.running_mean", [0])[0]))))
+    monkeypatch.setattr(ops, "_followed", careless)
+    monkeypatch.setattr(ops, "digest_of", lambda *values: 1 + int(1e6 * abs(float(values[0].get("a.running_mean", [0])[0]))))
     assert "from a model that the root has not made" in violations()
 
 

@@ -6,24 +6,24 @@ from typing import Any
 
 import pytest
 
-from fog_learning.ops import relation
+from fog_learning.methods.fmtl.ops import relations
 from fog_sim.campaign.chaos import RELATED, play
 from fog_sim.faults import Schedule
 
 
 def test_a_server_that_adds_sums_up_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = relation.take_sums
+    real = relations.take_sums
 
     def adding(backend: Any, task: str, inputs: dict[str, Any], numbers: Any) -> Any:
         outputs, measured = real(backend, task, inputs, numbers)
         outputs["sums"]["sums"] += inputs["sums"]["sums"]
         return outputs, measured
 
-    monkeypatch.setattr(relation, "take_sums", adding)
+    monkeypatch.setattr(relations, "take_sums", adding)
     assert any("were not made in one round" in text for text in play(0, Schedule(), RELATED)[0].violations)
 
 
 def test_steps_that_ignore_the_other_nodes_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = relation._call
-    monkeypatch.setattr(relation, "_call", lambda model, total, reach: real(model, total, reach / 50))
+    real = relations._call
+    monkeypatch.setattr(relations, "_call", lambda model, total, reach: real(model, total, reach / 50))
     assert any("dual objective has fallen" in text for text in play(0, Schedule(), RELATED)[0].violations)

@@ -9,9 +9,9 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_learning.methods.fog import coding
-from fog_learning.rounds.first_weights import FirstWeightsRequest
-from fog_learning.rounds.learner_state import LearnerState
-from fog_learning.star.own_state import OwnState
+from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest
+from fog_learning.protocols.rounds.learner_state import LearnerState
+from fog_learning.protocols.star.own_state import OwnState
 from fog_sim.campaign import chaos
 from fog_sim.faults import Fault, Schedule
 from support.few import few

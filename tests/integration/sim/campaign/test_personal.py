@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from fog_learning.star.own_state import OwnState
-from fog_learning.star.trainer import Trainer
-from fog_learning.star.trainers import Trainers
+from fog_learning.protocols.star.own_state import OwnState
+from fog_learning.protocols.star.trainer import Trainer
+from fog_learning.protocols.star.trainers import Trainers
 from fog_sim.campaign import chaos
 from fog_sim.faults import Fault, Schedule
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from fog_learning.codecs.scheme import Scheme
-from fog_learning.codecs.sizes import payload_bytes
+from fog_learning.core.costs.codec_sizes import payload_bytes
+from fog_learning.job.scheme import Scheme
 from fog_sim.experiments import compression
 from fog_sim.experiments.base import ExperimentSettings
 from fog_sim.experiments.compression_runs import DENSE, CodecPair, LeanStar

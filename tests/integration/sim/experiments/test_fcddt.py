@@ -12,7 +12,7 @@ from fog_learning.methods.centralized import traffic as centralized_traffic
 from fog_learning.methods.fcddt import traffic as fcddt_traffic
 from fog_learning.methods.fcddt.messages import Plan
 from fog_learning.models import resolve_model
-from fog_learning.star import traffic as fedavg_traffic
+from fog_learning.protocols.star import traffic as fedavg_traffic
 from fog_sim.experiments import fcddt_fig7, fcddt_fig8, fcddt_table2, fcddt_table4
 from fog_sim.experiments.base import ExperimentSettings, Outcome
 from fog_sim.experiments.mixed_traffic import HYPERPERIOD_S, Learning, Network, simulate
@@ -197,7 +197,7 @@ def test_a_stage_says_why_a_job_cannot_run():
 
 
 def _without_files(job: Any, slots: dict[str, int], roster_size: int) -> Any:
-    from fog_learning.backend.torch import TorchBackend
+    from fog_learning.training.backends.torch import TorchBackend
     from fog_sim.costs import model_costs
 
     backend = TorchBackend(job, slots, roster_size, device="cpu", threads=1, env={}, evaluates=True)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from fog_learning.job.sections import JobFile
-from fog_learning.reinforcement.plan import team_plan
+from fog_learning.methods.marl.plan import team_plan
 from fog_sim.experiments import marl_starts
 from fog_sim.experiments.base import ExperimentSettings
 from fog_sim.local import LocalRun, run_local

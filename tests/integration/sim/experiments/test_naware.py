@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from fog_learning.movement.problem import fits
+from fog_learning.protocols.offload.movement.problem import fits
 from fog_sim.experiments import naware_fig5, naware_fig6, naware_fig7, naware_fig8, naware_scale, naware_table2, naware_table3, naware_theorems
 from fog_sim.experiments.base import ExperimentSettings
 from fog_sim.experiments.naware_fleet import SETTINGS, MovingFleet, PointCosts, Setting, hierarchy, random_graph, small_world

@@ -7,7 +7,7 @@ import pytest
 
 pytest.importorskip("onnxruntime")
 
-from fog_learning.export.trial import TrialSession
+from fog_learning.serving.export.trial import TrialSession
 from fog_sim.experiments import split_inference
 from fog_sim.experiments.base import ExperimentSettings
 from fog_sim.experiments.split_inference import SplitGrid, follows, matches, within

@@ -9,9 +9,9 @@ import torch
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_learning.backend.torch import TorchBackend
-from fog_learning.job.reading import job_from
+from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import job_spec
+from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.campaign import chaos
 from fog_sim.campaign.granted import over_budget
 from fog_sim.costs import OpenBackend, standin_backend, torch_backend
@@ -125,7 +125,7 @@ def test_a_job_that_cannot_ask_is_refused(keys: dict[str, Any], said: str):
 
 
 def test_the_books_find_a_garbled_update_that_counts(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("fog_learning.star.trainers.Trainers.garbles", lambda *arguments: False)
+    monkeypatch.setattr("fog_learning.protocols.star.trainers.Trainers.garbles", lambda *arguments: False)
     violations = chaos.play(0, Schedule(), replace(chaos.SCHEDULED, job={**chaos.JOB, "train": {"rounds": 6}}))[0].violations
     assert violations and all("was garbled" in text for text in violations)
 

@@ -15,7 +15,7 @@ from fog_agent.devices.door import MESSAGE_BYTES, OPEN_EACH
 from fog_common.bus.base import Connected, Received
 from fog_common.wire.devices import DeviceTable
 from fog_common.wire.serving import Signature, TensorSpec
-from fog_learning.backend.standin_sessions import standin_outputs
+from fog_sim.standins.sessions import standin_outputs
 from support.entry import SIGNATURE, HandWorker, request
 
 SITES = {"cam-1": "home", "cam-2": "home", "far": "hall"}

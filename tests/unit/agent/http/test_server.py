@@ -140,7 +140,7 @@ def test_sixteen_large_requests_at_once_are_all_answered():
 
 
 def test_an_unread_answer_counts_against_the_budget_until_its_connection_ends(monkeypatch):
-    monkeypatch.setattr("fog_agent.http.app.encode_answer", lambda *parts: (bytes(40_000_000) if parts[2].id else b"{}", []))
+    monkeypatch.setattr("fog_agent.http.routes.encode_answer", lambda *parts: (bytes(40_000_000) if parts[2].id else b"{}", []))
     with mirror(client_timeout_s=600) as served:
         with posted(served.url, body({"id": "long"})) as deaf:
             deaf.recv(1)

@@ -17,8 +17,8 @@ from fog_common.bus.base import BrokerConfig, Received
 from fog_common.files.folder import FileFolder
 from fog_common.wire.devices import DeviceTable
 from fog_common.wire.serving import Deployment, Export, Release
-from fog_learning.backend.standin_sessions import StandinSessions
-from fog_learning.inference.session import ModelSession
+from fog_learning.serving.inference.session import ModelSession
+from fog_sim.standins.sessions import StandinSessions
 from support.entry import SIGNATURE, HandWorker, desired, request
 
 LIMIT_S = 60.0

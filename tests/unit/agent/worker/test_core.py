@@ -10,26 +10,26 @@ from msgspec.structs import replace
 
 from fog_agent.worker import core as rules
 from fog_agent.worker import hosting
+from fog_agent.worker.checkpoint_queue import RETRY_S
 from fog_agent.worker.core import WorkerCore
 from fog_agent.worker.effects import Connect, Effect, Note, Prepare, Reslot, Subscribe, Trace
 from fog_agent.worker.frames import State, WorkerSetup
 from fog_agent.worker.hosting import Prepared
-from fog_agent.worker.saving import RETRY_S
 from fog_common.bus.base import BrokerConfig, Connected, Denied, Disconnected, Received
 from fog_common.errors import OpError
+from fog_common.runtime.checkpoint_index import CheckpointIndex
+from fog_common.runtime.checkpoints import Record
 from fog_common.runtime.effects import Compute, Persist
 from fog_common.runtime.machine import Peer
-from fog_common.runtime.saves import Record
-from fog_common.runtime.shelf import Shelf
 from fog_common.wire import topics
 from fog_common.wire.findings import ClassSet
 from fog_common.wire.inputs import ExampleSet
 from fog_common.wire.messages import DesiredJob, Placement, WorkerState
-from fog_learning.backend.standin import StandinBackend
-from fog_learning.job.reading import job_from
+from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile
 from fog_sim.campaign import chaos
 from fog_sim.disk import JobDisk
+from fog_sim.standins.integers import StandinBackend
 
 JOB = job_from({**chaos.JOB, "evaluation": {"where": "none"}}, "job")
 TRAINER = topics.CAST.at(fleet="main", scope="all", group="j~trainer", sender="node-1", kind="bulk~j")
@@ -177,7 +177,7 @@ def test_a_job_that_its_method_does_not_take_is_refused():
     backend = StandinBackend(JOB, {}, 1)
     unfit = job_from({**chaos.JOB, "method": {"name": "fedavg"}, "evaluation": {"where": "none"}}, "job")
     unfit.method["name"] = "astrology"
-    core.on_prepared(0.0, Prepared(unfit, backend, disk=JobDisk({}, []), shelf=Shelf()))
+    core.on_prepared(0.0, Prepared(unfit, backend, disk=JobDisk({}, []), shelf=CheckpointIndex()))
     assert core.phase == "refused"
     assert "astrology" in core.problems[0]
 
@@ -185,7 +185,7 @@ def test_a_job_that_its_method_does_not_take_is_refused():
 def test_a_save_of_another_version_is_refused_and_does_not_end_the_worker():
     core = worker()
     core.on_assign(0.0, table())
-    backend, shelf = StandinBackend(JOB, {}, 1), Shelf()
+    backend, shelf = StandinBackend(JOB, {}, 1), CheckpointIndex()
     shelf.add(Record("server", "server", 5, 1.0, msgspec.msgpack.encode({"lived": "elsewhere"}), b"\x90", b"\x90", ()), replica=False)
     core.on_prepared(0.0, Prepared(JOB, backend, disk=JobDisk({}, []), shelf=shelf))
     assert core.phase == "refused"

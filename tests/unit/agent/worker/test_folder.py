@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 from blake3 import blake3
 
+from fog_agent.worker.checkpoint_store import CheckpointStore
 from fog_agent.worker.folder import SPARES, DurableFolder
-from fog_agent.worker.store import JobStore
+from fog_common.runtime.checkpoints import Record
 from fog_common.runtime.machine import Blob
-from fog_common.runtime.saves import Record
 
 
-def save(store: JobStore, label: int) -> str:
+def save(store: CheckpointStore, label: int) -> str:
     content = bytes([label]) * (1000 - label)
     blob = Blob(blake3(content).hexdigest(), len(content))
     store.write(Record("server", "server", label, 0.0, bytes(50 - label), b"", b"", (blob,)), False, lambda _: memoryview(content))
@@ -23,19 +23,19 @@ def save(store: JobStore, label: int) -> str:
 
 
 def test_after_a_few_saves_no_file_is_made_or_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    store = JobStore(tmp_path, "job")
+    store = CheckpointStore(tmp_path, "job")
     with monkeypatch.context() as patch:
         patch.setattr(os, "unlink", lambda path: pytest.fail(f"{path} is removed"))
         digests = [save(store, label) for label in range(12)]
     assert sum(path.is_file() for path in tmp_path.rglob("*")) == 8
-    again = JobStore(tmp_path, "job")
+    again = CheckpointStore(tmp_path, "job")
     assert again.load().labels("server") == (10, 11)
     assert blake3(again.read(digests[-1])).hexdigest() == digests[-1]
     assert not list(tmp_path.rglob("*.spare"))
 
 
 def test_bytes_that_are_mapped_or_linked_stay_as_they_are(tmp_path: Path):
-    store = JobStore(tmp_path, "job")
+    store = CheckpointStore(tmp_path, "job")
     mapped = store.read(save(store, 0))
     os.link(store.folder / "blobs" / save(store, 1), tmp_path / "backup")
     for label in range(2, 9):
@@ -68,7 +68,7 @@ def test_a_full_disk_gets_the_spares_back(tmp_path: Path, monkeypatch: pytest.Mo
     def full(fd: int) -> None:
         raise OSError(errno.ENOSPC, "No space left")
 
-    store = JobStore(tmp_path, "job")
+    store = CheckpointStore(tmp_path, "job")
     for label in range(6):
         save(store, label)
     monkeypatch.setattr(os, "fdatasync", full)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from fog_agent.worker.store import JobStore
+from fog_agent.worker.checkpoint_store import CheckpointStore
 from fog_common.errors import WireError
 from fog_common.runtime.task_log import TaskLog
 from fog_sim.disk import SimDisk
@@ -30,7 +30,7 @@ def no_space(*_: Any) -> int:
 @pytest.fixture(params=["live", "simulated"])
 def disk(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disk:
     if request.param == "live":
-        return Disk(lambda job, task: JobStore(tmp_path, job).log(task), lambda: monkeypatch.setattr(os, "fdatasync", no_space))
+        return Disk(lambda job, task: CheckpointStore(tmp_path, job).log(task), lambda: monkeypatch.setattr(os, "fdatasync", no_space))
     simulated = SimDisk()
     return Disk(simulated.log, lambda: setattr(simulated, "full", True))
 
@@ -58,14 +58,14 @@ def test_a_full_disk_refuses_an_entry_and_keeps_the_earlier_ones(disk: Disk):
 
 
 def test_a_damaged_torn_or_misnamed_file_is_no_entry(tmp_path: Path):
-    store = JobStore(tmp_path, "uav")
+    store = CheckpointStore(tmp_path, "uav")
     assert all(store.log("agent-0").append(number, b"content") for number in range(4))
     folder = store.folder / "logs" / "agent-0"
     (folder / "0.entry").write_bytes((folder / "0.entry").read_bytes().replace(b"n", b"m"))
     (folder / "1.entry").write_bytes(b"")
     (folder / "2.entry").write_bytes((folder / "3.entry").read_bytes())
     (folder / "4.entry.part").write_bytes(b"torn")
-    assert entries(JobStore(tmp_path, "uav").log("agent-0")) == [(0, None), (1, None), (2, None), (3, b"content")]
+    assert entries(CheckpointStore(tmp_path, "uav").log("agent-0")) == [(0, None), (1, None), (2, None), (3, b"content")]
     assert not (folder / "4.entry.part").exists()
     with pytest.raises(WireError):
         store.log("../saves")

@@ -13,16 +13,16 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.worker.disk import DiskThread, Saved, SaveRefused, SaveUnfit
-from fog_agent.worker.saving import RETRY_S, Saving
-from fog_agent.worker.store import OWN_BYTES, JobStore
+from fog_agent.worker.checkpoint_queue import RETRY_S, CheckpointQueue
+from fog_agent.worker.checkpoint_store import OWN_BYTES, CheckpointStore
+from fog_agent.worker.checkpoint_thread import CheckpointThread, Saved, SaveRefused, SaveUnfit
 from fog_common.errors import WireError
 from fog_common.formats import FormatError
-from fog_common.runtime import lean, saves
+from fog_common.runtime import checkpoints, delta_replicas
+from fog_common.runtime.checkpoint_index import CheckpointIndex, kept
+from fog_common.runtime.checkpoints import Codebook, Program, Record
 from fog_common.runtime.effects import Persist
 from fog_common.runtime.machine import Blob, Machine
-from fog_common.runtime.saves import Codebook, Program, Record
-from fog_common.runtime.shelf import Shelf, kept
 from fog_sim.disk import JobDisk
 from support.few import few
 
@@ -39,7 +39,7 @@ def record(task: str, label: int, names: tuple[str, ...], covered: int | None = 
     return Record(task, task.split("-", maxsplit=1)[0], label, abs(float(label)), b"machine", b"rest", b"kept", blobs, covered=covered), held
 
 
-def shape(shelf: Shelf) -> tuple[dict[str, tuple[int, ...]], dict[str, tuple[int, ...]], set[str]]:
+def shape(shelf: CheckpointIndex) -> tuple[dict[str, tuple[int, ...]], dict[str, tuple[int, ...]], set[str]]:
     """What a host sees of a shelf: (labels, replicas, digests)."""
     return {task: shelf.labels(task) for task in TASKS}, dict(shelf.replicas()), shelf.digests()
 
@@ -62,10 +62,10 @@ def test_in_lockstep_the_labels_since_the_one_that_the_root_has_safe_stay_and_no
 
 
 def test_an_older_label_replaces_the_newer_ones_and_is_on_the_disk(tmp_path: Path):
-    store = JobStore(tmp_path, "digits")
+    store = CheckpointStore(tmp_path, "digits")
     for label in (9, 10, 4):
         store.write(*_write("server", label))
-    assert JobStore(tmp_path, "digits").load().labels("server") == (4,)
+    assert CheckpointStore(tmp_path, "digits").load().labels("server") == (4,)
 
 
 def _write(task: str, label: int, replica: bool = False):
@@ -77,7 +77,7 @@ def _write(task: str, label: int, replica: bool = False):
 @pytest.mark.parametrize("seed", few(range(10), 2))
 def test_store_simulated_disk_and_shelf_agree_also_after_a_restart(tmp_path: Path, seed: int, lockstep: bool):
     rng = random.Random(seed)
-    shelf, store, disk = Shelf(), JobStore(tmp_path, "digits"), JobDisk({}, [])
+    shelf, store, disk = CheckpointIndex(), CheckpointStore(tmp_path, "digits"), JobDisk({}, [])
     for _ in range(40):
         task, label, replica = rng.choice(TASKS), rng.randrange(-1, 14), rng.random() < 0.4
         covered = rng.randrange(-1, label + 1) if lockstep else None
@@ -86,12 +86,12 @@ def test_store_simulated_disk_and_shelf_agree_also_after_a_restart(tmp_path: Pat
             keeper.write(made, replica, held.get)
         shelf.add(made, replica)
         if rng.random() < 0.2:
-            store = JobStore(tmp_path, "digits")
+            store = CheckpointStore(tmp_path, "digits")
             assert shape(store.load()) == shape(shelf)
         assert shape(disk.load()) == shape(shelf)
         assert label in shelf.labels(task), "what was just written is there"
         assert set(disk.blobs) == shelf.digests()
-    loaded = JobStore(tmp_path, "digits").load()
+    loaded = CheckpointStore(tmp_path, "digits").load()
     assert shape(loaded) == shape(shelf)
     assert {path.name for path in (tmp_path / "jobs" / "digits" / "blobs").iterdir()} == shelf.digests()
     assert all(loaded.newest(task) == shelf.newest(task) for task in TASKS)
@@ -99,7 +99,7 @@ def test_store_simulated_disk_and_shelf_agree_also_after_a_restart(tmp_path: Pat
 
 def test_no_name_of_another_node_leads_out_of_the_jobs_folder(tmp_path: Path):
     (tmp_path / "agent.yaml").write_text("password")
-    store = JobStore(tmp_path, "digits")
+    store = CheckpointStore(tmp_path, "digits")
     good, held = record("server", 1, ("a",))
     for name in ("../../../agent.yaml", str(tmp_path / "agent.yaml"), "", ".", "~once"):
         assert store.read(name) is None
@@ -116,7 +116,7 @@ def test_a_blob_on_the_disk_counts_only_with_its_size_and_for_a_copy_with_its_ha
     made, held = record("server", 1, ("a",))
     path = tmp_path / "jobs" / "digits" / "blobs" / made.blobs[0].digest
     for replica, broken in ((False, b"torn"), (True, b"torn"), (True, b"x" * made.blobs[0].size)):
-        store = JobStore(tmp_path, "digits")
+        store = CheckpointStore(tmp_path, "digits")
         path.write_bytes(broken)
         store.write(made, replica, held.get)
         assert path.read_bytes() == content("a")
@@ -127,7 +127,7 @@ def test_a_copy_that_cannot_be_written_does_not_hold_up_the_disk(tmp_path: Path)
     bad, _ = record("trainer-0", 1, ("missing",))
     good, held = record("server", 1, ("a",))
     ends: queue.SimpleQueue[Saved | SaveRefused | SaveUnfit] = queue.SimpleQueue()
-    disk = DiskThread(JobStore(tmp_path, "digits"), held.get, ends.put)
+    disk = CheckpointThread(CheckpointStore(tmp_path, "digits"), held.get, ends.put)
     disk.start()
     disk.put(Persist(bad, replica=True))
     disk.put(Persist(good))
@@ -140,7 +140,7 @@ def test_a_copy_that_cannot_be_written_does_not_hold_up_the_disk(tmp_path: Path)
 def test_own_saves_and_copies_take_turns_and_what_is_not_needed_any_more_is_not_written():
     own = [Persist(record("server", label, ())[0]) for label in (1, 2)]
     copies = [Persist(record(task, 1, ())[0], replica=True) for task in ("trainer-0", "trainer-1", "trainer-2")]
-    saving, written = Saving(), []
+    saving, written = CheckpointQueue(), []
     for persist in (*copies, *own):
         saving.add(persist)
     saving.add(own[0])
@@ -153,7 +153,7 @@ def test_own_saves_and_copies_take_turns_and_what_is_not_needed_any_more_is_not_
 
 def test_a_refused_copy_does_not_hold_up_own_saves():
     own, copy = Persist(record("server", 1, ())[0]), Persist(record("trainer-0", 1, ())[0], replica=True)
-    saving = Saving()
+    saving = CheckpointQueue()
     saving.add(copy)
     assert saving.following(lambda each: True) is copy
     saving.refused(0.0, "disk full")
@@ -167,7 +167,7 @@ def test_a_refused_copy_does_not_hold_up_own_saves():
 
 def test_copies_do_not_fill_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     made, held = record("server", 1, ("a",))
-    store = JobStore(tmp_path, "digits")
+    store = CheckpointStore(tmp_path, "digits")
     monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(total=32 << 30, free=OWN_BYTES))
     with pytest.raises(OSError, match="no room for a replica"):
         store.write(made, True, held.get)
@@ -178,7 +178,7 @@ def test_copies_do_not_fill_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyP
 def test_a_copy_does_not_overtake_an_older_own_save_of_its_task():
     """The task has moved away while the disk stood still; the older Save would remove the copy."""
     waiting = [Persist(record("trainer-0", 1, ())[0]), Persist(record("server", 1, ())[0]), Persist(record("server", 2, ())[0], replica=True)]
-    saving = Saving()
+    saving = CheckpointQueue()
     for persist in waiting:
         saving.add(persist)
     for persist in waiting:
@@ -186,7 +186,7 @@ def test_a_copy_does_not_overtake_an_older_own_save_of_its_task():
         saving.ended()
 
 
-def files_of(store: JobStore) -> dict[Path, bytes]:
+def files_of(store: CheckpointStore) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in store.folder.rglob("*") if path.is_file()}
 
 
@@ -195,26 +195,26 @@ def files_of(store: JobStore) -> dict[Path, bytes]:
     [({"format": 4}, "has format version 4"), ({"format": "x", "task": 1}, "has format version 'x'"), ({"blobs": {}}, "format version is unknown")],
 )
 def test_a_checkpoint_of_an_unknown_version_is_refused_and_nothing_is_deleted(tmp_path: Path, change: dict, said: str):
-    store = JobStore(tmp_path, "digits")
+    store = CheckpointStore(tmp_path, "digits")
     for label in (1, 2):
         store.write(*_write("server", label))
     path = store.folder / "saves" / "server" / "2.save"
     path.write_bytes(msgspec.msgpack.encode(msgspec.msgpack.decode(path.read_bytes()) | change))
     before = files_of(store)
     with pytest.raises(FormatError, match=f"2.save .*{said}, and this foglearn reads versions 1 to 3"):
-        JobStore(tmp_path, "digits").load()
+        CheckpointStore(tmp_path, "digits").load()
     assert files_of(store) == before
 
 
 def test_a_damaged_checkpoint_is_set_aside_and_the_older_one_counts(tmp_path: Path):
-    store = JobStore(tmp_path, "digits")
+    store = CheckpointStore(tmp_path, "digits")
     for label in (1, 2):
         store.write(*_write("server", label))
     path = store.folder / "saves" / "server" / "2.save"
     path.write_bytes(torn := path.read_bytes()[:-9])
     path.with_name("3.save.part").write_bytes(b"half")
     for _ in range(2):
-        assert JobStore(tmp_path, "digits").load().labels("server") == (1,)
+        assert CheckpointStore(tmp_path, "digits").load().labels("server") == (1,)
         assert sorted(each.name for each in path.parent.iterdir()) == ["1.save", "2.save.damaged"]
         assert path.with_name("2.save.damaged").read_bytes() == torn
 
@@ -222,7 +222,7 @@ def test_a_damaged_checkpoint_is_set_aside_and_the_older_one_counts(tmp_path: Pa
 def test_a_checkpoint_names_its_version_and_a_replica_of_a_newer_one_is_refused():
     codebook = Codebook(Program({"server": Machine}, ()))
     made = codebook.encode_record("server", "server", 1, 0.0, Machine(), [], [], None)
-    assert msgspec.msgpack.decode(saves.encode(made))["format"] == 3
+    assert msgspec.msgpack.decode(checkpoints.encode(made))["format"] == 3
     codebook.check(made)
     with pytest.raises(WireError, match="format version 4, and this foglearn reads versions 1 to 3"):
         codebook.check(replace(made, format=4))
@@ -230,4 +230,4 @@ def test_a_checkpoint_names_its_version_and_a_replica_of_a_newer_one_is_refused(
 
 def test_a_node_that_drops_the_version_from_its_replica_still_reads_the_next_difference():
     base, copy = (replace(record("server", label, ())[0], lean=b"", format=3) for label in (1, 2))
-    assert lean.unpacked(lean.letter_of(copy, base)[0], replace(base, format=0)) == copy
+    assert delta_replicas.unpacked(delta_replicas.letter_of(copy, base)[0], replace(base, format=0)) == copy

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_agent.worker.frames import WorkerSetup
-from fog_agent.worker.warrant import Warrant
+from fog_agent.worker.table_trust import TableTrust
 from fog_common.bus.base import BrokerConfig
 from fog_common.identity.authority import Authority
 from fog_common.identity.keyring import Keyring
@@ -36,8 +36,8 @@ def granted(table: DesiredJob = TABLE, by: Keyring = COORDINATOR, to: Keyring = 
     return msgspec.msgpack.decode(msgspec.msgpack.encode(replace(table, grant=grant)), type=DesiredJob)
 
 
-def warrant(keys: Keyring | None = PI, insecure: bool = False) -> Warrant:
-    return Warrant(WorkerSetup("pi", "home", "edge", "main", BrokerConfig(insecure=insecure), "", "j", 1), keys and (lambda: keys))
+def warrant(keys: Keyring | None = PI, insecure: bool = False) -> TableTrust:
+    return TableTrust(WorkerSetup("pi", "home", "edge", "main", BrokerConfig(insecure=insecure), "", "j", 1), keys and (lambda: keys))
 
 
 GOOD = granted()
@@ -75,7 +75,7 @@ def test_the_agents_marks_and_a_newer_versions_defaults_do_not_count() -> None:
 
 
 def test_a_replayed_table_does_not_bring_its_key_back() -> None:
-    def key_name(worker: Warrant) -> bytes:
+    def key_name(worker: TableTrust) -> bytes:
         return worker.sealer.seal("fog/v1/main/d2d/home/other/pi/bulk~j", b"", 0)[2:6]
 
     worker = warrant()

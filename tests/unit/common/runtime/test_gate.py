@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_common.runtime import gate
-from fog_common.runtime.gate import RowGate
+from fog_common.runtime import consent_gate
+from fog_common.runtime.consent_gate import RowGate
 from fog_common.runtime.machine import Cast, Command, Send
 from fog_common.runtime.slots import Slots
 from fog_common.wire.consent import Circle, RowPolicy, RowTerms, Sharer, row_refusal
@@ -138,11 +138,11 @@ def test_nodes_on_the_same_terms_are_looked_at_once(monkeypatch: pytest.MonkeyPa
         asked.append(pair)
         return row_refusal(*pair)
 
-    monkeypatch.setattr(gate, "row_refusal", refusal)
+    monkeypatch.setattr(consent_gate, "row_refusal", refusal)
     terms = {1: RowTerms(rows_to=Circle(sites=("s1",))), 2: RowTerms(rows_from=Circle(nodes=("n0",))), 3: RowTerms(sees=False)}
     sharers = {slot: Sharer(f"n{slot}", f"s{slot % 2}", terms.get(slot % 5, RowTerms())) for slot in range(60)}
     for sharing in (True, "site", ("n0", "n7")):
-        may_move = gate.MayMove(sharing, sharers)
+        may_move = consent_gate.MayMove(sharing, sharers)
         pairs = {(owner, receiver): may_move(owner, receiver) for owner in sharers for receiver in sharers}
         assert pairs == {(owner, receiver): not row_refusal(sharing, sharers[owner], sharers[receiver]) for owner, receiver in pairs}
     assert len(asked) < 600 < len(pairs)

@@ -6,7 +6,7 @@ import pytest
 from blake3 import blake3
 from msgspec.structs import replace
 
-from fog_agent.worker.rally import _host
+from fog_agent.worker.message_cost import _host
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.host import Host
 from fog_common.runtime.sweep import sweep

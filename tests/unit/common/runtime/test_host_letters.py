@@ -10,21 +10,21 @@ from msgspec.structs import replace
 
 from fog_agent.worker import hosting
 from fog_common.runtime import inbound
-from fog_common.runtime.closed import ClosedRounds
+from fog_common.runtime.checkpoints import Record
+from fog_common.runtime.closed_rounds import ClosedRounds
 from fog_common.runtime.effects import Fetch, Missing, Persist, Replica
 from fog_common.runtime.host import Host
 from fog_common.runtime.machine import Blob, Command, Finish, Peer, RoundRecord
-from fog_common.runtime.saves import Record
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.messages import DesiredJob, Placement
-from fog_learning.backend.standin import StandinBackend
-from fog_learning.job.reading import job_from
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import METHODS, resolve_method
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import METHODS, resolve_method
-from fog_learning.star.server import Server
+from fog_learning.protocols.star.server import Server
 from fog_sim.campaign import chaos
 from fog_sim.disk import JobDisk
+from fog_sim.standins.integers import StandinBackend
 
 JOB: JobFile = job_from({**chaos.JOB, "evaluation": {"where": "none"}}, "job")
 SITES = {"cloud-1": "cloud", "cloud-2": "cloud", "node-1": "home", "node-2": "home"}

@@ -10,18 +10,18 @@ import pytest
 from msgspec import field
 
 from fog_agent.worker.opqueue import OpQueue
+from fog_common.runtime.checkpoint_index import CheckpointIndex
+from fog_common.runtime.checkpoints import Program
 from fog_common.runtime.effects import Compute, Persist, Withdraw
 from fog_common.runtime.host import Host
 from fog_common.runtime.machine import Blob, Cancel, Command, Delivered, Event, Failed, Machine, Measure, Peer, Ran, Rewind, Run, Send, Started
 from fog_common.runtime.refs import BlobTable, Refs
-from fog_common.runtime.saves import Program
-from fog_common.runtime.shelf import Shelf
 from fog_common.telemetry.metrics import refused
 from fog_common.transfer.endpoint import Address, Endpoint
 from fog_common.wire.messages import DesiredJob, Placement
-from fog_learning.star.messages import NoUpdate, RoundCall, Update
-from fog_learning.star.settings import StarSettings
-from fog_learning.star.trainer import Trainer
+from fog_learning.core.round_settings import StarSettings
+from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update
+from fog_learning.protocols.star.trainer import Trainer
 
 WEIGHTS = Blob("0" * 64, 8)
 
@@ -63,7 +63,7 @@ class Shell:
             build=lambda peer: machines[peer.role],
             refs=Refs(NoCodec(), blobs, "n-1"),
             endpoint=Endpoint(me, "main", "j", 1, blobs),
-            shelf=Shelf(),
+            shelf=CheckpointIndex(),
         )
         self.ops = OpQueue()
         self.peers = tuple(Peer(role, role, slot, "n", "s", "edge", incarnation=1, since=1) for slot, role in enumerate(machines))

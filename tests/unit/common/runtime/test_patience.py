@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fog_common.runtime.machine import Run, Save
-from fog_common.runtime.patience import LEAST_BYTES, PATIENCE_S, Patience
+from fog_common.runtime.timeouts import LEAST_BYTES, PATIENCE_S, Timeouts
 from support.puppets import Puppets, moved, peer
 
 ROOT, LEAF, NEAR = peer("root", "n"), peer("leaf-0", "m"), peer("near", "k")
@@ -102,7 +102,7 @@ def test_who_asks_again_and_again_for_a_save_has_one_answer_on_its_way():
 
 def test_who_gets_on_too_slowly_is_waited_for_no_longer():
     taken = 0
-    patience = Patience(lambda task, node: taken)
+    patience = Timeouts(lambda task, node: taken)
     patience.wait(0.0, "root", "m")
     for at in range(1, 4):
         taken += LEAST_BYTES

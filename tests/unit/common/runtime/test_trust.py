@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from fog_common.runtime import parked
 from fog_common.runtime.inbound import FAULTS
 from fog_common.runtime.machine import Command, Delivered, Event, Handle, Run, Save, Send
-from fog_common.runtime.past import MESSAGE_BYTES, Past
+from fog_common.runtime.rollback import MESSAGE_BYTES, Rollback
 from fog_common.runtime.silence import EVERY
 from fog_common.wire import topics
 from fog_common.wire.messages import DesiredJob, Placement
@@ -189,7 +189,7 @@ def test_tables_in_any_order_and_letters_lost_doubled_or_late_lose_no_update(dat
 
 def test_long_messages_do_not_stay_in_memory_for_the_way_back():
     machine = Puppet(me="root")
-    Puppet.orders, past = {"root": {}}, Past(machine)
+    Puppet.orders, past = {"root": {}}, Rollback(machine)
     for number in range(20):
         event = Delivered("leaf-0", Word(f"{number}" + "x" * (MESSAGE_BYTES // 4)))
         machine.step(event, 0.0)

@@ -6,7 +6,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Peer, Send
-from fog_common.runtime.unheard import Unheard
+from fog_common.runtime.undelivered import Undelivered
 
 
 class Word(Struct, frozen=True):
@@ -21,8 +21,8 @@ WAS = Peer("head", "aggregator", -1, "edge-3", "site", "edge", incarnation=4, si
 SILENT = replace(WAS, incarnation=0)
 
 
-def silent(*sent: Send) -> Unheard:
-    unheard = Unheard()
+def silent(*sent: Send) -> Undelivered:
+    unheard = Undelivered()
     unheard.silent(WAS, SILENT, [("trainer-1", send) for send in sent])
     return unheard
 

@@ -58,7 +58,7 @@ from fog_common.wire.api.verbs import (
 from fog_common.wire.data_stats import StatsAsk
 from fog_common.wire.messages import Reply
 from fog_common.wire.modules import ShippedModule
-from fog_coordinator.reading import verbs
+from fog_coordinator.api import verbs
 from fog_coordinator.state.effects import Answer
 from support.reports import MeasuringNode
 from support.serving import ServingWorld, serving_job, standin_version

@@ -7,9 +7,9 @@ import pytest
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Blob, Finish, RoundRecord
 from fog_common.wire.messages import Heartbeat
-from fog_coordinator.reading.exporter import Exporter
-from fog_learning.job.reading import job_from
-from fog_learning.methods import METHODS, resolve_method
+from fog_coordinator.api.exporter import Exporter
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import METHODS, resolve_method
 from support.reports import MeasuringNode, beat
 from support.stand_ins import SPEC, StandIn, World
 
@@ -228,7 +228,7 @@ def test_a_cut_model_is_joined_before_it_is_handed_in():
 
 def test_a_model_over_several_sources_is_joined_once_their_parameters_have_come():
     from fog_common.runtime.machine import Run
-    from fog_learning.joint.messages import Parameters
+    from fog_learning.protocols.vertical.messages import Parameters
 
     junction = _blank("fpl")
     junction.weights, branch = Blob("a" * 64, 10), Blob("b" * 64, 10)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.tensors import layout_of, pack
 from fog_coordinator.accounts.results import unfit
-from fog_coordinator.state.book import Entry
+from fog_coordinator.state.job_table import Entry
 from support.stand_ins import StandIn, World
 
 MODEL = pack([("fc.weight", "F32", (2, 2), bytes(16)), ("fc.bias", "F32", (2,), bytes(8))])

@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fog_agent.worker.odometer import Odometer
+from fog_agent.worker.usage import UsageCounter
 from fog_common.energy.model import Parts
 from fog_common.wire.messages import WorkerState
 from fog_common.wire.planes import Planes
@@ -20,7 +20,7 @@ STEPS = st.lists(st.tuples(st.integers(1, 6), st.integers(1, 1000), st.sampled_f
 
 
 def heartbeats(steps: list[tuple[int, int, str]]) -> list[WorkerState]:
-    odometer, held, sent, states = Odometer(Parts), Usage(), 0, []
+    odometer, held, sent, states = UsageCounter(Parts), Usage(), 0, []
     for round_, size, then in [*steps, (7, 0, "heartbeat")]:
         odometer.enter(round_)
         odometer.on_sent(size)
@@ -66,7 +66,7 @@ def test_a_node_that_is_offline_for_long_keeps_a_bounded_number_of_marks():
 
 def test_receiving_counts_for_the_round_that_computes_with_it():
     joules = Parts(compute=7.0)
-    odometer = Odometer(lambda: joules)
+    odometer = UsageCounter(lambda: joules)
     odometer.enter(1)
     joules.compute, joules.receive = 8.0, 2.0
     odometer.enter(2)

@@ -16,8 +16,8 @@ from fog_common.wire.messages import Desired, Placement, encode
 from fog_coordinator.moves.contacts import Contacts
 from fog_coordinator.moves.excerpts import Excerpts
 from fog_coordinator.state.effects import Tell
-from fog_learning.job.reading import job_from
-from fog_learning.methods import method_of
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import method_of
 from support.few import few
 from support.stand_ins import SPEC, StandIn, World
 

@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 from fog_coordinator.placement import planner, shortlist
 from fog_coordinator.placement.cost import step_cost, value
 from fog_coordinator.placement.planner import plans
-from fog_learning.costs.demands import WORKER_BYTES, Demands
-from fog_learning.costs.objectives import OBJECTIVES
-from fog_learning.costs.place import Place
-from fog_learning.job.reading import job_from
+from fog_learning.core.costs.demands import WORKER_BYTES, Demands
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import METHODS
+from fog_learning.job.objectives import OBJECTIVES
+from fog_learning.job.place import Place
 from fog_learning.job.sections import Placing
-from fog_learning.methods import METHODS
 from support.few import draws
 from support.places import altered, place
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from fog_coordinator.placement.chain import Segment, Way, best_chains
 from fog_coordinator.placement.greedy import greedy
-from fog_coordinator.placement.steady import Steady
+from fog_coordinator.placement.hysteresis import Hysteresis
 from support.few import draws
 
 pytestmark = pytest.mark.thorough
@@ -114,22 +114,22 @@ def test_greedy_gives_what_fits_and_for_one_task_the_best(needs: list[int], cost
 # -- hysteresis ----------------------------------------------------------------------------
 
 
-def ready(steady: Steady, now: float, best: float, name: str = "b", current: float | None = 10.0) -> bool:
+def ready(steady: Hysteresis, now: float, best: float, name: str = "b", current: float | None = 10.0) -> bool:
     return steady.ready(now, current, best, name, margin=0.2, hold_s=60.0)
 
 
 def test_a_small_win_never_moves_anything():
-    steady = Steady()
+    steady = Hysteresis()
     assert not any(ready(steady, float(now), 8.5) for now in range(0, 1000, 10))
 
 
 def test_a_clear_win_moves_only_when_it_has_held():
-    steady = Steady()
+    steady = Hysteresis()
     assert [ready(steady, now, 5.0) for now in (0.0, 30.0, 59.0, 60.0)] == [False, False, False, True]
 
 
 def test_a_win_that_comes_and_goes_begins_anew():
-    steady = Steady()
+    steady = Hysteresis()
     assert not ready(steady, 0.0, 5.0)
     assert not ready(steady, 50.0, 9.0)
     assert not ready(steady, 61.0, 5.0)
@@ -137,9 +137,9 @@ def test_a_win_that_comes_and_goes_begins_anew():
 
 
 def test_two_plans_that_take_turns_move_nothing():
-    steady = Steady()
+    steady = Hysteresis()
     assert not any(ready(steady, float(now), 5.0, "b" if now % 100 else "c") for now in range(0, 2000, 50))
 
 
 def test_a_plan_that_is_not_possible_any_more_is_left_at_once():
-    assert ready(Steady(), 0.0, 50.0, current=None)
+    assert ready(Hysteresis(), 0.0, 50.0, current=None)

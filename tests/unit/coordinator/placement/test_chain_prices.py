@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from fog_common.wire.serving import Border, EarlyExit, Export, Signature, StoredFile, TensorSpec
 from fog_common.wire.split import MOST_HOPS, Hop, LinkFigures, SegmentChain
 from fog_coordinator.placement.inference import ChainPrices, Seated, has_room
-from fog_learning.costs.place import Place
-from fog_learning.inference.cutting import CutKeys
+from fog_learning.job.place import Place
 from fog_learning.job.sections import Placing
+from fog_learning.serving.inference.cutting import CutKeys
 
 
 def model(draw: random.Random, blocks: int) -> Export:

@@ -22,12 +22,12 @@ from fog_coordinator.placement.planner import Plan, Planned, plans, ways
 from fog_coordinator.placement.simple import rank
 from fog_coordinator.placement.spread import spread
 from fog_coordinator.state.nodes import Node
-from fog_learning.costs.demands import WORKER_BYTES, Demands, Phase
-from fog_learning.costs.place import Place
-from fog_learning.job.reading import job_from
+from fog_learning.core.costs.demands import WORKER_BYTES, Demands, Phase
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.method import Method, Role
+from fog_learning.core.registry import METHODS
+from fog_learning.job.place import Place
 from fog_learning.job.sections import JobFile, Placing
-from fog_learning.methods import METHODS
-from fog_learning.methods.base import Method, Role
 from fog_learning.models import ModelSpec
 from support.extension import offer
 from support.few import draws

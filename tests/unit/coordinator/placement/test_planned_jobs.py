@@ -14,11 +14,11 @@ from fog_common.wire.messages import Announce, Profile, WorkerState
 from fog_coordinator.placement import planner
 from fog_coordinator.placement.cost import step_cost, value
 from fog_coordinator.placement.planner import plans
-from fog_learning.costs.demands import Demands, Phase
-from fog_learning.costs.place import Place
-from fog_learning.job.reading import job_from
+from fog_learning.core.costs.demands import Demands, Phase
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import METHODS
+from fog_learning.job.place import Place
 from fog_learning.job.sections import Placing
-from fog_learning.methods import METHODS
 from support.places import place
 from support.stand_ins import StandIn, World
 

@@ -11,7 +11,7 @@ from fog_common.wire.api.states import ONLINE
 from fog_common.wire.messages import Profile
 from fog_coordinator.placement import tree
 from fog_coordinator.state.nodes import Node
-from fog_learning.job.reading import job_from
+from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import Layer, Topology
 
 FOG = {"method": {"name": "fog"}, "nodes": {"select": {"tier": ["thing"]}}}

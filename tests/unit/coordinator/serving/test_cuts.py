@@ -16,7 +16,7 @@ from fog_common.wire.messages import Control, Desired, WorkerState, encode
 from fog_common.wire.serving import ServingState
 from fog_common.wire.split import LinkFigures, SegmentChain, SplitState
 from fog_common.wire.types import LARGEST
-from fog_coordinator.reading.exporter import Exporter
+from fog_coordinator.api.exporter import Exporter
 from fog_coordinator.serving.chooser import RETRY_S
 from fog_coordinator.serving.cuts import MOST_OLDER
 from fog_coordinator.serving.cutter import URGENT

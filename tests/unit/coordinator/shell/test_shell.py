@@ -20,7 +20,7 @@ from fog_common.program.inbox import Inbox
 from fog_common.wire import messages, topics
 from fog_common.wire.messages import Announce, Goodbye, Heartbeat, Profile, Reply, Request
 from fog_coordinator.core import Core
-from fog_coordinator.lifecycle.docket import KEPT_PER_S
+from fog_coordinator.lifecycle.fleet_state import KEPT_PER_S
 from fog_coordinator.shell import app
 from fog_coordinator.shell.config import CoordinatorConfig, load_config, state_dir
 from fog_coordinator.shell.journal import Journal

@@ -10,9 +10,9 @@ from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.messages import Request
+from fog_coordinator.api import verbs
 from fog_coordinator.core import Core
 from fog_coordinator.models.registry import MOST_REMOVED
-from fog_coordinator.reading import verbs
 from fog_coordinator.shell.journal import Journal
 from fog_coordinator.shell.results import Results
 from fog_coordinator.state.effects import EraseFiles, JournalRecord, Row

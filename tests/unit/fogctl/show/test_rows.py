@@ -9,10 +9,10 @@ import pytest
 from fog_common.errors import ConfigError
 from fog_common.facts import NodeLink
 from fog_common.wire.api.plans import DryRun, PlannedTask
-from fog_common.wire.api.rows import RowCosts, RowFlow, RowPlace, RowsMoved
+from fog_common.wire.api.row_movement import RowCosts, RowFlow, RowPlace, RowsMoved
 from fog_common.wire.consent import Circle, RowTerms, Sharer
-from fog_learning.movement import planning
-from fogctl.show.rows import moved_rows, planned_lines
+from fog_learning.protocols.offload.movement import planning
+from fogctl.show.row_movement import moved_rows, planned_lines
 
 SPEC: Final[dict[str, Any]] = {
     "name": "digits",

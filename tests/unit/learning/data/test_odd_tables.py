@@ -11,7 +11,7 @@ from fog_learning.data import Columns, DataError, Dataset
 from fog_learning.data.asked import load_asked
 from fog_learning.data.tables import load_csv, table_by_place
 from fog_learning.job.table_format import TableFormat
-from fogctl.rows import table_format
+from fogctl.request_rows import table_format
 
 ROWS = [f"{100.5 + row},{'ab'[row % 2]}" for row in range(20)]
 

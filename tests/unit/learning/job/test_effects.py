@@ -10,11 +10,11 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common import config
-from fog_learning.job.effects import warnings_in, warnings_of_tasks
+from fog_learning.core.job_checks.unused_keys import warnings_in, warnings_of_tasks
+from fog_learning.core.job_reader import job_in
+from fog_learning.core.registry import METHODS
 from fog_learning.job.idle import Idle
-from fog_learning.job.reading import job_in
 from fog_learning.job.sections import job_spec
-from fog_learning.methods import METHODS
 from fog_sim.campaign import chaos
 from fog_sim.costs import standin_backend
 from fog_sim.shape import uniform

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_learning.job.reading import job_from, load_job
+from fog_learning.core.job_reader import job_from, load_job
 from fog_learning.job.sections import JobFile, Partition, job_spec
 from support.paths import ROOT
 

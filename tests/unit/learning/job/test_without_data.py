@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_learning.job.reading import job_from
+from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import job_spec
 
 METHOD = {"name": "marl", "agents": 3, "environment": {"name": "uav"}}

@@ -24,8 +24,8 @@ from fog_common.runtime.machine import (
     Send,
     Started,
 )
+from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import Evaluation, JobFile, Stragglers
-from fog_learning.methods import resolve_method
 from fog_learning.methods.fcddt.front import Front
 from fog_learning.methods.fcddt.messages import Cut, Features, FrontRows, Go, Heads, Local, NoStep, Plan, Step, cut_at
 from fog_learning.methods.fcddt.trunk import Trunk

@@ -14,14 +14,14 @@ from fog_common.errors import ConfigError, OpError
 from fog_common.runtime.machine import Blob, Delivered, Joined, Peer, Ran, Run
 from fog_common.wire.inputs import Scale
 from fog_common.wire.pairs import MOST_PAIRED, pair_matrix
-from fog_learning.backend.plain import PlainBackend
-from fog_learning.backend.torch import TorchBackend
+from fog_learning.core.arrays import Arrays
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import resolve_method
 from fog_learning.data import Dataset
 from fog_learning.data.streams import stream
-from fog_learning.job.reading import job_from
-from fog_learning.methods import resolve_method
-from fog_learning.ops.arrays import Arrays
-from fog_learning.star.messages import RoundCall, Update
+from fog_learning.protocols.star.messages import RoundCall, Update
+from fog_learning.training.backends.plain import PlainBackend
+from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.experiments.fmtl_runs import MOCHA, optimum
 from support.few import few
 from support.inline import Inline

@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 from fog_common.errors import OpError
-from fog_common.runtime.collecting import GRACE_S
 from fog_common.runtime.machine import (
     Blob,
     Cast,
@@ -28,15 +27,16 @@ from fog_common.runtime.machine import (
     Started,
     Woke,
 )
+from fog_common.runtime.personalised_models import GRACE_S
 from fog_common.runtime.slots import Slots
-from fog_learning.job.reading import job_from
-from fog_learning.methods import resolve_method
+from fog_learning.core.arrays import Arrays
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import resolve_method
 from fog_learning.methods.gossip.collection import WINDOW
 from fog_learning.methods.gossip.messages import AskModel, Here, Report, Told
 from fog_learning.methods.gossip.observer import Observer
-from fog_learning.ops.arrays import Arrays
-from fog_learning.rater.messages import ModelRated
-from fog_learning.rounds.origin import of_parts, parts_of
+from fog_learning.protocols.evaluator.messages import ModelRated
+from fog_learning.protocols.rounds.origin import of_parts, parts_of
 from fog_sim.campaign.last_models import flat, scores
 from fog_sim.campaign.vectors import VectorBook
 

@@ -10,10 +10,10 @@ from torch import Tensor
 from torch.func import functional_call
 from torch.nn.functional import cross_entropy
 
-from fog_learning.backend.torch import TorchBackend
-from fog_learning.job.reading import job_from
-from fog_learning.ops.adapt import adapt
-from fog_learning.star.trainer import Trainer
+from fog_learning.core.job_reader import job_from
+from fog_learning.protocols.star.trainer import Trainer
+from fog_learning.training.adaptation import adapt
+from fog_learning.training.backends.torch import TorchBackend
 from support.few import few
 from support.inline import Inline
 

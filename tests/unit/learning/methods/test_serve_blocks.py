@@ -12,16 +12,16 @@ import pytest
 from fog_common.files.store import MemoryFiles
 from fog_common.wire.serving import EarlyExit, Release
 from fog_common.wire.split import MOST_HOPS
-from fog_learning.backend.base import open_backend
-from fog_learning.exits.confidence import confidence
-from fog_learning.export.files import ExportFiles, model_files
-from fog_learning.export.precision import with_float16, with_int8
-from fog_learning.export.result import result_model
-from fog_learning.export.trial import TrialSession
-from fog_learning.inference.ops import Advance
-from fog_learning.inference.passing import EARLY, WHOLE, PackedRows, RowEnds
-from fog_learning.job.reading import job_from
+from fog_learning.core.backend import open_backend
+from fog_learning.core.job_reader import job_from
 from fog_learning.models import MODELS
+from fog_learning.serving.exits.confidence import confidence
+from fog_learning.serving.export.files import ExportFiles, model_files
+from fog_learning.serving.export.precision import with_float16, with_int8
+from fog_learning.serving.export.result import result_model
+from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.inference.ops import Advance
+from fog_learning.serving.inference.passing import EARLY, WHOLE, PackedRows, RowEnds
 from support.exported import small_export, small_result
 from support.serving import serving_job
 

@@ -14,9 +14,9 @@ from fog_common.runtime.machine import Delivered
 from fog_common.runtime.requests import Deployed
 from fog_common.wire.serving import Deployment, Release
 from fog_common.wire.split import NodeSplit, SegmentChain
-from fog_learning.inference.messages import InferRefusal
-from fog_learning.inference.passing import FLIGHTS, WHOLE, Declined, LinkPing, LinkPong, Onward, PackedRows, RowEnds, Scores
 from fog_learning.methods.serve import segment, split_entry, ways
+from fog_learning.serving.inference.messages import InferRefusal
+from fog_learning.serving.inference.passing import FLIGHTS, WHOLE, Declined, LinkPing, LinkPong, Onward, PackedRows, RowEnds, Scores
 from support.chain import BLOCKS, CHAIN, ENTRY, FIRST, LAST, SPARE, HandChain, answers, rows_request
 from support.few import draws
 

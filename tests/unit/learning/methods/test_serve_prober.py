@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from fog_learning.inference.passing import LinkPing
 from fog_learning.methods.serve.prober import SAMPLES, Prober
+from fog_learning.serving.inference.passing import LinkPing
 
 EVERY_S = 5.0
 

@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from torch.nn.functional import cross_entropy
 
 from fog_common.errors import ConfigError
-from fog_learning.backend.torch import TorchBackend
 from fog_learning.job.sections import Evaluation, JobFile, Privacy, Train
 from fog_learning.models import resolve_model
 from fog_learning.models.build import build
-from fog_learning.models.imported import block_names, facts, segment, split
+from fog_learning.models.module_cuts import block_names, facts, segment, split
+from fog_learning.training.backends.torch import TorchBackend
 from support import modules
 from support.few import few
 from support.inline import Inline

@@ -15,9 +15,9 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD, ModelCard
 from fog_common.wire.inputs import Inputs, Scale
+from fog_learning.core.torch_weights import Weights, encode
 from fog_learning.models import ModelSpec, is_allowed, resolve_model
 from fog_learning.models.build import build
-from fog_learning.ops.values import Weights, encode
 from support.shipped import module_file, ran_in
 
 MLP: dict[str, Any] = {"name": "mlp", "hidden": [4]}

@@ -9,10 +9,10 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
 
-from fog_learning.backend.device import Device
-from fog_learning.backend.rows import SentRows
-from fog_learning.backend.torch import TorchBackend
 from fog_learning.job.sections import Data, Evaluation, Resources
+from fog_learning.training.backends.device import Device
+from fog_learning.training.backends.row_sources import SentRows
+from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.training.batch_size import evaluation_batch
 from support.backends import CONSENTING, JOB, backend_for, first_of
 

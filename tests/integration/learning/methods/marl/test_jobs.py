@@ -10,8 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, JobFailed
-from fog_learning.backend.base import OpResult
-from fog_learning.job.reading import job_from
+from fog_learning.core.backend import OpResult
+from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile
 from fog_sim.campaign import chaos
 from fog_sim.campaign.teams import TeamBook

@@ -11,16 +11,16 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Blob, Command, Delivered, Event, Peer
-from fog_learning.backend.shares_ops import examples
-from fog_learning.clusters.coded_messages import LeanCall, ModelWay
-from fog_learning.clusters.messages import Call, Contribution
-from fog_learning.codecs.coding import decode, encode
-from fog_learning.codecs.scheme import Scheme
+from fog_learning.compression.codecs.coding import decode, encode
+from fog_learning.core.arrays import Array, Arrays
+from fog_learning.core.registry import resolve_method
+from fog_learning.job.scheme import Scheme
 from fog_learning.job.sections import JobFile
-from fog_learning.methods import resolve_method
-from fog_learning.ops.arrays import Array, Arrays
+from fog_learning.protocols.tree.coded_messages import LeanCall, ModelWay
+from fog_learning.protocols.tree.messages import Call, Contribution
 from fog_sim.campaign.carried import CarryBook
 from fog_sim.campaign.vectors import BUFFER, TOLERANCE, VectorBook
+from fog_sim.standins.shares_ops import examples
 from support import coded_schedules
 from support.coded_schedules import CodedSchedule, arrays_of, value_of
 from support.few import few

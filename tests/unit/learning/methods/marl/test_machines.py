@@ -30,8 +30,8 @@ from fog_common.runtime.machine import (
     WakeAt,
     Woke,
 )
-from fog_learning.job.reading import job_from
-from fog_learning.methods import resolve_method
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import resolve_method
 from fog_learning.methods.marl.messages import CannotGoOn, Draw, Moves, Muster, Mustered, QSlopes, QValues, RoundKept, Sight, Uncalled
 from support.few import draws
 

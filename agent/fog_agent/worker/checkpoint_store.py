@@ -1,0 +1,212 @@
+"""Saves and their blobs on this node's disk: one folder per job, content-addressed, temp name + fsync + rename.
+
+    {state}/jobs/{job}/blobs/{digest}
+    {state}/jobs/{job}/saves/{task}/{label}.save       (replicas of other nodes' tasks: saves/{task}/{label}.replica)
+    {state}/jobs/{job}/logs/{task}/{number}.entry      (fog_agent.worker.log_folder)
+
+The blobs of a Save are written first, then its record (fog_agent.worker.folder); then both folders are fsynced. A torn
+file is never read, because a record counts only under its final name and if all its blobs are there with their size.
+
+Names of files come from other nodes. They are made of checked values only: the hash of a blob, the id of a task, a whole number.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import mmap
+import os
+import re
+import shutil
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from blake3 import blake3
+
+from fog_agent.worker.folder import DurableFolder
+from fog_agent.worker.log_folder import LogFolder
+from fog_common.errors import WireError
+from fog_common.runtime import checkpoints
+from fog_common.runtime.checkpoint_index import CheckpointIndex, kept
+from fog_common.runtime.checkpoints import Record
+from fog_common.runtime.machine import Blob
+
+log = logging.getLogger(__name__)
+
+OWN_BYTES: Final = 256 << 20
+"""Room on the disk that copies for other nodes leave free; on small disks a twentieth."""
+_BLOB: Final = re.compile(r"[0-9a-f]{64}")
+_RECORD: Final = re.compile(r"(-1|[0-9]+)\.(?:save|replica)")
+_TASK: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,95}")
+
+
+class CheckpointStore:
+    """Saves of one job on one node. `write` runs on the disk thread, `read` on any thread, `load` before both."""
+
+    def __init__(self, state_dir: str | Path, job: str) -> None:
+        self.folder = Path(state_dir) / "jobs" / job
+        self._blobs = self.folder / "blobs"
+        self._saves = self.folder / "saves"
+        self._blob_files = DurableFolder(self._blobs)
+        self._record_files: dict[str, DurableFolder] = {}  # by task
+        self._logs: dict[str, LogFolder] = {}  # by task
+        self._saves.mkdir(parents=True, exist_ok=True)
+        self._on_disk: dict[tuple[str, str], set[str]] = {}  # (task, record file) -> digests of its blobs; used by the disk thread after load()
+        self._right: set[str] = set()  # blobs whose bytes this process has written or compared with their name
+        self._mapped: set[str] = set()  # blobs that were read: their files are never written again
+        self._mapping = threading.Lock()
+
+    def read(self, digest: str) -> memoryview | None:
+        """The bytes of a durable blob, mapped; None without them."""
+        if not _BLOB.fullmatch(digest):
+            return None
+        try:
+            with self._mapping, open(f"{self._blobs}/{digest}", "rb") as file:
+                self._mapped.add(digest)
+                size = os.fstat(file.fileno()).st_size
+                return memoryview(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)) if size else memoryview(b"")
+        except (FileNotFoundError, OSError):
+            return None
+
+    def log(self, task: str) -> LogFolder:
+        """The log of a task, for the thread of the ops. WireError for an id that cannot name a folder."""
+        if not _TASK.fullmatch(task):
+            raise WireError(f"task {task[:100]!r} cannot name a folder")
+        if task not in self._logs:
+            self._logs[task] = LogFolder(self.folder / "logs" / task)
+        return self._logs[task]
+
+    def load(self) -> CheckpointIndex:
+        """Read all whole checkpoints, and remove what a crash has left half written. A damaged record is renamed to `NAME.damaged`.
+
+        Raises:
+            FormatError: A record has a newer or unknown version. Nothing on the disk has changed then.
+        """
+        found = {path: self._record(path) for path in sorted(self._saves.glob("*/*")) if path.suffix in {".save", ".replica"}}
+        for path in [*self._saves.glob("*/*.part"), *self._saves.glob("*/*.spare")]:
+            path.unlink(missing_ok=True)
+        records: list[tuple[int, bool, Path, Record]] = []
+        for path, record in found.items():
+            if record is None:
+                log.warning("checkpoint unreadable, set aside path=%s", path)
+                path.replace(f"{path}.damaged")
+            elif self._has_blobs(record):
+                records.append((record.label, path.suffix == ".save", path, record))
+            else:
+                path.unlink(missing_ok=True)
+        shelf = CheckpointIndex()
+        for _, own, path, record in sorted(records, key=lambda item: item[:2]):
+            shelf.add(record, replica=not own)
+            self._on_disk[record.task, path.name] = record.digests()
+        self._collect()
+        return shelf
+
+    def _record(self, path: Path) -> Record | None:
+        """None if the file is damaged."""
+        try:
+            record = checkpoints.read(path.read_bytes(), f"the checkpoint {path}")
+        except (WireError, OSError):
+            return None
+        return record if (record.task, str(record.label)) == (path.parent.name, path.stem) else None
+
+    def _has_blobs(self, record: Record) -> bool:
+        try:
+            return all((self._blobs / blob.digest).stat().st_size == blob.size for blob in record.blobs)
+        except OSError:
+            return False
+
+    def write(self, record: Record, replica: bool, content: Callable[[str], memoryview | None]) -> None:
+        """Make the record and its blobs durable. content: bytes by digest.
+
+        OSError (disk full, …) or WireError (a blob is missing, or has another size or hash than the record says) leave the older Saves unchanged.
+        """
+        checkpoints.check_names(record)
+        if not _TASK.fullmatch(record.task) or record.label < -1:
+            raise WireError(f"checkpoint {record.label} of {record.task[:100]!r} cannot name a file")
+        if record.task not in self._record_files:
+            self._record_files[record.task] = DurableFolder(self._saves / record.task)
+        records, final = self._record_files[record.task], f"{record.label}{'.replica' if replica else '.save'}"
+        missing = {blob.digest: _bytes_of(record, blob, content) for blob in record.blobs if not self._has(blob, replica)}
+        try:
+            if replica:
+                self._check_room(sum(map(len, missing.values())))
+            for digest, bytes_ in missing.items():
+                self._blob_files.write(digest, bytes_)
+            records.write(final, checkpoints.encode(record))
+        except OSError:
+            self._collect()
+            for folder in (self._blob_files, *self._record_files.values()):
+                folder.drop_spares()
+            raise
+        self._on_disk[record.task, final] = record.digests()
+        if missing:
+            self._blob_files.sync()
+        records.sync()
+        self._right |= record.digests()
+        labels = {name: int(match[1]) for name in records.names() if (match := _RECORD.fullmatch(name))}
+        stay = kept(labels.values(), record.label, record.covered)
+        for name, label in labels.items():
+            if name != final and (label not in stay or label == record.label):
+                records.retire(name)
+                self._on_disk.pop((record.task, name), None)
+        self._collect()
+
+    def _check_room(self, size_bytes: int) -> None:
+        """OSError if a copy of so many bytes would leave too little of the disk to this node's own Saves."""
+        disk = shutil.disk_usage(self._blobs)
+        if disk.free - size_bytes < min(OWN_BYTES, disk.total // 20):
+            raise OSError(
+                errno.ENOSPC, f"no room for a replica of {size_bytes >> 20} MB: the remaining space is reserved for this node's own checkpoints"
+            )
+
+    def _has(self, blob: Blob, replica: bool) -> bool:
+        """Whether the blob is on the disk as its name says. The bytes are read for copies only, and once."""
+        path = f"{self._blobs}/{blob.digest}"
+        try:
+            if not os.path.isfile(path) or os.path.getsize(path) != blob.size:
+                return False
+        except FileNotFoundError:
+            return False
+        if replica and blob.digest not in self._right:
+            found = self.read(blob.digest)
+            return found is not None and blake3(found).hexdigest() == blob.digest
+        return True
+
+    def _collect(self) -> None:
+        """Remove blobs that no Save names."""
+        needed = {digest for digests in self._on_disk.values() for digest in digests}
+        for name in self._blob_files.names():
+            if name not in needed:
+                with self._mapping:
+                    if name in self._right and name not in self._mapped:
+                        self._blob_files.retire(name)
+                    else:
+                        self._blob_files.remove(name)
+                    self._mapped.discard(name)
+                self._right.discard(name)
+
+
+def save_seconds(folder: Path, tries: int = 6) -> float | None:
+    """Fixed cost of a durable Save on the disk of this folder: the fastest of a few with one small blob. None if the disk refuses them."""
+    times = []
+    with suppress(OSError), TemporaryDirectory(dir=folder) as scratch:
+        store = CheckpointStore(scratch, "trial")
+        for label in range(tries):
+            record = Record("trial", "trial", label, 0.0, b"", b"", b"", (Blob(f"{label:064x}", 1),))
+            began = time.perf_counter()
+            store.write(record, False, lambda _: memoryview(b"0"))
+            times.append(time.perf_counter() - began)
+    return min(times, default=None)
+
+
+def _bytes_of(record: Record, blob: Blob, content: Callable[[str], memoryview | None]) -> memoryview:
+    bytes_ = content(blob.digest)
+    if bytes_ is None or len(bytes_) != blob.size:
+        have = "is not in memory" if bytes_ is None else f"has {len(bytes_)} B instead of {blob.size}"
+        raise WireError(f"blob {blob.digest[:12]} of {record.task}'s checkpoint {record.label} {have}", "missing_blob")
+    return bytes_

@@ -1,0 +1,52 @@
+"""The file of a model that stays on its node (`own_models.to: nodes`), for the live worker and the simulator."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from fog_agent.worker.frames import WorkerSetup
+from fog_common.errors import OpError
+from fog_common.program.durable import write_durably
+from fog_common.runtime.effects import Compute
+from fog_common.runtime.host import Host
+from fog_common.wire.messages import DesiredJob
+from fog_common.wire.own_models import owner_names
+from fog_learning.core.backend import Backend, OpResult
+from fog_learning.job.sections import JobFile
+from fog_learning.models.groups import job_of
+
+
+def write_model(setup: WorkerSetup, name: str, content: bytes) -> None:
+    """Write STATE_DIR/models/NAME.safetensors, which the agent never deletes. OSError if the disk is full.
+
+    FormatError if a model of an unknown format version has that name.
+    """
+    from fog_learning.serving.results.result_file import check_replaceable
+
+    folder = Path(setup.state_dir) / "models"
+    folder.mkdir(exist_ok=True)
+    check_replaceable(folder / f"{name}.safetensors")
+    write_durably(folder / f"{name}.safetensors", content)
+
+
+def keep(host: Host, job: JobFile, backend: Backend, desired: DesiredJob | None, compute: Compute, write: Callable[[str, bytes], None]) -> OpResult:
+    """The op KEEP. write: makes the file durable, under the name JOB, or JOB.slot-N for a further slot of the node. OpError, whatever went wrong."""
+    from fog_learning.core.model_card import job_card, own_file
+    from fog_learning.data.scaling import scale_of
+
+    try:
+        assert desired is not None
+        node, peer = host.me.node, host.table.peers[compute.task]
+        contents = {name: backend.encode(host.refs.value(compute.task, ref)) for name, ref in compute.refs.items()}
+        card = job_card(desired.job, job, None if backend.classes is None else backend.classes.outputs, desired.inputs)
+        if backend.examples is not None and backend.examples.moments is not None:
+            card = replace(card, scales={node: scale_of(backend.examples.moments)})
+        owner = owner_names({each.slot: node for each in host.table.peers.values() if each.node == node and each.slot >= 0})[peer.slot]
+        name = desired.job if owner == node else f"{desired.job}.{owner}"
+        write(name, own_file(card, node, job_of(job, peer.model or "").model, contents["own"], contents.get("shared")))
+    except Exception as error:
+        raise OpError(f"the node's personalised model cannot be stored: {error}") from error
+    return {}, {}

@@ -1,0 +1,1 @@
+"""Tensors to bytes and back (docs/reference/codecs.md). Read `coding.py` first."""

@@ -1,0 +1,145 @@
+"""The trained tensors of a model, as one vector, to bytes and back. docs/reference/codecs.md has the formats.
+
+The bytes begin with the codec's number and its parameter. Decoding gives the same bits on every machine; encoding need not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+import numpy as np
+from numpy.typing import DTypeLike
+
+from fog_common.errors import OpError, WireError
+from fog_common.wire.tensors import Buffer
+from fog_learning.compression.codecs import sparse
+from fog_learning.compression.codecs.fields import FieldReader, codable, halves, varint
+from fog_learning.compression.codecs.lowrank import read_lowrank, write_lowrank
+from fog_learning.compression.codecs.quantize import read_quantized, write_quantized
+from fog_learning.compression.codecs.tcs import read_tcs, write_tcs
+from fog_learning.core.arrays import Array
+from fog_learning.core.costs.codec_sizes import Shapes, kept, size_of
+from fog_learning.job.scheme import CodecName, Scheme
+
+NUMBERED: Final[tuple[CodecName, ...]] = ("none", "float16", "quantize", "topk", "ternary", "sign", "lowrank", "tcs", "union")
+"""A codec's place is its number on the wire; a new one goes to the end."""
+LOSSLESS: Final = ("none", "union")
+COUNTED: Final = ("topk", "ternary", "tcs")
+MOST_RANK: Final = 256
+
+
+def encode(values: Array, shapes: Shapes, scheme: Scheme, seed: int = 0, known: Array | None = None) -> bytes:
+    """values: 1-d floats, the tensors of `shapes` one after the other. Raises OpError if one is not finite or beyond 2**50.
+
+    seed: of stochastic rounding, of the signs of zeros and of lowrank's first factor; give each sender and round its own.
+    known: for tcs, a vector like `values` that the receiver has too, bit for bit, such as the last change of the global model.
+    """
+    if values.shape != (size_of(shapes),):
+        raise OpError(f"{values.shape} values cannot be encoded as tensors with {size_of(shapes)}")
+    if not codable(values):
+        raise OpError("training diverged: a value to send is not finite or beyond 1e15; lower train.lr")
+    if scheme.codec not in LOSSLESS:
+        values = values.astype(np.float32, copy=False)
+    parameter = values.itemsize if scheme.codec in LOSSLESS else _parameter(scheme, len(values))
+    return varint(NUMBERED.index(scheme.codec)) + varint(parameter) + _body(values, shapes, scheme, parameter, seed, known)
+
+
+def decode(
+    content: Buffer, shapes: Shapes, dtype: DTypeLike = np.float32, allowed: Collection[Scheme] | None = None, known: Array | None = None
+) -> Array:
+    """A new 1-d array of finite values, as many as `shapes` has. Raises WireError, also for a codec or parameter that is not `allowed` (None: any).
+
+    The sender decides no size: memory and time are bounded by `shapes`.
+    """
+    reader, size = FieldReader(content), size_of(shapes)
+    codec, parameter = _header(reader, size)
+    if allowed is not None:
+        scheme_of(content, shapes, allowed)
+    values = _values(reader, shapes, codec, parameter, known)
+    reader.end()
+    if values.itemsize > np.dtype(dtype).itemsize and np.abs(values).max(initial=0) > np.finfo(np.dtype(dtype)).max:
+        raise WireError(f"compressed values: a value is too large for {np.dtype(dtype)}")
+    return values.astype(dtype, copy=codec == "none")
+
+
+def scheme_of(content: Buffer, shapes: Shapes, allowed: Collection[Scheme]) -> Scheme:
+    """The first of `allowed` that the content's header fits; WireError if none does. The header does not tell how values were rounded."""
+    size = size_of(shapes)
+    codec, parameter = _header(FieldReader(content), size)
+    for scheme in allowed:
+        if scheme.codec == codec and (codec in LOSSLESS or _parameter(scheme, size) == parameter):
+            return scheme
+    raise WireError(
+        f"compressed values: {codec} with the parameter {parameter} was received, but the job allows "
+        f"{', '.join(sorted(map(str, allowed))) or 'nothing'}"
+    )
+
+
+def _parameter(scheme: Scheme, size: int) -> int:
+    return kept(scheme.amount, size) if scheme.codec in COUNTED else int(scheme.amount)
+
+
+def _header(reader: FieldReader, size: int) -> tuple[CodecName, int]:
+    codec = NUMBERED[reader.varint("the codec's number", len(NUMBERED) - 1)]
+    parameter = reader.varint("the codec's parameter", max(size, MOST_RANK))
+    valid: dict[str, Collection[int]] = {
+        "quantize": (1, 2, 4, 8),
+        "lowrank": range(1, MOST_RANK + 1),
+        **dict.fromkeys(LOSSLESS, (2, 4, 8)),
+        **dict.fromkeys(COUNTED, range(min(1, size), size + 1)),
+    }
+    if parameter not in valid.get(codec, (0,)):
+        raise WireError(f"compressed values: {codec} does not take the parameter {parameter}")
+    return codec, parameter
+
+
+def _body(values: Array, shapes: Shapes, scheme: Scheme, parameter: int, seed: int, known: Array | None) -> bytes:
+    match scheme.codec:
+        case "none":
+            return values.astype(f"<f{parameter}", copy=False).tobytes()
+        case "float16":
+            return halves(values)
+        case "quantize":
+            return write_quantized(values, shapes, parameter, np.random.default_rng(seed) if scheme.stochastic else None)
+        case "topk":
+            return sparse.write_topk(values, parameter)
+        case "ternary":
+            return sparse.write_ternary(values, parameter)
+        case "sign":
+            return _signs(values, np.random.default_rng(seed))
+        case "lowrank":
+            return write_lowrank(values, shapes, parameter, np.random.default_rng(seed))
+        case "tcs":
+            return write_tcs(values, parameter, known)
+        case "union":
+            return sparse.write_union(values)
+
+
+def _signs(values: Array, random: np.random.Generator) -> bytes:
+    """A zero gets a random sign, or every sender would vote to move an unused weight the same way."""
+    coins = np.unpackbits(np.frombuffer(random.bytes(len(values) // 8 + 1), np.uint8), count=len(values)).view(np.bool_)
+    return sparse.write_signs((values < 0) | (values == 0) & coins, float(np.abs(values).sum(dtype=np.float64)) / max(1, len(values)))
+
+
+def _values(reader: FieldReader, shapes: Shapes, codec: CodecName, parameter: int, known: Array | None) -> Array:
+    size = size_of(shapes)
+    match codec:
+        case "none":
+            return reader.floats(f"<f{parameter}", size)
+        case "float16":
+            return reader.halves(size)
+        case "quantize":
+            return read_quantized(reader, shapes, parameter)
+        case "topk":
+            return sparse.read_topk(reader, size, parameter)
+        case "ternary":
+            return sparse.read_ternary(reader, size, parameter)
+        case "sign":
+            return sparse.read_signs(reader, size)
+        case "lowrank":
+            return read_lowrank(reader, shapes, parameter)
+        case "tcs":
+            return read_tcs(reader, size, parameter, known)
+        case "union":
+            return sparse.read_union(reader, size, parameter)

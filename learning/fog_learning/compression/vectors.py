@@ -1,0 +1,79 @@
+"""A model's trained tensors as one vector, and a coded vector as a value that travels.
+
+Tensors that no optimiser changes (running statistics, counters, frozen parameters) are not coded: those that have changed travel whole
+beside the code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+import numpy as np
+from blake3 import blake3
+
+from fog_common.errors import OpError, WireError
+from fog_learning.compression.codecs import coding
+from fog_learning.core.arrays import CODE, Array, Arrays
+from fog_learning.job.scheme import Scheme
+from fog_learning.strategies.validation import require_fit
+
+
+class VectorForm:
+    """Where the trained tensors of models like `like` lie in their vector: in the order of their names."""
+
+    def __init__(self, like: Mapping[str, Array], untrained: Collection[str]) -> None:
+        self.like = like
+        self.names = sorted(name for name, tensor in like.items() if name not in untrained and tensor.dtype.kind == "f")
+        self.buffers = sorted(like.keys() - set(self.names))
+        self.shapes = [like[name].shape for name in self.names]
+        self.dtype = np.result_type(np.float32, *(like[name].dtype for name in self.names))
+
+    def vector(self, model: Mapping[str, Array]) -> Array:
+        """A new 1-d array."""
+        return np.concatenate([np.empty(0, self.dtype), *(model[name].reshape(-1) for name in self.names)], dtype=self.dtype)
+
+    def model(self, vector: Array, buffers: Mapping[str, Array]) -> Arrays:
+        """Tensors that lie in the vector, with these buffers; the buffers that are missing are those of `like`."""
+        tensors, at = {}, 0
+        for name in self.names:
+            own = self.like[name]
+            tensors[name] = vector[at : at + own.size].reshape(own.shape).astype(own.dtype, copy=False)
+            at += own.size
+        return Arrays({name: tensors[name] if name in tensors else buffers.get(name, own) for name, own in self.like.items()}, frozen=True)
+
+    def pack(self, vector: Array, scheme: Scheme, seed: int = 0, known: Array | None = None, model: Mapping[str, Array] | None = None) -> Arrays:
+        """The coded value, with the buffers in which `model` differs from `like`. OpError if the vector is not finite."""
+        code = np.frombuffer(coding.encode(vector, self.shapes, scheme, seed, known), np.uint8)
+        changed = {name: model[name] for name in self.buffers if has_changed(model[name], self.like[name])} if model else {}
+        return Arrays({**changed, CODE: code}, frozen=True)
+
+    def unpack(self, coded: Mapping[str, Array], allowed: Collection[Scheme] | None = None, known: Array | None = None) -> tuple[Array, Arrays]:
+        """(vector, buffers) of a value from another node. OpError unless it fits the model, is finite and has an `allowed` scheme."""
+        code, buffers = coded.get(CODE), Arrays({name: tensor for name, tensor in coded.items() if name != CODE})
+        if code is None or code.dtype != np.uint8 or code.ndim != 1:
+            raise OpError("it is not compressed, as the job's section `compression` requires")
+        if strange := sorted(buffers.keys() - set(self.buffers)):
+            raise OpError(f"{strange[0][:80]!r} is not a buffer of the model")
+        try:
+            vector = coding.decode(code.data, self.shapes, self.dtype, allowed, known)
+        except WireError as error:
+            raise OpError(str(error)) from None
+        require_fit(buffers, Arrays({name: self.like[name] for name in buffers}))
+        return vector, buffers
+
+
+def has_changed(tensor: Array, before: Array) -> bool:
+    """Whether an untrained tensor differs by more than the rounding of training and averaging (the grid of `ops.average`, and float64's own)."""
+    if tensor.tobytes() == before.tobytes():
+        return False
+    return tensor.dtype.kind != "f" or not np.allclose(tensor, before, rtol=2.0**-45, atol=2.0**-31, equal_nan=True)
+
+
+def digest_of(*values: Mapping[str, Array] | None) -> int:
+    """48 bits of the hash of names and values, so that the number fits into a float; never 0."""
+    hashed = blake3()
+    for value in values:
+        for name, tensor in sorted((value or {}).items()):
+            hashed.update(name.encode())
+            hashed.update(np.ascontiguousarray(tensor).reshape(-1).view(np.uint8).data)
+    return int.from_bytes(hashed.digest(6)) or 1

@@ -1,0 +1,1 @@
+"""What a job costs by formula: FLOPs, bytes and memory, for placement and status. Read `demands.py` first."""

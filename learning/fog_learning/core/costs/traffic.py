@@ -1,0 +1,48 @@
+"""Bytes that a method sends, by formula, shown beside the measured bytes. Each method has its own formulas (methods/NAME/traffic.py).
+
+Only payload of tensors counts, without headers and repairs.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from fog_learning.core.costs.cut_codecs import ROUNDED_BYTES, SCALE_BYTES, CutCodec, coded_row_bytes
+
+
+class Traffic(Struct, frozen=True):
+    """Bytes of one step, or their mean if steps differ. cast: published once for any number of nodes."""
+
+    up: float
+    down: float
+    cast: float
+
+    @property
+    def total(self) -> float:
+        return self.up + self.down + self.cast
+
+
+def row_bytes(values: int, wire: CutCodec, value_bytes: int) -> float:
+    """Bytes on the wire of one row of `values` values, with its scales. value_bytes: of the job's dtype."""
+    if wire == "float32" or not values:
+        return values * value_bytes
+    return values * ROUNDED_BYTES[wire] + SCALE_BYTES if isinstance(wire, str) else coded_row_bytes(wire.scheme, values)
+
+
+def target_bytes(outputs: int, number_bytes: int = 0) -> int:
+    """Bytes on the wire of one row's target: a class, or with `number_bytes` as many numbers of that size as the model has outputs."""
+    return number_bytes * outputs or (1 if outputs <= 256 else 4)
+
+
+class Count(Struct, frozen=True):
+    """Bytes of all closed rounds of a job."""
+
+    steps: int
+    formula: float
+    """Bytes of this implementation."""
+    paper: float | None
+    """Bytes by the paper's formula: its number of values, each as wide as the job's dtype. None: it has no formula."""
+    step: str = "step"
+    """The method's word for a step."""
+    compared: dict[str, float] = {}
+    """Title -> bytes of a part of `formula`, or of another way to learn. A job with these shows them in each summary."""

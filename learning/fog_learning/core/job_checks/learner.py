@@ -1,0 +1,64 @@
+"""What must hold for a job with the section `learner`, and where its code is."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from msgspec import UNSET, Struct
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError
+from fog_learning.core.registry import METHODS, plan_of
+from fog_learning.job.checks import refuse_idle
+from fog_learning.job.sections import JobFile, Train
+
+_LOOP: Final = "belongs to the built-in training loop, and this job's Learner has its own"
+_SECTIONS: Final = {
+    "model": "the Learner builds its own model",
+    "models": "the Learner builds its own model",
+    "loss": "the Learner computes its own loss",
+    "data": "the Learner reads its own data, which context.data(NAME) finds on each node",
+    "privacy": "no rows leave the nodes of a job with a Learner",
+    "adaptation": f"it {_LOOP}",
+    "own_models": "the nodes of a job with a Learner share one model",
+}
+_METHOD_KEYS: Final = ("local_steps", "prox_mu", "layers", "deep", "deep_every", "tracking", "movement")
+
+
+def check_learner(job: JobFile) -> None:
+    """ConfigError for a key that a job with a Learner cannot honour."""
+    assert job.learner is not UNSET
+    if bool(job.learner.factory) == bool(job.learner.flower):
+        raise ConfigError('learner: give exactly one of `import: "module:Learner"` and `flower: "module:app"`')
+    method, plan = plan_of(job)
+    if not method.learners:
+        able = ", ".join(name for name in METHODS if METHODS[name].learners)
+        raise ConfigError(f"method.name: {method.name} depends on the built-in training loop, so it cannot run a Learner; choose one of {able}")
+    plain = JobFile(job.name, job.method)
+    for section, why in _SECTIONS.items():
+        if getattr(job, section) != getattr(plain, section):
+            raise ConfigError(f"{section}: {why}; remove it")
+    why = f"this key {_LOOP}, to which learner.arguments passes settings"
+    refuse_idle(job.train, "train", tuple(key for key in Train.__struct_fields__ if key != "rounds"), why)
+    refuse_idle(plan, "method", _keys(plan, _METHOD_KEYS), why)
+    refuse_idle(job.evaluation, "evaluation", _keys(job.evaluation, ("holdout", "batch_size")), "the Learner evaluates on its own held-out examples")
+
+
+def _keys(section: Struct, keys: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(key for key in keys if key in section.__struct_fields__)
+
+
+def with_project(job: JobFile, folder: Path) -> JobFile:
+    """The job whose `learner.project` is an absolute path, or '' if the Learner is installed. folder: where the job file is."""
+    if job.learner is UNSET or not isinstance(job.learner.project, str):
+        return job
+    project = (folder / Path(job.learner.project).expanduser()).resolve()
+    module = job.learner.reference.partition(":")[0].partition(".")[0]
+    if job.learner.project and not project.is_dir():
+        raise ConfigError(f"learner.project: {project} is not a folder")
+    if (written := job.learner.reference.partition(":")[0]).endswith(".py") and (project / written).is_file():
+        raise ConfigError(f"learner: name the module without .py, as in {job.learner.reference.replace('.py:', ':')!r}")
+    if not (job.learner.project or (project / f"{module}.py").is_file() or any((project / module).glob("*.py"))):
+        return job
+    return replace(job, learner=replace(job.learner, project=str(project)))

@@ -1,0 +1,131 @@
+"""What keeps a checked job from starting on any fleet, as far as its file tells. Works on shapes alone, and builds no model. Pure.
+
+These checks are for a job that is about to be submitted. A job that is stored already must stay readable, so `job_from` makes none of them.
+"""
+
+from __future__ import annotations
+
+from math import prod
+from typing import Final
+
+from msgspec import UNSET, Struct
+
+from fog_common.config import suggest
+from fog_common.errors import ConfigError
+from fog_common.wire.tensors import TensorLimits
+from fog_learning.core.costs.demands import value_bytes
+from fog_learning.core.method import Method, ModelFacts
+from fog_learning.core.registry import plan_of
+from fog_learning.data.known import DATASETS, known_shape
+from fog_learning.job.blocks import shared_blocks
+from fog_learning.job.objectives import DEFAULT_OBJECTIVE
+from fog_learning.job.sections import GivenScale, JobFile
+from fog_learning.models import ModelSpec, is_own, model_name, nominal_spec, resolve_model
+from fog_learning.models.groups import job_of
+
+MOST_MODEL_BYTES: Final = TensorLimits().max_bytes
+
+
+def check_startable(job: JobFile) -> None:
+    """ConfigError, which begins with the key at fault, for a job that the coordinator or the nodes would refuse."""
+    method, plan = plan_of(job)
+    check_placement(job, method)
+    if job.topology.layers and _slots(job) == 1:
+        raise ConfigError("topology.layers: a cluster needs 2 members, and the job has 1 node; use more nodes, or remove the key")
+    if job.learner is not UNSET or "registry" in job.model:
+        return
+    if method.reads_data:
+        _check_data(job)
+    spec = _spec(job, method)
+    if method.branches:
+        _check_sources(job, method)
+    if is_own(job.model):
+        return
+    if spec is None and method.segments is not None and method.segments.is_open(job):
+        raise ConfigError(f"method.{method.segments.key}: auto needs the shape of {job.data.name}; set model.input_shape and model.classes")
+    named = spec or nominal_spec(job.model)
+    weighted = tuple(dict.fromkeys(name.partition(".")[0] for name in named.parameter_shapes()))
+    if method.segments is None and (problems := method.preflight(ModelFacts(named.name, weighted), plan)):
+        raise ConfigError(problems[0])
+    if spec is not None and method.gives_model:
+        _check_size(job, method, plan, spec)
+
+
+def check_placement(job: JobFile, method: Method) -> None:
+    """ConfigError if the section `placement` asks for a choice that cannot be made."""
+    if job.placement is None:
+        return
+    movable = [role.name for role in method.roles if role.bound != "slot"]
+    if unknown := sorted(set(job.placement.roles) - set(movable)):
+        raise ConfigError(f"placement.roles.{unknown[0]}: {suggest(unknown[0], movable, 'role')}")
+    if job.placement.objective != DEFAULT_OBJECTIVE and method.demands is None and not method.serves:
+        raise ConfigError(f"placement.objective: the costs of method {method.name} are not known; only tier, site, names and labels choose its nodes")
+
+
+def _slots(job: JobFile) -> int:
+    """0 if the job does not say."""
+    return job.nodes.count or len(job.nodes.select.names)
+
+
+def _check_sources(job: JobFile, method: Method) -> None:
+    if is_own(job.model):
+        raise ConfigError(
+            f"model: {model_name(job.model)} is a custom module, which method {method.name} cannot train over several sources; "
+            "choose a built-in model (`fogctl models`)"
+        )
+    if not (job.data.views or job.data.local) and _slots(job) > 1:
+        raise ConfigError(f"data: the sources of method {method.name} need the same examples, and a partition gives each others; set data.views")
+
+
+def _check_data(job: JobFile) -> None:
+    data, how = job.data, job.data.partition
+    rows = 0 if data.local or data.name not in DATASETS else DATASETS[data.name].train_examples
+    if data.public is not UNSET and data.public.name is None and 0 < rows <= data.public.rows:
+        raise ConfigError(f"data.public.rows: {data.name} has {rows} training examples, so {data.public.rows} leave none for the nodes; lower it")
+    most = min(filter(None, (rows, data.train_limit)), default=0)
+    if how.kind == "shards" and 0 < most < (shards := _slots(job) * how.shards_per_node):
+        raise ConfigError(f"data.partition.shards_per_node: {most} training examples cannot be cut into {shards} shards; lower it")
+    if job.regression and how.kind in ("dirichlet", "labels"):
+        raise ConfigError(f"data.partition.kind: {how.kind} needs classes, but this job is a regression; use iid or shards")
+    if (known := known_shape(data.name, job.regression, data.view(data.plain))) is None:
+        return
+    shape, classes = known
+    if not (classes or job.finds_anomalies):
+        raise ConfigError(f"loss: {data.name} has numeric targets, not classes; set `loss: mse`")
+    said, wanted = job.model.get("input_shape"), job.model.get("classes")
+    if said is not None and tuple(said) != shape:
+        raise ConfigError(f"model.input_shape: {list(said)}, but examples of {data.name} have shape {list(shape)}; remove the key")
+    if wanted is not None and wanted < classes:
+        raise ConfigError(f"model.classes: {wanted} outputs, but {data.name} has {classes} classes; set it to {classes} or more, or remove the key")
+    if how.labels_per_node is not UNSET and how.labels_per_node > classes:
+        raise ConfigError(f"data.partition.labels_per_node: {how.labels_per_node}, but {data.name} has {classes} classes; lower it")
+    if how.labels_per_node is not UNSET and rows and data.train_limit is None and 0 < _slots(job) * how.labels_per_node < classes:
+        raise ConfigError(f"data.partition.labels_per_node: {_slots(job)} nodes would not have all {classes} classes of {data.name}; raise it")
+    if isinstance(data.scale, GivenScale) and not data.views and {len(data.scale.shift), len(data.scale.divide)} - {1, shape[0]}:
+        raise ConfigError(f"data.scale: shift and divide need one number, or one for each of the {shape[0]} channels or columns of {data.name}")
+
+
+def _spec(job: JobFile, method: Method) -> ModelSpec | None:
+    """The job's model; None if only the nodes know the shape of its data. ConfigError if it, or that of a group, does not fit that shape."""
+    known = known_shape(job.data.name, job.regression, job.data.view(job.data.plain)) if method.reads_data else None
+    if known is None and not job.shape_said:
+        return None
+    specs = []
+    for group in ("", *(job.models or ())):
+        try:
+            specs.append(resolve_model(job_of(job, group).model, *(known or (None, 1))))
+        except ConfigError as error:
+            raise ConfigError(f"{group and f'models.{group}.'}model: {error}") from None
+    return specs[0]
+
+
+def _check_size(job: JobFile, method: Method, plan: Struct, spec: ModelSpec) -> None:
+    """The job's result travels as one blob, however its updates are compressed or its model is cut."""
+    shapes = spec.parameter_shapes() if method.segments is None else method.segments.shapes(job, plan, spec)
+    shared = shared_blocks(method.shared(plan), shapes)
+    values = sum(prod(shape) for name, shape in shapes.items() if name.partition(".")[0] in shared)
+    if (size := values * value_bytes(job)) > MOST_MODEL_BYTES:
+        raise ConfigError(
+            f"model: its {values} parameters take {size / 2**30:.2f} GiB in {job.train.dtype}, "
+            f"but nodes can send a model of at most {MOST_MODEL_BYTES >> 30} GiB; choose a smaller one"
+        )

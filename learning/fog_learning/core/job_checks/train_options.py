@@ -1,0 +1,103 @@
+"""Which training ops support which optional keys of `train`. A job with a key that one of its ops would ignore is refused."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec import UNSET
+
+from fog_common.errors import ConfigError
+from fog_learning.core.op import Op, no_step
+from fog_learning.data.known import known_shape
+from fog_learning.job.checks import refuse_idle
+from fog_learning.job.idle import Idle
+from fog_learning.job.sections import JobFile
+
+OPTIONS: Final = ("schedule", "local_epochs", "clip_norm", "class_weights", "label_smoothing", "precision")
+MOVING: Final = "ops.moving"
+"""Its op trains in place of all others if rows arrive during the job."""
+LIMITS: Final[dict[str, tuple[tuple[str, ...], str]]] = {
+    "ops.train": ((), ""),
+    "ops.meta": ((), ""),
+    "ops.pulled": (("local_epochs",), "counts the steps of its two models by method.local_steps and method.own_steps"),
+    "ops.union": (("local_epochs",), "takes a batch of every node in each of its method.round_steps"),
+    MOVING: (("schedule", "local_epochs", "class_weights"), "trains once on the rows of each interval, whose number and classes vary (data.arrive)"),
+    "ops.students": (
+        ("schedule", "local_epochs", "class_weights", "label_smoothing"),
+        "also learns from the outputs of other nodes, in separate steps",
+    ),
+    "ops.split": (OPTIONS, "cuts the model, so that no node has the whole training step"),
+    "ops.joint": (OPTIONS, "cuts the model, so that no node has the whole training step"),
+}
+"""Module of a training op, in this package -> (the options that it does not support, the reason after "method NAME")."""
+OTHERWISE: Final = (OPTIONS, "has its own training step")
+
+
+def check_train_options(job: JobFile, ops: tuple[Op, ...]) -> None:
+    """Check the optional keys of `train` against each other, and against the ops of the job's method.
+
+    Raises:
+        ConfigError: A key would have no effect, or contradicts another. The text begins with that key.
+    """
+    for key in OPTIONS:
+        if getattr(job.train, key) is not UNSET and (reason := _unsupported(job, ops, key)):
+            raise ConfigError(f"train.{key}: method {job.method['name']} {reason}; remove the key")
+    train = job.train
+    if train.optimizer == "adamw":
+        refuse_idle(train, "train", ("momentum",), "adamw has built-in momentum; only optimizer: sgd reads it")
+    if train.local_epochs is not UNSET and "local_steps" in job.method:
+        raise ConfigError("train.local_epochs: method.local_steps also sets the length of a round; remove one of the two")
+    if train.dtype == "float64":
+        refuse_idle(train, "train", ("precision",), "a model in float64 (train.dtype) computes in float64")
+    if job.regression:
+        refuse_idle(train, "train", ("class_weights", "label_smoothing"), "`loss: mse` is for regression, which has no classes")
+    if job.evaluation.where == "none":
+        refuse_idle(job.evaluation, "evaluation", ("batch_size",), "nothing is evaluated with where: none")
+    if isinstance(train.class_weights, tuple):
+        known = known_shape(job.data.name)
+        if isinstance(classes := job.model.get("classes") or (known and known[1]), int) and classes:
+            check_class_weights(train.class_weights, classes)
+    _check_schedule(job)
+
+
+def idle_in_one_step(job: JobFile, local_steps: int) -> Iterator[Idle]:
+    """Keys without effect if each round is a single step from the round's weights, with a fresh optimiser, as the op `train` takes it."""
+    if local_steps == 1 and job.data.arrive is None and job.learner is UNSET:
+        yield Idle("method", ("prox_mu",), "the proximal term is 0 in the first step of a round", "raise method.local_steps")
+        yield Idle("train", ("momentum",), "a node begins each round with a fresh optimiser, and takes one step", "raise method.local_steps")
+
+
+def check_class_weights(weights: tuple[float, ...], classes: int) -> None:
+    """Raise ConfigError unless there is one weight for each class."""
+    if len(weights) != classes:
+        raise ConfigError(f"train.class_weights: {len(weights)} weights for {classes} classes; give one for each class, or use balanced")
+
+
+def _unsupported(job: JobFile, ops: tuple[Op, ...], key: str) -> str:
+    """The reason why the job's training ops do not support the key; '' if they do."""
+    modules = {row.function.partition(":")[0].removeprefix("fog_learning.") for row in ops if row.steps is not no_step}
+    modules = {MOVING} if job.data.arrive is not None and MOVING in modules else modules - {MOVING}
+    limits = [LIMITS.get(module, OTHERWISE) for module in sorted(modules)] or [OTHERWISE]
+    return next((reason for keys, reason in limits if key in keys), "")
+
+
+def _check_schedule(job: JobFile) -> None:
+    schedule, train = job.train.lr_schedule, job.train
+    if schedule is None:
+        return
+    if job.rounds is not None:
+        raise ConfigError("train.schedule: in asynchronous rounds a node counts how often it has trained, not the rounds of the job; remove the key")
+    if schedule.kind != "cosine":
+        refuse_idle(schedule, "train.schedule", ("min_lr",), f"only kind: cosine reads it, this is {schedule.kind}")
+    if schedule.kind != "step":
+        refuse_idle(schedule, "train.schedule", ("every", "factor"), f"only kind: step reads it, this is {schedule.kind}")
+    elif schedule.every >= train.rounds:
+        raise ConfigError(
+            f"train.schedule: the learning rate would first fall after {schedule.every} rounds, and the job has {train.rounds}; set `schedule: "
+            "{kind: step, every: N}` with a smaller N"
+        )
+    if schedule.warmup_rounds >= train.rounds:
+        raise ConfigError(f"train.schedule.warmup_rounds: expected less than train.rounds ({train.rounds}), got {schedule.warmup_rounds:g}")
+    if schedule.min_lr >= train.lr:
+        raise ConfigError(f"train.schedule.min_lr: expected less than train.lr ({train.lr:g}), got {schedule.min_lr:g}")

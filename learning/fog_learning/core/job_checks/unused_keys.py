@@ -1,0 +1,85 @@
+"""Which keys of a checked job have no effect: those that its method names, and those of the sections that all methods share. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from fog_common.config import Document
+from fog_learning.core.method import Method
+from fog_learning.core.registry import method_of, plan_of
+from fog_learning.job.checks import unread_keys
+from fog_learning.job.idle import Idle, idle_warnings
+from fog_learning.job.sections import JobFile, Topology, Where, job_spec
+
+
+def warnings_in(document: Document, job: JobFile, flat: bool = False) -> list[str]:
+    """A line with file, line and key for each key of the document that has no effect, in the file's order.
+
+    job: as read from the document. flat: it is known to run on nodes of one tier and one site.
+    """
+    written = document.root
+    if written.keys() >= job_spec(job).keys():  # a stored job has all defaults, which nobody has asked for
+        written = {"method": job.method, "model": job.model}
+    found = [(tuple(key.split(".")), text) for key, text in idle_warnings(_idle_keys(_as_star(job) if flat else job), written).items()]
+    return [str(document.error(path, text)) for path, text in sorted(found, key=lambda each: document.line(each[0]) or 0)]
+
+
+def warnings_of_tasks(job: JobFile, roles: Collection[str]) -> list[str]:
+    """A line for each key of `method` that has no effect because the fleet has given the job's tree no inner node. roles: of its tasks."""
+    inner = {role.name for role in method_of(job).roles if role.bound == "tree"}
+    if not (inner and roles) or inner & set(roles):
+        return []
+    (method, plan), written = plan_of(job), {"method": job.method}
+    anyway = idle_warnings(method.idle(job, plan), written)
+    return [f"{key}: {text}" for key, text in idle_warnings(method.idle(_as_star(job), plan), written).items() if key not in anyway]
+
+
+def has_keys_for_heads(job: JobFile) -> bool:
+    """Whether the fleet decides if some keys have an effect, so that `warnings_of_tasks` may name them."""
+    return bool(warnings_of_tasks(job, {method_of(job).root}))
+
+
+def _as_star(job: JobFile) -> JobFile:
+    """The job without inner nodes, unless it names some."""
+    return replace(job, topology=Topology(layers=[])) if job.topology == Topology() else job
+
+
+def _idle_keys(job: JobFile) -> Iterator[Idle]:
+    method, plan = plan_of(job)
+    yield from method.idle(job, plan)
+    yield from unread_keys(job)
+    yield from _of_placement(job, method, plan)
+    if job.nodes.select.names:
+        yield Idle("nodes.select", ("tier",), "nodes.select.names chooses the nodes, whatever their tier")
+    viewed = job.evaluation.where == "federated" and job.data.views and not job.data.local  # each node evaluates on its view of the test part
+    if job.evaluation.where != "central" and not viewed:
+        yield Idle("data", ("test_limit",), f"only evaluation.where: central reads the test part, this is {job.evaluation.where}")
+    if not method.learners:
+        yield Idle("model", ("send_frozen",), f"method {method.name} always sends frozen parameters")
+    if (part := job.participation) is not None and part.fraction == 1.0 and not part.rule.weighs and not part.grants:
+        yield Idle("participation", ("by",), "with fraction: 1 every node trains in every round", "lower the fraction")
+    if job.compression is not None and job.compression.up == "sign":
+        yield Idle("compression", ("feedback",), "up: sign has no error feedback")
+    elif job.compression is not None:
+        yield Idle("compression", ("step",), "only up: sign reads it")
+    if job.own_models is not None and (to := job.own_models.to or method.own_to) != "result":
+        keys = ("most_mb", "wait_s") if to == "nowhere" else ("most_mb",)
+        yield Idle("own_models", keys, f"with to: {to} the models are not collected", "set to: result")
+    if (schedule := job.train.lr_schedule) is not None and schedule.kind != "step":
+        yield Idle("train.schedule", ("every", "factor"), f"only kind: step reads it, this is {schedule.kind}")
+
+
+def _of_placement(job: JobFile, method: Method, plan: Struct) -> Iterator[Idle]:
+    if job.placement is None or method.serves:
+        return
+    movable = [role for role in method.roles if role.bound != "slot"]
+    absent = tuple(role.name for role in movable if role.bound == "free" and not (role.count(job, plan) if callable(role.count) else role.count))
+    yield Idle("placement.roles", absent, "this job has no task of that role")
+    if all(role.rates or role.name in absent or role.name in job.placement.roles for role in movable):
+        why = "placement.roles replaces it for every role of this job" if movable else f"method {method.name} has no task without data"
+        yield Idle("placement", Where.__struct_fields__, why)
+    if method.demands is None:
+        yield Idle("placement", ("margin", "hold_s"), f"the costs of method {method.name} are not known, so no task moves to a cheaper node")

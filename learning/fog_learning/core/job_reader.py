@@ -1,0 +1,185 @@
+"""Reading of a job file into a JobFile whose method and model exist and fit each other. Torch-free.
+
+    load_job("examples/digits.yaml")            # ConfigError: file, line, key, found value, allowed values
+    job_from(request.spec, "job digits-7")      # the same for a job from a message
+
+Facts that only a node knows (its data, its free memory) are checked by the job's preflight, before the first training step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from msgspec import UNSET, Struct
+from msgspec.structs import replace
+
+from fog_common import config
+from fog_common.errors import ConfigError
+from fog_learning.core.job_checks.learner import check_learner, with_project
+from fog_learning.core.job_checks.metrics import check_metrics
+from fog_learning.core.job_checks.startable import check_startable
+from fog_learning.core.method import Method
+from fog_learning.core.registry import resolve_method
+from fog_learning.data.known import known_shape
+from fog_learning.job.checks import check, refuse_idle
+from fog_learning.job.registered import registered_model
+from fog_learning.job.sections import GivenScale, JobFile, Nodes, Partition, Select
+from fog_learning.job.views import unequal
+from fog_learning.job.window_checks import with_windows
+from fog_learning.models import check_model, resolve_model
+from fog_learning.models.groups import check_groups, check_section
+
+
+def load_job(path: str | Path, fit: bool = False) -> JobFile:
+    """The checked job in a file. fit: also refuse one that could never start, by the known facts of its data set and the limits of a fleet."""
+    return job_in(config.read(path), fit)
+
+
+def job_in(document: config.Document, fit: bool = False) -> JobFile:
+    """As load_job, of a file that is read already."""
+    job = _checked(document)
+    try:
+        if job.learner is not UNSET:
+            job = with_project(job, Path(document.source).parent if Path(document.source).is_file() else Path())
+        elif lack := shape_unsaid(job):
+            raise ConfigError(f"model: {lack}")
+        if fit:
+            check_startable(job)
+    except ConfigError as error:
+        raise document.located(error) from None
+    return job
+
+
+def shape_unsaid(job: JobFile) -> str:
+    """Lack of a model shape, for a person; '' unless each node has files of its own and neither their name nor the job gives the shape."""
+    if job.data.local and known_shape(job.data.name) is None and not job.shape_said and "registry" not in job.model:
+        keys = "model.input_shape" if job.regression or job.finds_anomalies else "model.input_shape and model.classes"
+        return f"each node has its own {job.data.name}, so the model's shape cannot be read from the data; set {keys}"
+    return ""
+
+
+def job_from(spec: Mapping[str, Any], source: str = "") -> JobFile:
+    """The job in builtins (a message, a stored job), checked like a file; a ConfigError names source and key."""
+    return _checked(config.Document(dict(spec), source))
+
+
+def _checked(document: config.Document) -> JobFile:
+    try:
+        job = with_windows(_with_slots(document.to(JobFile)))
+        if job.learner is not UNSET:
+            check_learner(job)
+        check(job)
+        if job.learner is UNSET and registered_model(job) is None:
+            check_model(job.model)
+        method, plan = resolve_method(job)
+        check_metrics(job, method)
+        job = _with_count(_with_shape(job, method, plan), method, plan)
+        check_groups(job)
+        _check_views(job, method)
+    except ConfigError as error:
+        raise document.located(error) from None
+    return job
+
+
+def _with_slots(job: JobFile) -> JobFile:
+    """The job with a slot for each of its views, on the node that the view names, unless it says another number."""
+    nodes, views, named = job.nodes, len(job.data.views), [view.node for view in job.data.seen.values() if view.node]
+    if named and job.data.local:
+        if len(set(named)) < views:
+            raise ConfigError("data.views: name a different node for each source, or no nodes at all")
+        if nodes.count is not None or nodes.select not in (Nodes().select, Select(names=named)):
+            raise ConfigError("nodes: data.views names the nodes of the sources; remove the section")
+        return replace(job, nodes=replace(nodes, select=Select(names=named)))
+    if nodes.count is not None or views in (0, len(nodes.select.names)):
+        return job
+    return replace(job, nodes=replace(nodes, count=views))
+
+
+def _with_shape(job: JobFile, method: Method, plan: Struct) -> JobFile:
+    """The job whose model says its input shape and outputs, if no data set does."""
+    if method.reads_data or "registry" in job.model:
+        return job
+    shape = method.shape(job, plan)
+    if shape is None and not {"input_shape", "classes"} <= set(job.model):
+        raise ConfigError(f"model: method {method.name} cannot work out the sizes of this job's model; set model.input_shape and model.classes")
+    sizes = {} if shape is None else {"input_shape": list(shape[0]), "classes": shape[1]}
+    for key, needed in sizes.items():
+        said = job.model.get(key, needed)
+        if (said := list(said) if isinstance(said, tuple) else said) != needed:
+            raise ConfigError(f"model.{key}: {said}, but the section `method` needs {needed}; remove the key")
+    model = job.model | sizes
+    try:
+        resolve_model(model, None, None)
+    except ConfigError as error:
+        raise ConfigError(f"model: {error}") from None
+    return replace(job, model=model)
+
+
+def _with_count(job: JobFile, method: Method, plan: Struct) -> JobFile:
+    """The job with as many slots as its method needs."""
+    slots, nodes = method.slots(job, plan), job.nodes
+    if slots is None or (nodes.count or len(nodes.select.names)) == slots:
+        return job
+    if nodes.count is not None:
+        raise ConfigError(f"nodes.count: {nodes.count} nodes wanted, but the section `method` needs {slots}; remove the key")
+    if 0 < len(nodes.select.names) < slots:
+        raise ConfigError(f"nodes.select.names: {len(nodes.select.names)} nodes are listed, but the section `method` needs {slots}; name more")
+    return replace(job, nodes=replace(nodes, count=slots))
+
+
+def _check_views(job: JobFile, method: Method) -> None:
+    data, slots = job.data, job.nodes.count or len(job.nodes.select.names)
+    if not data.views:
+        return
+    _check_sources(job, method)
+    if data.partition != Partition():
+        raise ConfigError("data.partition: with data.views every node has all examples; remove the section")
+    if slots != len(data.views):
+        raise ConfigError(f"nodes.count: {slots} nodes wanted, but data.views has {len(data.views)} views, one for each; remove the key")
+    if not data.local:
+        refuse_idle(job.evaluation, "evaluation", ("holdout",), "with data.views the nodes evaluate the model on the data set's test part")
+    known = known_shape(data.name)
+    for slot, (name, view) in enumerate(data.seen.items()):
+        if len(set(view.channels)) < len(view.channels):
+            raise ConfigError(f"data.views.{name}.channels: one is listed twice")
+        own = data.of(slot).name
+        if (shape := known_shape(own)) is not None and (lack := view.misfit(shape[0])):
+            raise ConfigError(f"data.views.{name}: {own} has no view with {lack}")
+    if not method.branches and (shapes := unequal(data.seen, known and known[0])):
+        raise ConfigError(f"data.views: method {method.name} trains one model for all nodes, so their examples need one shape ({shapes})")
+
+
+def _check_sources(job: JobFile, method: Method) -> None:
+    """Keys of views that are of use only to sources with data or a model of their own."""
+    data, views = job.data, job.data.seen
+    if data.local and not method.branches:
+        raise ConfigError(f"data.views: nodes that own their data (data.local: true) see it as it is with method {method.name}; remove the section")
+    for name, view in views.items():
+        where = f"data.views.{name}"
+        if not data.local and (key := next((key for key in ("node", "data") if getattr(view, key)), "")):
+            raise ConfigError(f"{where}.{key}: this key needs nodes that have their own data; set data.local: true")
+        if view.data == data.name:
+            raise ConfigError(f"{where}.data: all sources see {data.name} unless they name another data set; remove the key")
+        if view.model and method.models_differ:
+            raise ConfigError(f"{where}.model: this key is for the sources of one joint model; give a node a whole model in the section `models`")
+        if view.model and not method.branches:
+            raise ConfigError(f"{where}.model: method {method.name} trains one model for all nodes; remove the key")
+        if given := next((key for key in ("weights", "import", "module", "classes", "exits") if key in view.model), ""):
+            raise ConfigError(
+                f"{where}.model.{given}: a source runs the first blocks of a built-in model, starting from random weights; remove the key"
+            )
+        if view.model:
+            check_section(where, view.model)
+        if view.data is not None and known_shape(view.data) is None and "input_shape" not in view.model:
+            raise ConfigError(
+                f"{where}.model: each node has its own {view.data}, so the model's shape cannot be read from the data; set its input_shape"
+            )
+    if not any(view.plain for view in views.values()):
+        raise ConfigError(
+            f"data.views: no source sees {data.name} with the job's model, whose last blocks all sources share; "
+            "leave `data` and `model` out of one view"
+        )
+    if any(view.data for view in views.values()) and isinstance(data.scale, GivenScale):
+        raise ConfigError("data.scale: fixed numbers fit only one data set, but the sources see several; use shared, per_node or none")

@@ -1,0 +1,279 @@
+"""The model that the card of a result describes, checked against its tensors. Torch-free.
+
+A result of format version 1 is bare weights, one of version 2 has a card in its metadata, and later ones also name their version there.
+A card may come from anybody. `path` names the result in errors; weights are tensors or arrays by name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import cycle, islice
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from blake3 import blake3
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError, WireError
+from fog_common.formats import FORMAT, check_format
+from fog_common.sealing.vocabulary import with_words
+from fog_common.wire import tensors
+from fog_common.wire.api.jobs import CARD, FORMAT_KEY, ModelCard, Version1Data
+from fog_common.wire.inputs import Inputs, Scale
+from fog_common.wire.own_models import overlaid
+from fog_learning.core import model_card_v1
+from fog_learning.core.registry import method_of, plan_of
+from fog_learning.data.columns import model_for
+from fog_learning.data.scaling import AS_STORED
+from fog_learning.job.sections import JobFile
+from fog_learning.job.views import View
+from fog_learning.models import resolve_model
+from fog_learning.models.layers import Shape
+from fog_learning.models.sources import JointSpec, branch, check_ours
+from fog_learning.models.spec import ModelSpec
+
+ON_NODES: Final = (
+    "if the models stayed on the nodes, as they do with fedavg unless the job sets `own_models: {to: result}`, "
+    "each is the file models/JOB.safetensors in its agent's state folder"
+)
+OWN_HINT: Final = f"take JOB.nodes/NODE.safetensors of `fogctl job result` (--node NODE); {ON_NODES}; `fogctl model push` puts one into the registry"
+LARGEST_OFFSET: Final = 32.0
+"""In deviations. Here float32 rounds a raw value by up to 2e-6 deviations, which a model may amplify 50 times before its answer is off by 1e-4."""
+
+
+def job_card(name: str, job: JobFile, outputs: int | None, inputs: Inputs | None, classes: tuple[str, ...] = (), base_digest: str = "") -> ModelCard:
+    """The card of a job's model as far as each of its nodes knows it. inputs: of the job's data set; without one the model takes values as they are.
+
+    classes: their names, for a job of format version 1, which has no inputs. base_digest: of the frozen weights of a Learner.
+    """
+    if job.learner is not msgspec.UNSET:
+        section = msgspec.json.decode(msgspec.json.encode(job.learner))
+        if isinstance(section.get("project"), str):  # a folder of the machine that submitted the job
+            del section["project"]
+        return ModelCard(
+            job=name, model={}, inputs=inputs or Inputs(()), scale="none", loss="", learner=section, base_digest=base_digest, seed=job.seed
+        )
+    if "registry" not in job.model and not method_of(job).reads_data:
+        plain = Inputs(tuple(job.model["input_shape"]), AS_STORED.shift, AS_STORED.divide)
+        return ModelCard(job=name, model=job.model, outputs=job.model["classes"], inputs=plain, scale="none")
+    measured = job.data.scale in ("shared", "per_node")
+    if inputs is None and outputs is not None and measured and "registry" not in job.model and job.loss == "cross_entropy" and not job.data.views:
+        return model_card_v1.job_card(name, job.model, outputs, Version1Data(job.data.name, job.data.local, classes))
+    method, plan = plan_of(job)
+    return ModelCard(
+        job=name,
+        model=model_for(job.model, inputs),
+        outputs=outputs,
+        inputs=inputs and job.data.view(job.data.plain).inputs(inputs),
+        scale=job.data.scale if isinstance(job.data.scale, str) else "given",
+        label=job.data.label,
+        loss=job.loss,
+        seed=job.seed if inputs is not None and inputs.frozen and method.shared(plan) else msgspec.UNSET,
+    )
+
+
+def short_digest(base: str) -> str:
+    """Shorten what `Learner.base_digest` returns to the form in which jobs and cards store it."""
+    return base and str(blake3(base.encode()).hexdigest()[:16])
+
+
+def check_base(path: str, card: ModelCard, base: str) -> None:
+    """Raise ConfigError unless a Learner whose `base_digest` gives `base` has the frozen weights with which a result was trained."""
+    if card.base_digest and card.base_digest != short_digest(base):
+        raise ConfigError(
+            f"{path} was trained on the frozen base {card.base_digest}, but the Learner has {short_digest(base) or 'none'} here; "
+            "give it the code and the pretrained weights with which the job ran"
+        )
+
+
+def own_file(card: ModelCard, node: str, model: dict[str, Any], own: tensors.Buffer, shared: tensors.Buffer | None) -> bytes:
+    """The file of a node's whole model, with that node's scale. card: of the job; model: the node's section. WireError without tensors."""
+    scale, card = card.scales.get(node), replace(card, model=model_for(model, card.inputs), owner=node, scales={})
+    if card.scale == "per_node" and card.inputs is not None and scale is not None:
+        card = replace(card, scale="given", inputs=replace(card.inputs, shift=scale.shift, divide=scale.divide))
+    return bytes(tensors.pack(overlaid(own, shared), result_metadata(card)))
+
+
+def result_metadata(card: ModelCard) -> dict[str, str]:
+    """Return the metadata with which a result is written."""
+    return {CARD: msgspec.json.encode(card).decode(), FORMAT_KEY: str(FORMAT)}
+
+
+def own_path(result: Path, node: str) -> Path:
+    """The file of a node's own model beside JOB.safetensors."""
+    return result.with_suffix(".nodes") / f"{node}.safetensors"
+
+
+def check_mark(path: str, metadata: Mapping[str, str]) -> None:
+    """Raise FormatError if the metadata of a result names an unknown format version."""
+    if (mark := metadata.get(FORMAT_KEY)) is not None:
+        check_format(path, int(mark) if mark.isdecimal() and len(mark) < 10 else mark)
+
+
+def stored_card(path: str, content: tensors.Buffer, card: ModelCard | None = None) -> ModelCard | None:
+    """Read the card in a result; return None for bare weights. card: replaces that of the file.
+
+    Raises:
+        FormatError: The result has an unknown format version.
+        ConfigError: The bytes are not a whole result.
+    """
+    try:
+        metadata = tensors.metadata(content)
+        check_mark(path, metadata)
+        tensors.unpack(content)
+        return msgspec.json.decode(metadata[CARD], type=ModelCard) if card is None and CARD in metadata else card
+    except (msgspec.MsgspecError, RecursionError, UnicodeError) as error:
+        raise ConfigError(f"{path}: the description of its model is damaged: {error}; fetch the result again") from None
+    except WireError:
+        raise ConfigError(f"{path} is not the result of a job, or not all of it; give JOB.safetensors as `fogctl job result` wrote it") from None
+
+
+def read_card(path: str, content: tensors.Buffer, card: ModelCard | None = None) -> tuple[ModelCard, Inputs]:
+    """The card of a result, and its inputs. Arguments and errors as of `stored_card`; ConfigError also if either was never stored."""
+    card = stored_card(path, content, card) or model_card_v1.weights_card("", tensor_shapes(content))
+    if card is None:
+        raise no_model(path)
+    if card.inputs is None:
+        raise no_scale(path, card)
+    return card, card.inputs
+
+
+def tensor_shapes(content: tensors.Buffer) -> dict[str, Shape]:
+    """Return the shapes of a result's tensors by name."""
+    return {tensor.name: tensor.shape for tensor in tensors.unpack(content)}
+
+
+def no_model(path: str) -> ConfigError:
+    """Make the error for bare weights that are no whole model of the zoo."""
+    return ConfigError(
+        f"{path} does not describe its model, and its tensors are not all those of a built-in one. If it is a result of format version 1, give "
+        "the job's model section to `fogctl predict` or `fogctl model push`, as in --model '{import: \"our_models:Net\"}' (in Python model={…})"
+    )
+
+
+def no_scale(path: str, card: ModelCard) -> ConfigError:
+    """Make the error for a result without inputs."""
+    data = card.version1 or Version1Data()
+    files = f"one node's files of {data.name}, since each had its own scale" if data.local else f"the files of data set {data.name}"
+    how = f"PATH ({files})" if data.name else "NAME (digits, mnist …), --trained-on NAME=PATH (the job's data.name and its files)"
+    return ConfigError(
+        f"{path}: the scale of its inputs was never stored (format version 1). Give it to `fogctl predict` or `fogctl model push`: "
+        f"--trained-on {how} or --scale '{{shift: [..], divide: [..]}}'; in Python trained_on= or scale="
+    )
+
+
+def needs_float64(scale: Inputs | Scale) -> bool:
+    """Whether raw rows of this scale lie too far from 0 for float32."""
+    columns = islice(zip(cycle(scale.shift), cycle(scale.divide)), max(len(scale.shift), len(scale.divide)))
+    return any(abs(shift) / LARGEST_OFFSET > abs(divide) for shift, divide in columns)
+
+
+def without_words(card: ModelCard) -> ModelCard:
+    """The card as it may travel unsealed."""
+    return replace(card, inputs=card.inputs and with_words(card.inputs, None))
+
+
+def card_for(card: ModelCard, node: str) -> ModelCard:
+    """The card as a node that exports the model gets it: one made-up scale, which needs the same type of input, stands for those of the others.
+
+    A model over several sources keeps all scales, since they are a part of its graph. The words are left out, since a job file is not sealed.
+    """
+    card = without_words(card)
+    if card.sources or not card.scales:
+        return card
+    others = Scale((2 * LARGEST_OFFSET if any(map(needs_float64, card.scales.values())) else 0.0,), (1.0,))
+    return replace(card, scales={"": others} | {name: scale for name, scale in card.scales.items() if name == node})
+
+
+def class_names(card: ModelCard, inputs: Inputs) -> tuple[str, ...]:
+    """Names of the classes, in the order of the outputs; () for a regression."""
+    return inputs.classes or tuple(str(number) for number in range(card.outputs or 0 if card.loss == "cross_entropy" else 0))
+
+
+def anomaly_threshold(path: str, card: ModelCard, spec: ModelSpec) -> float | None:
+    """The score above which an example is an anomaly; None for other models than autoencoders. ConfigError if the job has found none."""
+    if card.loss != "reconstruction":
+        return None
+    if spec.name != "autoencoder":
+        raise ConfigError(f"{path}: its loss is reconstruction, but its model {spec.name} is no autoencoder")
+    if card.threshold is msgspec.UNSET:
+        raise ConfigError(
+            f"{path} has no threshold, because no round of {card.job} was evaluated on held-out examples; train it again, see `fogctl docs anomalies`"
+        )
+    return card.threshold.score
+
+
+def joint_spec(path: str, card: ModelCard, sources: Mapping[str, Inputs], weights: Mapping[str, Any]) -> JointSpec:
+    """The model over several sources. Blocks whose tensors have their usual names are shared. ConfigError unless the weights fit."""
+    model = {key: value for key, value in card.model.items() if key != "input_shape"}
+    plain = next((name for name, source in card.sources.items() if not (source.data or source.model)), "")
+    if not plain:
+        raise ConfigError(f"{path}: each of its sources has a separate model, so the shared blocks are unknown")
+    whole = resolve_model(model, sources[plain].shape, card.outputs)
+    check_ours(whole)
+    there = {name.partition(".")[0] for name in weights}
+    first = max(1, next((at for at, name in enumerate(whole.block_names) if name in there), 0))
+    branches = (branch(View(model=source.model), model, whole, sources[name].shape, first) for name, source in card.sources.items())
+    spec = JointSpec(tuple(branches), whole, first, junction="junction" in there)
+    check_shapes(path, whole, spec.parameter_shapes(), weights)
+    return spec
+
+
+def check_whole(path: str, card: ModelCard, spec: ModelSpec, weights: Mapping[str, Any]) -> None:
+    """Raise ConfigError if a result of format version 1 lacks blocks of a model of the zoo."""
+    if card.version1 and not spec.factory and (lacking := sorted({name.split(".")[0] for name in spec.parameter_shapes().keys() - weights.keys()})):
+        raise ConfigError(
+            f"{path} lacks blocks of model {spec.name}: {', '.join(lacking)}. With method.layers each node had its own, which a result of "
+            "format version 1 does not hold; a new job can begin with the shared blocks (model.weights)"
+        )
+
+
+def check_shapes(path: str, spec: ModelSpec, shapes: Mapping[str, Shape], weights: Mapping[str, Any]) -> None:
+    """ConfigError unless the file has exactly the tensors of its model."""
+    if lacking := sorted({name.split(".")[0] for name in shapes.keys() - weights.keys()}):
+        raise ConfigError(f"{path} lacks blocks of model {spec.name}: {', '.join(lacking)}; each node has its own; {OWN_HINT}")
+    there = {name: tuple(tensor.shape) for name, tensor in weights.items()}
+    if wrong := next((name for name in sorted(there) if there[name] != shapes.get(name)), None):
+        raise ConfigError(
+            f"{path}: its weights do not fit model {spec.name} here: {wrong} is {there[wrong]}, the model has {shapes.get(wrong, 'none')}"
+        )
+
+
+def source_inputs(path: str, card: ModelCard, inputs: Inputs, node: str) -> dict[str, Inputs]:
+    """By name: inputs of each source of a model over several. node: whose scale they have; '': each that of its own node."""
+    seen = {}
+    for name, source in card.sources.items():
+        if (own := inputs.of(source.data)) is None:
+            raise ConfigError(f"{path}: its source {name} sees {source.data}, which the file does not describe")
+        view, whole = View(channels=list(source.channels)), node_inputs(path, card, own, node or source.node)
+        if lack := view.misfit(whole.shape):
+            raise ConfigError(f"{path}: its source {name} sees {lack}")
+        seen[name] = view.inputs(whole)
+    return seen
+
+
+def node_inputs(path: str, card: ModelCard, inputs: Inputs, node: str) -> Inputs:
+    """With the scale of that node, if each had its own. ConfigError for a node without one, and for a scale that does not fit the rows."""
+    if card.scale == "per_node":
+        if node not in card.scales:
+            known = ", ".join(card.scales) or "none"
+            raise ConfigError(
+                f"each node of {card.job} scaled its data separately (data.scale: per_node): name the node whose scale to use; known: {known}"
+            )
+        inputs = replace(inputs, shift=card.scales[node].shift, divide=card.scales[node].divide)
+    if not min(inputs.shape, default=0):
+        raise ConfigError(f"{path}: its examples have shape {inputs.shape}, which holds no values")
+    if {len(inputs.shift), len(inputs.divide)} - {1, inputs.shape[0]} or not _columns_fit(inputs):
+        raise ConfigError(f"{path}: its scale or its columns are not those of examples of shape {inputs.shape}")
+    if 0 in inputs.divide:
+        raise ConfigError(f"{path}: its scale divides by 0")
+    return inputs
+
+
+def _columns_fit(inputs: Inputs) -> bool:
+    if inputs.columns is msgspec.UNSET:
+        return len(inputs.features) in (0, 1, inputs.shape[0])
+    named = tuple(column.name for column in inputs.columns) == inputs.features
+    distinct = all(0 < len(set(column.words)) == len(column.words) for column in inputs.columns if column.kind == "word")
+    return named and distinct and inputs.shape == (sum(column.width for column in inputs.columns),)

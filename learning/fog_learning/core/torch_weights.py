@@ -1,0 +1,72 @@
+"""The values of refs: named tensors in CPU memory, and their bytes (safetensors)."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fog_learning.core.arrays import BFLOAT16, Array, Arrays
+from fog_learning.models.custom_checks import DTYPES
+
+NAMES = {dtype: name for name, dtype in DTYPES.items()}
+
+with warnings.catch_warnings():
+    # torch warns once per process that a received buffer must not be written to; Weights.frozen says so
+    warnings.simplefilter("ignore")
+    torch.from_numpy(np.frombuffer(b"\0", np.uint8))
+
+
+class Weights(dict[str, Tensor]):
+    """Name -> CPU tensor. frozen: the memory belongs to received or stored bytes and is read-only."""
+
+    __slots__ = ("frozen",)
+
+    def __init__(self, items: dict[str, Tensor] | None = None, frozen: bool = False) -> None:
+        super().__init__(items or {})
+        self.frozen = frozen
+
+    @property
+    def size_bytes(self) -> int:
+        """Of the tensors alone."""
+        return sum(tensor.nbytes for tensor in self.values())
+
+    def own(self) -> Weights:
+        """Itself if it may be written to, else a copy."""
+        return Weights({name: tensor.clone() for name, tensor in self.items()}) if self.frozen else self
+
+
+def encode(value: Weights) -> bytearray:
+    """One copy, into the buffer that is returned."""
+    return as_arrays(value).encode()
+
+
+def decode(content: bytes | bytearray | memoryview) -> Weights:
+    """Tensors that lie in `content` itself: no copy, so frozen. WireError for malformed bytes."""
+    return as_weights(Arrays.decode(content))
+
+
+def only(value: dict[str, Tensor], blocks: set[str], inside: bool = True) -> Weights:
+    """The tensors of these blocks (inside) or of all others. A tensor's block is its name up to the first dot."""
+    return Weights({name: tensor for name, tensor in value.items() if (name.split(".")[0] in blocks) is inside})
+
+
+def as_arrays(value: Mapping[str, Tensor]) -> Arrays:
+    """The same memory, for a plain op."""
+    return Arrays({name: _array(tensor) for name, tensor in value.items()}, isinstance(value, Weights) and value.frozen)
+
+
+def as_weights(value: Arrays) -> Weights:
+    """The same memory, for an op of torch."""
+    return Weights({name: _tensor(array) for name, array in value.items()}, value.frozen)
+
+
+def _array(tensor: Tensor) -> Array:
+    return tensor.view(torch.uint16).numpy().view(BFLOAT16) if tensor.dtype == torch.bfloat16 else tensor.numpy(force=True)
+
+
+def _tensor(array: Array) -> Tensor:
+    return torch.from_numpy(array.view(np.uint16)).view(torch.bfloat16) if array.dtype == BFLOAT16 else torch.from_numpy(array)

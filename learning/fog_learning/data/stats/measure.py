@@ -1,0 +1,111 @@
+"""The figures that a node tells of its columns. Everything that decides what may leave the node is here."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from math import sqrt
+from typing import Any, Final
+
+import numpy as np
+from msgspec.structs import replace
+
+from fog_common.wire.data_stats import BINS, LEAST_COUNT, MOST_WORDS, BinRun, ColumnFigures, NodeFigures
+from fog_common.wire.types import FEW
+from fog_learning.data.labels import word
+from fog_learning.data.moments import CHUNK_VALUES
+from fog_learning.data.stats.source import LONGEST, Source
+from fog_learning.data.table_reader import Column
+
+Array = np.ndarray[Any, Any]
+
+FEW_CLASSES: Final = 100
+"""Whole numbers with no more different values than this may be classes."""
+HUGE: Final = 1e90
+"""Larger numbers, infinity among them, count as missing."""
+
+
+def measure(source: Source, min_rows: int, limits: Mapping[str, tuple[float, float]], withhold_classes: bool = False) -> NodeFigures:
+    """Measure a data set.
+
+    Args:
+        source: Its columns.
+        min_rows: A data set or a column with fewer values is not described.
+        limits: Column -> the ends of its equal bins, for those of which a histogram is wanted.
+        withhold_classes: Describe neither the label nor any column that may hold classes, since the operator chooses which one is the label.
+    """
+    if source.rows < min_rows:
+        return NodeFigures(source.rows if source.rows >= LEAST_COUNT else None)
+    columns = {}
+    for name, column in source.columns.items():
+        is_label = name == source.label
+        values = _present(column)
+        missing = source.rows - len(values)
+        if 0 < len(values) < LEAST_COUNT:  # the number of missing values would tell that of the others
+            missing = source.rows
+        classes = (is_label or withhold_classes) and _may_be_classes(column, values)
+        told = ColumnFigures("word" if is_label and classes else column.kind, None if 0 < missing < LEAST_COUNT else missing)
+        if withhold_classes and (is_label or classes):
+            columns[name] = replace(told, withheld=True)
+        elif len(values) < min_rows:
+            columns[name] = told
+        elif told.kind in ("word", "boolean"):
+            columns[name] = replace(told, words=_words(column, values, is_label))
+        else:
+            columns[name] = replace(told, moments=_moments(values), runs=_histogram(values, *limits[name]) if name in limits else ())
+    return NodeFigures(source.rows, source.shape, source.label, columns, source.notes[:20])
+
+
+def joined(counts: Sequence[int], least: int) -> tuple[BinRun, ...]:
+    """Join neighbouring bins that each hold fewer than `least` values until they hold that many, and leave out what remains.
+
+    A run begins where the last one ended, whether that bin is empty or not, so that it does not show where the smallest value lies.
+    """
+    runs, first, held = [], 0, 0
+    for at, count in enumerate(counts):
+        first, held = (at, count) if count >= least else (first, held + count)
+        if held >= least:
+            runs.append((first, at + 1, held))
+            first, held = at + 1, 0
+    return tuple(runs)
+
+
+def _present(column: Column) -> Array:
+    values = column.values
+    if column.kind == "word":
+        return np.asarray(values[values >= 0])
+    return values if values.ndim > 1 else np.asarray(values[np.abs(values.astype(np.float64, copy=False)) < HUGE])
+
+
+def _may_be_classes(column: Column, values: Array) -> bool:
+    if column.kind != "number" or values.ndim > 1:
+        return column.kind in ("word", "boolean")
+    different = np.unique(values)
+    return bool((different % 1 == 0).all()) and len(different) <= max(FEW_CLASSES, min(FEW, len(values) // LEAST_COUNT))
+
+
+def _words(column: Column, values: Array, is_label: bool) -> dict[str, int]:
+    counts = Counter[str]()
+    for value, count in zip(*(each.tolist() for each in np.unique(values, return_counts=True)), strict=True):
+        text = column.words[value] if column.kind == "word" else ("false", "true")[int(value)] if column.kind == "boolean" else str(value)
+        counts[(word(text) if is_label else text)[:LONGEST]] += count
+    return {text: count for text, count in counts.most_common(FEW if is_label else MOST_WORDS) if count >= LEAST_COUNT}
+
+
+def _chunks(values: Array) -> Iterator[Array]:
+    """The values in float64, a few at a time; a copy of all images would be large."""
+    step = max(1, CHUNK_VALUES // values[0].size)
+    return (values[first : first + step].astype(np.float64).ravel() for first in range(0, len(values), step))
+
+
+def _moments(values: Array) -> tuple[float, float]:
+    origin = float(values.flat[0])  # so that a constant column has a deviation of exactly 0
+    mean = origin + sum(float((chunk - origin).sum()) for chunk in _chunks(values)) / values.size
+    return mean, sqrt(sum(float(np.square(chunk - mean).sum()) for chunk in _chunks(values)) / values.size)
+
+
+def _histogram(values: Array, low: float, high: float) -> tuple[BinRun, ...]:
+    edges, counts = np.linspace(low, max(low, high), BINS + 1), np.zeros(BINS + 2, np.int64)
+    for chunk in _chunks(values):
+        counts += np.bincount(np.searchsorted(edges, chunk, side="right"), minlength=BINS + 2)
+    return joined(counts.tolist(), LEAST_COUNT * values[0].size)  # that many pixels come from at least LEAST_COUNT images

@@ -1,0 +1,177 @@
+"""CSV and its relatives. Arrow parses each block of regular rows; a block with anything else in it is split line by line."""
+
+from __future__ import annotations
+
+import re
+from array import array
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import closing
+from copy import copy
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+import pyarrow as pa
+from pyarrow import compute, csv
+
+from fog_learning.data.errors import DataError
+from fog_learning.data.table_reader import limits
+from fog_learning.data.table_reader.arrays import ARROW_MARKS, strings
+from fog_learning.data.table_reader.dialect import SEPARATORS, SPACE, OpenQuote, find_separator, first_rows, split
+from fog_learning.data.table_reader.layout import Row, find_layout
+from fog_learning.data.table_reader.source import Batch, Findings, Source
+from fog_learning.data.table_reader.spelling import is_missing, is_number
+from fog_learning.data.table_reader.text import blocks
+from fog_learning.job.table_format import TableFormat
+
+BLOCK: int = limits.MOST_LINE
+"""Characters that are parsed at once."""
+_HEAD: Final = 1 << 16
+_SEP_LINE: Final = re.compile(r'"?sep=(.)"?[,;\t]*', re.IGNORECASE)
+_NAMED: Final = {"tab": "\t", "space": SPACE}
+
+
+class Delimited(Source):
+    """A file of text with a row on each line."""
+
+    def __init__(self, file: Path, format: TableFormat, expected: Collection[str]) -> None:
+        self.file, self.where, self._encoding = file, str(file), format.encoding
+        lines, skipped, notes = self._head(format.skip_rows or 0), format.skip_rows or 0, []
+        separator = _NAMED.get(format.separator or "", format.separator)
+        if said := _SEP_LINE.fullmatch(lines[0]) if lines else None:
+            separator, lines[0] = separator or said[1], ""
+        self._separator = separator or find_separator(lines, expected)
+        self._layout = layout = find_layout(self.where, first_rows(lines, skipped + 1, self._separator), format, expected)
+        self.names, self.has_header = layout.names, bool(layout.header)
+        if separator is None and self._separator != "," and len(self.names) > 1:
+            notes.append(f"the fields are separated by {SEPARATORS.get(self._separator, 'spaces')}")
+        if layout.header and (quoted := next((name for name in layout.header if name.startswith('"') and name.count('"') == 1), None)):
+            raise DataError(f"{file}, line {layout.start - 1}: the quote before {quoted[1:41]!r} is never closed; close or remove it")
+        self.notes = (*notes, *layout.notes)
+
+        self._decimal_given = format.decimal is not None
+        if format.decimal or len(layout.decimals) == 1:
+            self.decimal = format.decimal or next(iter(layout.decimals))
+        else:
+            self.decimal = None
+        # Where commas separate the fields, a point is a decimal point unless a number shows otherwise. Beside semicolons it may group thousands.
+        self.plain_decimal = self.decimal or ("," if self._separator == ";" else ".")
+        sure = self.decimal is not None or self._separator != ";"
+        self.numbers = layout.numbers if sure else layout.numbers - layout.marked
+
+    def for_values(self, places: Collection[int]) -> Source:
+        """See Source. Between commas, a text such as "1,2" in another column must not turn 12.345 into 12345."""
+        if self._separator != "," or self.decimal != "," or self._decimal_given or self._layout.commas.intersection(places):
+            return self
+        plain = copy(self)
+        plain.decimal, plain.plain_decimal = None, "."
+        return plain
+
+    def _head(self, skipped: int) -> list[str]:
+        lines: list[str] = []
+        with closing(blocks(self.file, self._encoding, _HEAD, [])) as texts:
+            for _, text in texts:
+                lines += [line.strip("\0\x1a") for line in text.removesuffix("\n").split("\n")]
+                if sum(map(bool, lines[skipped:])) >= 8:
+                    break
+        return lines[skipped:]
+
+    def batches(self, places: Sequence[int], numbers: Collection[int], findings: Findings) -> Iterator[Batch]:
+        """See Source."""
+        start, open_line, open_text = self._layout.start, 0, ""
+        for block in blocks(self.file, self._encoding, BLOCK, findings.notes):
+            line, text = block
+            if line < start:
+                above = text.split("\n", start - line)
+                line, text = start, above[-1] if len(above) > start - line else ""
+            if open_text:
+                line, text, open_text = open_line, open_text + text, ""
+            if not text:
+                continue
+            batch = self._regular(line, text, places, numbers)
+            if batch is None:
+                batch, open_line, open_text = self._irregular(line, text, places, findings)
+            if len(open_text) > limits.MOST_LINE:
+                break
+            findings.open_end = not text.endswith(("\n", '"')) and len(batch.lines) > 0
+            yield batch
+        if open_text:
+            raise DataError(f'{self.file}, line {open_line}: a quote (") is opened and never closed; close or remove it')
+
+    def _regular(self, line: int, text: str, places: Sequence[int], numbers: Collection[int]) -> Batch | None:
+        """The rows of a block in which each line is empty or a plain row of values; None for another block."""
+        layout, separator = self._layout, self._separator
+        if separator == SPACE or not separator.isascii() or not places or "\0" in text or "\x1a" in text or text.startswith("\ufeff"):
+            return None
+        if any(mark[0] in text and (text.startswith(mark) or "\n" + mark in text) for mark in ("#", "//")):
+            return None
+        stumbles = any(at in numbers and not is_number(self.names[at]) and not is_missing(self.names[at]) for at in places)  # over a repeated header
+        if layout.header and not stumbles and all(name in text for name in layout.header):
+            return None
+        if '"' in text:
+            field = rf'(?:"(?:[^"\n]|"")*"|[^"\n\x{ord(separator):02x}]*)'
+            if compute.match_substring_regex(strings([text]), rf"\A{field}(?:[\n\x{ord(separator):02x}]{field})*\z").false_count:
+                return None
+        types = {str(at): pa.float64() if at in numbers else pa.string() for at in places}
+        types |= {str(at): pa.null() for at in range(len(self.names), layout.width)}
+        data = text.encode()
+        try:
+            table = csv.read_csv(
+                pa.BufferReader(data),
+                csv.ReadOptions(use_threads=False, block_size=len(data) + 1, column_names=[str(at) for at in range(layout.width)]),
+                csv.ParseOptions(delimiter=separator),
+                csv.ConvertOptions(
+                    column_types=types,
+                    include_columns=list(types),
+                    null_values=ARROW_MARKS if layout.width == len(self.names) else [""],
+                    decimal_point=self.plain_decimal,
+                    check_utf8=False,
+                ),
+            )
+        except pa.ArrowInvalid:
+            return None
+        columns = [column.chunk(0) if column.num_chunks == 1 else column.combine_chunks() for column in table.columns[: len(places)]]
+        may_be_empty = all(column.null_count for column in columns if column.type != pa.string())
+        if may_be_empty and compute.match_substring_regex(strings([text]), rf'(?m)^[ \t"\x{ord(separator):02x}]+$').true_count:
+            return None
+        lines: Sequence[int] = range(line, line + table.num_rows)
+        if np.count_nonzero(np.frombuffer(data, np.uint8)[:-1] == ord("\n")) + 1 != table.num_rows:  # there are empty lines
+            lines = array("q", [number for number, each in enumerate(text.split("\n"), line) if each])
+        return Batch(lines, columns)
+
+    def _irregular(self, line: int, text: str, places: Sequence[int], findings: Findings) -> tuple[Batch, int, str]:
+        """(the rows of a block, and the line and the text of a row at its end whose quote is still open)."""
+        lines = text.removesuffix("\n").split("\n")
+        if "\0" in text or "\x1a" in text:
+            lines = [each.strip("\0\x1a") for each in lines]
+            if broken := [number for number, each in enumerate(lines, line) if "\0" in each]:
+                raise DataError(f"{self.file}, line {broken[0]}: NUL bytes stand inside the row, as after a power loss; correct or remove the row")
+            if "\0" in text:
+                findings.notes.append("NUL bytes, as a power loss leaves them, are left out")
+        rows, open_line, open_text = [], 0, ""
+        try:
+            for row, used in split(lines, line, self._separator):
+                if used > 1:
+                    self._check_quotes(row, lines[row.line - line : row.line - line + used])
+                if not self._layout.left_out(self.where, row, findings.left_out):
+                    rows.append(row)
+        except OpenQuote as quote:
+            open_line, open_text = line + quote.at, "\n".join(lines[quote.at :]) + "\n"
+        columns = [strings([row.fields[at] for row in rows]) for at in places]
+        return Batch(array("q", [row.line for row in rows]), columns), open_line, open_text
+
+    def _check_quotes(self, row: Row, lines: list[str]) -> None:
+        """DataError if the lines that quotes have joined into one row are rows by themselves."""
+        layout = self._layout
+        first, *others = (line.split(None if self._separator == SPACE else self._separator) for line in lines)
+        whole = [fields for fields in others if len(fields) >= len(self.names)]
+        if layout.numbers:
+            texts = ([fields[at].strip(' "') for at in layout.numbers] for fields in whole)
+            swallowed = any(any(map(is_number, each)) and all(is_number(text) or is_missing(text) for text in each) for each in texts)
+        else:
+            swallowed = len(self.names) > 1 and all(len(fields) == layout.width for fields in others)
+        if swallowed and len(first) >= len(self.names):
+            raise DataError(
+                f'{self.file}, line {row.line}: a quote (") is opened and not closed before line {row.line + len(others)}, so it swallows rows; '
+                "close or remove it"
+            )

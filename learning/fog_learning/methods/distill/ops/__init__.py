@@ -1,0 +1,1 @@
+"""The tensor code of distillation. Read `consensus.py` first."""

@@ -1,0 +1,1 @@
+"""The tensor code of MOCHA. Read `dual_ascent.py` first."""

@@ -1,0 +1,74 @@
+"""Demands on a user's own nn.Module, whatever the method is. The texts of errors go on after `model NAME`. Imports torch."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from fog_common.errors import ConfigError
+from fog_learning.models.layers import Shape
+
+
+def complete(module: nn.Module, input_shape: Shape) -> None:
+    """Give lazy layers their weights, and an embedding whole numbers. ConfigError if the module cannot be trained on several nodes."""
+    if _lazy(module) or any(isinstance(layer, nn.Embedding | nn.EmbeddingBag) for layer in module.modules()):
+        with torch.no_grad():
+            _first_pass(module.eval(), input_shape)
+        module.train()
+        if left := _lazy(module):
+            raise ConfigError(f"has a lazy {left} that forward does not use; remove it")
+    for name, value in module.state_dict().items():
+        if name.endswith("_extra_state"):
+            raise ConfigError("has get_extra_state, which cannot be averaged; keep that state in buffers, or leave it out")
+        if value.is_complex():
+            raise ConfigError(f"has a complex {name}, which cannot be trained here; keep its real and imaginary parts as two tensors")
+        if value.dtype not in DTYPES.values():
+            raise ConfigError(f"has {name} as {value.dtype}, which cannot be sent; allowed: {', '.join(map(str, DTYPES.values()))}")
+    if not any(parameter.requires_grad for parameter in module.parameters()):
+        why = "all its parameters are frozen (requires_grad is False)" if any(True for _ in module.parameters()) else "it has no parameters"
+        raise ConfigError(f"has nothing to train: {why}")
+
+
+def takes_whole(module: nn.Module) -> bool:
+    """Whether the module takes whole numbers only, such as token ids."""
+    return any(hook is _to_whole for hook in module._forward_pre_hooks.values())
+
+
+def _first_pass(module: nn.Module, input_shape: Shape) -> None:
+    """Run it on zeros. If it takes no others than whole numbers, its inputs become such from here on. ConfigError if it takes neither."""
+    try:
+        module(torch.zeros(2, *input_shape))
+    except Exception as error:  # a user's module may raise any exception
+        hook = module.register_forward_pre_hook(_to_whole)
+        try:
+            module(torch.zeros(2, *input_shape))
+        except Exception:
+            hook.remove()
+            raise ConfigError(f"does not take examples of shape {tuple(input_shape)}: {error}") from None
+
+
+def _to_whole(module: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+    return tuple(each.long() for each in inputs)
+
+
+def _lazy(module: nn.Module) -> str:
+    """Name of a tensor that has no shape yet; '' without any."""
+    return next((name for name, tensor in (*module.named_parameters(), *module.named_buffers()) if is_lazy(tensor)), "")
+
+
+DTYPES: dict[str, torch.dtype] = {
+    "F64": torch.float64,
+    "F32": torch.float32,
+    "F16": torch.float16,
+    "BF16": torch.bfloat16,
+    "I64": torch.int64,
+    "I32": torch.int32,
+    "I16": torch.int16,
+    "I8": torch.int8,
+    "U64": torch.uint64,
+    "U32": torch.uint32,
+    "U16": torch.uint16,
+    "U8": torch.uint8,
+    "BOOL": torch.bool,
+}

@@ -1,0 +1,121 @@
+"""Buffered asynchronous aggregation (FedBuff, Nguyen et al. 2022): a star whose rounds close with `rounds.buffer` updates of any nodes (ADR 42).
+
+The server invites each trainer to one *turn* at a time, with its newest model. The trainer answers with the change that its training made. A round
+takes the first updates of the buffer, and adds server_lr · Σ n (1 + s)^-½ change / Σ n to the model; s counts the rounds that have closed since the
+update's base. The trainers of these updates are invited again behind the round's Save, so a round never holds two updates of one slot.
+
+An update is named by (slot, turn). It counts if its turn is open and its base is one that the server gave for that turn. Its arrival ends the turn,
+whether it is counted or refused. A new instance of either side leads to the same invitation again.
+
+| op         | inputs                 | numbers in                                    | outputs | numbers out   |
+|------------|------------------------|-----------------------------------------------|---------|---------------|
+| difference | trained, base          |                                               | change  |               |
+| advance    | weights, add0, add1 …  | rule, byzantine, clip, updates, n0, factor0 … | weights | bytes, median |
+
+The other ops are those of fog_learning.protocols.star.descriptor; `train` gets the turn as its round.
+With compression `code_update` takes the place of `difference`, and `expand_update` that of `vet` (fog_learning.protocols.buffered.coding).
+"""
+
+from __future__ import annotations
+
+from msgspec import UNSET, Struct
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError
+from fog_common.runtime.machine import Machine, Peer
+from fog_learning.compression import descriptor as compression
+from fog_learning.core.method import Method, Role, ledger_of
+from fog_learning.core.op_table import rows
+from fog_learning.core.round_settings import StarSettings
+from fog_learning.job.checks import refuse_idle
+from fog_learning.job.sections import JobFile
+from fog_learning.protocols.buffered import costs
+from fog_learning.protocols.buffered.coding import BufferCoding, TurnCoding
+from fog_learning.protocols.buffered.messages import CodedTurnCall, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
+from fog_learning.protocols.buffered.server import BufferServer
+from fog_learning.protocols.buffered.trainer import SERVER, BufferTrainer
+from fog_learning.protocols.evaluator import descriptor as rater
+from fog_learning.protocols.evaluator.messages import EVALUATOR
+from fog_learning.protocols.evaluator.remote import RemoteEvaluation
+from fog_learning.protocols.evaluator.task import Evaluator
+from fog_learning.protocols.rounds import first_weights
+from fog_learning.protocols.rounds.learner_state import LearnerState
+from fog_learning.protocols.rounds.strikes import Strikes
+
+
+def asynchronous(method: Method) -> Method:
+    """The descriptor of a star for its jobs with the section `rounds`."""
+    return replace(
+        method,
+        source="Nguyen et al. 2022, Algorithm 1",
+        roles=(
+            Role(SERVER, BufferServer, bound="free", light=True, stateful=True, talks_to=("trainer", EVALUATOR)),
+            Role("trainer", BufferTrainer, bound="slot", talks_to=(SERVER,)),
+            rater.role(SERVER),
+        ),
+        messages=(TurnCall, TurnUpdate, TurnTrouble, CodedTurnCall, TurnBehind, *rater.MESSAGES, *first_weights.MESSAGES),
+        ops=(*rows("init", "train", "evaluate", "difference", "vet", "advance"), *compression.OPS),
+        summed="",
+        build=build,
+        check=check,
+        demands=costs.demands,
+        traffic=costs.traffic,
+    )
+
+
+def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
+    assert isinstance(plan, StarSettings)
+    assert job.rounds is not None
+    if peer.role == EVALUATOR:
+        return Evaluator()
+    if peer.role == SERVER:
+        return BufferServer(
+            job.rounds,
+            ledger_of(job),
+            job.averaging,
+            Strikes(job.averaging.strikes),
+            job.stragglers.deadline_s,
+            RemoteEvaluation.of(job, peer),
+            BufferCoding.of(job),
+            learner=job.learner is not UNSET or UNSET,
+            first_weights=first_weights.FirstWeightsRequest.of(job),
+        )
+    return BufferTrainer(peer.slot, plan.local_steps, plan.prox_mu, TurnCoding.of(job), state=LearnerState.of(job))
+
+
+def check(job: JobFile, plan: Struct) -> None:
+    """ConfigError for keys that asynchronous rounds cannot honour."""
+    assert job.rounds is not None
+    _refuse_synchronous(job, plan)
+    compression.check_compression(job)
+    size, rules, nodes = job.rounds.buffer, job.averaging, job.nodes.count or len(job.nodes.select.names)
+    if size == 1 and job.rounds.server_lr >= 1:
+        raise ConfigError(
+            "rounds.server_lr: with buffer: 1, full steps of stale updates make the model oscillate; set server_lr: 0.5 or less, or a larger buffer"
+        )
+    if nodes and size > nodes:
+        raise ConfigError(f"rounds.buffer: {size} updates of different nodes in a round, but the job has {nodes} nodes; lower it")
+    if size < (least := rules.least if rules.streams or rules.clip else max(3, rules.least)):
+        raise ConfigError(f"rounds.buffer: {rules.rule} compares at least {least} updates, got {size}; raise it, or set aggregation: mean")
+
+
+def _refuse_synchronous(job: JobFile, plan: Struct) -> None:
+    mode = "with `rounds: {mode: async}`"
+    refuse_idle(plan, "method", ("layers",), f"{mode} a node cannot keep blocks to itself")
+    refuse_idle(
+        plan, "method", ("server_optimizer", "server_lr", "beta1", "beta2", "eps"), f"{mode} the server's step depends only on rounds.server_lr"
+    )
+    refuse_idle(job.stragglers, "stragglers", ("late", "mad_factor", "grace_s"), f"{mode} rounds.buffer and rounds.max_staleness decide this")
+    refuse_idle(job.data, "data", ("shared",), f"{mode} nodes share no rows")
+    if job.adaptation is not None:
+        raise ConfigError(f"adaptation: {mode} the final model is not sent to all nodes; remove the section")
+    if job.participation is not None:
+        raise ConfigError(f"participation: {mode} every node trains all the time; remove the section")
+    if job.compression is not None:
+        for key, scheme in (("up", job.compression.up_scheme), ("down", job.compression.down_scheme)):
+            if scheme is None or scheme.codec in ("sign", "tcs"):
+                raise ConfigError(
+                    f"compression.{key}: {mode} there is no common round, which auto, sign and tcs need; name another codec, e.g. {{ternary: 0.01}}"
+                )
+    if job.evaluation.where == "federated":
+        raise ConfigError(f"evaluation.where: {mode} the nodes never hold the same model; use central or none")

@@ -1,0 +1,341 @@
+"""The server of asynchronous rounds (protocol and ops: fog_learning.protocols.buffered.descriptor)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, Self
+
+from msgspec import UNSET, UnsetType, field
+from msgspec.structs import replace
+
+from fog_common.runtime.machine import (
+    Command,
+    Delivered,
+    Event,
+    Failed,
+    Joined,
+    Left,
+    Machine,
+    Measure,
+    Numbers,
+    Peer,
+    Ran,
+    Ref,
+    Rewound,
+    Run,
+    Save,
+    Send,
+    Started,
+    Waiting,
+    WakeAt,
+)
+from fog_common.runtime.slots import Slots
+from fog_common.wire.text import printable
+from fog_learning.compression.held import first
+from fog_learning.core.evaluation_sums import rated_numbers
+from fog_learning.core.ledger import Ledger
+from fog_learning.job.aggregation import Aggregation
+from fog_learning.job.asynchrony import Asynchrony
+from fog_learning.protocols.buffered.coding import BufferCoding
+from fog_learning.protocols.buffered.messages import Base, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
+from fog_learning.protocols.buffered.stepping import SlotUpdate, advance, record_of
+from fog_learning.protocols.buffered.turns import Turns
+from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
+from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
+from fog_learning.protocols.rounds.strikes import Strikes
+from fog_learning.protocols.rounds.train_metrics import measure_loss
+from fog_learning.protocols.star.messages import branch_of
+from fog_learning.strategies.commands import few
+
+PATIENCE_S: Final = 30.0
+"""A round that any trainer could close names them after so long."""
+_OPS: Final = {
+    "init": "creating the initial weights",
+    "advanced": "averaging",
+    "coded": "compressing the model",
+    "bound": "compressing the model",
+    "rebuilt": "rebuilding the model from the checkpoint's replica",
+    "rated": "the evaluation",
+}
+
+
+class BufferServer(Machine):
+    settings: Asynchrony
+    ledger: Ledger
+    rules: Aggregation
+    conduct: Strikes
+    deadline_s: float | None = None
+    remote: RemoteEvaluation | None = None
+    coding: BufferCoding | None = None
+    turns: Turns = field(default_factory=Turns)
+    weights: Ref | None = None
+    base: Base = Base(0, "")
+    """Name of the weights."""
+    unchecked: dict[int, SlotUpdate] = field(default_factory=dict)
+    """Updates whose check runs, by slot."""
+    buffer: dict[int, SlotUpdate] = field(default_factory=dict)
+    """Checked updates, by slot, in the order of their arrival."""
+    taken: int = 0
+    """So many first ones of the buffer are in the running op."""
+    opened_at: float = 0.0
+    too_stale: int = 0
+    """Updates that were refused for their staleness."""
+    few: int = 0
+    """The last round that had too few updates for the job's rule."""
+    stopping: bool = False
+    learner: bool | UnsetType = UNSET
+    """The job has a Learner, which chooses the metrics of its training."""
+    first_weights: FirstWeightsRequest | UnsetType = UNSET
+
+    @asks_first_weights
+    @evaluated_remotely
+    def step(self, event: Event, now: float) -> list[Command]:
+        if self.ledger.over:
+            return []
+        commands = [*self._react(event, now), *self._advance_if_ready(now)]
+        if self.coding is not None:  # an op behind the Save would bring the weights into its copy
+            commands.sort(key=lambda command: not isinstance(command, Run))
+        return commands
+
+    def _react(self, event: Event, now: float) -> list[Command]:
+        match event:
+            case Started(roster):
+                self._meet(roster)
+                return [Run("init", {}, ("init",)) if self.coding is None else first(("init",))]
+            case Rewound(label, roster):  # invitations and updates since the Save may be lost
+                self._meet(roster)
+                return [*self._restore(label), *map(self._check, self.unchecked.values()), *self._invite(self.turns.live)]
+            case Joined(peer) if peer.role == "trainer":
+                self._admit(peer)
+                return self._invite([peer.slot])
+            case Left(peer, False) if peer.role == "trainer":  # in order: Joined comes with its new instance
+                self.turns.lose(peer.slot)
+            case Delivered(sender, TurnUpdate() | TurnTrouble() | TurnBehind()) if sender not in self.turns.slots or self.conduct.is_out(sender):
+                return [Measure("updates", 1, "bad")]
+            case Delivered(sender, TurnUpdate() as update) if self._is_open:
+                return self._hear(SlotUpdate(self.turns.slots[sender], update))
+            case Delivered(sender, TurnTrouble(turn, why)) if self.turns.excuse(self.turns.slots[sender], turn, printable(why, 300)):
+                return [Measure("updates", 1, "troubled")]
+            case Delivered(sender, TurnBehind()) if self.coding is not None and self.coding.forget(self.turns.slots[sender]):
+                return self._invite([self.turns.slots[sender]])
+            case Ran(("init",), refs, numbers):
+                self.weights = refs["weights"] if self.coding is None else self.coding.begin(refs, numbers)
+                return [Save(0), *self._open(self.turns.live, now)]
+            case Ran(("checked", int(slot), turn)) if self._checks(slot, turn):
+                self.buffer[slot] = self.unchecked.pop(slot)
+            case Failed(("checked", int(slot), turn), why) if self._checks(slot, turn):
+                del self.unchecked[slot]
+                return self._refuse(slot, why)
+            case Ran(("advanced", number), refs, numbers) if self.taken and number == self.ledger.round:
+                self.few = self.ledger.round if numbers.get("median") else self.few
+                return self._closed(refs["weights"], now) if self.coding is None else self.coding.advance(refs["weights"], self.ledger.round)
+            case Ran(("coded", number), refs, numbers) if self.coding is not None and number == self.ledger.round:
+                return self._closed(self.coding.advanced(refs, numbers, self._taken), now)
+            case Ran(("bound",), refs) if self.coding is not None and self.coding.trail is not None:
+                self.coding.trail.bound(refs)
+            case Ran(("rebuilt",)) if self.coding is not None and self.weights is not None:
+                self.coding.rebuilding = False
+                return self.ledger.finish(self.weights) if self.stopping else self._invite(self.turns.live)
+            case Ran(("rated", number), _, numbers):
+                return self._rated(int(number), rated_numbers(numbers))
+            case Failed((str(what), *_), why) if what in _OPS:
+                return self.ledger.fail(f"{_OPS[what]} failed in round {self.ledger.round}: {why}")
+        return []
+
+    def waiting(self, now: float) -> Waiting | None:
+        if self.first_weights:
+            return self.first_weights.waiting()
+        if not self._is_open or self.taken:
+            return None if self.remote is None else self.remote.waiting(self.ledger)
+        have, training = len(self.buffer) + len(self.unchecked), self.turns.training
+        if not have and not training:
+            return Waiting("trainers", 0, 1, (), self.opened_at)
+        need = min(self.settings.buffer, have + len(training))
+        named = have + len(training) == need or now >= self.opened_at + PATIENCE_S
+        who = tuple(self.turns.of[slot].task for slot in sorted(training)) if named else ()
+        return Waiting("updates", min(have, need), need, who, self.opened_at, None if self._is_overdue(now) else self._ends_at)
+
+    def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
+        """Rounds that wait for their rating close without it, so that the history has the order of all updates in the result."""
+        self.stopping = True
+        finish = self._rebuild() or super().stop(why, roster, now)
+        return [*self.ledger.skip_ratings(), *finish]
+
+    def copied(self) -> Self | None:
+        """With compression: without the models, which `coding.trail` rebuilds (ADR 40). The job's last weights stay."""
+        return None if self.coding is None or not self._is_open else replace(self, weights=None, coding=replace(self.coding, reference=None))
+
+    def _rebuild(self) -> list[Command]:
+        """The op that makes the weights which a copy lacks; [] for any other Save."""
+        if self.coding is None or self.weights is not None:
+            return []
+        self.weights, run = self.coding.rebuild()
+        return [run]
+
+    def _restore(self, label: int) -> list[Command]:
+        """With compression: the ops that stood before the Save."""
+        if self.coding is None:
+            return []
+        self.taken = 0
+        return [*self._rebuild(), *(() if self.remote else self._rating(label))]
+
+    def note(self) -> str:
+        live, size = len(self.turns.live), self.settings.buffer
+        parts = (
+            self.conduct.note(),
+            0 < live < size and f"rounds close with {live} of {size} updates, since no more nodes take part",
+            self.too_stale and f"updates refused as too stale (rounds.max_staleness: {self.settings.max_staleness}): {self.too_stale}",
+            few(self.rules, self.few),
+            self.coding and self.coding.receipts.note(),
+            self.remote and self.remote.note,
+        )
+        return "; ".join(str(part) for part in parts if part)
+
+    def progress(self) -> int:
+        return self.ledger.shown
+
+    def figures(self) -> Numbers:
+        return self.ledger.numbers
+
+    # -- trainers --------------------------------------------------------------------------
+
+    def _meet(self, roster: tuple[Peer, ...]) -> None:
+        for slot in list(self.turns.live):
+            self.turns.lose(slot)
+        for peer in roster:
+            if peer.role == "trainer":
+                self._admit(peer)
+
+    def _admit(self, peer: Peer) -> None:
+        """Let a trainer take part, unless its node is out of the job."""
+        self.turns.admit(peer)
+        if not self.conduct.meet(peer):
+            self.turns.lose(peer.slot)
+
+    def _invite(self, slots: Iterable[int]) -> list[Command]:
+        """Invite those of these slots that have no update here."""
+        if self.weights is None or not self._is_open or (self.coding is not None and self.coding.rebuilding):
+            return []
+        idle = sorted(slot for slot in slots if slot in self.turns.live and slot not in self.buffer and slot not in self.unchecked)
+        calls: list[Command] = []
+        for slot in idle:
+            turn = self.turns.invite(slot, self.base)
+            call = TurnCall(turn.number, turn.bases, self.weights) if self.coding is None else self.coding.call(slot, turn.number, turn.bases)
+            calls.append(Send(turn.task, call, latest=True))
+        return calls
+
+    # -- updates ---------------------------------------------------------------------------
+
+    def _hear(self, arrival: SlotUpdate) -> list[Command]:
+        slot, update = arrival.slot, arrival.update
+        if not self.turns.expects(slot, update):
+            return [Measure("updates", 1, "repeated" if update.turn < self.turns.of[slot].number else "late")]
+        self.turns.end(slot)
+        if self.coding is not None:
+            self.coding.hear(slot, update)
+        if why := self.conduct.overstated(self.turns.of[slot].task, update.examples):
+            return self._refuse(slot, why)
+        if update.base.version < self._oldest:
+            return self._expire(slot)
+        self.unchecked[slot] = arrival
+        return [self._check(arrival)]
+
+    def _check(self, arrival: SlotUpdate) -> Run:
+        assert self.weights is not None
+        refs, tag = {"add": arrival.update.change, "like": self.weights}, ("checked", arrival.slot, arrival.update.turn)
+        return Run("vet", refs, tag) if self.coding is None else Run("expand_update", refs, tag, {"allowed": str(self.coding.up)})
+
+    def _checks(self, slot: int, turn: int | str) -> bool:
+        return slot in self.unchecked and self.unchecked[slot].update.turn == turn
+
+    def _refuse(self, slot: int, why: str) -> list[Command]:
+        """Count a bad update; its trainer tries again until its node is out of the job."""
+        if self.conduct.refuse(self.turns.of[slot].task, why):
+            self.turns.lose(slot)
+        return [Measure("updates", 1, "bad"), *self._invite([slot])]
+
+    @property
+    def _oldest(self) -> int:
+        """The first version from which an update counts in the open round."""
+        return 0 if self.settings.max_staleness is None else self.base.version - self.settings.max_staleness
+
+    def _expire(self, slot: int) -> list[Command]:
+        self.too_stale += 1
+        self.buffer.pop(slot, None)
+        return [Measure("updates", 1, "late"), *self._invite([slot])]
+
+    # -- rounds ----------------------------------------------------------------------------
+
+    @property
+    def _is_open(self) -> bool:
+        """Whether a round is open: the first weights are made, and the last ones are not."""
+        return self.ledger.round > self.base.version and not self.stopping
+
+    @property
+    def _ends_at(self) -> float | None:
+        return None if self.deadline_s is None else self.opened_at + self.deadline_s
+
+    def _is_overdue(self, now: float) -> bool:
+        return self._ends_at is not None and now >= self._ends_at - 1e-9
+
+    def _open(self, slots: Iterable[int], now: float) -> list[Command]:
+        """Open the next round, and give its model to these slots."""
+        self.ledger.open()
+        self.opened_at = now
+        return [*self._invite(slots), *([] if self._ends_at is None else [WakeAt(self._ends_at)])]
+
+    def _advance_if_ready(self, now: float) -> list[Command]:
+        if self.ledger.over or self.taken or not self._is_open or not self._is_ready(now):
+            return []
+        if not self.buffer:
+            slot = min(self.turns.troubled)
+            return self.ledger.fail(f"no trainer can continue in round {self.ledger.round}: slot {slot}: {self.turns.troubled[slot]}")
+        if stale := [slot for slot, arrival in self.buffer.items() if arrival.update.base.version < self._oldest]:
+            return [*(command for slot in stale for command in self._expire(slot)), *self._advance_if_ready(now)]
+        assert self.weights is not None
+        self.taken = min(len(self.buffer), self.settings.buffer)
+        return [
+            advance(self.rules, self.settings.server_lr, self.base.version, self.weights, self._taken, str(self.coding.up) if self.coding else "")
+        ]
+
+    def _is_ready(self, now: float) -> bool:
+        """Whether the open round waits for no further update."""
+        if self.buffer and (len(self.buffer) >= self.settings.buffer or self._is_overdue(now)):
+            return True
+        return bool(self.buffer or self.turns.troubled) and not (self.turns.training or self.unchecked)
+
+    @property
+    def _taken(self) -> list[SlotUpdate]:
+        return list(self.buffer.values())[: self.taken]
+
+    def _closed(self, weights: Ref, now: float) -> list[Command]:
+        """The next model is ready: close the round, save, open the next or finish."""
+        arrivals, before, ledger = self._taken, self.base, self.ledger
+        for arrival in arrivals:
+            del self.buffer[arrival.slot]
+        record = record_of(
+            before.version, arrivals, Slots.of(*self.turns.on_time(self._oldest), *self.buffer, *self.unchecked), now, bool(self.learner)
+        )
+        if self.coding is not None:
+            record = replace(record, numbers=record.numbers | self.coding.receipts.numbers)
+        parts = [(arrival.update.turn, (arrival.slot,), arrival.update.base.branch) for arrival in arrivals]
+        number = record.round
+        self.weights, self.base, self.taken = weights, Base(number, branch_of(before.branch, parts)), 0
+        closed = ledger.close(record, rate=ledger.rates(number), weights=weights)
+        measured = [*measure_loss(record.numbers), Measure("staleness_rounds", record.numbers["most_staleness"])]
+        rating = self._rating(number)
+        if ledger.last:
+            self.buffer, self.unchecked = {}, {}
+            return [*closed, Save(number), *measured, *(rating or ledger.finish(weights))]
+        return [*closed, Save(number), *measured, *self._open([*(arrival.slot for arrival in arrivals), *self.turns.troubled], now), *rating]
+
+    def _rating(self, number: int) -> list[Command]:
+        assert self.weights is not None
+        return [Run("evaluate", {"weights": self.weights}, ("rated", number), {"round": number})] if self.ledger.waits_for(number) else []
+
+    def _rated(self, number: int, numbers: Numbers) -> list[Command]:
+        rated = self.ledger.rate(number, numbers)
+        if not rated or number < self.ledger.rounds:
+            return rated
+        assert self.weights is not None
+        return [*rated, *self.ledger.finish(self.weights)]

@@ -1,0 +1,38 @@
+"""Parts of the descriptor of every method whose nodes may share rows (`data.shared`)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+from fog_common.errors import ConfigError
+from fog_learning.core.method import Role
+from fog_learning.core.op_table import rows
+from fog_learning.job.sections import JobFile
+from fog_learning.protocols.offload.sharing.keeper import RowKeeper
+from fog_learning.protocols.offload.sharing.messages import GivenRows, SharedSet
+from fog_learning.protocols.offload.sharing.sharer import KEEPER, SampleSharer
+
+
+def keepers(job: JobFile, plan: Struct) -> int:
+    """Tasks that keep shared rows."""
+    return int(job.data.shared is not None)
+
+
+MESSAGES: Final = (GivenRows, SharedSet)
+OPS: Final = rows("sample_rows", "check_samples", "share_rows")
+ROLE: Final = Role(KEEPER, RowKeeper, bound="free", count=keepers, insight=True, talks_to=("trainer",))
+
+
+def sharer(job: JobFile, slot: int) -> SampleSharer | None:
+    """The part of a trainer that shares its rows; None if the job shares none."""
+    return None if job.data.shared is None else SampleSharer(slot)
+
+
+def check_sharing(job: JobFile) -> None:
+    """ConfigError for a job whose rows cannot be shared."""
+    if job.data.shared is not None and not job.privacy.share_samples:
+        raise ConfigError("data.shared: examples leave their nodes only with consent; set privacy: {share_samples: true}")
+    if job.data.shared is not None and job.data.arrive is not None:
+        raise ConfigError("data.shared: examples that arrive during the job (data.arrive) are moved by the method; remove one of the two")

@@ -1,0 +1,1 @@
+"""Synchronous rounds between one server and its trainers. Read `descriptor.py` first."""

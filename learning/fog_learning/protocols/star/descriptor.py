@@ -1,0 +1,156 @@
+"""Federated averaging (McMahan et al. 2017). Both sides of the protocol.
+
+local_steps = 1 is FedSGD; prox_mu > 0 is FedProx (Li et al. 2020); server_optimizer momentum or adam is FedOpt (Reddi et
+al. 2021: the mean's difference to the old weights is the server's gradient); `layers` averages only the named blocks and
+leaves the others to each trainer (as gFL does).
+
+Ops (run by fog_learning.ops; `weights` is a mapping of tensors):
+
+| op             | inputs                        | numbers in                                   | outputs             | numbers out             |
+|----------------|-------------------------------|----------------------------------------------|---------------------|-------------------------|
+| init           | first?                        | layers                                       | weights             | bytes                   |
+| train          | weights, own?                 | round, slot, steps, prox_mu, layers, gain?   | weights, own?       | examples, loss, norm? … |
+| evaluate_local | weights, own?                 | slot, layers                                 |                     | metrics, loss, examples |
+| server_opt     | weights, mean, m?, v?         | kind, lr, beta1, beta2, eps, round           | weights, m?, v?     |                         |
+| evaluate       | weights                       | round                                        |                     | metrics, loss, examples |
+
+`layers` is a comma-separated string, '' = all: then `weights` holds only those blocks and `own` holds the rest (absent: as
+`init` of the whole model makes it). metrics: those of the job's loss, e.g. accuracy. `rounds.merging` lists the ops that make one
+model of the updates.
+
+With a Learner `own` is its `round.state`, `loss` is optional, and `train` may give further metrics (`rounds.train_metrics`). A server that does not
+evaluate has no Learner, and gets `first` from a trainer (`rounds.first_weights`).
+
+An update must fit the weights that the server sent out, in names, shapes and dtypes, hold finite values, and claim no more examples than
+its node told before the job began. Any other is refused, and after `aggregation.strikes` of them the node is out of the job.
+
+An update is named by (slots, round), and counts if no earlier update of its round holds any of its slots. In the open round it
+counts with its examples n, if it was made from that round's own weights (`branch`). An update of a round that is not open yet
+was called by a lost server, and waits for that round. An update of an older round counts with `late: accept`, if it is at most
+`late_rounds` rounds late: with n (1 + s)^-staleness in the open or the next round, s rounds later; it never helps the quorum.
+All other updates are dropped and measured. With `participation` only the chosen trainers are called, and only their updates count.
+With `participation.grants` the link has the last word on who is called, and may garble updates (fog_learning.protocols.rounds.granting). A round whose
+updates are all garbled, or in which no node may send, closes with the weights that it began with.
+With `adaptation` the call after the last round makes each trainer run `evaluate_adapted` (fog_learning.training.adaptation) once for each number of steps.
+Held-out trainers take part in that call alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec import UNSET, Struct, UnsetType
+
+from fog_common.errors import ConfigError
+from fog_common.runtime.machine import Machine, Peer
+from fog_learning.core.job_checks.train_options import idle_in_one_step
+from fog_learning.core.method import ModelFacts, OwnKind, Role, ledger_of
+from fog_learning.core.op_table import rows
+from fog_learning.core.round_settings import StarSettings
+from fog_learning.job.checks import refuse_idle
+from fog_learning.job.compression import Compression
+from fog_learning.job.idle import Idle
+from fog_learning.job.sections import JobFile
+from fog_learning.protocols.evaluator import descriptor as rater
+from fog_learning.protocols.evaluator.messages import EVALUATOR
+from fog_learning.protocols.evaluator.remote import RemoteEvaluation
+from fog_learning.protocols.evaluator.task import Evaluator
+from fog_learning.protocols.rounds.closing import Closing
+from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest
+from fog_learning.protocols.rounds.sampling import ClientSampler
+from fog_learning.protocols.rounds.strikes import Strikes
+from fog_learning.protocols.star.coded_messages import Behind, CatchUp, CodedCall, CodedUpdate
+from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update
+from fog_learning.protocols.star.server import Server
+from fog_learning.protocols.star.server_coding import ServerCoding
+from fog_learning.protocols.star.trainer import Trainer
+from fog_learning.protocols.star.trainer_coding import TrainerCoding
+from fog_learning.protocols.star.trainer_ops import TrainerOps
+from fog_learning.protocols.star.trainers import Newcomers, Trainers
+
+MESSAGES: Final = (RoundCall, Update, NoUpdate, *rater.MESSAGES)
+CODED_MESSAGES: Final = (CodedCall, CodedUpdate, Behind, CatchUp)
+SERVER: Final = Role("server", Server, bound="free", light=True, stateful=True, talks_to=("trainer", EVALUATOR), casts_to=("trainer",))
+OPS: Final = rows(
+    "init", "train", "evaluate", "evaluate_local", "evaluate_adapted", "accumulate", "accumulate_all", "vet", "mean", "combine", "server_opt", "grant"
+)
+
+
+def build(job: JobFile, plan: Struct, peer: Peer, ops: TrainerOps | UnsetType = UNSET) -> Machine:
+    """The machines keep the common settings alone, of whatever type `plan` is. ops: of the trainers, in place of `train` and `evaluate_local`."""
+    assert isinstance(plan, StarSettings)
+    plan = StarSettings(**{name: getattr(plan, name) for name in StarSettings.__struct_fields__})
+    if peer.role == EVALUATOR:
+        return Evaluator()
+    if peer.role == "server":
+        rules, trainers = job.averaging, Trainers(ClientSampler.of(job), newcomers=Newcomers(job.held_out) if job.held_out else UNSET)
+        return Server(
+            plan=plan,
+            ledger=ledger_of(job),
+            closing=Closing(job.stragglers),
+            rules=rules,
+            conduct=Strikes(rules.strikes),
+            trainers=trainers,
+            remote=RemoteEvaluation.of(job, peer),
+            coding=ServerCoding.of(job, plan.local_steps),
+            adaptation=job.adaptation or UNSET,
+            learner=job.learner is not UNSET or UNSET,
+            first_weights=FirstWeightsRequest.of(job),
+        )
+    return Trainer(
+        plan=plan,
+        slot=peer.slot,
+        late=job.stragglers.late,
+        late_rounds=job.stragglers.late_rounds,
+        coding=TrainerCoding.of(job, peer.slot),
+        ops=ops,
+        adaptation=job.adaptation or UNSET,
+    )
+
+
+def check(job: JobFile, plan: Struct) -> None:
+    assert isinstance(plan, StarSettings)
+    if plan.layers and job.evaluation.where == "central":
+        raise ConfigError("method.layers gives each node a personalised model: evaluation.where must be federated or none, got central")
+    if job.compression is not None and plan.server_optimizer != "none":
+        _check_optimizer(job.compression)
+    for unread in idle_at_server(plan):
+        refuse_idle(plan, "method", unread.keys, unread.why)
+
+
+def idle_at_server(plan: StarSettings) -> Iterator[Idle]:
+    if plan.server_optimizer == "none":
+        yield Idle("method", ("server_lr", "beta1", "beta2", "eps"), "only server_optimizer: momentum or adam reads it")
+    if plan.server_optimizer == "momentum":
+        yield Idle("method", ("beta2", "eps"), "only server_optimizer: adam reads it")
+
+
+def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
+    """For a star whose trainers take no other steps than those of `train`."""
+    assert isinstance(plan, StarSettings)
+    yield from idle_at_server(plan)
+    yield from idle_in_one_step(job, plan.local_steps)
+
+
+def _check_optimizer(section: Compression) -> None:
+    if section.up == "sign":
+        raise ConfigError("method.server_optimizer: compression.up: sign moves each weight by compression.step; remove one of the two")
+    if section.down == "union":
+        raise ConfigError(
+            "compression.down: a server_optimizer also changes weights that no update touches, so union saves little; name another codec"
+        )
+
+
+def preflight(model: ModelFacts, plan: Struct) -> list[str]:
+    assert isinstance(plan, StarSettings)
+    return model.misnamed("layers", plan.layers)
+
+
+def shared(plan: Struct) -> list[str]:
+    assert isinstance(plan, StarSettings)
+    return plan.layers
+
+
+def own(plan: Struct) -> OwnKind:
+    return "held" if shared(plan) else "none"

@@ -1,0 +1,49 @@
+"""The descriptor that methods share whose star gives each node a model of its own (docs/methods/personalised.md)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError
+from fog_learning.compression import descriptor as compression
+from fog_learning.compression.auto.checks import checked_auto
+from fog_learning.core.method import LOSS, RATING, Method, Role
+from fog_learning.core.round_settings import StarSettings
+from fog_learning.job.sections import JobFile
+from fog_learning.protocols.star import descriptor as star
+from fog_learning.protocols.star.demands import demands
+from fog_learning.protocols.star.traffic import traffic
+from fog_learning.protocols.star.trainer import Trainer
+
+
+def check(job: JobFile, plan: Struct) -> None:
+    if job.evaluation.where == "central":
+        raise ConfigError(
+            f"evaluation.where: with method {job.method['name']} each node has a personalised model, which only it can evaluate; set `evaluation: "
+            "{where: federated}`, or none"
+        )
+    compression.check_compression(checked_auto(job))
+    star.check(job, plan)
+
+
+PERSONAL: Final = Method(
+    name="",
+    title="",
+    source="",
+    plan=StarSettings,
+    roles=(replace(star.SERVER, talks_to=("trainer",)), Role("trainer", Trainer, bound="slot", talks_to=("server",))),
+    messages=(*star.MESSAGES, *star.CODED_MESSAGES),
+    ops=(*star.OPS, *compression.OPS),
+    root="server",
+    build=star.build,
+    sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation", "compression", "adaptation"),
+    headline=(RATING, LOSS),
+    check=check,
+    idle=star.idle,
+    demands=demands,
+    traffic=traffic,
+    summed="train",
+)

@@ -1,0 +1,317 @@
+"""The server of a star: its events, and the updates that it takes (protocol and ops: fog_learning.protocols.star.descriptor)."""
+
+from __future__ import annotations
+
+from typing import Final, Self
+
+from msgspec.structs import replace
+
+from fog_common.runtime.machine import (
+    Cancel,
+    Command,
+    Delivered,
+    Event,
+    Failed,
+    Handle,
+    Joined,
+    Left,
+    Measure,
+    Numbers,
+    Peer,
+    Ran,
+    Rewound,
+    Run,
+    Save,
+    Send,
+    Started,
+    Waiting,
+    Woke,
+)
+from fog_common.runtime.slots import Slots
+from fog_learning.compression.held import first
+from fog_learning.core.evaluation_sums import rated_numbers
+from fog_learning.protocols.evaluator.remote import evaluated_remotely
+from fog_learning.protocols.rounds.closing import stale_weight
+from fog_learning.protocols.rounds.first_weights import asks_first_weights
+from fog_learning.protocols.star.coded_messages import Behind, CodedUpdate
+from fog_learning.protocols.star.counted import Counted
+from fog_learning.protocols.star.messages import NoUpdate, Update
+from fog_learning.protocols.star.rounds import ServerRounds
+from fog_learning.strategies.commands import few, take
+
+AHEAD: Final = 8
+"""Rounds beyond the open one whose updates are kept."""
+
+
+class Server(ServerRounds):
+    @asks_first_weights
+    @evaluated_remotely
+    def step(self, event: Event, now: float) -> list[Command]:
+        if self.ledger.over:
+            return []
+        commands = self._step(event, now)
+        if self.coding is None:
+            return commands
+        again = event.peer.task if isinstance(event, Joined) else event.sender if isinstance(event, Delivered) else ""
+        return self.coding.coded(commands, self.trainers.live, again)
+
+    def _step(self, event: Event, now: float) -> list[Command]:
+        match event:
+            case Started(roster):
+                self._meet(roster)
+                self.since = now
+                layers = ",".join(self.plan.layers)
+                return [Run("init", {}, ("init",), {"layers": layers}) if self.coding is None else first(("init",), layers)]
+            case Rewound(label, roster):  # the commands behind the Save were performed again, including the Cast
+                before = set(self.trainers.live)
+                self._meet(roster)
+                restoring = self._restore(label)
+                calls = [call for task in self.trainers.live if task not in before for call in self._recall(task)]
+                return [*restoring, *calls, *(self._open(now) if self.phase == "idle" else self._close_if_ready(now))]
+            case Joined(peer) if peer.role == "trainer":
+                if not self._admit(peer):
+                    return []
+                if self.phase == "idle":
+                    return self._open(now)
+                if self.phase == "open" and peer.task in self.trainers.called and peer.slot not in self.heard[self.round]:
+                    self.troubled.pop(peer.slot, None)
+                    return [Send(peer.task, self.trainers.call_for(peer.slot, self._call()), latest=True)]
+                return [] if peer.task in self.trainers.called else self._close_if_ready(now)  # the round may need a substitute
+            case Left(peer, False) if peer.role == "trainer":  # in order: Joined comes with its new instance
+                self._give_up(peer.slot)
+                return self._close_if_ready(now)
+            case Delivered(sender, Update() | NoUpdate() as said) if not self._owns(sender, said.slots):
+                return [Measure("updates", 1, "bad")]
+            case Delivered(_, CodedUpdate()) if self.coding is None:
+                return [Measure("updates", 1, "bad")]
+            case Delivered(_, Update() as update):
+                return self._hear(update, now)
+            case Delivered(_, NoUpdate(number, slots, why)) if self.phase == "open" and number == self.round:
+                self.troubled |= {slot: why for slot in slots if slot not in self.heard[number] and self.trainers.is_chosen(slot, number)}
+                return [Measure("updates", 1, "troubled"), *self._close_if_ready(now)]
+            case Delivered(sender, Behind() as behind) if self.coding is not None and sender in self.trainers.live:
+                slot = self.trainers.live[sender]
+                return [*self.coding.answer(sender, slot, behind), *([] if self.coding.is_newest(slot, behind.wants) else self._recall(sender))]
+            case Woke():
+                return [*self._take_ahead(now), *self._close_if_ready(now)]
+            case Ran(("init",), refs, numbers):
+                self.weights = refs["weights"] if self.coding is None else self.coding.begin(refs, numbers)
+                return [Save(0), *self._open(now)]
+            case Ran(("granted", number), _, numbers) if self.phase == "open" and number == self.round and self.trainers.asking:
+                return [*self.trainers.granted(self._call(), numbers), *self._close_if_ready(now)]
+            case Ran(("mean", number), _, numbers):
+                self.few = int(number) if numbers.get("median") else self.few
+            case Ran(("weights", number), refs, numbers) if self.phase == "averaging" and number == self.round:
+                self.few = int(number) if numbers.get("median") else self.few
+                return self._averaged(refs, now)
+            case Ran(("coded", _, name), refs, numbers) if self.coding is not None and self.coding.advanced(str(name), refs, numbers):
+                return self._closed(now)
+            case Ran(("bound", _), refs) if self.coding is not None and self.coding.trail is not None:
+                self.coding.trail.bound(refs)
+            case Ran(("rebuilt",)) if self.coding is not None:
+                self.coding.rebuilding = False
+                return self.ledger.finish(self.model) if self.phase == "stopping" else []
+            case Ran(("rated", number), _, numbers):
+                return self._rated(int(number), rated_numbers(numbers))
+            case Ran(("added", _, index, *_)) if self.batches.ended(int(index)):
+                return self._close_if_ready(now)
+            case Failed(("added", _, index)):
+                return self.batches.singly(int(index))
+            case Failed(("added", number, index, slot), why):
+                self.batches.ended(int(index))
+                return self._not_added(int(number), int(index), int(slot), why, now)
+            case Failed(("mean" | "weights", number)) if number == self.round and not self.mixed and not self._good():
+                self.phase, self.sum = "open", None  # every update of the round was refused
+                return [Cancel(("weights", number)), *self._close_if_ready(now)]
+            case Failed((what, *_), why):
+                return self.ledger.fail(f"{_OPS.get(str(what), str(what))} failed in round {self.round}: {self._first_trouble() or why}")
+        return []
+
+    def _recall(self, task: str) -> list[Command]:
+        """With `up: auto`: call a trainer that has no call, or one with another reference than its own, such as one that a copy lacks."""
+        slot = self.trainers.called.get(task)
+        if self.coding is None or self.coding.chooser is None or self.phase != "open" or slot is None or self._answered(slot):
+            return []
+        return [Send(task, self.trainers.call_for(slot, self._call()), latest=True)]
+
+    def waiting(self, now: float) -> Waiting | None:
+        if self.first_weights:
+            return self.first_weights.waiting()
+        if self.phase == "idle" or (self.phase == "open" and not self.trainers.live):
+            return Waiting("trainers that are not held out" if self.trainers.newcomers else "trainers", 0, 1, (), self.since)
+        if self.phase != "open":
+            return None if self.remote is None else self.remote.waiting(self.ledger)
+        if self.trainers.asking:
+            return Waiting("a grant of the link", since=self.closing.opened_at)
+        who = tuple(task for task, slot in self.trainers.called.items() if not self._answered(slot))
+        have = len(self.heard[self.round])
+        if not have and not who:
+            return Waiting("updates that fit the model", 0, 1, tuple(self.trainers.owners[slot] for slot in self.refused), self.closing.opened_at)
+        until = self.closing.until(have, len(self.trainers.called))
+        return Waiting("updates", have, have + len(who), who, self.closing.opened_at, until)
+
+    def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
+        skipped = self.ledger.skip_ratings() if self.remote else []
+        if self.coding is None:
+            return [*skipped, *super().stop(why, roster, now)]
+        self.phase, self.ledger.over = "stopping", False
+        return [*skipped, *(self._rebuild() or self.ledger.finish(self.model))]
+
+    def copied(self) -> Self | None:
+        """With compression: without models, which `coding.trail` rebuilds. Only the job's last weights stay."""
+        if self.coding is None:
+            return None
+        weights = self.model if self.ledger.record(self.ledger.rounds) else None
+        return replace(self, weights=weights, moments={}, coding=replace(self.coding, references={}))
+
+    def _rebuild(self) -> list[Command]:
+        """The op that makes the models which a copy lacks; [] for the server's own Save."""
+        if self.coding is None or self.coding.references:
+            return []
+        run = self.coding.rebuild(",".join(self.plan.layers), lost=self.weights is None)
+        self.weights = self.weights or self.coding.main.held.weights
+        return [run]
+
+    def _restore(self, label: int) -> list[Command]:
+        """With compression: the ops that stood before the Save."""
+        rates = self.coding is not None and self.remote is None and self.ledger.rates_here(label) and self.ledger.waits_for(label)
+        return [*self._rebuild(), *([self._rating(label)] if rates else [])]
+
+    def note(self) -> str:
+        return "; ".join(
+            part
+            for part in (
+                self.conduct.note(),
+                self.coding and self.coding.note(self.trainers.live.values()),
+                few(self.rules, self.few),
+                self.remote and self.remote.note,
+            )
+            if part
+        )
+
+    def progress(self) -> int:
+        return self.ledger.shown
+
+    def figures(self) -> Numbers:
+        return self.ledger.numbers
+
+    # -- updates come ------------------------------------------------------------------
+
+    def _owns(self, sender: str, slots: Slots) -> bool:
+        """Whether the sender speaks for its own slot, and takes part. The last message of a trainer that has just left is accepted."""
+        return len(slots) == 1 and self.trainers.owners.get(slots.members[0]) == sender and not self.conduct.is_out(sender)
+
+    def _hear(self, update: Update, now: float) -> list[Command]:
+        number = update.round
+        if self.coding is not None:
+            self.coding.hear(update)
+        if number > self.round:
+            return self._keep_ahead(update)
+        if number not in self.heard or not self.trainers.is_chosen(update.slots.members[0], number):  # too old, or called by a lost server
+            return [Measure("updates", 1, "late")]
+        if number == self.round and not self._is_current(update):  # made from weights that a server before us had, and lost
+            return [Measure("updates", 1, "late"), *self._recall(self.trainers.owners[update.slots.members[0]])]
+        heard, (slot,) = self.heard[number], update.slots
+        if slot in heard:
+            return [Measure("updates", 1, "repeated")]
+        if self.trainers.garbles(slot, number, self.round):
+            if number == self.round:
+                self.troubled[slot] = "its update was garbled on the link"
+            return [Measure("updates", 1, "troubled"), *self._close_if_ready(now)]
+        if self.eras is not None and not self.eras.allows(slot, update.era, number):
+            return [Measure("updates", 1, "late")]
+        idle = self.eras is not None and not update.examples and update.weights is None
+        trains = number <= self.ledger.rounds and not idle
+        if trains and (
+            why := "it has no weights" if update.weights is None else self.conduct.overstated(self.trainers.owners[slot], update.examples)
+        ):
+            return [Measure("updates", 1, "bad"), *self._refuse(slot, why, number, now)]
+        heard[slot] = True
+        if number < self.round or self.phase != "open":
+            self.closing.arrived(now, self.round - number)
+            if self.stragglers.late == "accept" and update.weights is not None:
+                self.late.append(update)
+            return [Measure("updates", 1, "late")]
+        self.closing.arrived(now)
+        self.trainers.arrived(update, now - self.closing.opened_at)
+        if self.coding is not None:
+            self.coding.arrived(update, now - self.closing.opened_at)
+        self.troubled.pop(slot, None)
+        if self.eras is not None:
+            self.eras.hear(slot, number, update.used)
+        kept = None if self.rules.streams else update.weights if self.coding is None else self._expanded(len(self.answers))
+        self.answers.append(Counted(update.slots, update.examples, update.numbers, update.rating, weights=kept))
+        adding: list[Command] = []
+        if update.weights is not None and trains:
+            adding = [*self._add_late(), *self.batches.add(self._add(update, update.examples, len(self.answers) - 1), len(self.trainers.called))]
+        return [*adding, *self._close_if_ready(now)]
+
+    def _is_current(self, update: Update) -> bool:
+        """Whether an update of this round was made from its weights. While the round closes, any coded one is late."""
+        return update.branch == self.branch if self.coding is None else self.phase != "open" or self.coding.base_of(update) is not None
+
+    def _expanded(self, index: int) -> Handle:
+        """The model that a coded update stands for, for a rule that compares models."""
+        return Handle(f"update{self.round}-{index}")
+
+    def _keep_ahead(self, update: Update) -> list[Command]:
+        others = [other for other in self.ahead if (other.round, other.slots) != (update.round, update.slots)]
+        if update.round > self.round + AHEAD or self.coding is not None:  # a coded one comes again when it is called
+            return [Measure("updates", 1, "late")]
+        self.ahead = [*others, update]
+        return []
+
+    def _take_ahead(self, now: float) -> list[Command]:
+        """Take the waiting updates of this round, in a later step than the one that opens it: that step's Save holds no sum."""
+        if self.phase != "open":
+            return []
+        ready = [update for update in self.ahead if update.round <= self.round]
+        self.ahead = [update for update in self.ahead if update.round > self.round]
+        return [command for update in ready for command in self._hear(update, now)]
+
+    def _add(self, update: Update, n: float, index: int) -> Run:
+        """index: of the answer; -s for an update that is s rounds late."""
+        assert self.weights is not None
+        assert update.weights is not None
+        self.sum = Handle(f"sum{self.round}")
+        tag, streams = ("added", self.round, index, update.slots.members[0]), self.rules.streams
+        if self.coding is not None:
+            return self.coding.take(update, n, self.weights, self.sum if streams else self._expanded(index), streams, tag)
+        return take(self.rules, (update.weights, n), self.weights, self.sum, tag)
+
+    def _add_late(self) -> list[Command]:
+        """Add late updates after the round's first own update: until then `sum` must be empty, for the Save."""
+        late, self.late = [update for update in self.late if self.round - update.round <= self.stragglers.late_rounds], []
+        self.stale = max([self.stale, *(self.round - update.round for update in late)])
+        self.mixed += [(update.round, update.slots.members, update.branch) for update in late]
+        ages = [self.round - update.round for update in late]
+        return [self._add(each, stale_weight(each.examples, age, self.stragglers.staleness), -age) for each, age in zip(late, ages, strict=True)]
+
+    def _not_added(self, number: int, index: int, slot: int, why: str, now: float) -> list[Command]:
+        if number == self.round and index < 0:
+            self.mixed = [part for part in self.mixed if part[:2] != (number + index, (slot,))]
+        elif number == self.round:
+            self.answers[index].why, self.answers[index].weights = why, None
+            self.heard[number].pop(slot, None)
+        return [Measure("updates", 1, "bad"), *self._refuse(slot, why, number if index >= 0 else number + index, now)]
+
+    def _refuse(self, slot: int, why: str, number: int, now: float) -> list[Command]:
+        """Count a refused update of round `number`; after too many of them the round waits no more for this node, nor does any later one."""
+        if self.conduct.refuse(self.trainers.owners[slot], why):
+            self.trainers.lose(slot)
+        if number == self.round:
+            self.troubled[slot] = f"its update was refused: {why}"
+            self.refused.append(slot)
+        return self._close_if_ready(now)
+
+
+_OPS = {
+    "init": "creating the initial weights",
+    "granted": "asking the link",
+    "weights": "averaging",
+    "mean": "averaging",
+    "coded": "compressing the model",
+    "bound": "compressing the model",
+    "rebuilt": "rebuilding the model from the checkpoint's replica",
+    "rated": "the evaluation",
+}

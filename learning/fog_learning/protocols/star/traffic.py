@@ -1,0 +1,49 @@
+"""Bytes of a star by formula. Payload of tensors only, without headers and repairs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec import Struct
+
+from fog_common.runtime.machine import RoundRecord
+from fog_learning.compression.link_bytes import link_bytes
+from fog_learning.core.costs.demands import value_bytes as job_value_bytes
+from fog_learning.core.costs.steps import expected_steps
+from fog_learning.core.costs.traffic import Count, Traffic
+from fog_learning.core.round_settings import StarSettings
+from fog_learning.job.blocks import shared_blocks
+from fog_learning.job.sections import JobFile
+from fog_learning.models import ModelSpec
+
+
+def shared_values(spec: ModelSpec, layers: Sequence[str]) -> int:
+    """Parameters of the blocks that travel."""
+    if not layers:
+        return spec.exchanged
+    blocks = {block.name: block.parameters for block in spec.facts() if block.parameters}
+    return sum(blocks.get(name, 0) for name in shared_blocks(layers, blocks))
+
+
+def per_step(spec: ModelSpec, nodes: int, local_steps: int = 1, value_bytes: int = 4, layers: Sequence[str] = (), sampled: bool = False) -> Traffic:
+    """Bytes of one local step: a round's weights up and down, divided by its local steps. layers: blocks that travel; empty: all.
+    sampled: the nodes are chosen from more, so each gets the weights in a message of its own."""
+    weights = value_bytes * shared_values(spec, layers) / local_steps
+    return Traffic(up=nodes * weights, down=nodes * weights if sampled else 0.0, cast=0.0 if sampled else weights)
+
+
+def paper(spec: ModelSpec, nodes: int) -> int:
+    """Values per step by the formula of the FCDDT paper: 2 p |w|, for p nodes."""
+    return 2 * nodes * spec.parameters
+
+
+def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
+    assert isinstance(plan, StarSettings)
+    slots = job.nodes.count or max((record.updates + int.from_bytes(record.unchosen).bit_count() for record in records), default=1)
+    size, steps = job_value_bytes(job), expected_steps(job, plan.local_steps, slots)
+    formula = sum(steps * per_step(spec, record.updates, steps, size, plan.layers, job.participation is not None).total for record in records)
+    if coded := [(record.updates, sizes) for record in records if (sizes := link_bytes(job, spec, record.updates, plan.layers))]:
+        formula = sum(updates * up + (updates if job.participation else 1) * down for updates, (up, down) in coded)
+    if job.evaluation.by == "data_node":
+        formula += size * spec.exchanged * sum(record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records)
+    return Count(steps * len(records), formula, float(size * sum(paper(spec, record.updates) for record in records)))

@@ -1,0 +1,300 @@
+"""The trainer of a star: a node with data (protocol and ops: fog_learning.protocols.star.descriptor)."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import UNSET, Struct, UnsetType, field
+
+from fog_common.runtime.machine import (
+    Cancel,
+    Command,
+    Delivered,
+    Event,
+    Failed,
+    Joined,
+    Measure,
+    Numbers,
+    OpNumbers,
+    Peer,
+    Ran,
+    Ref,
+    Rewound,
+    Run,
+    Save,
+    Send,
+    Started,
+    Waiting,
+)
+from fog_common.runtime.slots import Slots
+from fog_learning.compression.held import HeldModel, first
+from fog_learning.core.evaluation_sums import first_metric
+from fog_learning.core.round_settings import StarSettings
+from fog_learning.job.adaptation import Adaptation
+from fog_learning.protocols.offload.movement.row_queue import Stock
+from fog_learning.protocols.offload.sharing.sharer import SampleSharer
+from fog_learning.protocols.rounds.adapting import adapted_name
+from fog_learning.protocols.rounds.first_weights import gives_first_weights
+from fog_learning.protocols.rounds.sampling import gained, reported
+from fog_learning.protocols.rounds.train_metrics import measure_loss
+from fog_learning.protocols.star.coded_messages import CatchUp, CodedCall
+from fog_learning.protocols.star.messages import Branch, NoUpdate, RoundCall, Update
+from fog_learning.protocols.star.own_state import OwnState
+from fog_learning.protocols.star.trainer_coding import TrainerCoding
+from fog_learning.protocols.star.trainer_ops import AVERAGING, TrainerOps
+
+
+class Called(Struct, frozen=True):
+    """A RoundCall and its sender, which gets the answer."""
+
+    sender: str
+    round: RoundCall | CodedCall
+
+
+class Trainer(OwnState):
+    plan: StarSettings
+    slot: int
+    late: Literal["drop", "accept"] = "drop"
+    late_rounds: int = 0
+    newest: int = 0
+    """The newest round begun."""
+    branch: Branch = ""
+    """Branch of the weights with which `newest` was begun."""
+    doing: Called | None = None
+    next: Called | None = None
+    """The newest call that came during a training; older ones are dropped, so that a slow node never falls further behind."""
+    scores: Numbers = field(default_factory=dict)
+    renewed: bool = False
+    """The server is a new instance and may have fallen back, so that a lower round number may be current."""
+    since: float = 0.0
+    sharer: SampleSharer | None = None
+    """Rows that nodes share; None: each trains on its own."""
+    stock: Stock | None = None
+    """Rows that arrive during the job and may move; None: the slot's rows are all here, and stay."""
+    coding: TrainerCoding | None = None
+    """With `compression`."""
+    ops: TrainerOps | UnsetType = UNSET
+    """UNSET: those of federated averaging."""
+    adaptation: Adaptation | UnsetType = UNSET
+
+    @property
+    def held_out(self) -> bool:
+        """Whether the trainer only adapts and rates the result."""
+        return self.adaptation is not UNSET and self.slot < self.adaptation.held_out
+
+    @property
+    def keeps(self) -> bool:
+        """Whether the method gives the trainer a model or blocks of its own."""
+        return bool(self.plan.layers) or (self.ops or AVERAGING).keeps
+
+    @gives_first_weights
+    def step(self, event: Event, now: float) -> list[Command]:
+        if self.held_out and isinstance(event, Delivered) and isinstance(event.message, RoundCall | CodedCall) and event.message.train:
+            return []
+        moved = [] if self.stock is None else self.stock.step(event, 2 * self.newest - 1)
+        shared = [] if self.sharer is None else self.sharer.step(event)
+        return [*moved, *shared, *self._step(event, now), *([] if self.coding is None else self._step_coded(self.coding, event, now))]
+
+    def _step(self, event: Event, now: float) -> list[Command]:
+        match event:
+            case Started():
+                self.since = now
+            case Rewound():
+                self.since, self.renewed = now, True  # the server may have fallen back together with us
+            case Joined(peer) if peer.role == "server":
+                self.renewed = True
+            case Delivered(sender, RoundCall() as call) if self.coding is None:
+                return self._called(Called(sender, call))
+            case Ran(("adapted", number, steps), _, numbers) if self._does(number) and (metric := first_metric(numbers)) is not None:
+                self.scores = {**self.scores, adapted_name(int(steps)): metric}
+            case Ran(("scored", number), _, numbers) if self._does(number):
+                return self._scored(numbers, now)
+            case Ran(("trained", number), refs, numbers) if self._does(number):
+                return self._trained(refs, numbers, now)
+            case Failed((what, number, *_), why) if self._does(number) and what != "followed":
+                return self._failed(str(what), why, now)
+        return []
+
+    def waiting(self, now: float) -> Waiting | None:
+        if self.coding is not None and self.coding.blocked:
+            return Waiting("the model", since=self.since)
+        return None if self.doing else Waiting("the end of the training" if self.held_out else "the next round", since=self.since)
+
+    def note(self) -> str:
+        return "" if self.coding is None else self.coding.residual.note()
+
+    def progress(self) -> int:
+        return self.newest
+
+    def own_model(self, shared: Ref | None) -> Ref | Run | None:
+        op = (self.ops or AVERAGING).derive
+        if op and shared is not None:
+            return Run(op, {"weights": shared}, (), self._numbers)
+        return self.grown if self.keeps else None  # a Learner's state is no model
+
+    def _does(self, number: str | int) -> bool:
+        return self.doing is not None and self.doing.round.number == number
+
+    def _called(self, call: Called) -> list[Command]:
+        number = call.round.number
+        anew = number == self.newest and call.round.branch != self.branch  # the server fell back and closed the previous round again
+        anew = anew or (self.stock is not None and isinstance(call.round, RoundCall) and self.stock.was_lost(call.round.lost))
+        fresh = number > self.newest or (self.renewed and number <= self.newest) or anew or not call.round.train
+        if not fresh or (self._does(number) and not anew):
+            return []
+        if self.doing is None:
+            return self._begin(call)
+        if self.next is None or self.renewed or number >= self.next.round.number:
+            self.next = call
+        return []
+
+    def _begin(self, call: Called) -> list[Command]:
+        self.doing, self.newest, self.branch, self.renewed, self.scores = call, call.round.number, call.round.branch, False, {}
+        return self._work(call, call.round.weights) if isinstance(call.round, RoundCall) else self._prepare()
+
+    def _work(self, call: Called, model: Ref) -> list[Command]:
+        number, ops = call.round.number, self.ops or AVERAGING
+        weights: dict[str, Ref] = {"weights": model}
+        self.using = self.own_before(number)
+        if self.using is not None:
+            weights["own"] = self.using
+        common = self._numbers
+        commands = [] if call.round.train else self._adapt(number, weights)
+        if call.round.rate or not call.round.train:
+            commands.append(Run(ops.rate, weights, ("scored", number), common))
+        if call.round.train:
+            if self.coding is not None and isinstance(call.round, CodedCall) and self.coding.residual.full:
+                last = self.coding.residual.sent[-1]
+                return [*commands, self.coding.encode(call.round, model, last.examples, last.numbers)]
+            if self.stock is not None and isinstance(call.round, RoundCall):
+                return [*commands, *self.stock.train(number, model, call.round.lost, ("trained", number))]
+            numbers: OpNumbers = {**common, "round": number, "steps": self.plan.local_steps, "prox_mu": self.plan.prox_mu, **gained(call.round.gain)}
+            weights = weights if self.sharer is None else weights | self.sharer.refs()
+            commands.append(Run(ops.train, weights, ("trained", number), numbers))
+        return commands
+
+    @property
+    def _numbers(self) -> OpNumbers:
+        return {"slot": self.slot, "layers": ",".join(self.plan.layers), **(self.ops or AVERAGING).numbers}
+
+    def _adapt(self, number: int, weights: dict[str, Ref]) -> list[Command]:
+        if self.adaptation is UNSET:
+            return []
+        numbers = self._numbers if self.adaptation.lr is None else {**self._numbers, "adapt_lr": self.adaptation.lr}
+        return [Run("evaluate_adapted", weights, ("adapted", number, steps), {**numbers, "adapt_steps": steps}) for steps in self.adaptation.steps]
+
+    def _scored(self, scores: Numbers, now: float) -> list[Command]:
+        assert self.doing is not None
+        self.scores = {**self.scores, **scores}
+        if self.doing.round.train:
+            return []
+        update = Update(self.doing.round.number, None, 0, Slots.of(self.slot), {}, self.doing.round.branch, self.scores)
+        answer = Send(self.doing.sender, update, latest=True)
+        return [answer, *self._go_on(now)]
+
+    def _trained(self, refs: dict[str, Ref], numbers: Numbers, now: float) -> list[Command]:
+        assert self.doing is not None
+        number, sender, branch = self.doing.round.number, self.doing.sender, self.doing.round.branch
+        self._grow(number, branch, refs.get("own"))
+        examples = int(numbers["examples"])
+        if self.coding is not None and isinstance(self.doing.round, CodedCall):
+            return [self.coding.encode(self.doing.round, refs["weights"], examples, reported(numbers))]
+        era, portions, told = (0, (), []) if self.stock is None else (self.stock.era, *self.stock.trained(examples))
+        measured = {**reported(numbers), **({} if self.stock is None else self.stock.spent)}
+        update = Update(number, refs["weights"] if examples else None, examples, Slots.of(self.slot), measured, branch, self.scores, era, portions)
+        after = self._go_on(now)
+        if self.late == "drop" and after and (self.newest, self.branch) != (number, branch):
+            return [Measure("updates", 1, "late"), *after]  # the round is closed or called anew, so the update would not count
+        keep = number + self.late_rounds if self.late == "accept" else number
+        save, send = Save(number if self.stock is None else 2 * number), Send(sender, update, keep=keep)
+        return [*((send, save) if self._repeatable else (save, send)), *told, *measure_loss(numbers), *after]
+
+    @property
+    def _repeatable(self) -> bool:
+        """Whether a call is all that it takes to make its update again, which then travels while it is saved (ADR 27)."""
+        return self.late == "drop" and not self.keeps and not self.undo and self.stock is None and self.sharer is None
+
+    def _failed(self, what: str, why: str, now: float) -> list[Command]:
+        assert self.doing is not None
+        number, sender = self.doing.round.number, self.doing.sender
+        trouble = Send(sender, NoUpdate(number, Slots.of(self.slot), f"{_OPS.get(what, what)} failed: {why}"), latest=True)
+        self.newest = number - 1  # another call of this round tries again
+        return [Cancel(("trained", number)), *([Cancel(("encoded", number))] if self.coding else []), trouble, *self._go_on(now)]
+
+    def _go_on(self, now: float) -> list[Command]:
+        """Begin the next round, if one waits."""
+        call, self.doing, self.next, self.since = self.next, None, None, now
+        return [] if call is None else self._begin(call)
+
+    # -- with compression --------------------------------------------------------------
+
+    def _step_coded(self, coding: TrainerCoding, event: Event, now: float) -> list[Command]:
+        match event:
+            case Started():
+                return [first(("first",), ",".join(self.plan.layers))]
+            case Ran(("first",)) | Failed(("first",)):  # without the first model the trainer asks for a whole one
+                if isinstance(event, Ran):
+                    coding.follower.begin(event.refs, event.numbers)
+                coding.started = True
+                return self._prepare() if coding.blocked else []
+            case Rewound() | Joined(Peer(role="server")):  # a question or its answer may be lost
+                coding.asked = 0
+                return self._prepare() if coding.blocked else []
+            case Delivered(sender, CodedCall() as call):
+                coding.hear(call, now)
+                if coding.blocked and (call.number >= self.newest or self.renewed):
+                    return self._begin(Called(sender, call))
+                return self._called(Called(sender, call))
+            case Delivered(_, CatchUp() as answer):
+                coding.hear(answer, now)
+                return self._caught_up(coding, answer, now) if coding.blocked else []
+            case Ran(("followed", _), refs, numbers):
+                coding.follower.followed(refs, numbers)
+                return self._prepare()
+            case Failed(("followed", _), why):
+                whole_failed = not coding.follower.models
+                coding.follower.failed()
+                return self._failed("followed", why, now) if whole_failed else self._prepare()
+            case Ran(("encoded", number), refs, numbers):
+                return self._encoded(coding, int(number), refs, numbers, now)
+        return []
+
+    def _prepare(self) -> list[Command]:
+        """Go on with a coded call: answer it as before, or make its model, or train."""
+        doing, coding = self.doing, self.coding
+        assert doing is not None
+        assert coding is not None
+        assert isinstance(doing.round, CodedCall)
+        if sent := coding.residual.find(doing.round.number, doing.round.model.digest):
+            coding.blocked = False
+            return [Send(doing.sender, coding.message(sent)), *self._go_on(self.since)]
+        ready = coding.prepare(doing.round, doing.sender)
+        if isinstance(ready, HeldModel):
+            return self._work(doing, ready.weights)
+        return [*ready, *self._go_on(self.since)] if coding.blocked and self.next is not None else ready
+
+    def _caught_up(self, coding: TrainerCoding, answer: CatchUp, now: float) -> list[Command]:
+        assert self.doing is not None
+        assert isinstance(self.doing.round, CodedCall)
+        digest = self.doing.round.model.digest
+        if answer.calls != coding.calls or answer.model.digest == digest or coding.reaches(digest):
+            return self._prepare()
+        coding.blocked, self.newest = False, self.newest - 1  # the server has left the model of this call
+        return self._go_on(now)
+
+    def _encoded(self, coding: TrainerCoding, number: int, refs: dict[str, Ref], numbers: Numbers, now: float) -> list[Command]:
+        """The residual is durable before its update leaves. An update that can count no more only returns to the residual."""
+        assert self.doing is not None
+        sent, server = coding.encoded(number, refs, numbers, self.scores, now), self.doing.sender
+        told = Measure("updates", 1, "late") if sent.verdict == "returned" and self.next is not None else Send(server, coding.message(sent))
+        after = self._go_on(now)
+        return [Save(number), told, *measure_loss(sent.numbers), *after]
+
+
+_OPS = {
+    "adapted": "adaptation",
+    "scored": "evaluation",
+    "trained": "training",
+    "followed": "rebuilding the model",
+    "encoded": "compressing the update",
+}

@@ -1,0 +1,400 @@
+"""The head of a cluster calls its members to a round and ends the round with one set of weights, averaged vertically or by d2d.
+
+The round's Call is kept by fog_learning.protocols.tree.calling, averaging among the members is led by fog_learning.protocols.tree.agreement.
+Ops: those of rounds.merging, and `join` (like, slice0, slice1 …; without), which puts the slices of a d2d result together and checks it.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Literal
+
+import msgspec
+from msgspec import Struct, field
+
+from fog_common.runtime.machine import Blob, Command, Failed, Handle, Measure, Peer, Ran, Ref, Send, Waiting
+from fog_learning.protocols.rounds.closing import Closing
+from fog_learning.protocols.tree.agreement import Agreement
+from fog_learning.protocols.tree.awaited import Awaited
+from fog_learning.protocols.tree.calling import Calling, headed
+from fog_learning.protocols.tree.cohort import Cohort
+from fog_learning.protocols.tree.intake import Vetted
+from fog_learning.protocols.tree.messages import (
+    Agreed,
+    Child,
+    Contribution,
+    Input,
+    Lacking,
+    Line,
+    NoContribution,
+    Ready,
+    Said,
+    Settled,
+    Stuck,
+    Unserved,
+)
+from fog_learning.protocols.tree.tradeoff import Chooser
+
+
+class ClusterHead(Struct):
+    """State of one cluster, from the side of its parent. Methods return commands; the owner then reads `agreed` and `failed`."""
+
+    me: str
+    seed: int
+    calling: Calling
+    chooser: Chooser
+    agreement: Agreement
+    closing: Closing
+    intake: Vetted
+    born: Line = (0, 0)
+    """This instance's part of a Line, so that its epochs are newer than those of an earlier instance."""
+    children: dict[str, Child] = field(default_factory=dict)
+    phase: Literal["idle", "gathering", "averaging", "agreeing", "judging", "pulling", "joining"] = "idle"
+    opening: int = 0
+    """Number of rounds opened by this instance: a round may open again while ops of the first time still run."""
+    without: str = ""
+    """Blocks that the members' updates lack, separated by commas."""
+    size_bytes: int = 0
+    """Size of the weights; 0 = not known yet."""
+    called: tuple[str, ...] = ()
+    answers: dict[str, Input] = field(default_factory=dict)
+    troubled: dict[str, str] = field(default_factory=dict)
+    empty: tuple[str, ...] = ()
+    """Members that head clusters without members."""
+    awaited: Awaited = field(default_factory=Awaited)
+    agreed: Agreed | None = None
+    failed: str = ""
+
+    # -- members ---------------------------------------------------------------------------
+
+    def meet(self, roster: tuple[Peer, ...], mine: tuple[str, ...]) -> None:
+        """Take over the roster. mine: task ids of this cluster's members."""
+        by_name, own = {peer.task: peer for peer in roster}, set(mine)
+        for peer in roster:
+            self.intake.places.meet(peer, peer.task in own)
+        self.born = (by_name[self.me].since, by_name[self.me].incarnation, *self.born[2:]) if self.me in by_name else self.born
+        self.children = {name: Child.of(by_name[name]) for name in sorted(mine) if self.intake.conduct.meet(by_name[name])}
+
+    def renew(self, roster: tuple[Peer, ...], mine: tuple[str, ...], now: float) -> list[Command]:
+        """Go on after a restart within a round; members may have joined or left meanwhile."""
+        before, self.agreement.broken = self.children, []
+        self.meet(roster, mine)
+        self.awaited.forget(-math.inf, self.children)
+        for name in before.keys() - self.children.keys():
+            self.awaited.lose(name, before[name], now, self.intake.conduct)
+            self._give_up(name, before[name])
+        new = tuple(name for name in self.children if name not in self.called and (name not in before or not self.children[name].heads))
+        if self.phase != "gathering":
+            return []
+        # call all members again: an earlier instance may have got further than the Save, and members follow the newest line
+        self.calling.renew((*self.calling.line[: -len(self.born)], *self.born))
+        self.answers = {}
+        widened = self._widen(new) if new else []
+        rest = tuple(name for name in self.missing() if name not in new)  # including members that the Save awaited and that are back
+        return [*widened, *self.calling.give_orphans(rest, self.children), *self._close_if_ready(now)]
+
+    def called_anew(self, above: Line) -> list[Command]:
+        """The parent repeated its call with a newer line: call the members again that have not answered."""
+        line = (*above, *self.born)
+        if self.phase != "gathering" or line <= self.calling.line:
+            return []
+        self.calling.renew(line)
+        return self.calling.give_orphans(self.missing(), self.children)
+
+    def joined(self, peer: Peer, now: float) -> list[Command]:
+        """A member joined, or is back as a new instance, whose part in a consensus is lost but whose input is not."""
+        name = peer.task
+        if not self.intake.conduct.meet(peer):
+            return []
+        lost = self._lost(name, now) if name in self.children and self.phase != "gathering" else []
+        child = Child.of(peer)
+        sampled = child.heads and name not in self.calling.cohort.below and any(other not in self.called for other in self.children)
+        self.children = dict(sorted({**self.children, name: child}.items()))
+        self.agreement.renewed(name)
+        self.awaited.until.pop(name, None)
+        if self.phase not in ("gathering", "agreeing"):
+            return lost
+        self.troubled.pop(name, None)
+        self.empty = tuple(other for other in self.empty if other != name)
+        self.calling.lost_by(name)
+        if self.calling.d2d:
+            self.answers.pop(name, None)
+        if name in self.called:
+            if self.phase == "gathering" and self.calling.relays(name):  # its old instance may not have passed the Call on
+                return [*lost, *self.calling.give_orphans(self.missing(), self.children)]
+            return lost if name in self.answers else [*lost, *self.calling.give((name,), self.children)]
+        if sampled and any(other in self.children for other in self.called):
+            return lost
+        return [*lost, *self._widen((name,))]
+
+    def left(self, task: str, now: float) -> list[Command]:
+        if task not in self.children:
+            return []
+        child = self.children.pop(task)
+        self.awaited.lose(task, child, now, self.intake.conduct)
+        commands = self._lost(task, now)
+        self._give_up(task, child)
+        return commands
+
+    def _give_up(self, name: str, child: Child) -> None:
+        self.calling.lost = self.intake.give_up(child, self.calling.number, name in self.answers)
+
+    def wakes_at(self) -> float | None:
+        """Job time at which the owner must call woke(); None without a timer."""
+        waited = [until for name, until in self.awaited.until.items() if name in self.missing()] if self.phase == "gathering" else []
+        closes_at, ends_at = self.closing.wakes_at()
+        times = [*waited, closes_at, ends_at if self.phase == "gathering" else None]
+        return min((at for at in times if at is not None), default=None)
+
+    def _lost(self, name: str, now: float) -> list[Command]:
+        """Go on in the round after a member's instance is gone."""
+        self.calling.lost_by(name)
+        if self.calling.d2d and self.phase in ("gathering", "agreeing"):
+            self.answers.pop(name, None)
+        if self._agrees(name):
+            return self._agree(now)
+        if self.phase in ("judging", "pulling"):
+            asked = self.agreement.lost(name, self.calling.number)
+            return asked if self.agreement.settled else self._agree(now)
+        if self.phase != "gathering":
+            return []
+        return [*(self.calling.give_orphans(self.missing(), self.children) if self.calling.relays(name) else []), *self._close_if_ready(now)]
+
+    def _widen(self, names: tuple[str, ...]) -> list[Command]:
+        """Call more members to the round. Before the first answer this may switch between vertical and d2d; then all are called again."""
+        if not (names := self.calling.cohort.allowed(names, self.children)):
+            return []
+        sites = {self.children[name].site for name in self.called if name in self.children}
+        if self.calling.d2d and self.answers:
+            names = tuple(name for name in names if self.children[name].site in sites)
+        self.called = tuple(sorted({*self.called, *names}))
+        before = self.calling.d2d
+        if not self.answers:
+            self._decide()
+        if self.calling.d2d != before:
+            self.calling.holders, names = (), tuple(name for name in self.called if name in self.children)
+        return self.calling.give(names, self.children)
+
+    # -- a round opens ---------------------------------------------------------------------
+
+    def open(
+        self,
+        number: int,
+        root: int,
+        above: Line,
+        weights: Ref,
+        now: float,
+        cohort: Cohort = Cohort(),
+        whole: bool = True,
+        base: Ref | None = None,
+        without: str = "",
+    ) -> list[Command]:
+        """Call the members to round `number`. above: line of the parent's call; cohort, whole, base, without: see the fields."""
+        self.calling.open(number, root, (*above, *self.born), weights, whole, base, cohort)
+        self.without = without
+        self.opening += 1
+        self.phase, self.agreed, self.failed = "gathering", None, ""
+        self.intake.open()
+        self.answers, self.troubled, self.empty = {}, {}, ()
+        self.agreement.mend(sorted(self.children))
+        self.agreement.members, self.agreement.settled, self.agreement.error = (), {}, 0.0
+        self.awaited.forget(now)
+        self.called = cohort.members(self.children, self.awaited.until, f"clusters/{self.seed}/{self.me}/{number}")
+        names = tuple(name for name in self.called if name in self.children)
+        self._decide()
+        self.closing.open(now, len(self.children), len(names))
+        if self.calling.d2d and self.calling.downlink == "relay" and names:
+            names = headed(names, f"first/{self.seed}/{self.me}/{number}")
+        return self.calling.give(names, self.children)
+
+    def _decide(self) -> None:
+        """Choose between vertical and d2d for the members called now."""
+        calling, weights = self.calling, self.calling.weights
+        members = [self.children[name] for name in self.called if name in self.children]
+        size = weights.size if isinstance(weights, Blob) else self.size_bytes
+        calling.d2d = self.chooser.decide(len(self.called), members, self.agreement, size, relay=calling.downlink == "relay")
+        calling.defer_s = self.agreement.rules.stall_s + self.chooser.relay_s(members, size)
+
+    # -- messages of members ---------------------------------------------------------------
+
+    def hear(self, sender: str, message: Said, now: float) -> list[Command]:
+        agreement, calling = self.agreement, self.calling
+        match message:
+            case Lacking(number, line) if calling.is_of(number, line) and self.phase != "idle" and calling.base is not None:
+                # not `latest`, which would replace a Call that this member must pass on
+                return [Send(sender, msgspec.structs.replace(calling.message(sender), base=calling.base))] if sender in self.children else []
+            case Unserved(number, line) if calling.is_of(number, line) and sender in self.called:
+                calling.unserved(sender, now - self.closing.opened_at)
+            case Ready() | Contribution(epoch=()):
+                return self._answered(sender, message, now)
+            case NoContribution(number, line, why, empty) if calling.is_of(number, line) and sender in self.called and sender not in self.answers:
+                if empty:
+                    self.empty = tuple(sorted({*self.empty, sender}))
+                    return self._close_if_ready(now)
+                return self._troubled(sender, why, now)
+            case NoContribution(number, line, why) if calling.is_of(number, line) and self._agrees(sender):
+                return self._troubled(sender, why, now)
+            case Settled(epoch) if epoch == agreement.epoch and self._agrees(sender) and message.turn >= agreement.turns:
+                if agreement.settle(sender, message):
+                    self.phase = "judging"
+                    return [agreement.spread()]
+            case Stuck(epoch, missing) if epoch == agreement.epoch and self._agrees(sender):
+                agreement.stuck(sender, missing)
+                return [Measure("broken_links", len(missing)), *self._agree(now)]
+            case Contribution(epoch=epoch) if (
+                epoch == agreement.epoch and self.phase == "pulling" and agreement.asked(sender, message.part, message.of)
+            ):
+                if agreement.take(message.part, message.weights):
+                    self.phase = "joining"
+                    return [agreement.join(calling.like, ("joined", calling.number, self.opening), self.without)]
+        return []
+
+    def _agrees(self, name: str) -> bool:
+        return self.phase == "agreeing" and name in self.agreement.members
+
+    def _answered(self, sender: str, message: Ready | Contribution, now: float) -> list[Command]:
+        calling = self.calling
+        if not calling.is_of(message.number, message.line) or sender not in self.called:
+            return [Measure("updates", 1, "late")]
+        if isinstance(message, Ready) != calling.d2d:  # called before the switch between vertical and d2d
+            # not `latest`, which would replace a Call that this member must pass on
+            return [Send(sender, calling.message(sender))] if self.phase in ("gathering", "agreeing") and sender not in self.answers else []
+        calling.held_by(sender)
+        if sender in self.answers:
+            return [Measure("updates", 1, "repeated")]
+        if self.phase not in ("gathering", "agreeing"):
+            return [Measure("updates", 1, "late")]
+        if self.intake.is_outdated(message):
+            return [Measure("updates", 1, "late")]
+        if (why := self.intake.doubt(sender, message, self.children, self.answers, self.missing())) is not None:
+            return self._refuse(sender, why, now) if why else []
+        self.closing.arrived(now)
+        self.troubled.pop(sender, None)
+        self.empty = tuple(name for name in self.empty if name != sender)
+        self.intake.hear(message, now - self.closing.opened_at)
+        self.answers[sender] = Input(message.slots, message.examples, message.numbers, message.counts)
+        if self.phase == "agreeing":  # the member is back in time: the consensus begins again with it
+            return self._agree(now)
+        adding: list[Command] = []
+        if isinstance(message, Contribution):
+            total, tag = Handle(f"sum{self.calling.number}-{self.opening}"), ("added", self.calling.number, self.opening, sender)
+            adding = [self.intake.take(sender, message, self.calling.like, total, tag, self.without)]
+        return [*adding, *self._close_if_ready(now)]
+
+    def _troubled(self, name: str, why: str, now: float) -> list[Command]:
+        self.troubled[name] = why
+        self.answers.pop(name, None)
+        return [Measure("updates", 1, "troubled"), *(self._agree(now) if self._agrees(name) else self._close_if_ready(now))]
+
+    def _refuse(self, name: str, why: str, now: float) -> list[Command]:
+        out = self.intake.refuse(name, why)
+        return [*self._troubled(name, f"its update was refused: {why}", now), *(self.left(name, now) if out else [])]
+
+    # -- a round closes --------------------------------------------------------------------
+
+    def woke(self, now: float) -> list[Command]:
+        return self._close_if_ready(now)
+
+    def missing(self) -> tuple[str, ...]:
+        """Members whose answer this round waits for: live ones, and awaited heads."""
+        given = {*self.answers, *self.troubled, *self.empty}
+        return tuple(name for name in self.called if (name in self.children or name in self.awaited.until) and name not in given)
+
+    def deserted(self) -> bool:
+        """Whether the round is open without a member that could answer. Among chosen ones a refused member counts as none: others can replace it."""
+        return self.phase == "gathering" and not self.answers and not self.missing() and (not self.troubled or self.calling.cohort.chosen is not None)
+
+    def _close_if_ready(self, now: float) -> list[Command]:
+        if self.phase != "gathering":
+            return []
+        self.awaited.forget(now)
+        if (due := self.intake.due(self.missing())) is not None:
+            return self._answered(*due, now)
+        live, complete = sum(1 for name in self.called if name in self.children), not self.missing()
+        if self.closing.offer(now, len(self.answers), live, complete) != "open":
+            return self._close(now)
+        if complete and (honest := sorted(self.troubled.keys() - set(self.intake.refused))):
+            self.phase, self.failed = "idle", f"{honest[0]}: {self.troubled[honest[0]]}"
+        elif complete and (others := tuple(name for name in self.children if name not in self.called)):  # all members chosen for this round are gone
+            return self._widen(others)
+        return []
+
+    def _close(self, now: float) -> list[Command]:
+        self.closing.close()
+        if self.calling.d2d:
+            return self._agree(now)
+        self.phase = "averaging"
+        return [self.intake.merge(self.calling.like, ("mean", self.calling.number, self.opening), self.without)]
+
+    def ran(self, event: Ran) -> list[Command]:
+        match event.tag:
+            case ("mean" | "joined", _, opening) if opening == self.opening and self.phase in ("averaging", "joining"):
+                self.size_bytes = int(event.numbers.get("bytes", self.size_bytes))
+                self.intake.few = self.calling.number if event.numbers.get("median") else self.intake.few
+                self._end(event.refs.get("weights") or self.agreement.slices[0])
+            case tag if tag == self.agreement.tag and self.phase == "judging":
+                self.agreement.error = event.numbers["error"]
+                return self._judged()
+        return []
+
+    def op_failed(self, event: Failed, now: float) -> list[Command]:
+        match event.tag:
+            case ("added", _, opening, str() as name) if opening == self.opening:
+                return self._refuse(name, event.why, now)
+            case ("mean", _, opening) if opening == self.opening and not self.answers:  # every update was refused
+                self.phase = "gathering"
+                return self._close_if_ready(now)
+            case ("joined", number, opening) if opening == self.opening and self.phase == "joining":
+                if len(self.agreement.pulled) > 1:  # ask one member for the whole, so that a wrong result has a name
+                    self.phase = "pulling"
+                    return self.agreement.pull(int(number), whole=True)
+                self.phase = "agreeing"
+                return self._refuse(self.agreement.pulled[0], event.why, now)
+            case ("mean", _, opening) if opening == self.opening:
+                self.phase, self.failed = "idle", f"averaging failed in round {self.calling.number}: {event.why}"
+            case ("spread", _, *epoch) if tuple(epoch) == self.agreement.epoch:
+                self.phase, self.failed = "idle", f"measuring the consensus error failed in round {self.calling.number}: {event.why}"
+        return []
+
+    def _end(self, weights: Ref) -> None:
+        d2d = self.calling.d2d
+        counted = [self.answers[name] for name in (self.agreement.members if d2d else sorted(self.answers))]
+        self.agreed = Agreed.of(weights, counted, self.agreement.error if d2d else None)
+        self.phase, self.calling.weights = "idle", None
+        self.intake.open()
+        self.agreement.clear()
+
+    # -- d2d: the members agree ------------------------------------------------------------
+
+    def _agree(self, now: float) -> list[Command]:
+        """Begin a new epoch from the inputs of all ready members; without any, gather again."""
+        examples = {name: self.answers[name].examples for name in sorted(self.answers) if name in self.children}
+        if not examples:
+            self.phase, self.answers, self.calling.holders = "gathering", {}, ()  # members that answered too late are called again
+            return [*self.calling.give_orphans(self.missing(), self.children), *self._close_if_ready(now)]
+        self.phase = "agreeing"
+        return self.agreement.begin(examples, (*self.calling.line, *self.born), self.calling.number)
+
+    def _judged(self) -> list[Command]:
+        if more := self.agreement.more():
+            self.phase = "agreeing"
+            return more
+        self.phase = "pulling"
+        return [Measure("consensus_error", self.agreement.error), *self.agreement.pull(self.calling.number)]
+
+    def note(self) -> str:
+        """'vertical: reason' or 'd2d: reason' ('' before the first round), and what is to say of refused updates."""
+        how = f"{'d2d' if self.calling.d2d else 'vertical'}: {self.chooser.why}" if self.chooser.why else ""
+        return "; ".join(part for part in (how, self.intake.note()) if part)
+
+    def waiting(self) -> Waiting | None:
+        match self.phase:
+            case "gathering" if not self.missing() and not self.answers:
+                return Waiting("members", 0, 1, (), self.closing.opened_at)
+            case "gathering":
+                who, have = self.missing(), len(self.answers)
+                what, until = "ready members" if self.calling.d2d else "updates", self.closing.until(have, have + len(who))
+                return Waiting(what, have, have + len(who), who, self.closing.opened_at, until)
+            case "agreeing" | "pulling":
+                return self.agreement.waiting(self.phase == "pulling", self.closing.opened_at)
+        return None

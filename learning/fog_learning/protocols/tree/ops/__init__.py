@@ -1,0 +1,1 @@
+"""The tensor code of averaging among neighbours. Read `consensus.py` first."""

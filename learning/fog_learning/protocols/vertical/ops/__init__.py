@@ -1,0 +1,1 @@
+"""The tensor code of one model over several sources. Read `training.py` first."""

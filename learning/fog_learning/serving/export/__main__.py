@@ -1,0 +1,114 @@
+"""Export the result of a job in float32, or check an ONNX file, within limits of memory and time.
+
+Exit code 0: the files are in FOLDER, named by digest, and the Export is printed as JSON. Otherwise one sentence is printed.
+2: the file cannot be served. 3: this machine lacks a package or cannot read or write. 4: a node has to export this module.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import resource
+import signal
+import sys
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from fog_common.errors import ConfigError, FogError, Refused
+from fog_common.files.folder import FileFolder
+from fog_common.program.tether import die_with_parent
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.serving import Export
+from fog_common.wire.text import printable
+
+NOT_HERE: Final = 3
+PATIENCE: Final = 10
+"""Seconds on the clock for each second of CPU."""
+
+
+def main() -> int:
+    """Work in a child process, so that a crash or a limit still ends with a sentence."""
+    parser = argparse.ArgumentParser(prog="python -m fog_learning.serving.export", description=__doc__)
+    parser.add_argument("source", type=Path, metavar="SOURCE")
+    parser.add_argument("folder", type=Path, metavar="FOLDER")
+    parser.add_argument("--card", type=Path, help="JSON file with the card, for a result without one")
+    parser.add_argument("--card-out", type=Path, help="file for the card that SOURCE has inside, as JSON")
+    parser.add_argument("--claimed", type=Path, help="JSON file with an Export that a node has made of SOURCE: check its files in FOLDER, write none")
+    parser.add_argument("--cpu-s", type=int, help="default: 20, and 1 for each 4 MB of SOURCE or the claimed file")
+    parser.add_argument("--memory-mb", type=int, help="default: 1024, and 12 times that size")
+    options = parser.parse_args()
+    size_mb = options.source.stat().st_size >> 20 if options.source.is_file() else 0
+    size_mb = max(size_mb, _claimed_mb(options.claimed, options.folder))
+    cpu_s, memory_mb = options.cpu_s or 20 + size_mb // 4, options.memory_mb or 1024 + 12 * size_mb
+    parent = os.getpid()
+    if not (child := os.fork()):
+        die_with_parent(parent)
+        _limit(cpu_s, memory_mb)
+        os._exit(_export(options.source, options.folder, options.card, options.claimed, options.card_out, memory_mb=memory_mb))
+    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    if code in (0, 2, 3, 4):
+        return code
+    if code == -signal.SIGXCPU:
+        return _say(f"the model's trial takes more than {cpu_s} s of CPU")
+    if code in (-signal.SIGALRM, -signal.SIGTERM, -signal.SIGKILL):
+        return _say("the model's trial was stopped, or this machine is too busy for it", NOT_HERE)
+    return _say(f"the model's trial has crashed, or needs more than {memory_mb} MB (exit code {code})")
+
+
+def _claimed_mb(claimed: Path | None, folder: Path) -> int:
+    """Size of the claimed export, which holds a Learner's frozen base although SOURCE does not; 0 if it is unknown."""
+    with contextlib.suppress(OSError, msgspec.MsgspecError):
+        if claimed is not None:
+            return (FileFolder(folder).size(msgspec.json.decode(claimed.read_bytes(), type=Export).whole.digest) or 0) >> 20
+    return 0
+
+
+def _limit(cpu_s: int, memory_mb: int) -> None:
+    os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")  # each thread has buffers that count
+    for kind, limit in ((resource.RLIMIT_CPU, cpu_s), (resource.RLIMIT_DATA, memory_mb << 20), (resource.RLIMIT_CORE, 0)):
+        with contextlib.suppress(ValueError):  # the system's own limit is lower
+            resource.setrlimit(kind, (limit, resource.getrlimit(kind)[1]))
+    signal.alarm(PATIENCE * max(cpu_s, 20))
+
+
+def _export(source: Path, folder: Path, card_file: Path | None, claimed: Path | None, card_out: Path | None, *, memory_mb: int) -> int:
+    try:
+        from fog_learning.core.model_card import read_card
+        from fog_learning.serving.export.source import check_claimed, export_source, is_result
+
+        card = msgspec.json.decode(card_file.read_bytes(), type=ModelCard) if card_file else None
+        if claimed:
+            export = check_claimed(msgspec.json.decode(claimed.read_bytes(), type=Export), FileFolder(folder), source.read_bytes(), card)
+        else:
+            content = source.read_bytes()
+            if card_out and card is None and is_result(content):
+                card_out.write_bytes(msgspec.json.encode(read_card("the file", content)[0]))
+            files = export_source(content, card)
+            files.write(folder)
+            export = files.export
+    except ImportError as error:
+        return _say(f"the export needs the package {error.name}: pip install 'foglearn[export]'", NOT_HERE)
+    except OSError as error:
+        return _say(f"the export cannot use {error.filename or folder}: {error.strerror}", NOT_HERE)
+    except Exception as error:  # the parsers of a hostile file may raise any exception
+        if isinstance(error, MemoryError) or any(sign in str(error) for sign in ("bad_alloc", "Failed to allocate", "Unable to allocate")):
+            return _say(f"the model's trial needs more than {memory_mb} MB")
+        if isinstance(error, FogError):
+            return _say(str(error), Refused.exit_code if isinstance(error, Refused) else ConfigError.exit_code)
+        return _say(f"the file cannot be read as a model: {type(error).__name__}: {error}")
+    sys.stdout.buffer.write(msgspec.json.encode(export) + b"\n")
+    sys.stdout.flush()
+    return 0
+
+
+def _say(sentence: str, code: int = ConfigError.exit_code) -> int:
+    sys.stdout.write(printable(" ".join(sentence.split())[:500]) + "\n")
+    sys.stdout.flush()
+    return code
+
+
+if __name__ == "__main__":
+    sys.exit(main())

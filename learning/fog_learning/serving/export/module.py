@@ -1,0 +1,110 @@
+"""A user's own nn.Module as ONNX nodes, by torch's exporter. Imports torch.
+
+The module is exported once, with the inputs of its blocks as further outputs; these are the borders at which the graph may be cut.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from itertools import pairwise
+from typing import Any
+
+import torch
+from onnx import ModelProto, compose
+from torch import Tensor, nn
+from torch.utils.flop_counter import FlopCounterMode
+
+from fog_common.errors import ConfigError
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.tensors import Buffer
+from fog_learning.core.torch_weights import decode
+from fog_learning.models import module_cuts
+from fog_learning.models.spec import ModelSpec
+from fog_learning.serving.export.graph import INPUT, OPSET, GraphWriter, anonymous, rows_info
+from fog_learning.serving.export.result import SUBJECT
+from fog_learning.serving.export.tracing import exported
+from fog_learning.serving.export.trial import TOLERANCE, TRIAL_ROWS, TrialSession, largest_difference
+from fog_learning.serving.results.loaded import built_module, with_base
+
+
+class _Tapped(nn.Module):  # type: ignore[misc]
+    """Rows -> ((B, outputs), the input of each of these blocks that takes one tensor)."""
+
+    def __init__(self, module: nn.Module, outputs: int, blocks: tuple[str, ...]) -> None:
+        super().__init__()
+        self.module, self.outputs, self.blocks = module, outputs, blocks
+
+    def forward(self, rows: Tensor) -> tuple[Tensor, ...]:
+        taps: list[Tensor] = []
+
+        def tap(block: nn.Module, inputs: tuple[Any, ...]) -> None:
+            taps.append(inputs[0] if inputs and isinstance(inputs[0], Tensor) else rows)
+
+        hooks = [self.module.get_submodule(name).register_forward_pre_hook(tap) for name in self.blocks]
+        try:
+            return self.module(rows).reshape(-1, self.outputs), *taps
+        finally:
+            for hook in hooks:
+                hook.remove()
+
+
+def write_module(
+    card: ModelCard, allow_models: Collection[str], files: Mapping[str, str], writer: GraphWriter, value: str, spec: ModelSpec, content: Buffer
+) -> tuple[str, int]:
+    """A ModuleWriter, after the result's card and the node's `allow_models:` and `weights:`.
+
+    Its borders are candidates: `blocks.exactly_cut` tries them.
+
+    Refused: the module may not run here. ConfigError: it cannot be built or exported, or its export gives other outputs.
+    """
+    weights = with_base(SUBJECT, card, spec, decode(bytearray(content)), allow_models, files)
+    module = built_module(SUBJECT, spec, weights, torch.float32, allow_models)
+    module.load_state_dict(weights)
+    try:
+        names = module_cuts.block_names(module.eval(), spec.input_shape) or ("all",)
+    except ConfigError:
+        names = ("all",)
+    proto = _exported(_Tapped(module, spec.classes, names[1:]).eval(), spec)
+    _compare(module, proto, spec)
+    graph = compose.add_prefix_graph(proto.graph, "module/")
+    writer.node("Identity", [value], graph.input[0].name)
+    writer.graph.node.extend(graph.node)
+    writer.graph.initializer.extend(graph.initializer)
+    output, *taps = graph.output
+    for name, info in zip(names, taps, strict=False):
+        tensor = info.type.tensor_type
+        shape = tuple(dim.dim_value for dim in tensor.shape.dim)
+        if shape[:1] == (0,) and all(shape[1:]):  # rows along the first axis
+            writer.borders[name] = rows_info(info.name, tensor.elem_type, shape[1:])
+    writer.block_flops = _block_flops(module, names, spec)
+    return writer.border(names[-1], output.name, (spec.classes,)), module_cuts.whole(module, spec.input_shape).flops
+
+
+def _block_flops(module: nn.Module, names: tuple[str, ...], spec: ModelSpec) -> dict[str, float]:
+    """FLOPs of one row from the start of each block to that of the next."""
+    counter, marks = FlopCounterMode(display=False), [0]
+    hooks = [module.get_submodule(name).register_forward_pre_hook(lambda *_: marks.append(counter.get_total_flops())) for name in names[1:]]
+    with torch.no_grad(), counter:
+        module(module_cuts.trial_examples(module, spec.input_shape, 2))
+    for hook in hooks:
+        hook.remove()
+    return {name: (end - start) / 2 for name, (start, end) in zip(names, pairwise([*marks, counter.get_total_flops()]), strict=True)}
+
+
+def _exported(tapped: _Tapped, spec: ModelSpec) -> ModelProto:
+    example = module_cuts.trial_examples(tapped.module, spec.input_shape, 2)
+    return anonymous(exported(tapped, (example,), ({0: torch.export.Dim.DYNAMIC},), f"model {spec.name}", OPSET, [INPUT]))
+
+
+def _compare(module: nn.Module, proto: ModelProto, spec: ModelSpec) -> None:
+    session = TrialSession(proto.SerializeToString())
+    for size in TRIAL_ROWS:
+        rows = module_cuts.trial_examples(module, spec.input_shape, size)
+        made = session.run({INPUT: rows.numpy()})[0]
+        with torch.no_grad():
+            expected = module(rows).reshape(-1, spec.classes).numpy()
+        difference = largest_difference(made, expected)
+        if difference > TOLERANCE:
+            raise ConfigError(
+                f"the export of model {spec.name} differs from torch by {difference:.2g} in a batch of {size}; allowed is {TOLERANCE:g}"
+            )

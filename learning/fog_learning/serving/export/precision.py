@@ -1,0 +1,107 @@
+"""A float32 model with smaller weights. The whole model takes and gives the same tensors as before."""
+
+from __future__ import annotations
+
+import logging
+import tempfile
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from copy import deepcopy
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+from msgspec.structs import replace
+from onnx import TensorProto, helper, numpy_helper
+
+from fog_common.errors import ConfigError
+from fog_learning.core.arrays import Array
+from fog_learning.serving.export.graph import BlockModel
+
+
+def with_float16(model: BlockModel) -> BlockModel:
+    """Weights are stored in float16, and become float32 when a session opens. Vectors, and tensors beyond float16's range, stay as they are."""
+    proto = deepcopy(model.proto)
+    for tensor in proto.graph.initializer:
+        if tensor.data_type == TensorProto.FLOAT and len(tensor.dims) > 1:
+            name, values = tensor.name, numpy_helper.to_array(tensor)
+            if np.abs(values).max(initial=0) <= np.finfo(np.float16).max:
+                tensor.CopyFrom(numpy_helper.from_array(values.astype(np.float16), f"{name}.half"))
+                proto.graph.node.insert(0, helper.make_node("Cast", [tensor.name], [name], to=TensorProto.FLOAT))
+    return replace(model, proto=proto, heads=_smaller_heads(model))
+
+
+def _smaller_heads(model: BlockModel) -> dict[str, BlockModel]:
+    """In float16 also beside int8: their probabilities meet thresholds, and their files are small."""
+    return {name: with_float16(head) for name, head in model.heads.items()}
+
+
+def with_int8(model: BlockModel, batches: Iterable[Mapping[str, Array]]) -> BlockModel:
+    """Static quantisation by onnxruntime, in its QDQ format: weights by output channel, activations by their range in these batches of inputs.
+
+    The ends of each range are rounded outward to powers of two, because the exact ones are values of single rows.
+    Weights use 7 bits, since x86 processors without VNNI saturate with 8 and would answer otherwise than the node that has measured. Linear
+    layers give float32, so that scores are not rounded to 256 steps. A quantised border between blocks is UINT8. ConfigError if it fails.
+    """
+    from onnxruntime.quantization import QDQQuantizer, QuantType, create_calibrator
+    from onnxruntime.quantization.calibrate import TensorData
+    from onnxruntime.quantization.quant_utils import load_model_with_shape_infer
+
+    feeds, operators = iter(batches), ["Conv", "Gemm", "MatMul", "Relu", "MaxPool"]
+    with tempfile.TemporaryDirectory() as folder, _silenced():
+        source = Path(folder, "float32.onnx")
+        source.write_bytes(model.proto.SerializeToString())
+        try:
+            calibrator = create_calibrator(source, operators, str(Path(folder, "calibration.onnx")))
+            calibrator.collect_data(SimpleNamespace(get_next=lambda: next(feeds, None)))
+            ranges = calibrator.compute_data()
+            for name in ranges:
+                lowest, highest = map(_outward, ranges[name].range_value)
+                ranges[name] = TensorData(lowest=lowest, highest=highest)
+            quantiser = QDQQuantizer(
+                load_model_with_shape_infer(source),
+                per_channel=True,
+                reduce_range=True,
+                weight_qType=QuantType.QInt8,
+                activation_qType=QuantType.QUInt8,
+                tensors_range=ranges,
+                nodes_to_quantize=[],
+                nodes_to_exclude=[],
+                op_types_to_quantize=operators,
+                extra_options={"OpTypesToExcludeOutputQuantization": ["Gemm", "MatMul"]},
+            )
+            quantiser.quantize_model()
+            quantiser.model.topological_sort()
+        except Exception as error:  # those of onnxruntime have no common base
+            raise ConfigError(f"onnxruntime cannot quantise the model: {error}") from None
+    graph = quantiser.model.model.graph
+    proto = deepcopy(model.proto)
+    del proto.graph.node[:], proto.graph.initializer[:]
+    proto.graph.node.extend(graph.node)
+    proto.graph.initializer.extend(graph.initializer)
+    quantised = {node.input[0]: node.output[0] for node in graph.node if node.op_type == "QuantizeLinear"}
+    borders = deepcopy(model.borders)
+    for border in borders.values():  # a cut before QuantizeLinear would keep the layer in front from computing with integers
+        if border.name in quantised:
+            border.name, border.type.tensor_type.elem_type = quantised[border.name], TensorProto.UINT8
+    return replace(model, proto=proto, borders=borders, heads=_smaller_heads(model))
+
+
+def _outward(end: Array) -> Array:
+    """The next power of two away from 0, which the quantiser includes in every range."""
+    with np.errstate(divide="ignore"):
+        return np.asarray(np.sign(end) * np.exp2(np.ceil(np.log2(np.abs(end)))), end.dtype)
+
+
+@contextmanager
+def _silenced() -> Iterator[None]:
+    """Drop the advice that the quantiser logs to the root logger."""
+
+    def never(record: logging.LogRecord) -> bool:
+        return False
+
+    logging.root.addFilter(never)
+    try:
+        yield
+    finally:
+        logging.root.removeFilter(never)

@@ -1,0 +1,160 @@
+"""An ONNX file that somebody pushed, as an export: what its outputs mean, and the changes that serving needs. All errors are ConfigError."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+import numpy as np
+from msgspec import UNSET
+from msgspec.structs import replace
+from onnx import GraphProto, ModelProto, helper, numpy_helper
+
+from fog_common.errors import ConfigError
+from fog_common.wire.serving import Export, ModelLabel, Signature
+from fog_learning.serving.export.classifiers import model_label, need_opset, sources, unzip_maps
+from fog_learning.serving.export.files import ExportFiles, checked_file
+from fog_learning.serving.export.graph import all_nodes
+from fog_learning.serving.export.names import listed_names
+from fog_learning.serving.export.screening import screen
+from fog_learning.serving.export.trial import ROWS, TrialSession, drawn_inputs, independent_rows
+from fog_learning.serving.inference.scores import are_probabilities
+
+_STEPPING: Final = {"LSTM", "GRU", "RNN", "Scan", "CumSum"}
+"""If rows affect each other in a model with one of these, they are taken for the steps of one sequence."""
+_ONE_BY_ONE: Final = "the rows of one request affect each other's answers, so `fogctl infer` and Python send them one by one; over HTTP, do the same"
+
+
+def pushed_files(content: bytes) -> ExportFiles:
+    """The file stays as it is, unless it gives maps, or squeezes away the axis of a single row."""
+    files = checked_file(content := _with_matrices(content))
+    session = TrialSession(content)
+    if not files.export.signature.batches and (squeezed := _squeezed(session, files.export.signature)):
+        files = checked_file(content := _with_rows(content, squeezed))
+        session = TrialSession(content)
+    return replace(files, export=_described(files.export, ModelProto.FromString(content), session))
+
+
+def _with_matrices(content: bytes) -> bytes:
+    try:
+        model = ModelProto.FromString(content)
+    except Exception:  # the screening says what is wrong
+        return content
+    if all(node.op_type != "ZipMap" for node in model.graph.node):
+        return content
+    screen(content)
+    return bytes(model.SerializeToString(deterministic=True)) if unzip_maps(model) else content
+
+
+def _squeezed(session: TrialSession, signature: Signature) -> dict[str, tuple[int, ...]]:
+    """Output -> the shape of its rows, for those that have an axis of rows only if there are several."""
+    with suppress(ConfigError):
+        one, two = (session.run(drawn_inputs(session, rows, 0, signature.trial_length)) for rows in (1, 2))
+        if all(-1 not in spec.shape[1:] for spec in signature.inputs):
+            shapes = zip(session.outputs, one, two, strict=True)
+            return {spec.name: alone.shape for spec, alone, both in shapes if both.shape == (2, *alone.shape)}
+    return {}
+
+
+def _with_rows(content: bytes, squeezed: dict[str, tuple[int, ...]]) -> bytes:
+    """The model with the axis of rows in these outputs."""
+    model = ModelProto.FromString(content)
+    graph = model.graph
+    for info in (info for info in graph.output if info.name in squeezed):
+        inner, shape = _unused_name(graph, f"{info.name}.squeezed"), _unused_name(graph, f"{info.name}.shape")
+        for names in (names for node in all_nodes(graph.node) for names in (node.input, node.output)):
+            names[:] = [inner if name == info.name else name for name in names]
+        graph.node.append(helper.make_node("Constant", [], [shape], value=numpy_helper.from_array(np.array([-1, *squeezed[info.name]], np.int64))))
+        graph.node.append(helper.make_node("Reshape", [inner, shape], [info.name]))
+        info.type.CopyFrom(helper.make_tensor_type_proto(info.type.tensor_type.elem_type, [None, *squeezed[info.name]]))
+    del graph.value_info[:]
+    need_opset(model)
+    return bytes(model.SerializeToString(deterministic=True))
+
+
+def _unused_name(graph: GraphProto, wanted: str) -> str:
+    used = {name for node in all_nodes(graph.node) for name in node.output} | {each.name for each in (*graph.input, *graph.initializer)}
+    while wanted in used:
+        wanted += "_"
+    return wanted
+
+
+def _described(export: Export, model: ModelProto, session: TrialSession) -> Export:
+    signature, notes = export.signature, []
+
+    def named(key: str, shape: tuple[int, ...], axis: int, tensor: str, otherwise: str) -> tuple[str, ...]:
+        try:
+            return listed_names(session.metadata[key], shape, axis, tensor) if key in session.metadata else ()
+        except ValueError as error:
+            notes.append(f"the metadata `{key}` is not used, so {otherwise}: {error}")
+            return ()
+
+    if (label := model_label(model.graph)) is not None:
+        signature = _labelled(signature, label)
+    classes: tuple[str, ...]
+    own = signature.label.values if signature.label else ()
+    scores, first = signature.outputs[0], signature.inputs[0]
+    if own and signature.label and signature.label.output == scores.name:
+        notes += ["the metadata `classes` is not used, as the model gives no score for each class"] if "classes" in session.metadata else []
+        classes = own = ()
+    else:
+        classes = named(
+            "classes", scores.shape, -1, f"output {scores.name!r}", "answers have the model's own labels" if own else "answers are numbers"
+        )
+    if classes != own and set(classes) == set(own):
+        notes.append("the metadata `classes` is not used: it has the model's own labels in another order")
+        classes = own
+    features = signature.features or named("features", first.shape, 1, f"input {first.name!r}", "columns are taken in the order in which they come")
+    signature = replace(signature, classes=classes or own, features=features)
+    if signature.classes:
+        signature = replace(signature, probabilities=_gives_probabilities(model, session, signature))
+    if not signature.batches:
+        signature = replace(signature, one_by_one=_one_by_one(model, session, signature))
+        notes += [_ONE_BY_ONE] if signature.one_by_one and first.shape[0] < 0 else []
+    return replace(export, signature=signature, notes=tuple(notes) or UNSET)
+
+
+def _labelled(signature: Signature, label: ModelLabel) -> Signature:
+    """With the label, and with its scores as the first output if there is one for each value of the label."""
+    told = next(spec for spec in signature.outputs if spec.name == label.output)
+    matrices = (spec for spec in signature.outputs if spec.datatype.startswith("FP") and len(spec.shape) == 2 and spec.shape[1] > 1)
+    scores = next((spec for spec in matrices if len(label.values) in (0, spec.shape[1])), None)
+    if told.datatype.startswith(("FP", "BOOL")) or told.shape[1:] not in ((), (1,)):
+        return signature
+    if scores is None:
+        return replace(signature, label=label) if label.values and told is signature.outputs[0] else signature
+    if not label.values and len(signature.outputs) > 2:  # a bare ArgMax may belong to any of them
+        return signature
+    outputs = (scores, *(spec for spec in signature.outputs if spec is not scores))
+    return replace(signature, outputs=outputs, label=replace(label, values=label.values or tuple(map(str, range(scores.shape[1])))))
+
+
+def _gives_probabilities(model: ModelProto, session: TrialSession, signature: Signature) -> bool:
+    """Whether the scores come from a softmax or a sigmoid, or are a distribution for every row of a trial."""
+    name = signature.outputs[0].name
+    if not signature.outputs[0].datatype.startswith("FP"):
+        return False
+    if any(node.op_type in ("Softmax", "Sigmoid") for node in sources(model.graph, name)):
+        return True
+    at, tried = [spec.name for spec in session.outputs].index(name), []
+    for seed in range(3):
+        with suppress(ConfigError):
+            tried.append(session.run(drawn_inputs(session, ROWS if signature.batches else 1, seed, signature.trial_length))[at])
+    rows = [row for scores in tried for row in scores.reshape(-1, len(signature.classes)) if np.isfinite(row).all()]
+    return bool(rows) and are_probabilities(np.array(rows))
+
+
+def _one_by_one(model: ModelProto, session: TrialSession, signature: Signature) -> bool:
+    """Whether the model takes one row only, or has an answer for each row that depends on the other rows of the request."""
+    firsts = {spec.shape[:1] for spec in signature.inputs}
+    if firsts != {(-1,)}:
+        return (1,) in firsts and firsts <= {(1,), (-1,)}
+    operators = {node.op_type for node in all_nodes(model.graph.node)}
+    if operators & _STEPPING and "DynamicQuantizeLinear" not in operators:
+        return False
+    try:
+        runs = {rows: session.run(drawn_inputs(session, rows, 0, signature.trial_length)) for rows in (1, 2)}
+    except ConfigError:
+        return False
+    for_each = all(result.shape[:1] == (rows,) for rows, results in runs.items() for result in results)
+    return for_each and not independent_rows(session, signature.trial_length)

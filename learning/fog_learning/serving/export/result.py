@@ -1,0 +1,95 @@
+"""The result of a job as one ONNX model in float32, which takes raw rows. Imports no torch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import msgspec
+import numpy as np
+
+from fog_common.errors import ConfigError, Refused
+from fog_common.ids import is_id
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.inputs import Inputs
+from fog_common.wire.tensors import Buffer
+from fog_common.wire.types import FEW, MANY
+from fog_learning.core.arrays import Array, Arrays, widened
+from fog_learning.core.model_card import anomaly_threshold, check_shapes, check_whole, class_names, joint_spec, node_inputs, read_card, source_inputs
+from fog_learning.job.registered import card_learner
+from fog_learning.models import resolve_model
+from fog_learning.models.spec import ModelSpec
+from fog_learning.serving.export.anomalies import write_scores
+from fog_learning.serving.export.graph import INPUT, BlockModel, GraphWriter
+from fog_learning.serving.export.heads import side_models
+from fog_learning.serving.export.scale import write_input, write_output
+from fog_learning.serving.export.zoo import joint_flops, write_blocks, write_joint
+
+SUBJECT: Final = "the file"
+"""Errors call the result so."""
+ModuleWriter = Callable[[GraphWriter, str, ModelSpec, Buffer], tuple[str, int]]
+"""(writer, name of the scaled rows, spec, result) -> (name of the output, FLOPs of a row): adds the blocks of a user's own module."""
+
+
+def result_model(content: Buffer, card: ModelCard | None = None, write_module: ModuleWriter | None = None) -> BlockModel:
+    """The model of a result. card: replaces that of the file.
+
+    ConfigError: not a result, blocks are missing, card and weights do not fit. Refused: a user's own module without `write_module`, or a Learner.
+    """
+    card, inputs = read_card(SUBJECT, content, card)
+    if (learner := card_learner(card)) is not None:
+        raise Refused(f"{SUBJECT} is the result of the Learner {learner.reference}, which only a node with its code and torch can export")
+    if len(card.sources) > FEW or not all(map(is_id, card.sources)):
+        raise ConfigError(f"{SUBJECT} may have {FEW} sources, with names of lower-case letters, digits and -")
+    writer, arrays, heads = GraphWriter(), Arrays.decode(content), {}
+    if sources := source_inputs(SUBJECT, card, inputs, ""):
+        joint = joint_spec(SUBJECT, card, sources, arrays)
+        spec, flops, features = joint.whole, joint_flops(joint), next(iter(sources.values())).features
+        value = write_joint(writer, [write_input(writer, name, [each]) for name, each in sources.items()], joint, _float32(arrays))
+    else:
+        value = scaled = write_input(writer, INPUT, _scales(card, inputs), card.scale == "per_node")
+        spec, features = resolve_model(card.model, inputs.shape, card.outputs), inputs.features
+        if spec.input_shape != inputs.shape:
+            raise ConfigError(f"{SUBJECT}: its model takes examples of shape {spec.input_shape}, its rows have {inputs.shape}")
+        if not spec.factory:
+            check_whole(SUBJECT, card, spec, arrays)
+            check_shapes(SUBJECT, spec, spec.parameter_shapes(), arrays)
+            weights = _float32(arrays)
+            value, flops = write_blocks(writer, value, spec, weights), sum(facts.flops for facts in spec.facts())
+            heads = side_models(spec, writer.borders, weights)
+        elif write_module is None:
+            raise Refused(f"model {spec.factory} is a custom module, which only a node with torch can export")
+        else:
+            value, flops = write_module(writer, value, spec, content)
+    threshold = None if sources else anomaly_threshold(SUBJECT, card, spec)
+    if (threshold is None and not 0 < spec.classes <= MANY) or len(writer.borders) > FEW:
+        raise ConfigError(f"{SUBJECT} has {spec.classes} outputs and {len(writer.borders)} blocks; allowed are 1 to {MANY} and {FEW}")
+    if heads and (card.loss != "cross_entropy" or inputs.target_shift):
+        raise ConfigError(f"{SUBJECT} has side heads, which only a classifier can have")
+    if threshold is None:
+        write_output(writer, value, inputs, spec.classes)
+    else:
+        write_scores(writer, scaled, value, inputs.shape, threshold)
+    if classes := class_names(msgspec.structs.replace(card, outputs=spec.classes), inputs):
+        classes += tuple(map(str, range(len(classes), spec.classes)))  # model.classes may exceed those of the data
+    for key, names in (("classes", classes), ("features", features), ("windows", inputs.windows)):
+        if names:
+            writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(names).decode())
+    return BlockModel(writer.proto, writer.borders, flops, writer.block_flops, heads)
+
+
+def _scales(card: ModelCard, inputs: Inputs) -> list[Inputs]:
+    """The job's one scale, or that of each node."""
+    if card.scale != "per_node":
+        return [node_inputs(SUBJECT, card, inputs, "")]
+    if not card.scales:
+        raise ConfigError(f"each node of {card.job} scaled its data separately (data.scale: per_node), and none has shared its scale")
+    return [node_inputs(SUBJECT, card, inputs, node) for node in card.scales]
+
+
+def _float32(arrays: Mapping[str, Array]) -> dict[str, Array]:
+    with np.errstate(all="ignore"):
+        weights = {name: array if array.dtype == np.float32 else widened(array).astype(np.float32) for name, array in arrays.items()}
+    if broken := next((name for name, array in weights.items() if not np.isfinite(array).all()), None):
+        raise ConfigError(f"{SUBJECT}: {broken} is not finite in float32; train the model again, with a lower learning rate")
+    return weights

@@ -1,0 +1,173 @@
+"""The check of an ONNX file before anything of it runs: it reads no other file, has standard operators only, and no request's values decide its cost.
+
+Because of the last rule, a trial with any values shows what rows of that shape cost. All errors are ConfigError.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from math import prod
+from typing import Final
+
+import onnx
+from onnx import FunctionProto, GraphProto, ModelProto, NodeProto, SparseTensorProto, TensorProto, helper, inliner, numpy_helper
+
+from fog_common.errors import ConfigError
+from fog_learning.serving.export.graph import all_nodes, fed_inputs, protobuf_parts, subgraphs
+
+MOST_VALUES: Final = 1 << 28
+"""Of one tensor: 1 GiB in float32."""
+MOST_NODES: Final = 100_000
+"""With all calls of functions expanded."""
+MOST_DEPTH: Final = 32
+MOST_ITERATIONS: Final = 10_000
+
+_DOMAINS: Final = {"": "", "ai.onnx": "", "ai.onnx.ml": "ai.onnx.ml"}
+_RUNTIME_DOMAINS: Final = ("ai.onnx", "com.microsoft", "com.ms", "org.pytorch")
+"""A function in one of these could hide an operator of onnxruntime, which would run in its place."""
+_RANDOM: Final = {"RandomNormal", "RandomNormalLike", "RandomUniform", "RandomUniformLike", "Bernoulli", "Multinomial"}
+_SIZED_BY: Final = {
+    op: positions
+    for positions, ops in (
+        (slice(0, None), "ConstantOfShape Range If NonZero Unique StringSplit StringNormalizer ImageDecoder"),
+        (slice(0, None), "BlackmanWindow HammingWindow HannWindow MelWeightMatrix"),
+        (slice(1, None), "Expand Tile Reshape Resize Upsample Slice Split Squeeze Unsqueeze TopK Compress CenterCropPad Col2Im AffineGrid"),
+        (slice(1, None), "DFT STFT RoiAlign SplitToSequence SequenceAt SequenceErase ReduceL1 ReduceL2 ReduceLogSum ReduceLogSumExp"),
+        (slice(1, None), "ReduceMax ReduceMean ReduceMin ReduceProd ReduceSum ReduceSumSquare"),
+        (slice(2, None), "MaxUnpool SequenceInsert"),
+        (slice(1, None, 2), "Pad"),
+        (slice(1, 2), "OneHot"),
+        (slice(0, 2), "Loop"),
+    )
+    for op in ops.split()
+}
+"""Operator -> its inputs whose values decide the size of its output or the work for it."""
+
+
+def screen(content: bytes) -> tuple[int, int]:
+    """Check a file; (bytes of its constants, bytes that it computes for one row), as far as shapes can be inferred."""
+    try:
+        model = ModelProto.FromString(content)
+    except Exception:  # the error's type depends on the build of protobuf
+        model = ModelProto()
+    if not (model.HasField("graph") and model.opset_import):
+        raise ConfigError("the file is neither an ONNX model nor the result of a job, or it is not complete")
+    _check_parts(model)
+    try:
+        onnx.checker.check_model(content)
+        if model.functions:
+            model = inliner.inline_local_functions(model)
+        if model.functions:
+            raise ConfigError("the model has functions of another opset than its own; export it with its functions inlined")
+        inputs = {info.name for info in fed_inputs(model.graph)}
+        final = {info.name for info in model.graph.output} - {name for node in all_nodes(model.graph.node) for name in node.input}
+        return _sizes(model, _check_flow(model.graph, inputs, {}, final))
+    except (onnx.checker.ValidationError, onnx.shape_inference.InferenceError, RuntimeError, ValueError, TypeError, LookupError) as error:
+        raise ConfigError(f"the file is not valid ONNX: {error}") from None
+
+
+def _check_parts(model: ModelProto) -> None:
+    functions = {(function.domain, function.name, function.overload): function for function in model.functions}
+    for part in protobuf_parts(model):
+        if isinstance(part, TensorProto):
+            if part.external_data or part.data_location != TensorProto.DEFAULT:
+                raise ConfigError(
+                    f"tensor {part.name!r} of the model is external data, which would be read from the node's disk; "
+                    "push the model where the package onnx is installed, or export it as one file (torch.onnx.export: external_data=False)"
+                )
+            _values(part.name, part.dims)
+        elif isinstance(part, SparseTensorProto):
+            _values(part.values.name, part.dims)
+        elif isinstance(part, FunctionProto):
+            if not part.domain or str(part.domain).startswith(_RUNTIME_DOMAINS):
+                raise ConfigError(f"the model defines {part.name!r} in the reserved domain {part.domain!r}; export it with its functions inlined")
+        elif isinstance(part, NodeProto) and (part.domain, part.op_type, part.overload) not in functions:
+            if part.domain not in _DOMAINS or not onnx.defs.has(part.op_type, _DOMAINS[part.domain]):
+                raise ConfigError(
+                    f"the model has the custom operator {part.op_type!r} of domain {part.domain!r}; only those of standard ONNX may run"
+                )
+            if part.op_type in _RANDOM:
+                raise ConfigError(f"the model draws random numbers ({part.op_type}), but a repeated request must get the same answer")
+    for count, _ in enumerate(_expanded(model.graph.node, functions, 0)):
+        if count == MOST_NODES:
+            raise ConfigError(f"the model has more than {MOST_NODES} operators")
+
+
+def _expanded(nodes: Iterable[NodeProto], functions: Mapping[tuple[str, str, str], FunctionProto], depth: int) -> Iterator[NodeProto]:
+    if depth > MOST_DEPTH:
+        raise ConfigError(f"the model's functions call each other more than {MOST_DEPTH} deep")
+    for node in all_nodes(nodes):
+        yield node
+        if (function := functions.get((node.domain, node.op_type, node.overload))) is not None:
+            yield from _expanded(function.node, functions, depth + 1)
+
+
+def _check_flow(graph: GraphProto, varying: set[str], constants: Mapping[str, TensorProto], final: Collection[str] = ()) -> set[str]:
+    """Refuse sizes, branches and loops that follow from a request's values.
+
+    varying: names of tensors that do; those of the graph are added. final: outputs of the model that no operator reads.
+    """
+    constants = {**constants, **{tensor.name: tensor for tensor in graph.initializer}}
+    for node in graph.node:
+        if node.op_type == "Constant":
+            constants.update((node.output[0], each.t) for each in node.attribute if each.name == "value")
+        decided = varying.intersection(node.input[_SIZED_BY.get(node.op_type, slice(0))])
+        varies = node.op_type not in ("Shape", "Size") and not varying.isdisjoint(node.input)
+        loops = node.op_type == "Loop"
+        if loops and not _is_bound(constants.get(node.input[0])):
+            raise ConfigError(f"the model has a loop without a constant bound of at most {MOST_ITERATIONS} iterations")
+        if node.op_type == "NonMaxSuppression" and varies:
+            _check_suppression(node, constants, final)
+        for body in subgraphs(node):
+            varying.update(info.name for info in body.input[2 if loops else 0 :])  # not the counter and the condition
+            _check_flow(body, varying, constants)
+            varies |= any(info.name in varying for info in body.output)
+            if loops:
+                decided |= varying & {body.output[0].name}
+        if decided:
+            raise ConfigError(
+                f"the values of a request decide how much the model's operator {node.op_type} computes, so a trial cannot show its cost; "
+                "export the model without that step"
+            )
+        if varies or node.op_type == "Dropout":
+            varying.update(name for name in node.output if name)
+    return varying
+
+
+def _is_bound(count: TensorProto | None) -> bool:
+    return count is not None and bool(numpy_helper.to_array(count).max() <= MOST_ITERATIONS)
+
+
+def _check_suppression(node: NodeProto, constants: Mapping[str, TensorProto], final: Collection[str]) -> None:
+    if len(node.input) < 3 or not _is_bound(constants.get(node.input[2])):
+        raise ConfigError(f"the model's NonMaxSuppression needs a constant max_output_boxes_per_class of at most {MOST_ITERATIONS}")
+    if node.output[0] not in final:
+        raise ConfigError(
+            "the values of a request decide how many boxes NonMaxSuppression selects, so a trial cannot show what the steps after it cost; "
+            "end the model with the selected indices"
+        )
+
+
+def _sizes(model: ModelProto, varying: set[str]) -> tuple[int, int]:
+    """As `screen`; the model loses its weights."""
+    constant = row = 0
+    for tensor in model.graph.initializer:
+        constant += prod(tensor.dims) * helper.tensor_dtype_to_np_dtype(tensor.data_type).itemsize
+        if prod(tensor.dims) > 1024 and tensor.data_type not in (TensorProto.INT64, TensorProto.INT32):  # inference copies the model
+            tensor.ClearField("raw_data")
+    del model.graph.value_info[:]
+    graph = onnx.shape_inference.infer_shapes(model).graph
+    for each in (graph, *(body for node in all_nodes(graph.node) for body in subgraphs(node))):
+        for info in (*fed_inputs(each), *each.value_info, *each.output):
+            if element := info.type.tensor_type.elem_type:
+                values = _values(info.name, [max(dim.dim_value, 1) for dim in info.type.tensor_type.shape.dim])
+                size = values * helper.tensor_dtype_to_np_dtype(element).itemsize
+                constant, row = (constant, row + size) if info.name in varying else (constant + size, row)
+    return constant, row
+
+
+def _values(name: str, dims: Iterable[int]) -> int:
+    shape = list(dims)
+    if len(shape) > 32 or min(shape, default=0) < 0 or prod(max(length, 1) for length in shape) > MOST_VALUES:
+        raise ConfigError(f"tensor {name!r} of the model has shape {shape[:33]}; allowed are 32 axes and {MOST_VALUES} values")
+    return prod(shape)

@@ -1,0 +1,76 @@
+"""Models of the zoo as ONNX nodes, straight from spec and arrays. Imports no torch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import prod
+from typing import assert_never
+
+import numpy as np
+
+from fog_learning.core.arrays import Array
+from fog_learning.models.layers import Conv, Flatten, GroupNorm, Layer, Linear, MaxPool, Relu, Shape
+from fog_learning.models.sources import JointSpec
+from fog_learning.models.spec import ModelSpec
+from fog_learning.serving.export.graph import GraphWriter
+
+
+def write_blocks(writer: GraphWriter, value: str, spec: ModelSpec, weights: Mapping[str, Array], prefix: str = "") -> str:
+    """Add all blocks behind `value`, (B, *spec.input_shape); the name of their output. prefix: of the names of blocks and weights."""
+    shape = spec.input_shape
+    writer.block_flops |= {prefix + facts.name: facts.flops for facts in spec.facts()}
+    for block in spec.blocks:
+        for layer in block.layers:
+            value = _write_layer(writer, value, layer, shape, f"{prefix}{block.name}.{layer.name}", weights)
+            shape = layer.output(shape)
+        writer.border(prefix + block.name, value, shape)
+    return value
+
+
+def write_joint(writer: GraphWriter, values: list[str], spec: JointSpec, weights: Mapping[str, Array]) -> str:
+    """Add a model over several sources, whose scaled rows are `values`, by slot; the name of its output."""
+    shared = spec.shared
+    features = [write_blocks(writer, values[slot], branch, weights, f"branches.{slot}.") for slot, branch in enumerate(spec.branches)]
+    if spec.junction:
+        features = [writer.node("Flatten", [value], f"junction.flatten.{slot}") for slot, value in enumerate(features)]
+    value = writer.node("Concat", features, "junction.concat", axis=1)
+    if spec.junction:
+        weight = writer.constant("junction.weight", np.hstack([weights[f"junction.columns.{slot}"] for slot in range(len(features))]))
+        value = writer.node("Gemm", [value, weight, writer.constant("junction.bias", weights["junction.bias"])], "junction.linear", transB=1)
+        value = writer.reshape(value, shared.input_shape, "junction.rows")
+    writer.block_flops["junction"] = joint_flops(spec) - sum(part.flops for part in (*spec.branches, shared))
+    return write_blocks(writer, writer.border("junction", value, shared.input_shape), shared, weights)
+
+
+def joint_flops(spec: JointSpec) -> int:
+    """Of one row of all sources."""
+    junction = 2 * sum(map(prod, spec.features)) * prod(spec.shared.input_shape) if spec.junction else 0
+    return sum(branch.flops for branch in spec.branches) + junction + spec.shared.flops
+
+
+def _write_layer(writer: GraphWriter, value: str, layer: Layer, shape: Shape, name: str, weights: Mapping[str, Array]) -> str:
+    def parameter(key: str, *axes: int) -> str:
+        array = weights[f"{name}.{key}"]
+        return writer.constant(f"{name}.{key}", array.reshape(*array.shape, *axes))
+
+    sides = len(shape) - 1
+    match layer:
+        case Linear():
+            return writer.node("Gemm", [value, parameter("weight"), parameter("bias")], name, transB=1)
+        case Conv():
+            window = {"kernel_shape": [layer.kernel] * sides, "strides": [layer.stride] * sides, "pads": [layer.padding] * 2 * sides}
+            return writer.node("Conv", [value, parameter("weight"), parameter("bias")], name, **window)
+        case GroupNorm():  # the operator GroupNormalization has weights by channel only from opset 21 on
+            groups, places = writer.reshape(value, (layer.groups, prod(shape) // layer.groups), f"{name}.groups"), (1,) * (len(shape) - 1)
+            ones, zeros = writer.constant(f"{name}.ones", np.ones(layer.groups)), writer.constant(f"{name}.zeros", np.zeros(layer.groups))
+            value = writer.node("InstanceNormalization", [groups, ones, zeros], f"{name}.standard", epsilon=1e-5)
+            value = writer.node("Mul", [writer.reshape(value, shape, f"{name}.channels"), parameter("weight", *places)], f"{name}.weighted")
+            return writer.node("Add", [value, parameter("bias", *places)], name)
+        case MaxPool():
+            return writer.node("MaxPool", [value], name, kernel_shape=[layer.kernel] * sides, strides=[layer.kernel] * sides)
+        case Relu():
+            return writer.node("Relu", [value], name)
+        case Flatten():
+            return writer.node("Flatten", [value], name) if len(shape) > 1 else value
+        case _:
+            assert_never(layer)

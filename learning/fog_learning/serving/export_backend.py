@@ -1,0 +1,116 @@
+"""The backend of a job that exports a version of the registry. Its values are bytes; its ops are in fog_learning.serving.export.ops. Imports no torch."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError, FogError
+from fog_common.telemetry.speed import Speed
+from fog_common.wire.findings import BlockReport, ClassSet
+from fog_common.wire.inputs import ExampleSet, Inputs
+from fog_learning.core.backend import OpResult
+from fog_learning.core.op import function_of
+from fog_learning.core.registry import plan_of
+from fog_learning.data import Dataset, load_dataset
+from fog_learning.data.exit_holdout import exit_split
+from fog_learning.job.registered import card_learner, registered_model
+from fog_learning.job.sections import JobFile
+from fog_learning.models import is_own, resolve_model
+from fog_learning.models.exits import exit_keys
+from fog_learning.serving.export.plan import ExportPlan
+from fog_learning.training.backends.outline import whole_dataset
+from fog_learning.training.process import LearnerProcess
+
+
+class ExportBackend:
+    """paths, allow_models: the agent's `datasets:` and `allow_models:`. ConfigError for a job that no coordinator has completed.
+
+    weights: files of pretrained weights by name. project: the folder with the code of the version's Learner, which this node trusts.
+    """
+
+    classes: ClassSet | None = None
+    examples: ExampleSet | None = None
+    blocks: tuple[BlockReport, ...] = ()
+    weights = layout = ""
+
+    def __init__(
+        self,
+        job: JobFile,
+        slots: Mapping[str, int],
+        roster_size: int,
+        paths: Mapping[str, str] | None = None,
+        allow_models: Sequence[str] = (),
+        *,
+        weights: Mapping[str, str] | None = None,
+        project: Path | None = None,
+    ) -> None:
+        wanted, (self._method, plan) = registered_model(job), plan_of(job)
+        if wanted is None or wanted.card is None or wanted.source is None or not isinstance(plan, ExportPlan):
+            raise ConfigError("the job needs a model of a coordinator's registry; submit it")
+        self.card, self.source, self.precision, self.plan = wanted.card, wanted.source, wanted.precision, plan
+        self.job = replace(job, loss="mse" if self.card.loss == "mse" else "cross_entropy")
+        self.allow_models, self._paths = allow_models, paths or {}
+        self.weight_files, self._project = weights or {}, project
+
+    @cached_property
+    def dataset(self) -> Dataset:
+        """DataError if this node does not have it."""
+        return self._whole.limited(self.job.data.train_limit, self.job.data.test_limit, self.job.seed)
+
+    @cached_property
+    def held_out(self) -> Dataset | None:
+        """The set with those training rows that a job with the model's side heads has left out; None without any. DataError as of `dataset`."""
+        held = exit_split(self._whole, exit_keys(self.card.model).exit_holdout)[1]
+        return self._whole.training_part(held) if len(held) else None
+
+    @cached_property
+    def _whole(self) -> Dataset:
+        return whole_dataset(self.job, load_dataset, self._paths, os.environ, self.job.data)
+
+    def learner_process(self) -> LearnerProcess:
+        """Prepare the process of the version's Learner, which starts with its first call. Raises Refused if its code may not run here."""
+        section = card_learner(self.card)
+        assert section is not None
+        places: dict[str, Any] = {"project": self._project, "paths": self._paths, "weights": self.weight_files}
+        return LearnerProcess(section, allow_models=self.allow_models, seed=self.card.seed or 0, threads=self.job.resources.threads, **places)
+
+    def preflight(self) -> list[str]:
+        own = is_own(self.card.model)  # a Learner may have an environment of its own, and its process names what that lacks
+        if lacking := [name for name in ("onnx", "onnxruntime", *(("torch", "onnxscript") if own else ())) if find_spec(name) is None]:
+            extra = "foglearn[export-torch]" if own else "foglearn[export]"
+            return [f"this node lacks {', '.join(lacking)}: pip install '{extra}', or choose another node"]
+        try:
+            if own:
+                resolve_model(self.card.model, (1,), 1, self.allow_models)
+            elif self.card.learner is not UNSET:
+                self.learner_process()
+        except FogError as error:
+            return [str(error)]
+        return []
+
+    def speed(self) -> Speed:
+        """Without figures of ops, because the standard op needs torch."""
+        return Speed()
+
+    def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
+        """The one task has all rows of its node. The inputs bring the words, which the card in the job file lacks."""
+        if inputs is not None and self.card.inputs is not None:
+            self.card = replace(self.card, inputs=replace(self.card.inputs, columns=inputs.columns))
+
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+        result: OpResult = function_of(self._method.op(op).function)(self, task, inputs, numbers)
+        return result
+
+    def encode(self, value: Any) -> bytes:
+        return bytes(value)
+
+    def decode(self, content: Any) -> bytes:
+        return bytes(content)

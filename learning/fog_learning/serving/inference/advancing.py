@@ -1,0 +1,100 @@
+"""The functions of the ops on blocks (fog_learning.serving.inference.ops), for any runtime."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from fog_common.files.store import load_file
+from fog_common.wire.serving import Export, Release, StoredFile
+from fog_learning.core.backend import OpResult
+from fog_learning.core.op import Arguments
+from fog_learning.serving.inference.arrays import values_problem
+from fog_learning.serving.inference.computing import load_failure
+from fog_learning.serving.inference.joining import joined_blocks
+from fog_learning.serving.inference.ops import Advance
+from fog_learning.serving.inference.passing import FAILED, NOT_FINITE, OPEN, RowEnds
+from fog_learning.serving.inference.segments import Advanced, BlockGraphs, Rows, SegmentSession, as_bytes, joined, packed, unpacked
+from fog_learning.serving.inference.session import Runnable, Terminable, scale_feed
+from fog_learning.serving.providers.choice import Source
+from fog_learning.serving.session_backend import SessionBackend
+
+
+def load_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
+    """As `load`, for the blocks from `first` to before `end`. Sessions share the graphs of large blocks that they have in common."""
+    release: Release = inputs["argument"]
+    blocks, failure = range(int(numbers["first"]), int(numbers["end"])), ""
+    store, max_batch = inputs["files"], int(numbers["max_batch"])
+
+    def new(content: bytes, export: Export, read: Callable[[], bytes]) -> Runnable:
+        first = export.signature.inputs[0] == release.export.signature.inputs[0]
+        return backend.providers.offer(backend.open(content, export, 0), Source(read, export, max_batch, scale_feed(release) if first else {}))
+
+    def opened(export: Export) -> Runnable:
+        nonlocal failure
+        failure = ""
+        content = (read := partial(load_file, store, export.whole))()
+        failure = "a block does not load: "
+        graph = backend.graphs.get((export.whole, export.signature))
+        graph = graph or backend.graphs.setdefault((export.whole, export.signature), new(content, export, read))
+        return backend.providers.used_by(graph, release.version)
+
+    def as_one(export: Export, files: Sequence[StoredFile]) -> Runnable | None:
+        def read() -> bytes:
+            return joined_blocks([load_file(store, file) for file in files])
+
+        with suppress(Exception):  # the blocks then open one by one, which tells what is wrong
+            return backend.providers.used_by(new(read(), export, read), release.version)
+        return None
+
+    try:
+        graphs = BlockGraphs(release, blocks, opened, as_one)
+        failure = "the self-test failed: "
+        session = SegmentSession(graphs, release, blocks, max_batch)
+    except Exception as error:
+        return {"result": failure + load_failure(error)}, {}
+    return {"session": session, "result": ""}, {}
+
+
+def time_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
+    """Compute one row so many times. The task reads the op's duration, which is slowed or simulated as that of any op."""
+    session: SegmentSession = inputs["session"]
+    row = session.example(1)
+    for _ in range(inputs["argument"]):
+        session.advance(row)
+    return {"result": None}, {}
+
+
+def advance(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
+    """Compute all rows as one batch; if that fails, each request or flight alone. numbers: batch, its number; activations; look, 1 or 0."""
+    session: SegmentSession = inputs["session"]
+    codec = str(numbers["activations"])
+    groups = [[unpacked(rows, session.takes, codec) for rows in group] for group in inputs["argument"]]
+    parts = [rows for group in groups for rows in group]
+    advanced = _together(session, parts, session.begin(int(numbers["batch"])))
+    activations = codec if session.blocks.stop else None
+    byte_inputs = as_bytes(parts[0]) is not None if numbers.get("look") else None
+    results, row, ended = [], 0, 0
+    for group in groups:
+        ends = advanced.ends[row : row + sum(map(len, group))].tobytes()
+        still, first_open = ends.count(OPEN), row - ended
+        scores = advanced.scores[ended : (ended := ended + len(ends) - still)]
+        results.append(Advance(RowEnds(ends, scores.tobytes()), packed(advanced.open[first_open : first_open + still], activations), byte_inputs))
+        row += len(ends)
+    return {"result": results}, {}
+
+
+def _together(session: SegmentSession, parts: Sequence[Rows], options: Terminable) -> Advanced:
+    rows, end = parts[0] if len(parts) == 1 else np.concatenate(parts), FAILED
+    if session.blocks.start == 0 and values_problem(session.signature, session.signature.inputs[0].name, rows):
+        end = NOT_FINITE
+    else:
+        with suppress(Exception):  # a runtime's message may quote an input
+            return session.advance(rows, options)
+    if len(parts) > 1:
+        return joined([_together(session, [part], options) for part in parts])
+    return Advanced(np.full(len(rows), end, np.uint8), session.graphs.no_scores(len(rows)), session.graphs.no_rows())

@@ -1,0 +1,64 @@
+"""The tensors of requests and answers as numpy arrays, and the check of their values. BYTES is an array of `str` objects."""
+
+from __future__ import annotations
+
+from math import prod
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fog_common.wire.serving import ServedColumn, Signature, TensorSpec
+from fog_common.wire.text import printable
+from fog_learning.data.served_columns import column_inputs
+from fog_learning.serving.inference.checks import DTYPES
+from fog_learning.serving.inference.messages import InferTensor
+from fog_learning.serving.inference.texts import packed_texts, unpacked_texts
+
+LATEST_S: Final = 1e11
+"""Times beyond it, the year 5138, are in a smaller unit than seconds."""
+
+
+def tensor_array(tensor: InferTensor) -> NDArray[Any]:
+    """Of a tensor that was checked; a view of its data unless it holds strings."""
+    if tensor.datatype == "BYTES":
+        return np.array(unpacked_texts(tensor.data, prod(tensor.shape)), object).reshape(tensor.shape)
+    return np.ndarray(tensor.shape, DTYPES[tensor.datatype], tensor.data)
+
+
+def array_tensor(spec: TensorSpec, array: NDArray[Any]) -> InferTensor:
+    """array: of the datatype of `spec`."""
+    return InferTensor(spec.name, spec.datatype, array.shape, packed_texts(array.flat) if spec.datatype == "BYTES" else array.tobytes())
+
+
+def holds_nan(array: NDArray[Any]) -> bool:
+    return array.dtype.kind == "f" and bool(np.count_nonzero(np.isnan(array)))
+
+
+def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str:
+    """Why the model does not take the values of this input, without one of them; '' if it does. array: of the input's shape."""
+    if not signature.columns and not (signature.finite and array.dtype.kind == "f" and np.count_nonzero(np.isfinite(array)) < array.size):
+        return ""
+    columns = next((columns for spec, columns in column_inputs(signature) if spec.name == name), ())
+    if signature.columns:
+        return _columns_problem(columns, array)
+    where = ""
+    if array.shape[1:2] == (len(columns),):
+        where = f"; column {printable(columns[np.argwhere(~np.isfinite(array))[0, 1]].name, 128)!r} needs a number in every row"
+    return f"input {name!r} holds NaN or infinity, the model takes finite values only{where}"
+
+
+def _columns_problem(columns: tuple[ServedColumn, ...], array: NDArray[Any]) -> str:
+    values = np.moveaxis(array, 1, -1)
+    kinds, needed = np.array([column.kind for column in columns]), np.array([not column.optional for column in columns])
+    missing = values == "" if array.dtype == object else np.isnan(values)
+    faults = {"the value is missing, and the model was trained without missing values there": missing & needed}
+    if array.dtype != object:
+        faults["expected a finite number"] = np.isinf(values)
+        faults["expected true or false, or 1 or 0"] = (kinds == "boolean") & ~missing & (values != 0) & (values != 1)
+        faults["expected seconds since 1970, not a smaller unit such as milliseconds"] = (kinds == "time") & (np.abs(values) > LATEST_S)
+    for why, wrong in faults.items():
+        if wrong.any():
+            place = np.unravel_index(wrong.argmax(), wrong.shape)
+            return f"column {printable(columns[place[-1]].name, 128)!r}, row {place[0] + 1}: {why}"
+    return ""

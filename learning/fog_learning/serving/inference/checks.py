@@ -1,0 +1,83 @@
+"""Checks of tensors against a model's signature, without a look at their values. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import prod
+from typing import Final
+
+from fog_common.wire.serving import Datatype, Signature, TensorSpec
+from fog_common.wire.text import printable
+from fog_learning.data.served_columns import fits
+from fog_learning.serving.inference.messages import InferRequest, InferTensor
+from fog_learning.serving.inference.texts import LENGTH_BYTES, MOST_TEXTS, unpacked_texts
+
+DTYPES: Final[dict[Datatype, str]] = {
+    "BOOL": "|b1",
+    "UINT8": "|u1",
+    "UINT16": "<u2",
+    "UINT32": "<u4",
+    "UINT64": "<u8",
+    "INT8": "|i1",
+    "INT16": "<i2",
+    "INT32": "<i4",
+    "INT64": "<i8",
+    "FP16": "<f2",
+    "FP32": "<f4",
+    "FP64": "<f8",
+    "BYTES": "|O",
+}
+"""As numpy names them."""
+ITEM_BYTES: Final = {datatype: LENGTH_BYTES if datatype == "BYTES" else int(dtype[2]) for datatype, dtype in DTYPES.items()}
+"""Of BYTES, the least."""
+
+
+def request_problem(request: InferRequest, signature: Signature) -> str:
+    """Why the model cannot take the request, for a person; '' if it can."""
+    given = {tensor.name: tensor for tensor in request.inputs}
+    for spec in signature.inputs:
+        if spec.name not in given or len(request.inputs) != len(signature.inputs):
+            return f"the model takes the inputs {_names(signature.inputs)}, got {_names(request.inputs)}"
+        if problem := _tensor_problem(given[spec.name], spec):
+            return f"input {spec.name!r} {problem}"
+    if signature.batches and len(given) > 1 and len({tensor.shape[:1] for tensor in request.inputs}) > 1:
+        return "all inputs must have the same number of rows"
+    if request.outputs:
+        if unknown := set(request.outputs) - {spec.name for spec in signature.outputs}:
+            return f"the model has no output {min(unknown)!r}, only {_names(signature.outputs)}"
+        if len(set(request.outputs)) < len(request.outputs):
+            return "an output is requested twice"
+    return ""
+
+
+def _tensor_problem(tensor: InferTensor, spec: TensorSpec) -> str:
+    if tensor.datatype != spec.datatype:
+        return f"has datatype {tensor.datatype}, the model takes {spec.datatype}"
+    if not fits(tensor.shape, spec.shape):
+        return f"has shape {list(tensor.shape)}, the model takes {list(spec.shape)}"
+    if tensor.shape and min(tensor.shape) < 1:
+        return f"has shape {list(tensor.shape)}, which holds no values"
+    if spec.datatype == "BYTES" and prod(tensor.shape) > MOST_TEXTS:
+        return f"has more than {MOST_TEXTS} strings; send fewer samples at a time"
+    return data_problem(tensor)
+
+
+def data_problem(tensor: InferTensor) -> str:
+    """Why the data is not that of the tensor's shape and datatype, as the end of a sentence; '' if it is."""
+    if tensor.datatype == "BYTES":
+        try:
+            unpacked_texts(tensor.data, prod(tensor.shape))
+        except ValueError as error:
+            return str(error)
+    elif len(tensor.data) != (size := prod(tensor.shape) * ITEM_BYTES[tensor.datatype]):
+        return f"has {len(tensor.data)} bytes, its shape {list(tensor.shape)} needs {size}"
+    return ""
+
+
+def _names(tensors: Sequence[InferTensor | TensorSpec]) -> str:
+    return printable(", ".join(repr(tensor.name) for tensor in tensors), 300) or "none"
+
+
+def has_free_axes(signature: Signature) -> bool:
+    """Whether a request decides the size of a run by more than its number of rows."""
+    return any(-1 in spec.shape[signature.batches :] for spec in signature.inputs)

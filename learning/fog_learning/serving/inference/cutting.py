@@ -1,0 +1,145 @@
+"""The keys of a serving job that split its model, and the sizes of the parts. Pure; for coordinator and nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from math import prod
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+from fog_common.errors import ConfigError
+from fog_common.wire.serving import Export, TensorSpec
+from fog_common.wire.split import MOST_HOPS
+from fog_common.wire.types import Ratio, Word, Words
+from fog_learning.core.costs.cut_codecs import ROUNDED_BYTES, SCALE_BYTES, CutCodec, check_cut_codec, coded_row_bytes
+from fog_learning.serving.inference.checks import ITEM_BYTES, has_free_axes
+
+NONE: Final = "none"
+AUTO: Final = "auto"
+ALL: Final = "all"
+INPUT: Final = "input"
+"""The cut before the first block."""
+SESSION_COPIES: Final = 4
+"""Memory of a session while it opens, in sizes of its file."""
+
+Coding = Literal["plain", "float16", "int8", "bytes", "coded"]
+"""How rows travel. plain: in their own type. int8: for each row its lowest value and a step as float32, then a byte a value.
+bytes: whole numbers from 0 to 255, without loss. coded: in the codec that `activations` names, as fog_learning.compression.codecs.activations writes it."""
+
+
+class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The keys of the `method` section that the coordinator reads, too."""
+
+    cut: Word | Words = NONE
+    """Where the model is split between nodes. With `none`, the node that receives a request runs the whole model. With `auto`, that node chooses the
+    cuts from measured costs. You can also name up to three blocks, after each of which the next node takes over. `input` is the cut before the first
+    block."""
+    activations: CutCodec = "float32"
+    """The codec for activations that cross a cut: `float32`, `float16`, `int8`, or one such as `{quantize: 4}` or `{topk: 0.1}`. With any but
+    `float32`, the answer depends slightly on the cut. Inputs are always sent without loss."""
+    helpers: Annotated[int, Meta(ge=1, le=8)] = 3
+    """The number of nodes that are kept ready to compute segments of the model for each entry node, the node that receives the requests."""
+    fallback: bool = True
+    """If `true`, an entry node with enough memory keeps the whole model loaded, and answers by itself while its helpers are unavailable."""
+    probe_s: Annotated[float, Meta(ge=1, le=86_400)] = 5.0
+    """With `cut: auto`, the shortest time between measurements of a link, in seconds. Links are measured only while requests arrive."""
+    low_battery: Ratio = 0.2
+    """When a node's battery charge falls below this fraction, saving its energy takes priority over `placement.objective`."""
+    exits: Word | Words = NONE
+    """Which side heads may answer early: `none`, `all`, or those after the named blocks."""
+    exit_loss: Annotated[float, Meta(ge=0, le=100)] = 0.5
+    """How many percentage points of accuracy early exits may cost."""
+
+    @property
+    def cuts(self) -> tuple[str, ...]:
+        """() for none and auto."""
+        return _names(self.cut, AUTO)
+
+    @property
+    def exit_blocks(self) -> tuple[str, ...] | None:
+        """None: all."""
+        return None if self.exits == ALL else _names(self.exits, ALL)
+
+    @property
+    def is_cut(self) -> bool:
+        return self.cut == AUTO or bool(self.cuts)
+
+    @property
+    def by_blocks(self) -> bool:
+        """Whether nodes run the model's blocks in place of its whole file."""
+        return self.is_cut or self.exit_blocks != ()
+
+    def check(self) -> None:
+        """ConfigError for keys that fit no model."""
+        check_cut_codec(self.activations, "method.activations")
+        if len(self.cuts) > MOST_HOPS:
+            raise ConfigError(f"method.cut: at most {MOST_HOPS} cuts, got {len(self.cuts)}")
+        if len(self.cuts) > self.helpers:
+            raise ConfigError(f"method.helpers: {len(self.cuts)} cuts need as many helpers, got {self.helpers}")
+        if self.activations != "float32" and not self.is_cut:
+            raise ConfigError("method.activations: without a cut, no activations are sent; set `cut: auto` or remove the key")
+        if self.exit_loss != CutKeys().exit_loss and self.exit_blocks == ():
+            raise ConfigError("method.exit_loss: no exit is enabled; set `exits: all` or remove the key")
+
+    def firsts(self, export: Export) -> tuple[int, ...]:
+        """The first block of each segment behind the entry, for a cut that is named. ConfigError if the model cannot be run so."""
+        if export.signature.has_strings:
+            raise ConfigError("method.cut, method.exits: a model that takes words cannot be split; serve it whole")
+        if not export.borders or has_free_axes(export.signature):
+            raise ConfigError(
+                "method.cut, method.exits: only a chain of blocks with one input can be split, such as the result of training on one source; "
+                "a pushed ONNX file is served whole"
+            )
+        places = [INPUT, *export.borders][:-1]
+        for name in self.cuts:
+            if name not in places:
+                raise ConfigError(f"method.cut: expected auto, none or some of {', '.join(places)}, got {name[:80]!r}")
+        firsts = tuple(map(places.index, self.cuts))
+        if list(firsts) != sorted(set(firsts)):
+            raise ConfigError(f"method.cut: name each cut once, in the model's order: {', '.join(places)}")
+        if 0 in firsts and export.signature.own_scale:
+            raise ConfigError("method.cut: the model scales its inputs by each node's own numbers, so its first block stays on the entry")
+        return firsts
+
+
+def _names(value: str | tuple[str, ...], word: str) -> tuple[str, ...]:
+    if value in (NONE, word):
+        return ()
+    return tuple(name.strip() for name in value.split(",")) if isinstance(value, str) else value
+
+
+def tensor_before(export: Export, block: int) -> TensorSpec:
+    """The input of a block; of the one behind the last, the model's output."""
+    return list(export.borders.values())[block - 1].tensor if block else export.signature.inputs[0]
+
+
+def coding_before(export: Export, block: int, activations: CutCodec, byte_inputs: bool) -> Coding:
+    """How the input of a block usually travels."""
+    if tensor_before(export, block).datatype != "FP32":
+        return "plain"
+    if block == 0:
+        return "bytes" if byte_inputs else "plain"
+    return "plain" if activations == "float32" else activations if isinstance(activations, str) else "coded"
+
+
+def row_bytes(tensor: TensorSpec, coding: Coding = "plain", activations: CutCodec = "float32") -> int:
+    """activations: the job's, for `coded`; 0 if the job has no such codec."""
+    values = prod(tensor.shape[1:])
+    if coding == "plain":
+        return values * ITEM_BYTES[tensor.datatype]
+    if coding == "coded":
+        return 0 if isinstance(activations, str) or not values else coded_row_bytes(activations.scheme, values)
+    return values * ROUNDED_BYTES.get(coding, 1) + 2 * SCALE_BYTES * (coding == "int8")
+
+
+def block_flops(export: Export) -> list[float]:
+    """Of one row in each block; where they are unknown, two for each weight as a guess."""
+    return [border.flops or export.blocks[name].size_bytes / 2 for name, border in export.borders.items()]
+
+
+def blocks_bytes(export: Export, blocks: Iterable[int]) -> int:
+    """Estimate of the memory of these blocks in a worker."""
+    files = list(export.blocks.values())
+    sizes = [files[index].size_bytes for index in blocks]
+    return SESSION_COPIES * sum(sizes) + max(0, export.memory_bytes - SESSION_COPIES * export.whole.size_bytes) if sizes else 0

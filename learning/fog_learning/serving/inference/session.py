@@ -1,0 +1,130 @@
+"""A loaded version: a runtime's graph, held to its signature."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import prod
+from typing import Any, Final, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fog_common.errors import OpError
+from fog_common.wire.serving import Release
+from fog_learning.data.served_columns import fits
+from fog_learning.serving.inference.arrays import holds_nan, tensor_array
+from fog_learning.serving.inference.checks import DTYPES, ITEM_BYTES
+from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferTensor
+
+Feed = dict[str, NDArray[Any]]
+"""Inputs by name."""
+TRIAL_WORD: Final = "1"
+"""A made-up string, which also suits a model that reads it as a number."""
+
+
+class Terminable(Protocol):
+    """Options of a run. Any thread may set `terminate`; the run then fails."""
+
+    terminate: bool
+
+
+class Runnable(Protocol):
+    """A graph in a runtime. Two threads may use it at once."""
+
+    def options(self) -> Terminable: ...
+
+    def run(self, outputs: list[str], feed: Feed, options: Terminable | None = None) -> list[NDArray[Any]]: ...
+
+    def seconds(self, outputs: list[str], feed: Feed) -> float:
+        """CPU seconds of one run."""
+
+
+class BadRun(OpError):
+    """An operator fails, an output contradicts the signature, or it or its run is too large. The text has no values; its cause may have some."""
+
+
+def feed_of(inputs: Sequence[InferTensor]) -> Feed:
+    """Of tensors that were checked."""
+    return {tensor.name: tensor_array(tensor) for tensor in inputs}
+
+
+def scale_feed(release: Release) -> Feed:
+    """The inputs that the node adds to those of a request."""
+    if not release.export.signature.own_scale or release.scale is None:
+        return {}
+    return {"shift": np.array(release.scale.shift, np.float64), "divide": np.array(release.scale.divide, np.float64)}
+
+
+class ModelSession:
+    def __init__(self, graph: Runnable, release: Release, max_batch: int) -> None:
+        """Runs the self-test. max_batch: most rows of one run. OpError, or an error of the runtime, if the version cannot run."""
+        self.signature = signature = release.export.signature
+        self._graph, self._max_batch = graph, max_batch
+        self._names = [spec.name for spec in signature.outputs]
+        self._batch = 0, graph.options()
+        """Number and options of the newest batch."""
+        self._interrupted = 0
+        if signature.own_scale and release.scale is None:
+            raise OpError("the model scales its inputs by each node's own numbers, and has none for this node")
+        self._scale = scale_feed(release)
+        self._self_test()
+
+    def begin(self, batch: int) -> Terminable:
+        """Options for the runs of the batch with this number."""
+        self._batch = _, options = batch, self._graph.options()
+        if self._interrupted == batch:
+            options.terminate = True
+        return options
+
+    def interrupt(self, batch: int) -> None:
+        """From another thread; before, while or after that batch runs."""
+        self._interrupted = batch
+        number, options = self._batch
+        if number == batch:
+            options.terminate = True
+
+    def run(self, feed: Feed, options: Terminable | None = None) -> list[NDArray[Any]]:
+        """The signature's outputs. BadRun, or an error of the runtime, whose text may quote an input."""
+        parts, size = [], 0
+        for piece in self._pieces(feed):
+            parts.append(outputs := self._graph.run(self._names, piece | self._scale, options))
+            for spec, output in zip(self.signature.outputs, outputs, strict=True):
+                shape = (_rows(piece), *spec.shape[1:]) if self.signature.batches else spec.shape
+                if output.dtype != DTYPES[spec.datatype] or (output.shape != shape and not fits(output.shape, shape)):
+                    raise BadRun(f"output {spec.name!r} is {output.dtype} {list(output.shape)}, the signature says {spec.datatype} {list(shape)}")
+                size += output.nbytes + (sum(len(text.encode()) for text in output.flat) if spec.datatype == "BYTES" else 0)
+            if self.signature.classes and holds_nan(outputs[0]):
+                raise BadRun("its outputs hold NaN, so that they name no class")
+            if size > MAX_TENSOR_BYTES:
+                raise BadRun(f"the outputs have more than {MAX_TENSOR_BYTES >> 20} MB")
+        return parts[0] if len(parts) == 1 else [np.concatenate(pieces) for pieces in zip(*parts, strict=True)]
+
+    def seconds(self, feed: Feed) -> float:
+        """CPU seconds of the graph alone."""
+        return sum(self._graph.seconds(self._names, piece | self._scale) for piece in self._pieces(feed))
+
+    def _pieces(self, feed: Feed) -> list[Feed]:
+        """The memory of a run grows with its rows, so a long request is cut."""
+        most = self._max_batch
+        if not self.signature.batches or _rows(feed) <= most:
+            return [feed]
+        return [{name: array[first : first + most] for name, array in feed.items()} for first in range(0, _rows(feed), most)]
+
+    def _self_test(self) -> None:
+        """Compute made-up inputs: two rows if requests may be joined. Other free axes have the length of the trial."""
+        feed, size = {}, 0
+        for spec in self.signature.inputs:
+            shape = spec.sized(1, self.signature.trial_length)
+            if (size := size + prod(shape) * ITEM_BYTES[spec.datatype]) > MAX_TENSOR_BYTES:
+                raise OpError(f"its smallest request has more than {MAX_TENSOR_BYTES >> 20} MB")
+            if self.signature.batches:
+                shape[:1] = [2]
+            # From 1 towards 0: valid as indices, and as floats also for a logarithm or a division.
+            values = np.linspace(1.0, 0.1, prod(shape), dtype=np.float32).reshape(shape)
+            feed[spec.name] = np.full(shape, TRIAL_WORD, object) if spec.datatype == "BYTES" else values.astype(DTYPES[spec.datatype])
+        if any(map(holds_nan, self.run(feed))):
+            raise OpError("its outputs hold NaN")
+
+
+def _rows(feed: Feed) -> int:
+    return len(next(iter(feed.values())))

@@ -1,0 +1,103 @@
+"""ONNX Runtime on the CPU, and the offer of its graphs to accelerators. Imports neither torch nor the package `onnx`."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Sequence
+from typing import Any, Final
+
+import onnxruntime
+from numpy.typing import NDArray
+
+from fog_common.errors import OpError
+from fog_common.wire.serving import Export
+from fog_common.wire.text import printable
+from fog_learning.data.served_columns import fits
+from fog_learning.serving.inference.checks import has_free_axes
+from fog_learning.serving.inference.session import BadRun, Feed, Runnable, Terminable
+from fog_learning.serving.session_backend import SessionBackend, modelled_seconds
+
+FATAL: Final = 4
+"""Level of the runtime's own log, whose errors may quote inputs."""
+_OPERATOR: Final = re.compile(r"while running (\w+) node\. Name:'([^']*)'")
+"""Type and name of the operator in an error of the runtime."""
+RUNTIME_NAMES: Final = {"tensorrt": "TensorrtExecutionProvider", "cuda": "CUDAExecutionProvider", "openvino": "OpenVINOExecutionProvider"}
+
+
+def built_providers() -> list[str]:
+    """The accelerators that this build of the runtime knows. Their drivers and devices may be missing."""
+    return [name for name, runtime_name in RUNTIME_NAMES.items() if runtime_name in onnxruntime.get_available_providers()]
+
+
+def session_options(threads: int, memory_bytes: int = 0) -> Any:
+    """Of a session that reads no other file and logs nothing. memory_bytes: most that its tensors may take; 0: any."""
+    onnxruntime.set_default_logger_severity(FATAL)
+    options = onnxruntime.SessionOptions()
+    options.intra_op_num_threads, options.inter_op_num_threads, options.log_severity_level = threads, 1, FATAL
+    options.add_session_config_entry("session.intra_op.allow_spinning", "0")  # a node that waits for requests uses no CPU
+    options.add_session_config_entry("session.load_model_format", "ONNX")
+    options.add_session_config_entry("session.model_external_initializers_file_folder_path", os.devnull)
+    if memory_bytes:
+        cpu = onnxruntime.OrtMemoryInfo("Cpu", onnxruntime.OrtAllocatorType.ORT_ARENA_ALLOCATOR, 0, onnxruntime.OrtMemType.DEFAULT)
+        # One region, so that runs of changing sizes do not fragment it; pages count once they are used. Earlier sessions keep their arenas.
+        onnxruntime.create_and_register_allocator(cpu, onnxruntime.OrtArenaCfg(memory_bytes, 0, min(memory_bytes, 1 << 30), 1 << 20))
+        options.add_session_config_entry("session.use_env_allocators", "1")
+        options.enable_mem_pattern = False  # it keeps a plan for every size that was asked
+    return options
+
+
+def runtime_session(content: bytes, threads: int = 1, memory_bytes: int = 0, *, options: Any = None, providers: Sequence[Any] = ()) -> Any:
+    """An InferenceSession with `session_options`, unless others are given. providers: before the CPU's. Errors are the runtime's."""
+    options = options or session_options(threads, memory_bytes)
+    session = onnxruntime.InferenceSession(content, options, [*providers, "CPUExecutionProvider"], enable_fallback=0, read_config_from_model=0)
+    session._model_bytes = None  # the runtime keeps the whole file only to fall back to another provider
+    return session
+
+
+class OnnxBackend(SessionBackend):
+    def built_providers(self) -> list[str]:
+        return built_providers()
+
+    def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
+        session = runtime_session(content, self._threads, export.memory_bytes + run_bytes if has_free_axes(export.signature) else 0)
+        shapes = {each.name: [size if isinstance(size, int) else -1 for size in each.shape] for each in session.get_inputs()}
+        for spec in export.signature.inputs:
+            if spec.name not in shapes:
+                raise OpError(f"it has no input {spec.name!r}, which the signature names")
+            if shapes[spec.name] and not fits(spec.shape, shapes[spec.name]):
+                raise OpError(f"its input {spec.name!r} has shape {shapes[spec.name]}, the signature says {list(spec.shape)}")
+        return CpuGraph(session, modelled_seconds(export) if self._simulated else None)
+
+
+class CpuGraph:
+    def __init__(self, session: Any, modelled_s: float | None = None) -> None:
+        self._session, self._modelled_s = session, modelled_s
+
+    def options(self) -> Terminable:
+        options: Terminable = onnxruntime.RunOptions()
+        return options
+
+    def run(self, outputs: list[str], feed: Feed, options: Terminable | None = None) -> list[NDArray[Any]]:
+        try:
+            arrays: list[NDArray[Any]] = self._session.run(outputs, feed, options)
+        except Exception as error:
+            if "Available memory of" in str(error):
+                raise BadRun("it needs more memory than method.run_mb allows; send smaller inputs") from None
+            if operator := _OPERATOR.search(str(error)):
+                where = f"{operator[1]} {printable(operator[2], 100)}".rstrip()
+                raise BadRun(f"its operator {where} cannot take these inputs; check their sizes and the range of indices") from error
+            raise
+        return arrays
+
+    def seconds(self, outputs: list[str], feed: Feed) -> float:
+        """Of this thread, so that waiting for a core or for the interpreter does not count."""
+        if self._modelled_s is not None:
+            return self._modelled_s
+        began = time.thread_time()
+        try:
+            self._session.run(outputs, feed)
+        except Exception as error:
+            raise OpError(f"a timed run failed: {type(error).__name__}") from None
+        return time.thread_time() - began

@@ -1,0 +1,1 @@
+"""The execution providers of ONNX Runtime, and how a worker chooses one. Read `choice.py` first."""

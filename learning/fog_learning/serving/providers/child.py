@@ -1,0 +1,55 @@
+"""`python -m fog_learning.serving.providers.child FD PROVIDER THREADS`: the other end of fog_learning.serving.providers.process."""
+
+from __future__ import annotations
+
+import os
+import re
+import resource
+import socket
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from fog_common.wire.text import printable
+from fog_learning.training import pipe
+
+
+def serve(open_session: Callable[[bytes, str, int], Any]) -> None:
+    """Carry out orders until the worker is gone. open_session: (file, provider, threads) -> something with the `run` of an InferenceSession."""
+    sock, provider, threads = socket.socket(fileno=int(sys.argv[1])), sys.argv[2], int(sys.argv[3])
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump would hold inputs
+    with suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
+        file.write("1000")  # before the worker, which then goes on without it
+    sessions: dict[int, Any] = {}
+    while True:
+        try:
+            order, groups = pipe.receive(sock)
+        except (EOFError, OSError):
+            os._exit(0)
+        outputs, why = [], ""
+        try:
+            if order["do"] == "load":
+                sessions[order["graph"]] = open_session(groups.pop("arrays")["content"].tobytes(), provider, threads)
+            elif order["do"] == "run":
+                outputs = sessions[order["graph"]].run(order["outputs"], groups["arrays"])
+            else:
+                sessions = {number: session for number, session in sessions.items() if number not in order["graphs"]}
+        except Exception as error:
+            why = plain_reason(str(error)) if order.get("trial", True) else ""
+            why = why or type(error).__name__
+        pipe.send(sock, {"error": why, "cpu_s": time.process_time()}, {"arrays": {str(index): array for index, array in enumerate(outputs)}})
+
+
+def plain_reason(text: str) -> str:
+    """A message of ONNX Runtime without the places in its source. Its cause stands last."""
+    text = " ".join(re.sub(r"\x1b\[[0-9;]*m", "", text).split())
+    text = re.split(r"\[ERROR\] |\[ONNXRuntimeError\] : \d+ : \w+ : ", text)[-1]
+    return printable(text if len(text) <= 240 else f"…{text[-240:]}", 250)
+
+
+if __name__ == "__main__":
+    from fog_learning.serving.providers.sessions import provider_session
+
+    serve(provider_session)

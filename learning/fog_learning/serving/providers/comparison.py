@@ -1,0 +1,60 @@
+"""Whether a provider gives the answers of the CPU: made-up inputs, and how far the outputs may differ."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fog_common.wire.serving import Export, Precision, Signature
+from fog_learning.serving.inference.checks import DTYPES
+from fog_learning.serving.inference.session import Feed
+
+Outputs = list[NDArray[Any]]
+TOLERANCE: Final[dict[Precision, float]] = {"float32": 1e-4, "float16": 1e-2, "int8": 5e-2}
+"""As a share of the largest value of an output. That of float32 lets sums be taken in another order, and is too narrow for TF32, FP16 and BF16.
+With float16 a provider may compute in the type of the weights, and with int8 an activation may be rounded to the neighbouring step."""
+
+
+def disagreement(cpu: Callable[[Feed], Outputs], other: Callable[[Feed], Outputs], export: Export, max_batch: int, fixed: Feed) -> str:
+    """How the answers of `other` differ, for a person; '' if they agree. fixed: inputs beside the signature's. Errors are those of `other`."""
+    largest: dict[int, float] = {}
+    for feed in _trials(export.signature, max_batch):
+        try:
+            expected = cpu(feed | fixed)
+        except Exception:  # made-up values need not suit a model
+            continue
+        if problem := _difference(expected, other(feed | fixed), TOLERANCE[export.precision], largest):
+            return problem
+    return "" if largest else "its answers cannot be compared with the CPU's, because the model refuses the made-up inputs"
+
+
+def _trials(signature: Signature, max_batch: int) -> Iterator[Feed]:
+    """The largest batch and the smallest, so that TensorRT builds its engine for all between; then values as large as raw pixels."""
+    random = np.random.default_rng(0)
+    for rows, most in ((max_batch if signature.batches else 1, 1.0), (1, 1.0), (min(2, max_batch) if signature.batches else 1, 255.0)):
+        feed = {}
+        for spec in signature.inputs:
+            shape, dtype = spec.sized(rows, signature.trial_length), np.dtype(DTYPES[spec.datatype])
+            # 0 and 1 are valid as indices and masks, and positive floats also for a logarithm or a division.
+            values = random.uniform(0.01, most, shape) if dtype.kind == "f" else random.integers(int(rows == 1), 2, shape)
+            feed[spec.name] = values.astype(dtype)
+        yield feed
+
+
+def _difference(expected: Sequence[NDArray[Any]], got: Sequence[NDArray[Any]], tolerance: float, largest: dict[int, float]) -> str:
+    """largest: by output, of all trials so far, since a single value may be near 0 by chance. It is updated."""
+    if [(each.dtype, each.shape) for each in expected] != [(each.dtype, each.shape) for each in got]:
+        return "its outputs have other types or shapes than the CPU's"
+    for index, output in enumerate(expected):
+        finite = np.isfinite(output)
+        right, other = output[finite].astype(np.float64), got[index][finite].astype(np.float64)
+        scale = largest[index] = max(largest.get(index, 1e-6), float(np.abs(right).max(initial=0.0)))
+        if not np.isfinite(other).all():
+            return "it gives NaN or infinity where the CPU does not"
+        allowed = tolerance if output.dtype.kind == "f" else 0.0
+        if (error := float(np.abs(other - right).max(initial=0.0)) / scale) > allowed:
+            return f"its answers differ from the CPU's by {100 * error:.2g} % of the largest value, and {100 * allowed:g} % are allowed"
+    return ""

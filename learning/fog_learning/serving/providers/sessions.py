@@ -1,0 +1,52 @@
+"""Sessions of ONNX Runtime on an accelerator, at full precision. Only for a process of their own, whose standard error they take over."""
+
+from __future__ import annotations
+
+import json
+import os
+from typing import Any, Final
+
+import onnxruntime
+
+from fog_common.errors import OpError
+from fog_learning.serving.onnx_backend import FATAL, RUNTIME_NAMES, runtime_session, session_options
+
+ERROR: Final = 3
+
+
+def provider_session(content: bytes, provider: str, threads: int) -> Any:
+    """OpError if the runtime has fallen back to the CPU, which it does without raising. Other errors are the runtime's."""
+    os.environ["NVIDIA_TF32_OVERRIDE"] = "0"  # TensorRT's provider has no option for it
+    options, name = session_options(threads), RUNTIME_NAMES[provider]
+    options.add_session_config_entry("session.record_ep_graph_assignment_info", "1")
+    if provider == "openvino":  # it optimises the graph itself, and does not know all of the runtime's fused operators
+        options.graph_optimization_level = onnxruntime.GraphOptimizationLevel.ORT_DISABLE_ALL
+    with open(os.memfd_create("log"), "w+", errors="replace") as log:
+        os.dup2(log.fileno(), 2)  # only its log says why a provider did not start
+        onnxruntime.set_default_logger_severity(ERROR)
+        try:
+            session = runtime_session(content, options=options, providers=_chain(provider, threads))
+        finally:
+            onnxruntime.set_default_logger_severity(FATAL)
+            os.dup2(1, 2)
+        log.seek(0)
+        if name not in session.get_providers():
+            raise OpError(log.read().strip() or "ONNX Runtime could not start it, and gave no reason")
+    assigned = getattr(session, "get_provider_graph_assignment_info", None)  # from 1.24
+    if assigned is not None and all(part.ep_name != name for part in assigned()):
+        raise OpError("it supports none of the model's operators")
+    return session
+
+
+def _chain(provider: str, threads: int) -> list[tuple[str, dict[str, str]]]:
+    """With their options. An operator that one does not support goes to the next, and at last to the CPU."""
+    if provider == "openvino":
+        gpu = any(device.startswith("GPU") for device in onnxruntime.capi._pybind_state.get_available_openvino_device_ids())
+        # Its defaults are FP16 on a GPU and BF16 on newer processors, and a thread on each core.
+        exact = {"EXECUTION_MODE_HINT": "ACCURACY", "INFERENCE_PRECISION_HINT": "f32"}
+        config = {"GPU": exact | {"COMPILATION_NUM_THREADS": str(threads)}} if gpu else {"CPU": exact | {"ENABLE_CPU_PINNING": "NO"}}
+        options = {"device_type": "GPU" if gpu else "CPU", "precision": "FP32", "num_of_threads": str(threads), "load_config": json.dumps(config)}
+        return [(RUNTIME_NAMES[provider], options)]
+    # The default search times all algorithms anew for each size of batch.
+    cuda = RUNTIME_NAMES["cuda"], {"use_tf32": "0", "cudnn_conv_algo_search": "HEURISTIC"}
+    return [cuda] if provider == "cuda" else [(RUNTIME_NAMES[provider], {"trt_fp16_enable": "False"}), cuda]

@@ -1,0 +1,149 @@
+"""The result of a job with a Learner, opened in the caller's process. Imports no torch, and runs no code that the caller has not named."""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import random
+import sys
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import ExitStack, chdir, contextmanager
+from importlib.machinery import PathFinder
+from os import environ
+from pathlib import Path
+from types import FunctionType
+from typing import Any
+
+import numpy as np
+
+from fog_common.errors import ConfigError, Refused
+from fog_common.wire.api.jobs import ModelCard
+from fog_learning.core.arrays import Arrays
+from fog_learning.core.model_card import check_base
+from fog_learning.job.registered import card_learner
+from fog_learning.models import is_allowed
+from fog_learning.training.child import Mistake, build_learner, is_own_file
+from fog_learning.training.learner import Context, Learner
+from fog_learning.training.restoring import describe, whole_model
+
+
+class _LocalContext(Context):
+    """A context whose errors say what to do on a machine without an agent."""
+
+    def data(self, name: str) -> Path:
+        try:
+            return super().data(name)
+        except ConfigError:
+            raise ConfigError(
+                f"the Learner asks for the data set {name}, which is not found here; pass datasets={{{name!r}: PATH}} to load, "
+                "or let the Learner open its data on first use instead of in its constructor"
+            ) from None
+
+    def weights(self, name: str) -> Path:
+        try:
+            return super().weights(name)
+        except ConfigError:
+            raise ConfigError(
+                f"the Learner asks for the weights {name}, which are not found here; pass weights={{{name!r}: PATH}} to load "
+                "(`fogctl model pull` fetches those of the registry)"
+            ) from None
+
+
+def load_learner(
+    path: Path,
+    card: ModelCard,
+    allow_models: Collection[str],
+    project: str | Path | None,
+    datasets: Mapping[str, str | Path],
+    weights: Mapping[str, str | Path],
+) -> Any:
+    """Return the arrays of a Learner's result, or its module if the caller trusts its code. Arguments and errors as of `fog_learning.load`."""
+    arrays = dict(Arrays.decode(bytearray(path.read_bytes())))
+    section = card_learner(card) if project is not None or allow_models else None
+    if section is None or section.flower:  # a Flower client has no module
+        return arrays
+    if project is None and not is_allowed(section.factory, allow_models):
+        raise Refused(f"{path} is the result of the Learner {section.factory}, which allow_models does not name; add it, or pass project=FOLDER")
+    places = ({name: str(Path(place).expanduser().absolute()) for name, place in each.items()} for each in (datasets, weights))
+    data_folder = (named := environ.get("FOGLEARN_DATA", "")) and str(Path(named).expanduser().absolute())
+    context = _LocalContext(0, 1, card.seed or 0, "cpu", False, next(places), next(places), data_folder)
+    folder = None if project is None else Path(project).expanduser().resolve()
+    with ExitStack() as stack:
+        stack.enter_context(_keeping_random_state())
+        if folder is not None:
+            stack.enter_context(_importable(folder, section.factory, allow_models))
+            stack.enter_context(chdir(folder))  # as in the Learner's own process
+        stack.callback(setattr, sys, "argv", sys.argv)
+        sys.argv = [section.factory]
+        try:
+            learner = build_learner(_factory(section.factory, folder), context, section.arguments)
+        except Mistake as error:
+            raise ConfigError(f"{path}: {error}") from None
+        facts = describe(learner, arrays)[1]
+        if not facts["has_module"]:
+            return arrays
+        check_base(str(path), card, facts["base"])
+        return arrays if (module := whole_model(learner, arrays)) is None else module
+
+
+@contextmanager
+def _importable(project: Path, reference: str, allow_models: Collection[str]) -> Iterator[None]:
+    """Put the project first on sys.path. A result may name any module, so it must be one of the project, or allowed."""
+    if not project.is_dir():
+        raise ConfigError(f"project: {project} is not a folder; give the one that holds the code of {reference}")
+    importlib.invalidate_caches()
+    top = reference.partition(":")[0].partition(".")[0]
+    sys.path.insert(0, str(project))
+    try:
+        if PathFinder.find_spec(top, [str(project)]) is not None:
+            _check_origin(top, project)
+        elif not is_allowed(reference, allow_models):
+            raise Refused(
+                f"project: {project} has no module {top}, which holds the result's Learner {reference}; give the job's project folder, "
+                f"or if the module is installed and you trust it, allow_models=[{reference.partition(':')[0]!r}]"
+            )
+        yield
+    finally:
+        sys.path.remove(str(project))
+
+
+def _check_origin(top: str, project: Path) -> None:
+    """ConfigError if an import of that name would give another module than the project's."""
+    try:
+        spec = importlib.util.find_spec(top)
+    except ValueError:  # it is imported, and has no spec
+        spec = None
+    places = [] if spec is None else list(spec.submodule_search_locations or [str(spec.origin) if spec.has_location else ""])
+    if not places or not all(place and Path(place).parent.resolve() == project for place in places):
+        raise ConfigError(
+            f"project: this process has another module named {top} ({(places and places[0]) or 'built in'}) than the one in {project}; "
+            "load the result in a new process"
+        )
+
+
+def _factory(reference: str, project: Path | None) -> Callable[..., Any]:
+    """Only a Learner, or a function of the project or the module's package: what that imports from elsewhere, such as os.system, is not trusted."""
+    module, _, name = reference.partition(":")
+    try:
+        factory = getattr(importlib.import_module(module), name, None)
+    except ImportError as error:
+        raise ConfigError(f"the Learner {reference} cannot be imported here: {error}; install what it needs, or load only the arrays") from error
+    if isinstance(factory, type) and issubclass(factory, Learner):
+        return factory
+    if isinstance(factory, FunctionType):
+        in_project = project is not None and is_own_file(factory.__code__.co_filename, str(project))
+        if in_project or factory.__module__.partition(".")[0] == module.partition(".")[0]:
+            return factory
+    raise ConfigError(f"module {module} has no Learner {name}, and no function of its own by that name; use the code with which the job ran")
+
+
+@contextmanager
+def _keeping_random_state() -> Iterator[None]:
+    """Building a Learner seeds the global generators, which belong to the caller."""
+    python, numpy, torch = random.getstate(), np.random.get_state(), sys.modules.get("torch")
+    with ExitStack() as stack:
+        stack.callback(random.setstate, python)
+        stack.callback(np.random.set_state, numpy)
+        if torch is not None:
+            stack.enter_context(torch.random.fork_rng(devices=range(torch.cuda.device_count()) if torch.cuda.is_initialized() else []))
+        yield

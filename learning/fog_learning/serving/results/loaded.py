@@ -1,0 +1,304 @@
+"""The model of a job's result as a torch module that takes rows as they are stored. Imports torch."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from msgspec import UNSET
+from torch import Tensor, nn
+
+from fog_common.errors import ConfigError, Refused, WireError
+from fog_common.program.sizes import read_at_most
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.inputs import InputColumn, Inputs
+from fog_common.wire.modules import ShippedModule
+from fog_common.wire.tensors import TensorLimits
+from fog_learning.core.model_card import (
+    ON_NODES,
+    OWN_HINT,
+    anomaly_threshold,
+    check_shapes,
+    check_whole,
+    class_names,
+    joint_spec,
+    node_inputs,
+    own_path,
+    result_metadata,
+    source_inputs,
+)
+from fog_learning.core.torch_weights import Weights, as_arrays, as_weights, decode
+from fog_learning.data.given import encoded_columns
+from fog_learning.job.weights import local_name
+from fog_learning.models import is_allowed, resolve_model
+from fog_learning.models.anomalies import anomaly_scores
+from fog_learning.models.build import build
+from fog_learning.models.frozen import frozen_names, trained_names
+from fog_learning.models.joint import network
+from fog_learning.models.layers import Shape
+from fog_learning.models.spec import ModelSpec
+from fog_learning.models.user_code import admit_module, is_admitted
+from fog_learning.serving.results.result_file import Supplied, check_replaceable, file_card
+from fog_learning.training.backends.base_weights import fitted, load_weights, places
+from fog_learning.training.backends.frozen import FrozenBase
+
+
+class Scaling(nn.Module):
+    """Rows as stored (B, *shape) -> a model's inputs, in the model's dtype."""
+
+    shift: Tensor
+    divide: Tensor
+
+    def __init__(self, inputs: Inputs, dtype: torch.dtype) -> None:
+        super().__init__()
+        self.shape, self.dtype = inputs.shape, dtype
+        columns = (-1, *(1,) * (len(inputs.shape) - 1))
+        for name, values in (("shift", inputs.shift), ("divide", inputs.divide)):
+            self.register_buffer(name, torch.tensor(values, dtype=torch.float64).reshape(columns))
+
+    def forward(self, rows: Tensor) -> Tensor:
+        """ValueError for rows of another shape."""
+        if tuple(rows.shape[1:]) != self.shape:
+            raise ValueError(f"the model takes rows of shape {self.shape}, these have {tuple(rows.shape[1:])}")
+        return rows.to(torch.float64).sub(self.shift).div_(self.divide).to(self.dtype)
+
+
+class SourceScaling(nn.Module):
+    """Rows of several sources -> their inputs by slot. sources: by name, in the order of the slots."""
+
+    def __init__(self, card: ModelCard, shape: Shape, sources: Mapping[str, Inputs], dtype: torch.dtype) -> None:
+        super().__init__()
+        self.shape, self.names = shape, tuple(sources)
+        self.alike = not any(source.data for source in card.sources.values())
+        """All sources see the same data set."""
+        self.channels = {name: list(source.channels) for name, source in card.sources.items()}
+        self.each = nn.ModuleList(Scaling(inputs, dtype) for inputs in sources.values())
+
+    def forward(self, rows: Tensor | Mapping[str, Tensor]) -> dict[int, Tensor]:
+        """rows: what every source sees, each its channels of it; or by source. ValueError as of LoadedModel."""
+        if isinstance(rows, Tensor):
+            if not self.alike:
+                raise ValueError(f"the sources have different kinds of data, so give each its own input: {', '.join(self.names)}")
+            if tuple(rows.shape[1:]) != self.shape:
+                raise ValueError(f"the model takes rows of shape {self.shape}, these have {tuple(rows.shape[1:])}")
+            rows = {name: rows[:, channels] if channels else rows for name, channels in self.channels.items()}
+        if unknown := [name for name in rows if name not in self.names]:
+            raise ValueError(f"the model has no source {unknown[0]!r}; it has {', '.join(self.names)}")
+        if len({len(part) for part in rows.values()}) != 1:
+            told = ", ".join(f"{name}: {len(part)}" for name, part in rows.items())
+            raise ValueError(
+                f"the sources need the same number of rows ({told})" if rows else f"give the input of at least one source: {', '.join(self.names)}"
+            )
+        return {slot: self.each[slot](rows[name]) for slot, name in enumerate(self.names) if name in rows}
+
+
+class LoadedModel(nn.Module):
+    """A model of a job, in evaluation mode: rows as stored (B, *shape) -> (B, outputs) scores, or targets of a regression in their own unit.
+
+    An autoencoder gives the (B,) anomaly scores; see `is_anomaly`.
+
+    The model of a job over several sources takes what every source sees, or rows by source: {"camera-1": (B, *shape of camera-1)}. Features of
+    a source that is not given count as 0.
+
+    A model of a table also takes raw columns by name, in a dict or a DataFrame. If it has `columns`, a tensor holds rows that are encoded already.
+    """
+
+    target_shift: Tensor
+    target_divide: Tensor
+
+    def __init__(self, model: nn.Module, card: ModelCard, inputs: Inputs, sources: Mapping[str, Inputs], dtype: torch.dtype) -> None:
+        super().__init__()
+        self.model, self.card = model, card
+        self.scaling = SourceScaling(card, inputs.shape, sources, dtype) if sources else Scaling(inputs, dtype)
+        self.shape = inputs.shape
+        self.features = inputs.features
+        """Names of the columns, in the order in which the model takes them; () for arrays and images."""
+        self.columns = inputs.columns or ()
+        """How each of `features` becomes numbers, of which `shape` counts all; () if they are plain numbers."""
+        self.sources = dict(sources)
+        """Name -> inputs of each source; {}: the model takes no rows by source."""
+        self.classes = class_names(card, inputs)
+        """Names of the classes, in the order of the outputs; () for a regression."""
+        self.threshold: float | None = None
+        """The score above which an example is an anomaly; None unless the model is an autoencoder."""
+        for name, values in (("target_shift", inputs.target_shift), ("target_divide", inputs.target_divide)):
+            self.register_buffer(name, torch.tensor(values, dtype=torch.float64))
+
+    def forward(self, rows: Tensor | Mapping[str, Any]) -> Tensor:
+        """ValueError for rows of another shape, an unknown source, no source, unequal numbers of rows, and a column or value that does not fit."""
+        if not (self.sources or isinstance(rows, Tensor)):
+            if not (self.features and len(self.shape) == 1 and hasattr(rows, "keys")):
+                raise ValueError("the model has no sources; give it a tensor of rows")
+            columns = self.columns or tuple(map(InputColumn, self.features))
+            rows = torch.from_numpy(encoded_columns(columns, rows)).to(self.target_shift.device)
+        elif self.columns and isinstance(rows, Tensor) and tuple(rows.shape[1:]) != self.shape:
+            raise ValueError(f"the model takes its columns by name, in a dict or a DataFrame: {', '.join(self.features)}")
+        x = self.scaling(rows)
+        outputs: Tensor = self.model(x)
+        if self.threshold is not None:
+            return anomaly_scores(outputs, x)
+        if not len(self.target_shift):
+            return outputs
+        return outputs.reshape(len(outputs), len(self.target_shift)) * self.target_divide + self.target_shift  # a module may give (B,)
+
+    def is_anomaly(self, scores: Tensor) -> Tensor:
+        """bool (B,): whether each of an autoencoder's scores is above its threshold, or is NaN. ValueError for other models."""
+        if self.threshold is None:
+            raise ValueError("the model does not find anomalies; that takes a job with `loss: reconstruction`")
+        if scores.dim() > 1:
+            raise ValueError(f"expected the scores that the model gives, one for each example, got shape {tuple(scores.shape)}")
+        return ~(scores <= self.threshold)
+
+    def save(self, path: str | Path) -> None:
+        """Write the weights as they are now, with the description that they came with; `load` reads the file.
+
+        OSError as of a write. FormatError if a result of an unknown format version is in the way.
+        """
+        check_replaceable(Path(path))
+        Path(path).write_bytes(as_arrays(self.model.state_dict()).encode(result_metadata(self.card)))
+
+
+def load(
+    path: str | Path, node: str = "", allow_models: Collection[str] = (), supplied: Supplied = Supplied(), files: Mapping[str, str] | None = None
+) -> LoadedModel:
+    """The model of JOB.safetensors. node: whose own model it is (JOB.nodes/NODE.safetensors), if the job's nodes have such; otherwise whose scale
+    it has, if each node had its own (data.scale: per_node); '': of several sources each has that of its node.
+
+    allow_models: "pkg.mod" or "pkg.mod:Factory" that the file may name as its model, or "FILE.py" with the source of its shipped module,
+        which stays allowed in this process. Such code runs here with arguments out of the file.
+    supplied: what a result of format version 1 lacks. files: as of `with_base`.
+    ConfigError: no such file, not a result, a node without a scale, a module of the user's own that cannot be imported here.
+    Refused: a module that is not allowed.
+    """
+    path, own = str(path), own_path(Path(path), node) if Path(path).name else Path(path)
+    try:
+        content = read_at_most(Path(path), TensorLimits().max_bytes)
+    except OSError as error:
+        if not (own.parent.suffix == ".nodes" and own.parent.is_dir()):
+            raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
+        return load(_own(own, node), "", allow_models, supplied)
+    card = file_card(Path(path), content, supplied)
+    inputs = card.inputs
+    assert inputs is not None
+    if card.owner == "" and node:
+        return load(_own(own, node), "", allow_models, supplied)
+    if card.owner and node not in ("", card.owner):
+        raise ConfigError(f"{path} is the personalised model of {card.owner}, not of {node}")
+    try:
+        weights = decode(content)
+    except WireError as error:
+        raise ConfigError(f"{path} is not the result of a job: {error}") from None
+    dtype = _dtype(weights)
+    sources, threshold = source_inputs(path, card, inputs, node), None
+    if sources:
+        module = network(joint_spec(path, card, sources, weights), dtype)
+    else:
+        spec = resolve_model(card.model, inputs.shape, card.outputs)
+        check_whole(path, card, spec, weights)
+        threshold = anomaly_threshold(path, card, spec)
+        weights = with_base(path, card, spec, weights, allow_models, files or {})
+        module, inputs = built_module(path, spec, weights, dtype, allow_models), node_inputs(path, card, inputs, node)
+    module.load_state_dict(weights)
+    model = LoadedModel(module, card, inputs, sources, dtype).eval()
+    model.threshold = threshold
+    return model
+
+
+def _own(file: Path, node: str) -> Path:
+    """ConfigError unless the file of that node's own model is there."""
+    if not (node and file.is_file()):
+        known = ", ".join(sorted(each.stem for each in file.parent.glob("*.safetensors"))[:20])
+        lack = f"{node} has no model in {file.parent}" if node else "each node of the job has a personalised model: name the node"
+        raise ConfigError(f"{lack}; there are: {known}" if known else f"{lack}; there are none, and {ON_NODES}")
+    return file
+
+
+def _dtype(weights: Weights) -> torch.dtype:
+    return next((tensor.dtype for tensor in weights.values() if tensor.is_floating_point()), torch.float32)
+
+
+def with_base(path: str, card: ModelCard, spec: ModelSpec, weights: Weights, allow_models: Collection[str], files: Mapping[str, str]) -> Weights:
+    """Complete the shared blocks of a job with `method.layers`, if all that they lack is the module's frozen base.
+
+    Args:
+        path: Names the result in errors.
+        card: Its card.
+        spec: Its model.
+        weights: Its tensors.
+        allow_models: As of `load`.
+        files: Files of weights by name, among which `model.weights` is looked up before $FOGLEARN_DATA.
+
+    Returns:
+        The whole weights; the given ones if they lack nothing, or something that each node trained for itself.
+
+    Raises:
+        ConfigError: The module cannot be built, the file of `model.weights` is missing, or the base is another than in the job.
+        Refused: The module is not allowed.
+    """
+    if not (spec.factory and card.inputs is not None and card.inputs.frozen and card.seed is not UNSET):
+        return weights
+    module = _built(path, spec, _dtype(weights), allow_models, card.seed)
+    first = Weights({name: tensor.clone() for name, tensor in module.state_dict().items()})
+    lacking = first.keys() - weights.keys()
+    if not lacking or lacking & trained_names(module):
+        return weights
+    if name := card.model.get("weights"):
+        if not any(place.is_file() for place in places(name, files, os.environ)):
+            raise ConfigError(
+                f"{path} lacks its frozen base, which is in model.weights {name}; put that file at $FOGLEARN_DATA/{local_name(name)}.safetensors, "
+                f"or name it: in Python weights={{{local_name(name)!r}: PATH}}, on a node under `weights:` in the agent's configuration"
+            )
+        first = as_weights(fitted(name, load_weights(name, files, os.environ), as_arrays(first), spec.name, first.keys() - trained_names(module)))
+    frozen = frozen_names(module, spec.input_shape, first)
+    if not lacking <= frozen:  # running statistics
+        return weights
+    if (digest := FrozenBase(as_arrays(first), frozen).digest) != card.inputs.frozen:
+        raise ConfigError(
+            f"{path} was trained on the frozen base {card.inputs.frozen}, but model {spec.name} has {digest} here; "
+            f"use the job's module, model.weights and version of torch, or {OWN_HINT}"
+        )
+    return Weights({name: first[name] for name in lacking} | weights)
+
+
+def built_module(path: str, spec: ModelSpec, weights: Weights, dtype: torch.dtype, allow_models: Collection[str]) -> nn.Module:
+    """A module into which the weights of a result fit. Arguments and errors as of `load`."""
+    if not spec.factory:  # before memory is taken for it
+        check_shapes(path, spec, spec.parameter_shapes(), weights)
+    module = _built(path, spec, dtype, allow_models)
+    if spec.factory:
+        check_shapes(path, spec, {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}, weights)
+    return module
+
+
+def _built(path: str, spec: ModelSpec, dtype: torch.dtype, allow_models: Collection[str], seed: int = 0) -> nn.Module:
+    if isinstance(spec.shipped, ShippedModule):
+        _consent(path, spec.shipped, allow_models)
+    elif spec.factory and not is_allowed(spec.factory, allow_models):
+        name = spec.factory.partition(":")[0]
+        raise Refused(
+            f"{path} has a custom model, {spec.factory}, and opening it runs that code here; if you trust both, allow it: --allow-model {name}, "
+            f"in Python allow_models=[{name!r}]"
+        )
+    try:
+        return build(spec, seed=seed, dtype=dtype)
+    except ConfigError as error:
+        hint = "; put the folder of that module on PYTHONPATH" if spec.factory and not spec.shipped else ""
+        raise ConfigError(f"{path}: {error}{hint}") from None
+
+
+def _consent(path: str, module: ShippedModule, allow_models: Collection[str]) -> None:
+    """Refused unless the module was admitted in this process, or one of the allowed files is its source."""
+    refusal = Refused(
+        f"{path} has a custom model, module {module.title}, and opening it runs that code here; get it by `fogctl model pull {module.reference}`, "
+        "and if you trust both, allow it: --allow-model FILE.py, in Python allow_models=['FILE.py']"
+    )
+    for file in (name for name in allow_models if name.endswith(".py")):
+        try:
+            admit_module(module, Path(file).expanduser())
+        except Refused as error:
+            refusal = error
+    if not is_admitted(module):
+        raise refusal

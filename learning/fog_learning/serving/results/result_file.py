@@ -1,0 +1,212 @@
+"""The card of a result on the disk, in any format version, completed with what the user says where the file lacks it. Torch-free."""
+
+from __future__ import annotations
+
+import mmap
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from blake3 import blake3
+from msgspec import Struct
+from msgspec.structs import replace
+
+from fog_common import config
+from fog_common.errors import ConfigError, WireError
+from fog_common.formats import check_json_format
+from fog_common.ids import is_id
+from fog_common.program.sizes import check_size
+from fog_common.wire import tensors
+from fog_common.wire.api.jobs import ModelCard, Version1Data
+from fog_common.wire.inputs import Inputs
+from fog_learning.core import model_card_v1
+from fog_learning.core.model_card import check_mark, no_model, no_scale, stored_card, tensor_shapes
+from fog_learning.data.known import known
+from fog_learning.data.labels import word
+from fog_learning.data.scaling import AS_STORED
+from fog_learning.job.sections import GivenScale
+from fog_learning.models import check_model
+from fog_learning.models.layers import Shape
+
+
+class Supplied(Struct, frozen=True):
+    """What the user says about a result of format version 1; `fog_learning.load` describes the fields."""
+
+    trained_on: str = ""
+    scale: str | Mapping[str, Any] | None = None
+    model: Mapping[str, Any] | None = None
+
+
+class _Data(Struct):
+    name: str = "digits"
+    local: bool = False
+
+
+class _Spec(Struct):
+    model: dict[str, Any]
+    data: _Data = msgspec.field(default_factory=_Data)
+
+
+class _Figures(Struct):
+    """JOB.json. In a coordinator's folder `results` it alone describes the weights."""
+
+    job: str
+    digest: str
+    model: ModelCard | None = None
+    spec: _Spec | None = None
+
+
+def file_card(path: Path, content: tensors.Buffer, supplied: Supplied = Supplied()) -> ModelCard:
+    """Read the card of a result, with its inputs.
+
+    Args:
+        path: The file. Bare weights are described by the JOB.json beside them, if that names their digest and their model.
+        content: Its bytes.
+        supplied: What a result of version 1 lacks.
+
+    Returns:
+        A card that has `inputs`.
+
+    Raises:
+        FormatError: The result has an unknown format version.
+        ConfigError: It is no result, it lacks something that was not supplied, or it has what was supplied.
+    """
+    card = stored_card(str(path), content) or _card_beside(path, content)
+    if card is not None and card.inputs is not None and (card.version1 is msgspec.UNSET or supplied == Supplied()):
+        if supplied != Supplied():
+            raise ConfigError(f"{path} describes its model and its scale itself; leave out --trained-on, --scale and --model")
+        return card
+    shapes = tensor_shapes(content)
+    card = card or model_card_v1.weights_card(path.stem, shapes)
+    if supplied.model is not None:
+        card = card or ModelCard(job=path.stem, model={})
+        whole = "name" in supplied.model or "import" in supplied.model
+        card = replace(card, model={**({} if whole else card.model), **supplied.model})
+        check_model(card.model)
+    if card is None:
+        raise no_model(str(path))
+    return _completed(str(path), card, shapes, supplied)
+
+
+def learner_card(path: Path, supplied: Supplied = Supplied()) -> ModelCard | None:
+    """Read the card of a Learner's result; return None for other results, and for a file that cannot be read. Errors as of `file_card`."""
+    try:
+        content = mapped(path)
+    except OSError:
+        return None
+    card = stored_card(str(path), content) or _card_beside(path, content)
+    return None if card is None or card.learner is msgspec.UNSET else file_card(path, content, supplied)
+
+
+def assumptions(card: ModelCard) -> list[str]:
+    """List what the answers of a result of version 1 depend on, although it was never stored."""
+    if not card.version1 or card.scale != "shared" or card.version1.name == "digits":
+        return []
+    return [
+        f"{card.job} stored no scale, so it gets that of the usual files of {card.version1.name}, whose values are bytes (0 to 255); "
+        "if it was trained on other files, pass --trained-on PATH, in Python trained_on=PATH"
+    ]
+
+
+def check_replaceable(path: Path) -> None:
+    """Check that a result's .safetensors or .json file may be overwritten.
+
+    Raises:
+        FormatError: The file exists, and has an unknown format version.
+    """
+    with suppress(OSError, WireError):
+        if path.suffix == ".json":
+            check_json_format(str(path), path.read_bytes())
+        else:
+            check_mark(str(path), tensors.metadata(mapped(path)))
+
+
+def mapped(path: Path) -> memoryview:
+    """Map a file into memory, so that looking at its header reads no weights. Raises OSError if it cannot be opened, or is too large."""
+    check_size(path, tensors.TensorLimits().max_bytes)
+    with path.open("rb") as file:
+        return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if path.stat().st_size else b"")
+
+
+def _card_beside(path: Path, content: tensors.Buffer) -> ModelCard | None:
+    beside = path.with_suffix(".json")
+    try:
+        text = beside.read_bytes()
+        if str(blake3(content).hexdigest()).encode() not in text:
+            return None
+        check_json_format(str(beside), text)
+        figures = msgspec.json.decode(text, type=_Figures)
+        if figures.model is not None or figures.spec is None:
+            return figures.model
+    except (OSError, msgspec.MsgspecError, UnicodeError, RecursionError):
+        return None
+    check_model(figures.spec.model)
+    outputs = card.outputs if (card := model_card_v1.weights_card(figures.job, tensor_shapes(content))) else None
+    return model_card_v1.job_card(figures.job, figures.spec.model, outputs, Version1Data(figures.spec.data.name, figures.spec.data.local))
+
+
+def _completed(path: str, card: ModelCard, shapes: Mapping[str, Shape], supplied: Supplied) -> ModelCard:
+    data, outputs = card.version1 or Version1Data(), card.model.get("classes") or card.outputs
+    if supplied.trained_on and supplied.scale is not None:
+        raise ConfigError("--trained-on and --scale both give the scale; leave one out")
+    if supplied.trained_on:
+        name, inputs, classes = _trained_on(supplied.trained_on, data.name)
+        data, outputs = replace(data, name=name), outputs or classes
+    elif supplied.scale is not None:
+        entry = known(data.name)
+        shape = card.model.get("input_shape") or (entry.input_shape if entry else model_card_v1.flat_shape(card.model, shapes))
+        if shape is None:
+            raise ConfigError(f"{path} does not store the shape of its examples; pass it, as in --model '{{input_shape: [1, 28, 28]}}'")
+        inputs = _given(supplied.scale, tuple(shape))
+    elif card.inputs is not None:
+        return card
+    else:
+        raise no_scale(path, card)
+    if outputs is None:
+        raise ConfigError(f"{path} does not store the number of its classes; add it to --model, as in classes: 10")
+    names = inputs.classes or tuple(map(word, data.classes))
+    names += tuple(map(str, range(len(names), outputs if names else 0)))
+    if len(names) > outputs:
+        raise ConfigError(
+            f"--trained-on: the data set has {len(names)} classes, the model of {path} {outputs}; give the files on which it was trained"
+        )
+    return replace(card, outputs=outputs, inputs=replace(inputs, classes=names), scale="given", version1=data)
+
+
+def _trained_on(text: str, stored: str) -> tuple[str, Inputs, int]:
+    """(name of the data set, its inputs, its classes). text: NAME, NAME=PATH, or PATH if the name is stored."""
+    name, equals, place = text.partition("=")
+    if not (equals and is_id(name)):
+        name, place = (text, "") if model_card_v1.usual_inputs(text) else (stored, text)
+    if not name:
+        raise ConfigError(
+            f"--trained-on {text}: expected a known data set such as digits or mnist, or NAME=PATH with the job's data.name, "
+            "which determines the examples that were held out"
+        )
+    if stored and name != stored:
+        raise ConfigError(f"--trained-on {text}: the job's data set was {stored}, not {name}")
+    entry, inputs = known(name), None if place else model_card_v1.usual_inputs(name)
+    if entry is not None and inputs is not None:
+        return name, inputs, entry.classes
+    if not place:
+        raise ConfigError(f"--trained-on {text}: the path of the data set is missing")
+    from fog_learning.data.version1 import measured_inputs
+
+    inputs, classes = measured_inputs(name, Path(place).expanduser())
+    return name, inputs, entry.classes if entry is not None else classes
+
+
+def _given(scale: str | Mapping[str, Any], shape: Shape) -> Inputs:
+    if scale == "none":
+        return Inputs(shape, AS_STORED.shift, AS_STORED.divide)
+    if isinstance(scale, str):
+        raise ConfigError(f"--scale: expected none or {{shift: [..], divide: [..]}}, got {scale[:40]!r}; a data set is named by --trained-on")
+    given = config.convert({key: each.tolist() if hasattr(each, "tolist") else each for key, each in scale.items()}, GivenScale, key="scale")
+    if {len(given.shift), len(given.divide)} - {1, shape[0]}:
+        raise ConfigError(
+            f"--scale: shift and divide need one number, or one for each of the {shape[0]} columns or channels of examples of shape {shape}; "
+            "pass another shape, as in --model '{input_shape: [3, 32, 32]}'"
+        )
+    return Inputs(shape, tuple(given.shift), tuple(given.divide))

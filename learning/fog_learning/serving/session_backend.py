@@ -1,0 +1,82 @@
+"""The common part of backends that run exported graphs. They know no data, and no model but the files that their ops are given."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+from fog_common.errors import OpError, WireError
+from fog_common.telemetry.speed import Speed
+from fog_common.wire.findings import BlockReport, ClassSet
+from fog_common.wire.inputs import ExampleSet, Inputs
+from fog_common.wire.serving import Export, Signature, StoredFile
+from fog_learning.core.backend import OpResult
+from fog_learning.core.op import function_of
+from fog_learning.core.registry import method_of
+from fog_learning.job.sections import JobFile
+from fog_learning.serving.inference.session import Runnable
+from fog_learning.serving.providers.choice import Providers
+from fog_learning.serving.providers.process import Limits, ProviderProcess
+
+NOMINAL_FLOPS: Final = 1e9
+"""FLOP/s by which the simulator times the versions of a rollout; only their ratio counts."""
+
+
+class SessionBackend(ABC):
+    """A Backend whose ops may run on two threads at once. options: of TorchBackend, ignored."""
+
+    classes: ClassSet | None = None
+    examples: ExampleSet | None = None
+    blocks: tuple[BlockReport, ...] = ()
+    weights = layout = ""
+
+    def __init__(
+        self,
+        job: JobFile,
+        slots: Mapping[str, int],
+        roster_size: int,
+        simulated: bool = False,
+        providers: Sequence[str] | None = (),
+        memory_bytes: int = 0,
+        **options: Any,
+    ) -> None:
+        """simulated: times are modelled, so that a run can be repeated. providers: as in the agent's file. memory_bytes: as in Limits."""
+        self._threads, self._simulated = job.resources.threads, simulated
+        limits = Limits(self._threads, memory_bytes)
+        self.providers = Providers(providers, self.built_providers(), lambda provider: ProviderProcess(provider, limits))
+        self.graphs: WeakValueDictionary[tuple[StoredFile, Signature], Runnable] = WeakValueDictionary()
+        """Of the blocks that a session holds."""
+        self._functions = {row.name: function_of(row.function) for row in method_of(job).ops if row.engine == "onnx"}
+
+    @abstractmethod
+    def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
+        """The graph in a file. run_bytes: most memory for its runs, if it has free axes. Any error if it is broken, or contradicts the signature."""
+
+    def built_providers(self) -> list[str]:
+        """The accelerators that the runtime knows."""
+        return []
+
+    def preflight(self) -> list[str]:
+        return []
+
+    def speed(self) -> Speed | None:
+        return None
+
+    def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
+        return None
+
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+        result: OpResult = self._functions[op](self, task, inputs, numbers)
+        return result
+
+    def encode(self, value: Any) -> bytes:
+        raise OpError("a session can be neither saved nor sent")
+
+    def decode(self, content: Any) -> Any:
+        raise WireError("no op of this backend takes a blob")
+
+
+def modelled_seconds(export: Export) -> float:
+    return (export.flops or export.whole.size_bytes) / NOMINAL_FLOPS

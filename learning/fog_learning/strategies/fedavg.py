@@ -1,0 +1,211 @@
+"""Weighted means of models, exactly the same whatever the order in which they come.
+
+A sum holds Σ n·w in float64, and Σ n under `#n`. The ops that make a float32 update (train, mean) put its weights on a grid of 2^-32
+(`on_grid`), so that n·w is a whole multiple of the grid. Such numbers add without rounding while they fit into 53 bits: the result is
+the same for every order of arrival as long as |Σ n·w| < 2^21. Larger sums, updates off the grid and float64 models get float64's
+ordinary rounding. A weight moves by at most 2^-33 ≈ 1.2e-10 on its way to the grid. Memory does not grow with the number of updates.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache, partial
+from math import isfinite
+from threading import get_ident
+from typing import Any, Final
+
+import numpy as np
+
+from fog_common.errors import OpError
+from fog_learning.core.array_backend import ArrayBackend
+from fog_learning.core.arrays import Array, Arrays, narrowed, widened
+from fog_learning.core.backend import OpResult
+from fog_learning.core.op import Arguments
+from fog_learning.strategies.axpy import axpy
+from fog_learning.strategies.batching import add_each
+from fog_learning.strategies.validation import is_finite, require_fit
+
+COUNT: Final = "#n"
+COUNT_GRID: Final = 2.0**20
+"""Steps per 1, for n: that of a late update is a fraction, and on this grid Σ n is exact in every order."""
+GRID: Final = 2.0**32
+"""Steps per 1, for weights."""
+BLOCK: Final = 131_072
+"""Values at a time: a block in float64 stays in the cache between its passes. Measured with 16 Ki to 256 Ki values."""
+
+
+def accumulate(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """sum += n·add, in place. sum None: a new one. add may be a sum itself (of a part of the tree); then n is not used.
+
+    like: the weights from which another node made `add`, which must fit them (`vet`). OpError if it does not: the sum is unchanged then.
+    """
+    total, add = inputs.get("sum"), inputs["add"]
+    if inputs.get("like") is not None:
+        require_fit(add, inputs["like"], numbers)
+    is_sum = COUNT in add
+    n = float(add[COUNT]) if is_sum else round(float(numbers["n"]) * COUNT_GRID) / COUNT_GRID
+    if not 0 < n < 2**32:
+        raise OpError(f"an update of {float(numbers.get('n', n)):g} examples cannot be averaged")
+    first = total is None
+    if total is None:
+        total = Arrays({name: _aligned(tensor.size).reshape(tensor.shape) for name, tensor in add.items() if name != COUNT})
+        total[COUNT] = np.zeros(())
+    _same(total, add)
+    total = total.own()
+    for name, tensor in add.items():
+        if name != COUNT:
+            add_multiple(total[name], tensor, 1.0 if is_sum else n, first)
+    total[COUNT] += n
+    return {"sum": total}, {"n": float(total[COUNT])}
+
+
+def accumulate_all(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """As `accumulate`, in place, for add0, add1 … with n0, n1 …; updates: their number. The sum is unchanged if one of them does not fit."""
+    batch = add_each(partial(accumulate, backend, task), None, inputs, numbers)
+    return accumulate(backend, task, {"sum": inputs.get("sum"), "add": batch}, {})
+
+
+def add_multiple(total: Array, tensor: Array, n: float, first: bool = False) -> None:
+    """total += n · tensor; first: total = n · tensor. total: contiguous float64. A fractional n leaves the grid: its products are put back on it."""
+    totals, flat = total.reshape(-1), tensor.reshape(-1)
+    exact = tensor.dtype == np.float32 and n == int(n) < 2**29  # 24 bits times 29 fit into float64
+    for at in range(0, len(flat), BLOCK):
+        sums, part = totals[at : at + BLOCK], flat[at : at + BLOCK]
+        product = sums if first else _scratch(get_ident())[: len(part)]
+        product[:] = part
+        if exact and not first:
+            axpy(n, product, sums)
+            continue
+        if n == int(n):
+            product *= n
+        else:
+            product *= n * GRID
+            _to_grid(product)
+        if not first:
+            np.add(sums, product, out=sums)
+
+
+def on_grid(weights: Arrays) -> Arrays:
+    """Its float32 tensors rounded to the grid, in place (the caller's own memory). A value too large for the grid stays as it is."""
+    for tensor in weights.values():
+        for part in _blocks(tensor) if tensor.dtype == np.float32 else ():
+            if isfinite(np.vdot(part, part)):  # so no value is above 2^64
+                _to_grid(np.multiply(part, GRID, out=part))
+            else:
+                small = np.abs(part) < 1.0
+                part[small] = _to_grid(part[small] * GRID)
+    return weights
+
+
+def _to_grid(steps: Array) -> Array:
+    """Numbers of grid steps become the nearest values of the grid, in place."""
+    return np.multiply(np.rint(steps, out=steps), 1.0 / GRID, out=steps)
+
+
+@lru_cache(maxsize=2)
+def _scratch(thread: int) -> Array:
+    """One block for a thread of ops."""
+    return _aligned(BLOCK)
+
+
+def _aligned(size: int) -> Array:
+    """Memory for so many float64; a large one begins at a cache line, so that no vector lies across two."""
+    if size < BLOCK:
+        return np.empty(size)
+    memory = np.empty(size + 8)
+    return memory[-memory.ctypes.data % 64 // 8 :][:size]
+
+
+def _blocks(tensor: Array) -> list[Array]:
+    flat = tensor.reshape(-1)
+    return [flat[first : first + BLOCK] for first in range(0, len(flat), BLOCK)]
+
+
+def mean(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """weights: Σ n·w / Σ n in the dtype of the model; blocks that the sum lacks come from `base`, if given. bytes: their size.
+
+    off_grid: do not round the mean to the grid, so that the mean of a single update is that update.
+    OpError if there is no update or the mean of a trained tensor is not finite.
+    """
+    total = inputs.get("sum")
+    if total is None or not float(total[COUNT]):
+        raise OpError("no update to average; the method should have kept the round open")
+    n = float(total[COUNT])
+    parts = {name: tensor for name, tensor in (inputs.get("base") or {}).items() if name not in total} | total
+    weights = Arrays.packed({name: (backend.dtype_of(name), tensor.shape) for name, tensor in parts.items() if name != COUNT})
+    for name, result in weights.items():
+        if not _divide(parts[name], n if name in total else 1.0, result, not numbers.get("off_grid")) and name not in backend.untrained:
+            raise OpError(f"the mean of {name} is not finite: an update holds NaN, infinity or values beyond 1e28")
+    return {"weights": weights}, {"n": n, "bytes": float(weights.size_bytes)}
+
+
+def _divide(total: Array, by: float, result: Array, grid: bool) -> bool:
+    """result = total / by, rounded to its dtype and, as float32 with `grid`, to the grid. Returns whether all of it is finite."""
+    dtype, finite = result.dtype, True
+    for sums, part in zip(_blocks(total), _blocks(result), strict=True):
+        if grid and dtype == np.float32 and is_finite(_to_grid(np.divide(sums, by / GRID, out=part))):
+            continue
+        part[:] = narrowed(sums / by, dtype)
+        if grid:
+            on_grid(Arrays({"part": part}))
+        finite = finite and is_finite(part)
+    return finite
+
+
+def server_opt(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """Server optimisers of Reddi et al. 2021 (FedOpt), with Δ = mean - weights.
+
+    momentum (Hsu et al. 2019): m = beta1 m + Δ, w += lr m. adam: m = beta1 m + (1-beta1) Δ, v = beta2 v + (1-beta2) Δ²,
+    w += lr m / (√v + eps), without bias correction as in the paper; v starts at eps². yogi: v -= (1-beta2) Δ² sign(v - Δ²).
+    m, v: tensors by name, in place; absent before the first round. What is not trained, such as running statistics, takes the mean.
+    """
+    kind, lr, beta1 = str(numbers["kind"]), float(numbers["lr"]), float(numbers["beta1"])
+    weights, average = inputs["weights"], inputs["mean"]
+    _same(weights, average)
+    if kind not in ("momentum", "adam", "yogi"):
+        raise OpError(f"there is no server optimiser {kind!r}; known: momentum, adam, yogi")
+    adaptive = kind != "momentum"
+    eps = float(numbers["eps"]) if adaptive else 0.0
+    trained = {name: tensor for name, tensor in weights.items() if name not in backend.untrained}
+    m = inputs["m"].own() if inputs.get("m") is not None else Arrays({name: np.zeros(w.shape, w.dtype) for name, w in trained.items()})
+    new, outputs = Arrays(), {}
+    v = Arrays()
+    if adaptive:
+        beta2 = float(numbers["beta2"])
+        v = inputs["v"].own() if inputs.get("v") is not None else Arrays({name: np.full(w.shape, eps**2, w.dtype) for name, w in trained.items()})
+        outputs["v"] = v
+    for name, old in weights.items():
+        if name not in trained:
+            new[name] = average[name].copy()
+            continue
+        delta = average[name] - old
+        m[name] *= beta1
+        if not adaptive:
+            m[name] += delta
+            new[name] = _fused(old.copy(), lr, m[name])
+            continue
+        _fused(m[name], 1 - beta1, delta)
+        square = np.square(delta)
+        if kind == "adam":
+            v[name] *= beta2
+            _fused(v[name], 1 - beta2, square)
+        else:
+            v[name] -= (1 - beta2) * square * np.sign(v[name] - square)
+        new[name] = np.asarray(old + lr * m[name] / (np.sqrt(v[name]) + eps), old.dtype)
+    return {"weights": new, "m": m, **outputs}, {}
+
+
+def _fused(total: Array, factor: float, tensor: Array) -> Array:
+    """total += factor · tensor, in place; a product of float32 is not rounded before it is added. total: contiguous."""
+    for sums, part in zip(_blocks(total), _blocks(tensor), strict=True):
+        np.add(sums, widened(part) * float(total.dtype.type(factor)), out=sums)
+    return total
+
+
+def _same(one: dict[str, Array], other: dict[str, Array]) -> None:
+    """OpError unless both hold the same names and shapes."""
+    missing = [name for name in one if name not in other and name != COUNT] or [name for name in other if name not in one and name != COUNT]
+    if missing:
+        raise OpError(f"the two models differ: only one of them has {missing[0]!r}")
+    for name, tensor in one.items():
+        if name != COUNT and tensor.shape != other[name].shape:
+            raise OpError(f"the two models differ: {name!r} is {tuple(tensor.shape)} in one, {tuple(other[name].shape)} in the other")

@@ -1,0 +1,291 @@
+"""The backend of a job with a Learner: the user's code trains and evaluates in a process of its own, and numpy does the rest (ADR 52)."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from copy import copy
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+from msgspec import UNSET
+
+from fog_common.errors import FogError, OpError
+from fog_common.telemetry.speed import Speed
+from fog_common.wire import tensors
+from fog_common.wire.findings import BlockReport, ClassSet
+from fog_common.wire.inputs import ExampleSet, Inputs, LearnerCosts, SharedWeights
+from fog_learning.core.array_backend import run_plain
+from fog_learning.core.arrays import ARRAY_TYPES, TYPE_NAMES, Arrays
+from fog_learning.core.backend import OpResult
+from fog_learning.core.job_checks.metrics import missing_metrics
+from fog_learning.core.model_card import short_digest
+from fog_learning.core.registry import method_of
+from fog_learning.job.sections import JobFile
+from fog_learning.strategies.fedavg import on_grid
+from fog_learning.strategies.validation import is_finite, require_fit
+from fog_learning.training.process import LearnerProcess
+
+TRIAL_S: Final = 10.0
+"""The preflight interrupts a training or an evaluation that takes longer."""
+STATE_COPIES: Final = 5
+"""Of `round.state` that a worker may hold, so that rounds can be repeated."""
+ELSEWHERE: Final = "this node only evaluates; to leave that to nodes with data, set evaluation.where: federated, or evaluation.by: data_node"
+
+
+class LearnerBackend:
+    """slots, roster_size, paths, weights, allow_models, env: as of TorchBackend. project: as of LearnerProcess.
+
+    roles: of the tasks here; None: all, as in the simulator. trial: the preflight trains and evaluates once, which a job that has begun
+    does not need. on_unfit: is told why a task that came later cannot run here, before its op fails.
+    """
+
+    classes: ClassSet | None = None
+    blocks: tuple[BlockReport, ...] = ()
+
+    def __init__(
+        self,
+        job: JobFile,
+        slots: Mapping[str, int],
+        roster_size: int,
+        paths: Mapping[str, str] | None = None,
+        *,
+        weights: Mapping[str, str] | None = None,
+        allow_models: Sequence[str] = (),
+        project: Path | None = None,
+        env: Mapping[str, str] | None = None,
+        roles: Collection[str] | None = None,
+        trial: bool = True,
+        on_unfit: Callable[[str], None] = lambda why: None,
+    ) -> None:
+        assert job.learner is not UNSET
+        self.job, self._section, self._method = job, job.learner, method_of(job)
+        self._options: dict[str, Any] = {"project": project, "allow_models": allow_models, "paths": paths, "weights": weights, "env": env}
+        self._slots, self._roster_size, self._trial, self._on_unfit = dict(slots), roster_size, trial, on_unfit
+        evaluators = {self._method.root} if job.evaluation.at_root else {role.name for role in self._method.roles if role.rates}
+        self._evaluates = job.evaluation.where == "central" and (roles is None or not evaluators.isdisjoint(roles))
+        self._process: LearnerProcess | None = None
+        self._first: Arrays | None = None
+        """Taken before the Learner trains; None on a node that does not run it."""
+        self._shared: SharedWeights | None = None
+        self._rows: dict[int, int] = {}
+        self._problems: list[str] | None = None
+        self.examples: ExampleSet | None = None
+        self.weights = self.layout = ""
+        self.seconds: dict[str, float] = {}
+        """Op -> its time in the preflight's trial, on the lowest slot."""
+
+    # -- Backend ---------------------------------------------------------------------------
+
+    def preflight(self) -> list[str]:
+        if self._problems is None:
+            try:
+                self._inspect()
+                self._problems = []
+            except FogError as error:
+                self._problems = [str(error)]
+                self.close()
+        return self._problems
+
+    def speed(self) -> Speed:
+        """Without figures of ops, because the standard op needs torch."""
+        return Speed()
+
+    def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
+        self._slots, self._roster_size = dict(slots), roster_size
+        if self._shared is None and inputs is not None and inputs.shared is not UNSET:
+            self._shared = inputs.shared
+
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+        row = self._method.op(op)
+        if op == "mean" and not self._rounds_to_grid:
+            numbers = {**numbers, "off_grid": 1.0}
+        if "first" in inputs:
+            given = copy(self)
+            given._first = self._received(inputs["first"])
+            return run_plain(given, row, task, {name: value for name, value in inputs.items() if name != "first"}, numbers)
+        if row.engine == "plain":
+            return run_plain(self, row, task, inputs, numbers)
+        if op == "evaluate":
+            return {}, self._evaluate(inputs["weights"], central=True)["numbers"]
+        slot = int(numbers.get("slot", self._slots.get(task, 0)))
+        if op == "evaluate_local":
+            return {}, self._evaluate(inputs["weights"], slot, state=inputs.get("own"))["numbers"]
+        if op != "train":
+            raise OpError(f"a Learner cannot run the op {op}")
+        answer, outputs = self._train(inputs["weights"], inputs.get("own") or Arrays(), slot, int(numbers["round"]))
+        scaled = {"norm": self._scale(outputs["weights"], inputs["weights"], float(numbers["gain"]))} if "gain" in numbers else {}
+        if self._rounds_to_grid:
+            on_grid(outputs["weights"])
+        return outputs, {**answer["numbers"], "examples": float(answer.get("examples") or self.count_rows(slot)), **scaled}
+
+    def encode(self, value: Arrays) -> bytearray:
+        return value.encode()
+
+    def decode(self, content: Any) -> Arrays:
+        return Arrays.decode(content)
+
+    def close(self) -> None:
+        """End the Learner's process; the next op that needs it starts another."""
+        if self._process is not None:
+            self._process.close()
+
+    # -- ArrayBackend ----------------------------------------------------------------------
+
+    @property
+    def untrained(self) -> frozenset[str]:
+        return frozenset(self.shared.buffers)
+
+    def first_arrays(self) -> Arrays:
+        if self._first is None:
+            self._prepare_late()
+        assert self._first is not None
+        return self._first
+
+    def dtype_of(self, name: str) -> np.dtype[Any]:
+        """A name that the model does not have is that of a slice through all its arrays."""
+        dtypes = self.shared.dtypes
+        return ARRAY_TYPES[dtypes.get(name, "F64" if not name and "F64" in dtypes.values() else "F32")]
+
+    def count_rows(self, slot: int) -> int:
+        if slot not in self._rows:
+            self._describe(slot, count=True)
+        return self._rows[slot]
+
+    @property
+    def shared(self) -> SharedWeights:
+        if self._shared is None:
+            raise OpError("no node has reported yet which arrays the job's Learner shares")
+        return self._shared
+
+    @property
+    def _rounds_to_grid(self) -> bool:
+        """The grid makes sums independent of their order. A single node does without it, and so computes what a plain script does."""
+        return self._roster_size > 1
+
+    # -- the Learner -----------------------------------------------------------------------
+
+    def _call(self, name: str, groups: Mapping[str, Any] | None = None, **values: Any) -> tuple[dict[str, Any], dict[str, Any]]:
+        job = self.job
+        if self._process is None:
+            facts: dict[str, Any] = {"seed": job.seed, "rounds": job.train.rounds, "device": job.nodes.device, "threads": job.resources.threads}
+            self._process = LearnerProcess(self._section, **self._options, **facts)
+        return self._process.call(name, groups, slots=max(1, self._roster_size), **values)
+
+    def _describe(self, slot: int = 0, central: bool = False, count: bool = False) -> None:
+        """Build an instance. The first one gives the first weights. count: also of a Flower client, which must train to tell its examples."""
+        count = count or not (central or self._section.flower)
+        answer, groups = self._call("describe", slot=slot, central=central, count=count, first=self._first is None)
+        if count:
+            self._rows[slot] = answer["examples"]
+        if self._first is None:
+            first = Arrays(groups["weights"])
+            self._shared = _described(first, answer["buffers"])
+            self._first, self.layout = Arrays(first, frozen=True), self._shared.layout
+            self.weights = short_digest(answer["base"])
+
+    def _prepare_late(self) -> None:
+        """Build the Learner for a task that came after the preflight."""
+        agreed = self._shared
+        try:
+            self._describe(min(self._slots.values(), default=0), central=not self._slots)
+            if agreed is not None and agreed.layout != self.layout:
+                raise OpError("initial_weights gives other names, shapes or dtypes here than on the nodes with which the job began")
+        except FogError as error:
+            self._first, self._shared = None, agreed
+            self._on_unfit(str(error))
+            raise
+
+    def _ordered(self, weights: Arrays) -> Arrays:
+        """In the order of `initial_weights`, on which the user's code may rely."""
+        first = self.first_arrays()
+        require_fit(weights, first)
+        return Arrays({name: weights[name] for name in first})
+
+    def _train(self, weights: Arrays, state: Arrays, slot: int, number: int, trial_s: float = 0.0) -> tuple[dict[str, Any], dict[str, Arrays]]:
+        """(the answer, the outputs of the op); no outputs of a trial that was interrupted."""
+        answer, groups = self._call("train", {"weights": self._ordered(weights), "state": state}, slot=slot, round=number, trial_s=trial_s)
+        if not groups:
+            return answer, {}
+        try:
+            require_fit(groups["weights"], weights)
+        except OpError as error:
+            hint = "the training has diverged" if "NaN" in str(error) else "keep the names, shapes and dtypes of initial_weights"
+            raise OpError(f"train returned weights in which {error}; {hint}") from None
+        outputs = {"weights": Arrays(groups["weights"])}
+        return answer, outputs | ({"own": Arrays(groups["state"])} if groups["state"] else {})
+
+    def _evaluate(self, weights: Arrays, slot: int = 0, central: bool = False, trial_s: float = 0.0, state: Arrays | None = None) -> dict[str, Any]:
+        groups = {"weights": self._ordered(weights), "state": state or Arrays()}
+        return self._call("evaluate", groups, slot=slot, central=central, trial_s=trial_s)[0]
+
+    def _scale(self, weights: Arrays, start: Arrays, gain: float) -> float:
+        """Multiply the update by `gain`, in place; returns its norm before that."""
+        squares = 0.0
+        for name in sorted(weights.keys() - self.untrained):
+            update = weights[name].astype(np.float64) - start[name]
+            squares += float(np.vdot(update, update))
+            weights[name][...] = start[name] + gain * update
+        return math.sqrt(squares)
+
+    def _received(self, first: Arrays) -> Arrays:
+        """The first weights of another node, once they are checked."""
+        if _layout(first) != self.shared.layout:
+            raise OpError("the initial weights have other names, shapes or dtypes than the nodes reported in the preflight")
+        _require_finite(first, self.untrained, "the initial weights")
+        return Arrays(first, frozen=True)
+
+    # -- preflight -------------------------------------------------------------------------
+
+    def _inspect(self) -> None:
+        slots, state_bytes = sorted(set(self._slots.values())), 0
+        for slot in slots:
+            self._describe(slot)
+        if slots and self._trial:
+            answer, outputs = self._train(self.first_arrays(), Arrays(), slots[0], 1, TRIAL_S)
+            self.seconds["train"], state_bytes = answer["seconds"], outputs.get("own", Arrays()).size_bytes
+            if self.job.evaluation.where == "federated":
+                self._try_evaluation("evaluate_local", slots[0], central=False)
+            self._call("forget", slot=slots[0])
+            self._describe(slots[0])
+        if self._evaluates:
+            self._inspect_central(alone=not slots)
+        if self._process is not None:
+            costs = LearnerCosts(self.seconds.get("train", 0.0), self._process.peak_bytes + STATE_COPIES * state_bytes)
+            self.examples = ExampleSet((), rows=dict(self._rows), shared=self.shared, costs=costs)
+
+    def _inspect_central(self, alone: bool) -> None:
+        try:
+            self._describe(central=True)
+        except FogError as error:
+            raise OpError(f"{error}; {ELSEWHERE}" if alone else str(error)) from None
+        if self._trial:
+            self._try_evaluation("evaluate", 0, central=True)
+
+    def _try_evaluation(self, op: str, slot: int, central: bool) -> None:
+        answer = self._evaluate(self.first_arrays(), slot, central, TRIAL_S)
+        self.seconds[op] = answer["seconds"]
+        if "numbers" in answer and (missing := missing_metrics(self.job, answer["numbers"])):
+            raise OpError("; ".join(missing))
+
+
+def _layout(arrays: Arrays) -> str:
+    return tensors.layout((name, TYPE_NAMES[array.dtype], array.shape) for name, array in arrays.items())
+
+
+def _require_finite(arrays: Arrays, buffers: Collection[str], what: str) -> None:
+    if bad := next((name for name, array in arrays.items() if name not in buffers and not is_finite(array)), None):
+        raise OpError(f"{what}: {bad[:80]!r} holds NaN or infinity")
+
+
+def _described(first: Arrays, named: Collection[str]) -> SharedWeights:
+    """named: by `Learner.buffers`. Arrays of whole numbers are buffers in any case."""
+    if unknown := sorted(set(named) - first.keys()):
+        raise OpError(f"buffers names {unknown[0][:80]!r}, which initial_weights does not return")
+    buffers = {*named, *(name for name, array in first.items() if array.dtype.kind != "f")}
+    if not any(array.size for name, array in first.items() if name not in buffers):
+        raise OpError("initial_weights returned nothing to train; return at least one array of floats")
+    _require_finite(first, buffers, "initial_weights")
+    dtypes = {name: TYPE_NAMES[array.dtype] for name, array in first.items() if array.dtype != np.float32}
+    return SharedWeights(_layout(first), sum(array.size for array in first.values()), first.size_bytes, dtypes, tuple(sorted(buffers)))

@@ -1,0 +1,209 @@
+"""The model of a job on one node: its spec, its modules by range of blocks, its first weights."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import cached_property
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from fog_common.errors import OpError
+from fog_common.wire.inputs import Inputs
+from fog_learning.core.torch_weights import Weights, as_arrays, as_weights
+from fog_learning.data.columns import is_widened
+from fog_learning.data.streams import stream
+from fog_learning.job.sections import JobFile
+from fog_learning.models import ModelSpec
+from fog_learning.models.build import build
+from fog_learning.models.frozen import frozen_names, same_bits, trained_names
+from fog_learning.models.layers import Shape
+from fog_learning.models.sources import branch, seen_shape
+from fog_learning.training.backends.base_weights import fitted, load_weights
+from fog_learning.training.backends.dense import DenseNetwork
+from fog_learning.training.backends.device import Device
+from fog_learning.training.backends.frozen import NO_BASE, FrozenBase, frozen_base, may_have_base
+from fog_learning.training.backends.outline import encoded_spec, model_spec
+
+
+class ModuleTensors(NamedTuple):
+    state: dict[str, Tensor]
+    """All of them, detached, in the module's own memory."""
+    trained: dict[str, Tensor]
+    """The parameters that get gradients."""
+    dense: DenseNetwork | None = None
+    """A shorter way to the gradients of the cross entropy, if the module has one."""
+
+
+class Models:
+    """shape: slot -> (input shape, classes) of the data on this node, for a job whose file does not say them; DataError without the data.
+
+    allow: factories and modules that `model.import` may name here. files: the agent's `weights:`; env: for FOGLEARN_DATA.
+    """
+
+    def __init__(
+        self,
+        job: JobFile,
+        device: Device,
+        shape: Callable[[int], tuple[Shape, int]],
+        allow: Sequence[str] = (),
+        files: Mapping[str, str] | None = None,
+        env: Mapping[str, str] | None = None,
+    ) -> None:
+        self._job, self._device, self._shape = job, device, shape
+        self._allow = tuple(allow)
+        self._files, self._env = dict(files or {}), env or {}
+        self._spec: ModelSpec | None = None
+        self._widened: Inputs | None = None
+        self._modules: dict[tuple[int, int | None], nn.Module] = {}
+        self._tensors: dict[nn.Module, ModuleTensors] = {}
+        self._first: Weights | None = None
+        self._untrained: frozenset[str] = frozenset()
+        self._in_file: frozenset[str] = frozenset()
+        self._frozen_sizes: dict[str, int] = {}
+        """Values of each frozen parameter; a tied one is there once."""
+        self.omitted: frozenset[str] = frozenset()
+        """Names of the frozen tensors that this job's weights lack."""
+        self.digest = ""
+        """Of the file that `model.weights` names; '' before the first weights are asked for, and without that key."""
+
+    @property
+    def spec(self) -> ModelSpec:
+        """Of the job's model on the job's data, as its first plain view has it. ConfigError or Refused."""
+        if self._spec is None:
+            self._spec = encoded_spec(self._job, model_spec(self._job, self._shape, self._allow), self._widened)
+        return self._spec
+
+    def branch(self, slot: int, first: int) -> ModelSpec:
+        """The blocks on the source of a slot (data.views), if those of the job's model from `first` on are shared. DataError if only the data tells
+        the shape of its examples, and this node does not have it."""
+        shape = seen_shape(self._job, self.spec, slot)
+        return branch(self._job.data.view(slot), self._job.model, self.spec, shape or self._shape(slot)[0], first)
+
+    @property
+    def block_names(self) -> tuple[str, ...]:
+        """In the order of the forward pass; those of a user's own module come from running it once. ConfigError if it cannot be cut."""
+        if not self.spec.factory:
+            return self.spec.block_names
+        from fog_learning.models.module_cuts import block_names
+
+        return block_names(self.module(), self.spec.input_shape)
+
+    def built(self, first: int = 0, last: int | None = None) -> nn.Module:
+        """A new module of blocks first..last-1 in CPU memory, with the weights that the job's seed gives."""
+        return build(self.spec, first, last, self._job.seed, self._device.dtype)
+
+    def module(self, first: int = 0, last: int | None = None) -> nn.Module:
+        """Blocks first..last-1 on the device, one module per range: load weights before use, copy them out after."""
+        if (first, last) not in self._modules:
+            self._modules[first, last] = self.built(first, last).to(self._device.place)
+        return self._modules[first, last]
+
+    def first_weights(self) -> Weights:
+        """Of the whole model: those that `model.weights` names, and where that has none, a function of the job's seed."""
+        if self._first is None:
+            module = self.built()
+            state = module.state_dict()
+            self._untrained = frozenset(state) - trained_names(module)
+            self._frozen_sizes = {name: each.numel() for name, each in module.named_parameters() if not each.requires_grad}
+            if name := self._job.model.get("weights"):
+                stored = load_weights(name, self._files, self._env)
+                self._first, self.digest = as_weights(fitted(name, stored, as_arrays(state), self.spec.name, self._untrained)), stored.digest
+                self._in_file = frozenset(stored.arrays)
+            else:
+                self._first = Weights({name: tensor.detach() for name, tensor in state.items()}, frozen=True)
+        return self._first
+
+    def named_weights(self, name: str) -> Weights:
+        """The first weights, with those in their place that this node has under the name. ConfigError if the file is missing or does not fit."""
+        stored = load_weights(name, self._files, self._env)
+        return as_weights(fitted(name, stored, as_arrays(self.first_weights()), self.spec.name, self._untrained))
+
+    @property
+    def untrained(self) -> frozenset[str]:
+        """Names of the model's tensors that no optimiser changes: buffers (running statistics, masks, counters) and frozen parameters."""
+        if self.spec.factory:
+            self.first_weights()
+        return self._untrained
+
+    def frozen_names(self) -> frozenset[str]:
+        """Find the tensors that training never changes; a module without frozen parameters has none."""
+        first = self.first_weights()
+        return frozen_names(self.built(), self.spec.input_shape, first) if self._frozen_sizes else frozenset()
+
+    @cached_property
+    def base(self) -> FrozenBase:
+        """The frozen tensors that this job can leave out. Those that the seed does not determine are not among them: a restart would lose them."""
+        if not may_have_base(self._job):
+            return NO_BASE
+        first = self.first_weights()
+        if not self._frozen_sizes:
+            return NO_BASE
+        module = self.built()
+        repeatable = self._in_file | {name for name, tensor in module.state_dict().items() if same_bits(tensor, first[name])}
+        return frozen_base(self._job, as_arrays(first), repeatable & frozen_names(module, self.spec.input_shape, first))
+
+    def count_parameters(self, frozen: Collection[str]) -> int:
+        """Count the values of the parameters among these tensors of the base."""
+        return sum(size for name, size in self._frozen_sizes.items() if name in frozen)
+
+    def use(self, inputs: Inputs) -> None:
+        """Leave the frozen base out of all weights from now on, if the job's inputs name it."""
+        self.omitted = self.base.omitted(inputs) if inputs.frozen else frozenset()
+
+    def widen(self, inputs: Inputs) -> None:
+        """Build the model anew if the job's columns give more numbers than the raw row with which the preflight has tried it."""
+        if is_widened(inputs) and self._widened is None:
+            self._widened, self._spec, self._first, self._modules, self._tensors = inputs, None, None, {}, {}
+
+    def tensors(self, module: nn.Module) -> ModuleTensors:
+        """Those of the zoo's modules are looked up once; a user's own module may replace its tensors at any time."""
+        if (tensors := self._tensors.get(module)) is None:
+            tensors = ModuleTensors(module.state_dict(), {name: each for name, each in module.named_parameters() if each.requires_grad})
+            if not self.spec.factory and module in self._modules.values():
+                tensors = self._tensors[module] = tensors._replace(dense=DenseNetwork.of(module))
+        return tensors
+
+    def training(self) -> nn.Module:
+        """The module of the whole model, in training mode."""
+        module = self.module()
+        return module if module.training and not self.spec.factory else module.train()
+
+    def load(self, module: nn.Module, *layers_of_weights: Mapping[str, Tensor] | None) -> None:
+        """Put weights into a module; of several mappings the last that has a name wins, the first weights where none has.
+
+        OpError for a name that the model lacks or a shape that differs: the module is unchanged then.
+        """
+        state, chosen = self.tensors(module).state, {}
+        for weights in layers_of_weights:
+            for name, tensor in (weights or {}).items():
+                if name not in state:
+                    raise OpError(f"weights hold {name!r}, which model {self.spec.name} does not have; do the nodes have different models?")
+                if tensor.shape != state[name].shape:
+                    raise OpError(f"weights {name!r} have shape {tuple(tensor.shape)}, model {self.spec.name} needs {tuple(state[name].shape)}")
+                chosen[name] = tensor
+        with torch.no_grad():
+            for name, tensor in state.items():
+                tensor.copy_(chosen[name] if name in chosen else self.first_weights()[name])
+
+    def weights_of(self, module: nn.Module) -> Weights:
+        """A copy of a module's tensors, in CPU memory, row by row whatever the module's memory format is: ops that add weights up need that.
+
+        The `omitted` ones are left out. OpError if one of them has changed, since that change would be lost.
+        """
+        weights = Weights()
+        for name, tensor in self.tensors(module).state.items():
+            if name not in self.omitted:
+                weights[name] = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)
+            elif not same_bits(tensor.cpu(), self.first_weights()[name]):
+                raise OpError(
+                    f"training changed {name}, which the preflight found to be frozen; submit the job with `send_frozen: true` under `model`"
+                )
+        return weights
+
+    def seed_draws(self, *name: int | str) -> None:
+        """Random numbers of a user's module (dropout) become a function of (seed, name) from here on, so that a computation repeated
+        after a Save gives the same result. name: purpose, slot, step. Models of the zoo draw none."""
+        if self.spec.factory:
+            torch.manual_seed(int(stream(name[0], self._job.seed, *name[1:]).randint(2**31)))

@@ -1,0 +1,280 @@
+"""The checks of a job on one node, before it starts."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from dataclasses import replace as replaced
+from itertools import pairwise
+from typing import Final
+
+from msgspec import UNSET
+from msgspec.structs import replace
+from torch import nn
+
+from fog_common.errors import ConfigError, FogError
+from fog_common.sealing.vocabulary import with_words
+from fog_common.wire.findings import BlockReport, ClassSet
+from fog_common.wire.inputs import MOST_COUNTED, ExampleSet
+from fog_common.wire.tensors import layout
+from fog_learning.core.job_reader import shape_unsaid
+from fog_learning.core.op import function_of
+from fog_learning.core.registry import method_of, plan_of
+from fog_learning.core.result_layout import shared_layout
+from fog_learning.core.torch_weights import NAMES
+from fog_learning.data import DataError, Dataset, NoData
+from fog_learning.data.doubts import doubts
+from fog_learning.data.public import public_digest
+from fog_learning.job.sections import Data, GivenScale, JobFile
+from fog_learning.job.views import unequal
+from fog_learning.models.custom_checks import takes_whole
+from fog_learning.training.backends.columns import column_problems
+from fog_learning.training.backends.device import Device
+from fog_learning.training.backends.frozen import NO_BASE, FrozenBase
+from fog_learning.training.backends.outline import SAY_SHAPE, method_problems
+from fog_learning.training.backends.row_sources import FileRows
+from fog_learning.training.backends.tensors import TensorBackend
+from fog_learning.training.backends.trial import step_on_rows, step_on_zeros
+
+SHOWN: Final = 20
+"""Names of classes that are reported."""
+MOST_NOTES: Final = 5
+LONGEST_NOTE: Final = 300
+"""Characters."""
+
+
+@dataclass(slots=True)
+class Findings:
+    problems: list[str] = field(default_factory=list)
+    """Each a sentence for a person; [] if the job runs here."""
+    classes: ClassSet | None = None
+    """Meaning of the labels of this node's data; None where no data is needed."""
+    examples: ExampleSet | None = None
+    """Form and numbers of this data, as far as the coordinator may know them."""
+    layout: str = ""
+    """Digest of names, types and shapes of the tensors that the job's result has."""
+    blocks: tuple[BlockReport, ...] = ()
+    """Of a user's own module, if no task here owns data (one node needs to look)."""
+    base: FrozenBase = NO_BASE
+
+
+def inspect(backend: TensorBackend, device: Device, slots: Iterable[int], evaluates: bool | None, others: Sequence[TensorBackend] = ()) -> Findings:
+    """slots: of the tasks here that own data. evaluates: the central evaluation happens here (None: if no task here owns data).
+    others: the same backend with further models that tasks here have.
+
+    The first check that finds a problem is the last one, since later checks build on it.
+    """
+    found, slots = Findings(), set(slots)
+    checks: tuple[Callable[[], list[str]], ...] = (
+        lambda: _device(device),
+        lambda: [lack] if (lack := shape_unsaid(backend.job)) else [],
+        lambda: _model(backend, found, alone=not slots, idle=not (slots or _rates(backend, slots, evaluates))),
+        lambda: _weights(backend, found),
+        lambda: _data(backend, found, slots, evaluates) if method_of(backend.job).reads_data else [],
+        lambda: _step(backend, slots),
+        lambda: [problem for other in others for problem in _model(other, Findings(), alone=False, idle=False) or _step(other, slots)],
+    )
+    for check in checks:
+        try:
+            found.problems += check()
+        except FogError as error:
+            found.problems.append(str(error))
+        if found.problems:
+            break
+    return found
+
+
+def _device(device: Device) -> list[str]:
+    if device.missing:
+        return ["nodes.device is cuda, but torch finds no CUDA device on this node; use auto or cpu"]
+    return []
+
+
+def _model(backend: TensorBackend, found: Findings, alone: bool, idle: bool) -> list[str]:
+    """alone: no task here owns data; idle: none needs any."""
+    try:
+        spec = backend.models.spec
+    except NoData as error:
+        if not idle:
+            raise
+        raise NoData(f"{error}; {SAY_SHAPE}") from None
+    if not spec.factory:
+        shapes = spec.parameter_shapes()
+        found.layout = _layout(backend, {name: (NAMES[backend.dtype], shape) for name, shape in shapes.items()})
+        return _method(backend, list(shapes))
+    module = backend.models.built()
+    found.layout = _layout(backend, {name: (NAMES[tensor.dtype], tensor.shape) for name, tensor in module.state_dict().items()})
+    try:
+        step_on_zeros(module, spec, backend.dtype)
+    except ConfigError as error:
+        return [f"model {spec.name} {error}"]
+    if takes_whole(module) and method_of(backend.job).reads_data and backend.job.data.scale != "none":
+        return [f"model {spec.name} takes whole numbers only, such as token ids, and data.scale changes them; set `data: {{scale: none}}`"]
+    problems = _method(backend, list(module.state_dict()))
+    if not problems:
+        _cut(backend)
+    if alone:
+        found.blocks = described(module, spec.input_shape, cuts=_cuts(backend))
+    return problems
+
+
+def _layout(backend: TensorBackend, tensors: Mapping[str, tuple[str, Iterable[int]]]) -> str:
+    """tensors: name -> (type, shape) of the whole model, of which the job's result may have some blocks only, or other tensors."""
+    if result := next((op.result for op in method_of(backend.job).ops if op.result), ""):
+        return layout((name, NAMES[backend.dtype], shape) for name, shape in function_of(result)(backend).items())
+    return shared_layout(backend.job, tensors)
+
+
+# -- what a method needs of the model ----------------------------------------------------------
+
+
+def _cuts(backend: TensorBackend) -> bool:
+    return method_of(backend.job).segments is not None
+
+
+def _cut(backend: TensorBackend) -> None:
+    """Build the segments of a user's own module that the method cuts: ConfigError if the module cannot be cut there."""
+    method, plan = plan_of(backend.job)
+    if method.segments is None:
+        return
+    names = backend.models.block_names
+    bounds = (0, *method.segments.cut(plan, names), len(names))
+    for first, last in pairwise(bounds):
+        if first < last:
+            backend.models.module(first, None if last == len(names) else last)
+
+
+def _method(backend: TensorBackend, tensors: list[str]) -> list[str]:
+    return method_problems(backend.job, backend.models.spec.name, tensors, backend.models.block_names if _cuts(backend) else ())
+
+
+# -- weights and data --------------------------------------------------------------------------
+
+
+def _weights(backend: TensorBackend, found: Findings) -> list[str]:
+    if backend.job.model.get("weights"):
+        backend.models.first_weights()
+    found.base = backend.models.base
+    if found.base.omittable:  # so the model is not cut, and reported as one block
+        found.blocks = tuple(replace(block, frozen=backend.models.count_parameters(found.base.omittable)) for block in found.blocks)
+    return []
+
+
+def _rates(backend: TensorBackend, slots: set[int], evaluates: bool | None) -> bool:
+    """Whether the job's central evaluation happens here."""
+    if method_of(backend.job).rates_at_slots:
+        return backend.job.evaluation.where == "central" and bool(slots)
+    return backend.job.evaluation.where == "central" and (not slots and backend.job.evaluation.by == "root" if evaluates is None else evaluates)
+
+
+def _data(backend: TensorBackend, found: Findings, slots: set[int], evaluates: bool | None) -> list[str]:
+    rates, problems = _rates(backend, slots, evaluates), list[str]()
+    for name, (rows, own) in backend.rows.seen(slots).items() if slots or rates else ():
+        problems += _data_set(backend, found, name, rows, own, rates)
+    return problems
+
+
+def _data_set(backend: TensorBackend, found: Findings, name: str, rows: FileRows, slots: set[int], rates: bool) -> list[str]:
+    """name: as ExampleSet.data. slots: of the sources here that see it."""
+    job = backend.job
+    try:
+        dataset = rows.dataset()
+    except DataError as error:
+        if slots or not job.data.local:
+            raise
+        hint = "this node needs it only to evaluate the model; set `evaluation: {where: federated}` to leave that to the nodes with data"
+        raise DataError(f"{error}; {hint}") from None
+    if dataset.columns and (unfit := column_problems(job, dataset, rows.examples())):
+        return unfit
+    spec, problems = backend.models.spec, []
+    if not method_of(job).branches and (shapes := unequal(job.data.seen, dataset.input_shape)):
+        problems.append(f"data.views: the nodes train one model, so their examples need one shape ({shapes})")
+    slot = min(slots, default=job.data.plain)
+    wanted = backend.models.branch(slot, 1).input_shape if method_of(job).branches else spec.input_shape
+    if (shape := rows.shape(slot)[0]) != wanted:
+        columns = f" (columns {', '.join(dataset.features[:SHOWN])}; data.features and data.ignore choose)" if dataset.features else ""
+        problems.append(f"data set {dataset.name} has examples of shape {shape}{columns}, the model expects {wanted}")
+    top = int(max(dataset.train_y.max(initial=0), dataset.test_y.max(initial=0)))
+    if job.regression and dataset.classes != spec.classes:
+        problems.append(
+            f"data set {dataset.name} has {dataset.classes} numbers to learn per row, the model gives {spec.classes}; set model.classes: "
+            f"{dataset.classes}"
+        )
+    if not job.regression and top >= spec.classes:
+        remedy = "; ".join((f"set model.classes: {top + 1} or more", *doubts(dataset)))
+        problems.append(f"data set {dataset.name} has labels up to {top}, the model has {spec.classes} outputs; {remedy}")
+    if (rates or job.evaluation.by == "data_node") and not len(dataset.test_y):
+        problems.append(f"data set {dataset.name} has no test part on this node, which evaluates; set evaluation.where: federated")
+    if isinstance(job.data.scale, GivenScale) and {len(job.data.scale.shift), len(job.data.scale.divide)} - {1, dataset.input_shape[0]}:
+        width = dataset.input_shape[0]
+        problems.append(
+            f"data.scale: shift and divide need one number, or one for each of the {width} channels or columns of data set {dataset.name}"
+        )
+    if not problems:
+        examples = _told(rows.examples(), job.data, owns=bool(slots))
+        rows.keep(slots, test=rates)
+        examples = replace(examples, rows={slot: len(rows.train(slot)) for slot in sorted(slots)}, data=name, counts=_class_counts(job, rows, slots))
+        found.examples = examples if found.examples is None else replace(found.examples, others=(*found.examples.others, examples))
+        if slots and (job.data.scale == "none" or isinstance(job.data.scale, GivenScale)):
+            same, beyond = _rounded(backend, dataset, slot)
+            dataset, problems = replaced(dataset, notes=(*dataset.notes, *same)), beyond
+    found.classes = class_set(dataset, spec.classes)
+    return problems
+
+
+def _rounded(backend: TensorBackend, dataset: Dataset, slot: int) -> tuple[list[str], list[str]]:
+    """(a sentence about columns whose differences the job's own scale loses, one about those that it carries beyond the job's dtype)"""
+    names = backend.job.data.view(slot).of(dataset.features or tuple(map(str, range(dataset.input_shape[0]))))
+    dtype = str(backend.dtype).removeprefix("torch.")
+    same, beyond = (", ".join(names[at] for at in columns[:5]) for columns in backend.rows.train(slot).rounded())
+    hint = "set data.scale: shared, or numbers that fit"
+    return (
+        [f"{dataset.origin}: {dtype} has one value for all rows of column {same} after data.scale; {hint}"] if same else [],
+        [f"{dataset.origin}: column {beyond} is beyond {dtype} after data.scale; {hint}"] if beyond else [],
+    )
+
+
+def _step(backend: TensorBackend, slots: set[int]) -> list[str]:
+    """Of several slots, in a simulated fleet, that with the fewest rows."""
+    if not (slots and method_of(backend.job).reads_data):
+        return []
+    problem = step_on_rows(backend, min(slots, key=lambda slot: len(backend.rows.train(slot))))
+    return [problem] if problem else []
+
+
+def _told(examples: ExampleSet, data: Data, owns: bool) -> ExampleSet:
+    """The examples without moments that say much of single rows, and without moments and words of rows on which nobody trains."""
+    moments = examples.moments
+    if data.local and not owns:
+        examples = with_words(examples, None)
+    if data.local and moments is not None and (not owns or moments.rows < data.min_rows):
+        return replace(examples, moments=None)
+    return examples
+
+
+def _class_counts(job: JobFile, rows: FileRows, slots: set[int]) -> dict[int, tuple[int, ...]]:
+    """As ExampleSet.counts; without a node's own rows if they are so few that the counts say much of single ones."""
+    if job.regression or job.finds_anomalies or rows.shape(job.data.plain)[1] > MOST_COUNTED:
+        return {}
+    least = job.data.min_rows if job.data.local else 1
+    return {slot: tuple(rows.train(slot).y.bincount().tolist()) for slot in sorted(slots) if len(rows.train(slot)) >= least}
+
+
+def class_set(dataset: Dataset, outputs: int) -> ClassSet:
+    """Meaning of the labels, for the coordinator to compare, and what a person should know of the data."""
+    digest = hashlib.sha256("\n".join(dataset.class_names).encode()).hexdigest()[:16] if dataset.named else ""
+    notes = tuple(note[:LONGEST_NOTE] for note in dataset.notes[:MOST_NOTES])
+    public = UNSET if dataset.public_x is None else public_digest(dataset.public_x)
+    return ClassSet(outputs, dataset.classes, digest, dataset.class_names[:SHOWN], notes, public)
+
+
+def described(module: nn.Module, input_shape: tuple[int, ...], cuts: bool) -> tuple[BlockReport, ...]:
+    """The blocks of a user's module, or (cuts: False) all of it as one. () if torch cannot tell: the job runs all the same."""
+    from fog_learning.models.module_cuts import facts, whole
+
+    try:
+        blocks = facts(module, input_shape)[0] if cuts else (whole(module, input_shape),)
+    except Exception:  # whatever torch raises when it counts
+        return ()
+    return tuple(BlockReport(block.name, block.input_shape, block.output_shape, block.parameters, block.flops) for block in blocks)

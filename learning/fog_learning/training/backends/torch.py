@@ -1,0 +1,212 @@
+"""The backend that trains: ops on tensors, with the model and the rows of one job on one node."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from copy import copy
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from msgspec import UnsetType
+from msgspec.structs import replace
+
+from fog_common.errors import OpError
+from fog_common.telemetry.speed import Speed
+from fog_common.wire.findings import BlockReport, ClassSet
+from fog_common.wire.inputs import ExampleSet, Inputs
+from fog_common.wire.tensors import Buffer
+from fog_learning.core.array_backend import run_plain
+from fog_learning.core.arrays import ARRAY_TYPES, Arrays
+from fog_learning.core.backend import OpResult
+from fog_learning.core.op import Arguments, function_of
+from fog_learning.core.registry import method_of
+from fog_learning.core.torch_weights import NAMES, Weights, as_arrays, as_weights, decode, encode
+from fog_learning.data import load_dataset
+from fog_learning.job.sections import JobFile
+from fog_learning.models.groups import GROUP, job_of
+from fog_learning.training.backends.batches import Batches
+from fog_learning.training.backends.device import Device
+from fog_learning.training.backends.frozen import without
+from fog_learning.training.backends.models import Models
+from fog_learning.training.backends.outline import ReadDataset, job_dataset
+from fog_learning.training.backends.preflight import Findings, inspect
+from fog_learning.training.backends.sets import NodeRows
+from fog_learning.training.backends.tensors import TensorBackend
+from fog_learning.training.losses import LOSSES
+
+Operation = Callable[[TensorBackend, str, dict[str, Any], Arguments], OpResult]
+
+
+class TorchBackend:
+    """slots: task -> slot of the tasks here that own data; roster_size: slots of the whole job. paths: the agent's `datasets:`; weights:
+    its `weights:`. allow_models: factories and modules that `model.import` may name here. device, threads: None = as the job says.
+    evaluates: the job's central evaluation happens here (None: if no task here owns data). read: as load_dataset.
+    groups: of the job's section `models` whose models the preflight tries, '' for the job's own; None: all.
+    Everything is a function of (job, seed, slot, step): equal on every run with one thread count on one kind of processor.
+    """
+
+    def __init__(
+        self,
+        job: JobFile,
+        slots: Mapping[str, int],
+        roster_size: int,
+        paths: Mapping[str, str] | None = None,
+        *,
+        weights: Mapping[str, str] | None = None,
+        allow_models: Sequence[str] = (),
+        device: str | None = None,
+        threads: int | None = None,
+        env: Mapping[str, str] | None = None,
+        evaluates: bool | None = None,
+        read: ReadDataset = load_dataset,
+        groups: Sequence[str] | None = None,
+    ) -> None:
+        torch.set_num_threads(threads or job.resources.threads)
+        environment = os.environ if env is None else env
+        self.job, self.slots, self.roster_size = job, dict(slots), roster_size
+        self.loss = LOSSES[job.loss]
+        self.allow_models, self._evaluates = allow_models, evaluates
+        self._device = Device(job, device or "")
+        limited = partial(job_dataset, job, read, paths or {}, environment)
+        self.rows = NodeRows(job, roster_size, self._device, limited, withholds=not method_of(job).branches)
+        self.batches = Batches(job, self._device, self.rows)
+        self.models = Models(job, self._device, self.rows.shape, allow_models, weights, environment)
+        self._models = {
+            group: Models(job_of(job, group), self._device, self.rows.shape, allow_models, weights, environment) for group in job.models or ()
+        }
+        self._groups = sorted(groups or ("", *self._models))
+        self._found = Findings()
+        self._method = method_of(job)
+
+    # -- Backend ---------------------------------------------------------------------------
+
+    @property
+    def classes(self) -> ClassSet | None:
+        return self._found.classes
+
+    @property
+    def examples(self) -> ExampleSet | None:
+        return self._found.examples
+
+    @property
+    def blocks(self) -> tuple[BlockReport, ...]:
+        return self._found.blocks
+
+    @property
+    def weights(self) -> str:
+        return self.models.digest
+
+    @property
+    def layout(self) -> str:
+        return self._found.layout
+
+    def preflight(self) -> list[str]:
+        first, *others = self._groups
+        self._found = inspect(self.of(first), self._device, self.slots.values(), self._evaluates, [self.of(group) for group in others])
+        if first:
+            self._found.layout = ""  # only the job's model can be the result
+        return self._found.problems
+
+    def speed(self) -> Speed:
+        from fog_learning.training.backends.speed import measure
+
+        return measure()
+
+    def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
+        """Rows of slots that left are dropped."""
+        if inputs is not None:
+            self.rows.use(inputs)
+            for models in (self.models, *self._models.values()):
+                models.widen(inputs)
+            self.models.use(inputs)
+        if roster_size != self.roster_size:
+            self.batches.forget()
+        self.slots, self.roster_size = dict(slots), roster_size
+        self.rows.assign(self.slots.values(), roster_size)
+
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+        """An op that the job's method names. A plain one works on the memory of the tensors; inputs may be Arrays, too.
+
+        Values that are no dicts, the `argument` and the `result` pass as they are.
+        """
+        row, backend = self._method.op(op), self.of(numbers.get(GROUP, ""))
+        inputs = {name: as_weights(value) if isinstance(value, Arrays) else value for name, value in inputs.items()}
+        if row.engine != "plain":
+            operation: Operation = function_of(row.function)
+            return operation(backend, task, inputs, dict(numbers))
+        arrays = {name: as_arrays(value) if isinstance(value, dict) and name != "argument" else value for name, value in inputs.items()}
+        outputs, measured = run_plain(backend, row, task, arrays, numbers)
+        for name, value in outputs.items():
+            if isinstance(value, Arrays) and name != "result":
+                outputs[name] = inputs[name] if value is arrays.get(name) else as_weights(value)
+        return outputs, measured
+
+    def encode(self, value: Weights) -> bytearray:
+        return encode(value)
+
+    def decode(self, content: bytes | bytearray | memoryview) -> Weights:
+        return decode(content)
+
+    # -- Completing ------------------------------------------------------------------------
+
+    @property
+    def frozen(self) -> str | UnsetType:
+        return self._found.base.digest
+
+    def complete(self, content: Buffer) -> bytearray | None:
+        return self._found.base.complete(content)
+
+    # -- ArrayBackend ----------------------------------------------------------------------
+
+    @property
+    def untrained(self) -> frozenset[str]:
+        return self.models.untrained
+
+    @property
+    def outputs(self) -> int:
+        return self.models.spec.classes
+
+    def first_arrays(self) -> Arrays:
+        return without(as_arrays(self.models.first_weights()), self.models.omitted)
+
+    def dtype_of(self, name: str) -> np.dtype[Any]:
+        own = self.models.first_weights() if self.models.spec.factory else Weights()
+        return ARRAY_TYPES[NAMES[own[name].dtype if name in own else self.dtype]]
+
+    def count_rows(self, slot: int) -> int:
+        return len(self.rows.train(slot))
+
+    # -- TensorBackend, beside models, rows, batches and loss ------------------------------
+
+    @property
+    def device(self) -> torch.device:
+        return self._device.place
+
+    @property
+    def dtype(self) -> torch.dtype:
+        return self._device.dtype
+
+    def of(self, group: str) -> TorchBackend:
+        """The same backend with the model of a group; '' for the job's."""
+        if not group:
+            return self
+        if group not in self._models:
+            raise OpError(f"the job has no group {group!r} in its section `models`")
+        other = copy(self)
+        other.job, other.models = job_of(self.job, group), self._models[group]
+        return other
+
+    def with_batches(self, size: int) -> TorchBackend:
+        other = copy(self)
+        other.job = replace(self.job, train=replace(self.job.train, batch_size=min(size, self.job.train.batch_size)))
+        other.batches = Batches(other.job, self._device, self.rows)
+        return other
+
+    def slot_of(self, task: str, numbers: Arguments) -> int:
+        slot = int(numbers.get("slot", self.slots.get(task, -1)))
+        if slot < 0:
+            raise OpError(f"task {task} owns no data slot; its state machine must pass `slot`")
+        return slot

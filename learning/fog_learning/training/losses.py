@@ -1,0 +1,75 @@
+"""The losses that a job may name, each with the metrics that go with it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
+
+from fog_common.runtime.machine import Numbers
+from fog_learning.core.anomaly_scores import MEAN_SCORE, THRESHOLD, scores_part
+from fog_learning.core.evaluation_sums import regression_part
+from fog_learning.models.anomalies import anomaly_scores
+from fog_learning.models.branched import BranchedNetwork
+
+Measure = Callable[[Tensor, Tensor], Tensor]
+"""(outputs (B, K), targets (B,) or (B, K)) -> a scalar with a gradient."""
+
+
+@dataclass(frozen=True, slots=True)
+class Loss:
+    mean: Measure
+    """Mean over the B rows."""
+    total: Measure
+    """Sum over the B rows."""
+    metrics: tuple[str, ...]
+    """Names of the metrics that `rounds.rating` derives from the scores."""
+    score: Callable[[Tensor, Tensor], Numbers]
+    """Means over the B > 0 rows, whose outputs and targets have their own unit: a part in the sense of `rounds.rating`."""
+    reconstructs: bool = False
+    """The targets of `mean` and `total` are the model's inputs, and `score` takes the anomaly scores as its outputs."""
+
+    def of_batch(self, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
+        """The mean loss that a training step lowers; with side heads the weighted sum over all heads (BranchyNet, section III-B)."""
+        if not isinstance(module, BranchedNetwork):
+            return self.mean(module(x), x if self.reconstructs else y)
+        return torch.stack([weight * self.mean(scores, y) for weight, scores in module.weighted_outputs(x)]).sum()
+
+    def evaluated(self, output: Tensor, x: Tensor, y: Tensor) -> tuple[float, Tensor]:
+        """(the total loss of a batch, what `score` needs of its outputs)."""
+        return (float(self.total(output, x)), anomaly_scores(output, x)) if self.reconstructs else (float(self.total(output, y)), output)
+
+
+def hits(outputs: Tensor, targets: Tensor) -> Numbers:
+    """accuracy: the share of rows whose largest output is that of their class. A row with NaN has none."""
+    best = outputs.max(1)
+    return {"accuracy": int(((best.indices == targets) & ~best.values.isnan()).sum()) / len(targets)}
+
+
+def squared_error(outputs: Tensor, targets: Tensor) -> Tensor:
+    """Mean over rows and targets."""
+    return (outputs.reshape(targets.shape) - targets).square().mean()
+
+
+def squared_total(outputs: Tensor, targets: Tensor) -> Tensor:
+    return squared_error(outputs, targets) * len(targets)
+
+
+def deviations(outputs: Tensor, targets: Tensor) -> Numbers:
+    """Squared errors of each target, beside its mean and variance."""
+    outputs, targets = (values.double().reshape(len(targets), -1) for values in (outputs, targets))
+    columns = ((outputs - targets).square().mean(0), targets.mean(0), targets.var(0, correction=0))
+    return regression_part(*(column.tolist() for column in columns))
+
+
+LOSSES: Final = {
+    "cross_entropy": Loss(cross_entropy, partial(cross_entropy, reduction="sum"), ("accuracy",), hits),
+    "mse": Loss(squared_error, squared_total, ("rmse", "r2"), deviations),
+    "reconstruction": Loss(squared_error, squared_total, (MEAN_SCORE, THRESHOLD), lambda scores, _: scores_part(scores.tolist()), reconstructs=True),
+}
+"""By the job's key `loss`."""

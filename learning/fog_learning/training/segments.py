@@ -1,0 +1,113 @@
+"""Pieces of every op that trains a segment of a cut model: what crosses a cut, and the parameters and optimiser step of one segment.
+
+B rows, Z values at the cut (an example's shape there).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from math import isfinite, prod
+from typing import Final
+
+import torch
+from torch import Tensor, nn
+
+from fog_common.errors import OpError
+from fog_learning.compression.codecs.activations import decode_rows, encode_rows, scaled_rows
+from fog_learning.core.costs.cut_codecs import CutCodec, coded_row_bytes, cut_name
+from fog_learning.core.torch_weights import Weights
+from fog_learning.training.backends.tensors import TensorBackend
+from fog_learning.training.optimizers import STEPS, state_of, update
+
+MOST_CODED_VALUES: Final = 1 << 28
+"""Of the coded rows of one message: half of what the largest message could hold as float32."""
+
+
+def packed(name: str, values: Tensor, wire: CutCodec) -> dict[str, Tensor]:
+    """values (B, Z) as they travel: `name`; with float16 and int8 also `name.scale` (B,), values = sent x scale.
+
+    With another codec the rows are `name.coded` (B, bytes of a row), and `name` (0, Z) tells their shape.
+    """
+    values = values.detach()
+    if wire == "float32":
+        return {name: values}
+    rows = values.flatten(1).numpy(force=True)
+    if isinstance(wire, str):
+        scaled, scale = map(torch.from_numpy, scaled_rows(rows, whole=wire == "int8"))
+        # torch converts to float16 several times faster than numpy.
+        return {name: (scaled if wire == "int8" else scaled.half()).reshape(values.shape), f"{name}.scale": scale}
+    coded = encode_rows(rows, wire.scheme)
+    return {name: values} if coded is None else {name: torch.empty(0, *values.shape[1:]), f"{name}.coded": torch.from_numpy(coded)}
+
+
+def unpacked(name: str, value: dict[str, Tensor], backend: TensorBackend, wire: CutCodec, aligned: bool = True) -> Tensor:
+    """The inverse of `packed`, in the job's dtype, on the device. aligned False: for a caller that copies it anyway.
+
+    Raises OpError for coded rows that do not fit the codec or their shape.
+    """
+    coded = value.get(f"{name}.coded")
+    tensor = (value[name] if coded is None else _decoded(coded, value[name].shape[1:], wire)).to(backend.device, backend.dtype)
+    scale = value.get(f"{name}.scale")
+    if scale is None:
+        return _aligned(tensor) if aligned else tensor
+    return tensor * _rowwise(scale.to(backend.device, backend.dtype), tensor)
+
+
+def _decoded(coded: Tensor, shape: tuple[int, ...], wire: CutCodec) -> Tensor:
+    size = prod(shape)
+    bounded = coded.dim() == 2 and 0 < len(coded) * size <= MOST_CODED_VALUES
+    if isinstance(wire, str) or not bounded or coded.dtype != torch.uint8 or coded.shape[1] != coded_row_bytes(wire.scheme, size):
+        raise OpError(
+            f"compressed rows {tuple(coded.shape)} were received for the shape {tuple(shape)}, which do not fit method.wire: {cut_name(wire)}"
+        )
+    return torch.from_numpy(decode_rows(coded.numpy(), size, wire.scheme)).reshape(len(coded), *shape)
+
+
+def _aligned(tensor: Tensor) -> Tensor:
+    """Itself, or a copy that begins at a multiple of 64 bytes, where torch puts its own tensors: MKL sums in another order elsewhere.
+    Received and restored tensors lie anywhere; with the copy, a task that moved goes on with the same losses."""
+    return tensor if tensor.data_ptr() % 64 == 0 else tensor.clone()
+
+
+def _rowwise(scale: Tensor, values: Tensor) -> Tensor:
+    return scale.reshape(-1, *(1,) * (values.dim() - 1))
+
+
+def leaves(backend: TensorBackend, module: nn.Module, weights: Weights, grad: bool = True, without: Collection[str] = ()) -> dict[str, Tensor]:
+    """A module's trained parameters from weights, as leaves of a graph of their own, which other forward passes leave alone. without: names of
+    parameters that the forward pass does not need."""
+    leaves = {}
+    for name, parameter in trained(backend, module).items():
+        if name in without:
+            continue
+        if name not in weights or weights[name].shape != parameter.shape:
+            found = tuple(weights[name].shape) if name in weights else "nothing"
+            raise OpError(f"weights {name!r}: {found} was received, but the model needs {tuple(parameter.shape)}")
+        leaves[name] = _aligned(weights[name].to(backend.device)).detach().requires_grad_(grad)
+    return leaves
+
+
+def trained(backend: TensorBackend, module: nn.Module) -> dict[str, Tensor]:
+    return {name: parameter for name, parameter in module.named_parameters() if name not in backend.models.untrained}
+
+
+def keep_untrained(backend: TensorBackend, module: nn.Module | None) -> None:
+    """Put the first values into buffers and frozen parameters, which a file of weights may have brought."""
+    names = backend.models.untrained
+    for name, tensor in (*module.named_parameters(), *module.named_buffers()) if module is not None and names else ():
+        if name in names:
+            tensor.data.copy_(backend.models.first_weights()[name])
+
+
+def stepped(backend: TensorBackend, weights: Weights, gradients: Weights, opt: Weights | None, counts: bool = True) -> tuple[Weights, Weights]:
+    """(weights, optimiser state) after one step, in place. opt None: begins anew. counts False: the same step follows on other weights with this state."""
+    weights, opt, train = weights.own(), state_of(opt), backend.job.train
+    update(weights.items(), [gradients.get(name) for name in weights], opt, train, train.lr, int(opt[STEPS]) + 1)
+    opt[STEPS] += int(counts)
+    return weights, opt
+
+
+def finite(loss: float, backend: TensorBackend) -> float:
+    if not isfinite(loss):
+        raise OpError(f"training diverged: the loss is {loss}; lower train.lr ({backend.job.train.lr:g})")
+    return loss

@@ -1,0 +1,1 @@
+"""Backends without tensors, for the fault campaign and for tests. No real job uses them. Read `integers.py` first."""

@@ -1,0 +1,217 @@
+"""`fogctl model export` on a simulated fleet with real ops."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import onnx
+import pytest
+import torch
+from msgspec.structs import replace
+
+import fog_learning
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.inputs import Inputs, Scale
+from fog_coordinator.state.operators import Operators
+from fog_learning.core.job_reader import job_from
+from fog_learning.data import load_dataset
+from fog_learning.data.scaling import inputs_of, own_scale
+from fog_learning.models import resolve_model
+from fog_learning.models.build import build
+from fog_learning.serving.export.evaluation import RawRows, metrics
+from fog_learning.serving.export.source import export_source
+from fog_learning.serving.export.trial import TrialSession
+from fog_learning.training.backends.torch import TorchBackend
+from fog_sim import worker
+from support.exported import answer, small_result, with_card
+from support.exporting import JOB, Fleet
+
+
+@pytest.fixture
+def fleet(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Fleet:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
+    return Fleet(monkeypatch)
+
+
+def table(folder: Path, offset: float = 0.0, spread: float = 1.0) -> None:
+    """Column a tells the label; b is noise."""
+    a, b = np.random.default_rng(0).normal(size=(2, 500))
+    folder.mkdir()
+    np.savetxt(folder / "data.csv", np.c_[a + offset, b * spread, a > 0], ("%.6f", "%.6f", "%d"), ",", header="a,b,label", comments="")
+
+
+def sign_of_a(**card: Any) -> bytes:
+    weights = {"head.linear.weight": np.array([[-1, 0], [1, 0]], "f4"), "head.linear.bias": np.zeros(2, "f4")}
+    inputs = Inputs((2,), (0.0,), (1.0,), features=("a", "b"))
+    return with_card(weights, ModelCard(job="j", model={"name": "mlp", "hidden": []}, outputs=2, inputs=inputs, **card))
+
+
+def test_each_precision_has_the_accuracy_that_it_loses_and_can_be_served(fleet: Fleet):
+    fleet.train()
+    assert "`fogctl model export m:1 --precision int8`" in fleet.type("serve m --precision int8", 4)
+    fleet.type("job rm m --yes")
+    fleet.type("model export m")
+    digits, trained = load_dataset("digits", {}, {}), fleet.version.metrics["accuracy"]
+    for precision in ("float32", "float16", "int8"):
+        files = fleet.files(precision)
+        accuracy = (answer(files, input=digits.test_x).argmax(1) == digits.test_y).mean()
+        assert trained - accuracy == pytest.approx(0 if precision == "float32" else files.export.lost["accuracy"], abs=1e-6)
+    fleet.type("serve m --precision int8")
+
+
+@pytest.mark.parametrize(
+    ("sections", "lost"),
+    [
+        ({"data": {"name": "diabetes"}, "loss": "mse", "train": {"rounds": 1, "lr": 0.02}}, {"rmse", "r2"}),
+        ({"data": {"views": {"a": "none", "b": "horizontal_flip"}}}, {"accuracy"}),
+        ({"data": {"views": {"a": "none", "b": "horizontal_flip"}}, "method": {"name": "fpl", "junction": {"before": "head"}}}, {"accuracy"}),
+    ],
+    ids=["regression", "views", "sources"],
+)
+def test_the_rows_are_those_of_the_training_job(fleet: Fleet, sections: dict[str, Any], lost: set[str]):
+    fleet.train(**sections)
+    fleet.type("job rm m --yes")
+    fleet.type("model export m --precision float16")
+    assert fleet.version.exports["float16"].lost.keys() == lost
+
+
+def test_int8_that_loses_more_than_a_point_is_refused_with_the_figure(fleet: Fleet):
+    table(Path("rows"), spread=1e4)  # a is rounded to 0 beside b
+    fleet.push(sign_of_a())
+    lost = 100 * load_dataset("rows", {"rows": "rows"}, {}).test_y.mean()
+    assert f"int8 loses {lost:.2f} points of accuracy on 100 held-out examples of node-1" in fleet.type("model export m --set data.name=rows", 1)
+    assert fleet.version.exports.keys() == {"float32", "float16"}
+
+
+def test_a_version_keeps_the_data_keys_of_its_removed_job(fleet: Fleet):
+    table(Path("rows"))
+    fleet.train(
+        data={"name": "rows", "local": True, "min_rows": 300, "test_limit": 70}, model={"name": "mlp", "input_shape": [2], "classes": 2}, seed=7
+    )
+    fleet.type("job rm m --yes")
+    assert "points on 70 samples" in fleet.type("model export m --precision float16")
+    spec = fleet.world.status("m-v1-float16")["spec"]
+    assert (spec["data"]["local"], spec["data"]["min_rows"], spec["seed"]) == (True, 300, 7)
+    assert "at least 100 held-out examples, but node-1 has used 70" in fleet.type("model export m", 1)
+
+
+def test_the_ranges_of_int8_are_not_values_of_rows(fleet: Fleet):
+    table(Path("rows"))
+    fleet.push(sign_of_a())
+    fleet.type("model export m --precision int8 --set data.name=rows")
+    numbers = {each.name: onnx.numpy_helper.to_array(each) for each in onnx.load_from_string(fleet.files("int8").whole).graph.initializer}
+    assert 255 * numbers["input.scaled_scale"] == pytest.approx(8)  # from -4 to 4
+
+
+def test_an_operator_exports_only_its_own_versions(fleet: Fleet):
+    fleet.push(sign_of_a())
+    core = fleet.world.coordinator.core
+    core.operators = Operators({fleet.version.user: "submit"})
+    core.models.add(replace(fleet.version, user="ada"))
+    assert "m:2 belongs to ada" in fleet.type("model export m --set data.name=rows", 4)
+    assert not core.book.jobs
+
+
+def test_a_node_that_withholds_ratings_tells_none(fleet: Fleet, monkeypatch: pytest.MonkeyPatch):
+    table(Path("rows"))
+    fleet.push(sign_of_a())
+    monkeypatch.setattr(worker, "WorkerSetup", partial(worker.WorkerSetup, withhold=("rating",)))
+    assert "node-1 withholds evaluation results" in fleet.type("model export m --set data.name=rows", 1)
+    assert fleet.version.exports["float16"].lost == fleet.world.status("m-v1-float16")["metrics"] == {}
+
+
+def test_a_node_calibrates_with_its_own_scale_and_is_told_no_other(fleet: Fleet):
+    table(Path("rows"), offset=500.0)
+    fleet.push(sign_of_a(scale="per_node", scales={"node-2": Scale((500.0, 0.0), (1.0,)), "far": Scale((1234567.0, 0.0), (1.0,))}))
+    fleet.type("model export m --precision int8 --set data.name=rows")
+    assert fleet.version.exports["int8"].signature == fleet.version.exports["float32"].signature
+    assert "1234567" not in str(fleet.world.status("m-v1-int8")["spec"])
+    assert "name one that has trained" in fleet.type("model export m --set data.name=rows --on node=node-1", 1)
+
+
+def test_wrong_options_and_wrong_data_change_nothing(fleet: Fleet):
+    table(Path("rows"))
+    fleet.push(small_result(shape=(2,)))
+    for options, code, said in (
+        ("", 2, "--set data.name=NAME"),
+        ("--precision int4", 2, "int8"),
+        ("--set data.name=rows --set nodes.count=2", 2, "one node exports"),
+        ("--set data.name=rows --on site=moon", 4, "of site moon"),
+        ("--set data.name=nothing", 1, "data set nothing not found"),
+        ("--set data.name=digits", 1, "has examples of shape (1, 8, 8), the model (2,)"),
+        ("--set data.name=rows", 1, "has the columns ('a', 'b')"),
+        ("--set data.name=rows --set data.local=true --set data.min_rows=999 --precision int8", 1, "data.min_rows"),
+        ("--set data.name=rows --set method.calibration_rows=99 --precision int8", 2, "calibration_rows"),
+        ("--set data.name=rows --set data.train_limit=99 --precision int8", 1, "fewer than 100 training examples"),
+    ):
+        assert said in fleet.type(f"model export m {options}", code)
+    assert fleet.version.exports.keys() == {"float32"}
+
+
+def test_a_worker_that_is_killed_after_each_op_hands_in_the_same_files(fleet: Fleet, monkeypatch: pytest.MonkeyPatch):
+    table(Path("rows"))
+    fleet.push(sign_of_a())
+    fleet.type(command := "model export m --precision int8 --set data.name=rows")
+    undisturbed, run, ops = fleet.version.exports, worker.hosting.run, []
+    fleet.push(sign_of_a(label="label"))
+
+    def run_and_die(host: Any, job: Any, backend: Any, compute: Any, *more: Any) -> Any:
+        if compute.op not in ops:
+            fleet.world.kernel.after(0.0, fleet.world.nodes["node-1"].kill_worker)
+        ops.append(compute.op)
+        return run(host, job, backend, compute, *more)
+
+    monkeypatch.setattr(worker.hosting, "run", run_and_die)
+    fleet.type(command)
+    assert (fleet.version.number, fleet.version.exports) == (2, undisturbed) and ops.count("convert_model") > 1
+    assert fleet.world.status("m-v2-int8")["line"] == "finished"
+
+
+def own_result(factory: str, shape: tuple[int, ...]) -> bytes:
+    card = ModelCard(job="j", model={"import": factory}, outputs=10, inputs=Inputs(shape, (4.0,), (6.0,)))
+    return with_card({name: tensor.numpy() for name, tensor in build(resolve_model(card.model, shape, 10)).state_dict().items()}, card)
+
+
+@pytest.mark.slow
+def test_a_module_of_ones_own_is_exported_on_a_node_and_cut_where_that_is_exact(fleet: Fleet):
+    fleet.push(own_result("support.own_models:Skipping", (1, 8, 8)))
+    assert "`fogctl model export m:1 --precision float32`" in fleet.type("serve m", 4)
+    fleet.type("model export m --precision float32")
+    files, rows = fleet.files("float32"), load_dataset("digits", {}, {}).test_x
+    expected = fog_learning.load("m.safetensors", allow_models=["support.own_models"])(torch.from_numpy(rows)).detach().numpy()
+    assert np.abs(answer(files, input=rows) - expected).max() <= 1e-4
+    assert list(files.export.blocks)[-3:] == ["first", "outer", "head"] and b"own_models" not in files.whole
+    assert list(files.export.borders) == list(files.export.blocks) and sum(each.flops for each in files.export.borders.values()) == files.export.flops
+    fleet.push(own_result("support.own_models:TwoFaced", (2,)))
+    assert "differs from torch by 0.5" in fleet.type("model export m --precision float32", 1)
+
+
+def test_a_module_that_the_node_does_not_allow_does_not_run(fleet: Fleet):
+    fleet.push(with_card({}, ModelCard(job="j", model={"import": "os:abort"}, outputs=2, inputs=Inputs((2,), (0.0,), (1.0,)))))
+    assert "os:abort may not be imported on this node" in fleet.type("model export m --precision float32", 1)
+
+
+@pytest.mark.parametrize(("scale", "offsets"), [("shared", (100.0, 101.0)), ("per_node", (-3.0, 5000.0)), ("per_node", (0.0, 1.7e9))])
+def test_accuracy_on_raw_rows_of_nodes_with_other_offsets_is_that_of_training(tmp_path: Path, scale: str, offsets: tuple[float, float]):
+    model = {"name": "mlp", "input_shape": [2], "classes": 2}
+    job, nodes = job_from(JOB | {"model": model, "data": {"name": "rows", "local": True, "scale": scale}}), {}
+    for node, offset in zip("ab", offsets, strict=True):
+        table(tmp_path / node, offset)
+        nodes[node] = TorchBackend(job, {"t": 0}, 1, paths={"rows": str(tmp_path / node)}, env={}, device="cpu", threads=1, evaluates=True)
+        assert nodes[node].preflight() == []
+    card = ModelCard(job="j", model=model, inputs=inputs_of(job.data, [each.examples for each in nodes.values()]), scale=scale)
+    if scale == "per_node":
+        card = replace(card, scales={node: own_scale(each.examples) for node, each in nodes.items()})
+    values = nodes["a"].run("init", "t", {}, {})[0]
+    for backend in nodes.values():
+        backend.assign({"t": 0}, 1, card.inputs)
+        values = {"weights": backend.run("train", "t", values, {"round": 1, "steps": 20, "slot": 0})[0]["weights"]}
+    session = TrialSession(export_source(bytes(backend.encode(values["weights"])), card).whole)
+    for node, backend in nodes.items():
+        rows, rated = load_dataset("rows", {"rows": str(tmp_path / node)}, {}), backend.run("evaluate", "t", values, {"round": 1})[1]["accuracy"]
+        assert metrics(session, RawRows({"input": rows.test_x}, rows.test_y, card.scales.get(node))) == {"accuracy": pytest.approx(rated)}
+        assert rated > 0.6

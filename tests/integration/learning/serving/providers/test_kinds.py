@@ -1,0 +1,42 @@
+"""Each kind of served model reaches a provider. The stand-in for it is a second session on the CPU."""
+
+from __future__ import annotations
+
+import numpy as np
+import onnxruntime
+import pytest
+
+from fog_common.errors import OpError
+from fog_common.wire.serving import ProviderState
+from fog_learning.core.job_reader import job_from
+from fog_learning.serving.onnx_backend import OnnxBackend, built_providers, runtime_session
+from fog_learning.serving.providers import sessions
+from fog_learning.serving.providers.choice import Providers
+from fog_learning.serving.providers.survey import SQUARE
+from support.providers import KINDS, Local, loaded
+from support.serving import serving_job
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_provider_computes_every_graph(kind: str):
+    backend = OnnxBackend(job_from(serving_job()), {}, 1)
+    expected = loaded(backend, kind)()
+    process = Local(lambda content: lambda feed, session=runtime_session(content): session.run([], feed))
+    backend = OnnxBackend(job_from(serving_job()), {}, 1)
+    backend.providers = Providers(None, ["cuda"], lambda name: process)
+    compute = loaded(backend, kind)
+    assert backend.providers.state(1) == ProviderState(("cuda",))
+    assert np.array_equal(compute(), expected) and process.requests >= (5 if kind == "exits" else 1)
+
+
+def test_the_provider_of_azure_is_not_among_those_of_the_build(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(onnxruntime, "get_available_providers", lambda: ["AzureExecutionProvider", "CUDAExecutionProvider", "CPUExecutionProvider"])
+    assert built_providers() == ["cuda"]
+
+
+@pytest.mark.filterwarnings("ignore:Specified provider")
+def test_the_runtimes_own_fall_to_the_cpu_is_an_error(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]):
+    """capfd restores standard error."""
+    monkeypatch.setenv("NVIDIA_TF32_OVERRIDE", "1")
+    with pytest.raises(OpError, match="could not start it"):
+        sessions.provider_session(SQUARE, "cuda", 1)

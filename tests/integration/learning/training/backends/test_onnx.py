@@ -1,0 +1,15 @@
+"""A simulated fleet that serves on the real ONNX Runtime."""
+
+from __future__ import annotations
+
+from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.inference.session import feed_of
+from fog_sim.costs import torch_backend
+from support.exported import small_export
+from support.serving import REQUEST, ServingWorld
+
+
+def test_the_simulator_serves_with_the_real_runtime():
+    files, world = small_export(), ServingWorld(1, torch_backend)
+    world.serve(world.add_model(files.whole, signature=files.export.signature))
+    assert world.infer("node-1").outputs[0].data == TrialSession(files.whole).run(feed_of(REQUEST.inputs))[0].tobytes()

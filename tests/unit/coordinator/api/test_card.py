@@ -1,0 +1,32 @@
+"""The description of a result's model: a model takes what its nodes saw, the job's inputs are whole examples."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from fog_common.wire.inputs import Inputs
+from fog_coordinator.lifecycle.admission import checked
+from fog_coordinator.models.card import card
+from fog_coordinator.state.job_table import Entry
+from fog_coordinator.state.jobs import Job
+
+
+@pytest.mark.parametrize(
+    ("views", "inputs", "shown"),
+    [
+        ({}, Inputs((3,), (1.0, 2.0, 3.0), (4.0, 5.0, 6.0), features=("a", "b", "c")), None),
+        ({"x": "none", "y": "none"}, Inputs((3,), (1.0, 2.0, 3.0), (4.0, 5.0, 6.0)), None),
+        (
+            {"x": {"channels": [2, 0]}, "y": {"channels": [1, 0]}},
+            Inputs((3,), (1.0, 2.0, 3.0), (4.0, 5.0, 6.0), features=("a", "b", "c"), classes=("no", "yes")),
+            Inputs((2,), (3.0, 1.0), (6.0, 4.0), features=("c", "a"), classes=("no", "yes")),
+        ),
+        ({"x": {"channels": [2, 0]}}, Inputs((3, 128), (0.0,), (1.0,)), Inputs((2, 128), (0.0,), (1.0,))),
+    ],
+)
+def test_the_inputs_are_those_that_the_first_view_has(views: dict[str, Any], inputs: Inputs, shown: Inputs | None):
+    spec = {"name": "sides", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "data": {"name": "mine", "views": views}}
+    job = Job("sides-1", "sides", "", "", spec, "fedavg", "server", False, 3, 0.0, 0, inputs=inputs)
+    assert card(Entry(job, checked)).inputs == (shown or inputs)

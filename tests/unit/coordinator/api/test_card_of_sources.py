@@ -1,0 +1,33 @@
+"""The description of a result whose model takes rows of several sources."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from fog_common.wire.api.jobs import SourceInputs
+from fog_common.wire.inputs import Inputs
+from fog_coordinator.lifecycle.admission import checked
+from fog_coordinator.models.card import card
+from fog_coordinator.state.job_table import Entry
+from fog_coordinator.state.jobs import Job
+
+WHOLE = Inputs((3,), (1.0, 2.0, 3.0), (4.0, 5.0, 6.0), features=("a", "b", "c"))
+
+
+@pytest.mark.parametrize(
+    ("data", "sources"),
+    [
+        ({"local": True}, {"source-0": SourceInputs(node="pi-2"), "source-1": SourceInputs(node="pi-1")}),
+        (
+            {"views": {"up": {"channels": [2, 0]}, "all": "none"}},
+            {"up": SourceInputs(channels=(2, 0), node="pi-2"), "all": SourceInputs(node="pi-1")},
+        ),
+    ],
+)
+def test_the_inputs_are_whole_examples_and_each_source_says_what_it_sees(data: dict[str, Any], sources: dict[str, SourceInputs]):
+    spec = {"name": "sides", "method": {"name": "fpl"}, "model": {"name": "mlp"}, "data": {"name": "mine", **data}, "evaluation": {"where": "none"}}
+    job = Job("sides-1", "sides", "", "", spec, "fpl", "junction", True, 3, 0.0, 0, inputs=WHOLE, roster=["pi-2", "pi-1"])
+    found = card(Entry(job, checked))
+    assert (found.inputs, found.sources, list(found.sources)) == (WHOLE, sources, list(sources))

@@ -1,0 +1,144 @@
+"""Who may ask for what, and what the audit log says of it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from fog_common.wire.api.trust import NodeRecord
+from fog_common.wire.messages import Reply, Request
+from fog_coordinator.api import verbs
+from fog_coordinator.state import audit
+from fog_coordinator.state.audit import Audit
+from support.stand_ins import SPEC, StandIn, World
+
+ROLES = {"ada": "admin", "ben": "submit", "eve": "read", "operator": "read"}
+
+
+@pytest.fixture
+def world() -> World:
+    world = World(StandIn("cloud-1", "cloud", "cloud"), StandIn("pi-1"), operators=ROLES)
+    world.run(1.0)
+    return world
+
+
+def ask(world: World, user: str, verb: str, id: str = "", **arguments: Any) -> Reply:
+    assert world.core is not None
+    verbs.answer(world.core, world.now, user, "s1", Request(id or f"{user}-{verb}-{len(world.replies)}", verb, arguments))
+    world.perform()
+    return world.replies[-1]
+
+
+def log(world: World) -> list[tuple[str, str, str, int]]:
+    entries = ask(world, "eve", "audit").body.entries
+    return [(entry.user, entry.verb, entry.what, entry.times) for entry in entries]
+
+
+def test_each_role_may_do_its_own(world: World):
+    assert ask(world, "ben", "job.submit", spec=SPEC).exit_code == 0
+    assert ask(world, "eve", "job.status", job="digits").exit_code == 0
+    for user, verb, arguments, said in (
+        ("eve", "job.submit", {"spec": {**SPEC, "name": "two"}}, "job.submit needs the role submit; operator 'eve' has read"),
+        ("ben", "node.drain", {"node": "pi-1"}, "node.drain needs the role admin; operator 'ben' has submit"),
+        ("mallory", "ping", {}, "user 'mallory' is not an operator of this fleet"),
+        ("pi-1", "job.list", {}, "'pi-1' is a node, and nodes may not send requests to the coordinator"),
+    ):
+        reply = ask(world, user, verb, **arguments)
+        assert reply.exit_code == 4 and said in reply.error, reply.error
+        assert "\n" not in reply.error
+    assert ask(world, "ada", "job.submit", spec={**SPEC, "name": "hers"}).exit_code == 0
+    assert "may change its own jobs only" in ask(world, "ben", "job.cancel", job="hers").error
+    assert ask(world, "ben", "job.cancel", job="digits").exit_code == 0
+    assert ask(world, "ada", "node.drain", node="pi-1").exit_code == 0
+
+
+def test_only_its_owner_or_an_admin_pauses_resumes_and_removes_a_job(world: World):
+    ask(world, "ada", "job.submit", spec=SPEC)
+    for verb in ("job.pause", "job.resume", "job.cancel", "job.rm"):
+        assert "needs the role submit" in ask(world, "eve", verb, job="digits").error
+        assert "its own jobs only" in ask(world, "ben", verb, job="digits").error
+        assert [ask(world, "ada", verb, id=verb, job="digits").exit_code for _ in range(2)] == [0, 0], "fogctl may repeat a request"
+        assert log(world)[-3:] == [(user, verb, "digits", 1) for user in ("eve", "ben", "ada")]
+    assert ask(world, "ada", "job.rm", job="digits").exit_code == 2
+
+
+def test_an_admin_removes_a_node_with_its_record_unless_the_configuration_has_it():
+    world = World(operators=ROLES, nodes={"pi-1": NodeRecord("fog", "home")})
+    for node, stays in (("pi-1", True), ("pi-2", False)):
+        ask(world, "ada", "node.set", node=node, tier="thing", site="home")
+        assert "needs the role admin" in ask(world, "ben", "node.rm", node=node).error
+        assert [ask(world, "ada", "node.rm", id=node, node=node).body.admitted for _ in range(2)] == [stays, stays]
+    world.kill_core()
+    world.start_core()
+    records = world.core.registry.records
+    assert (records.get("pi-1").tier, records.get("pi-2")) == ("thing", None)
+
+
+def test_no_operator_becomes_a_node_by_mistake(world: World):
+    for name in ("ada", "ben"):
+        reply = ask(world, "ada", "node.set", node=name, tier="edge", site="home")
+        assert (reply.exit_code, "is the user of an operator" in reply.error) == (2, True)
+    assert ask(world, "ben", "job.list").exit_code == 0
+
+
+def test_changes_and_refusals_are_logged_and_reading_is_not(world: World):
+    ask(world, "ada", "node.drain", id="same", node="pi-1", undo=False)
+    ask(world, "ada", "node.drain", id="same", node="pi-1", undo=False)  # fogctl repeats what is not answered in time
+    ask(world, "ada", "job.list")
+    for job in ("a", "b", "c"):
+        ask(world, "eve", "job.cancel", job=job)
+    ask(world, "ada", "job.cancel", job="nosuch")
+    expected = [("ada", "node.drain", "pi-1", 1), ("eve", "job.cancel", "a", 3), ("ada", "job.cancel", "nosuch", 1)]
+    assert log(world) == expected
+    world.kill_core()
+    world.start_core()
+    assert [entry[:3] for entry in log(world)] == [entry[:3] for entry in expected]
+
+
+def test_the_log_names_the_job_that_was_made(world: World):
+    for user in ("ben", "ada"):  # the failed try of another user keeps its name
+        assert ask(world, user, "job.submit", spec=SPEC).exit_code == 0
+        made = world.replies[-1].body.job
+        assert ask(world, "ada", "job.cancel", job=made, keep=False).exit_code == 0
+    assert [what for _, verb, what, _ in log(world) if verb == "job.submit"] == ["digits", "digits-2"]
+
+
+def test_a_request_with_the_id_of_another_is_logged_all_the_same():
+    kept = Audit()
+    asked = [("node.drain", "pi-1"), ("node.drain", "pi-1 undo=True"), ("node.drain", "pi-1"), ("job.cancel", "digits")]
+    assert None not in [kept.changed(0.0, "ada", "r1", verb, what) for verb, what in asked]
+    assert [(entry.verb, entry.what) for entry in kept.last(10)] == asked
+
+
+def test_nobody_pushes_the_log_out_by_asking_often(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(audit, "LONGEST", 10)
+    kept = Audit()
+    kept.changed(0.0, "ada", "r1", "node.drain", "pi-1")
+    rows = [kept.refused(number / 100, "mallory", "job.cancel", f"job-{number}\x1b[2J", "no") for number in range(1000)]
+    assert sum(row is not None for row in rows) <= 11
+    drained, refused = kept.last(100)
+    assert (drained.user, refused.times, refused.what) == ("ada", 1000, "job-0\N{REPLACEMENT CHARACTER}[2J")
+
+
+def test_the_log_is_bounded_in_memory_and_in_the_journal(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(audit, "LONGEST", 10)
+    kept, table = Audit(), {}
+    for number in range(35):
+        row = kept.changed(number, "ada", f"r{number}", "node.drain", f"pi-{number}")
+        assert row is not None and row.body is not None
+        table[row.key] = row.body
+    assert [entry.what for entry in kept.last(100)] == [f"pi-{number}" for number in range(25, 35)]
+    assert Audit(table.values()).last(100) == kept.last(100)
+
+
+def test_made_up_verbs_are_one_entry(world: World):
+    for number in range(20):
+        ask(world, "mallory", f"verb-{number}")
+    assert [(user, verb, times) for user, verb, _, times in log(world)] == [("mallory", "unknown", 20)]
+
+
+def test_an_open_fleet_asks_no_role():
+    world = World(StandIn("pi-1"))
+    world.run(1.0)
+    assert ask(world, "anybody", "node.drain", node="pi-1").exit_code == 0

@@ -1,0 +1,61 @@
+"""fedavg with `compression.up: auto`: its keys, its machines in random schedules, and a simulated fleet."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import pytest
+
+from fog_common.errors import ConfigError
+from fog_learning.compression.auto.chooser import SchemeChooser
+from support.coded_schedules import REAL, CodedSchedule, job
+from support.few import few
+from support.schedules import Faults
+
+AUTO = {"up": "auto"}
+QUORUM = {"quorum": 0.5, "grace_s": 0.1}
+JOBS: list[dict[str, Any]] = [
+    {"compression": AUTO},
+    {"compression": AUTO, "stragglers": {**QUORUM, "late": "accept", "late_rounds": 2}},
+    {"compression": AUTO, "participation": {"count": 2, "by": "fast"}},
+    {"compression": {**AUTO, "down": {"quantize": 4}}, "stragglers": QUORUM, "evaluation": {"where": "federated"}},
+]
+
+
+@pytest.mark.parametrize(
+    ("compression", "sections", "text"),
+    [
+        ({"up": "float16", "down": "auto"}, {}, "compression.down: auto follows"),
+        ({**AUTO, "down": "union"}, {}, "compression.down: union fits only"),
+        ({**AUTO, "feedback": False}, {}, "compression.feedback: up: auto"),
+        (AUTO, {"evaluation": {"where": "federated"}}, "evaluation.where: with up: auto"),
+        (AUTO, {"method": {"name": "gossip"}}, "compression"),
+        (AUTO, {"method": {"name": "fog", "mode": "vertical"}}, "compression"),
+    ],
+)
+def test_keys_that_do_not_work_with_auto_are_refused(compression: dict[str, Any], sections: dict[str, Any], text: str):
+    with pytest.raises(ConfigError, match=text):
+        job(compression, **sections)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", few(range(600), 1, 4))
+def test_the_books_balance_if_any_node_gets_any_scheme_in_any_round(seed: int, monkeypatch: pytest.MonkeyPatch):
+    """The model is so small that the chooser would hardly change anything; dice overrule it."""
+    close, mixes = SchemeChooser.close, set()
+
+    def by_dice(self: SchemeChooser, number: int, *args: Any) -> None:
+        close(self, number, *args)
+        dice = Random(1000 * seed + number)
+        for chosen in self.slots.values():
+            chosen.rung = dice.choice([chosen.rung, dice.randrange(len(self.ladder))])
+        mixes.add(frozenset(chosen.rung for chosen in self.slots.values()))
+
+    monkeypatch.setattr(SchemeChooser, "close", by_dice)
+    schedule = CodedSchedule(job(rounds=12, **JOBS[seed % 4]), 4, REAL, seed, Faults(crashes=seed // 4 % 4 * 3 + 2, leaves=seed % 5 == 4))
+    assert schedule.run(10_000).why == ""
+    assert [record.round for record in schedule.seats["server"].history] == list(range(1, 13))
+    assert max(schedule.imbalances().values(), default=0.0) <= 1e-6
+    assert not [name for name in schedule.measured if "bad" in name]
+    assert max(map(len, mixes)) > 1

@@ -1,0 +1,196 @@
+"""`compression.up: auto` by plain calls: the cheapest choice, what answers tell of a link, and when the choice changes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import product
+from math import inf, nan, prod
+from random import Random
+from typing import Any
+
+import msgspec
+import pytest
+
+from fog_common.facts import NodeLink
+from fog_common.runtime.machine import Measure, Peer
+from fog_learning.compression.auto.chooser import HEADER_BYTES, HOLD, SchemeChooser
+from fog_learning.compression.auto.ladder import CLOSE, ROUNDS, NodeCosts, Pricing, Rung
+from fog_learning.compression.auto.trend import HARSHEST, MILDEST, LossTrend
+from fog_learning.core.costs.codec_sizes import payload_bytes
+from fog_learning.core.job_reader import job_from
+from fog_learning.job.objectives import Prices
+from fog_learning.job.scheme import Scheme
+
+VALUES = 101_770
+SIZES = {scheme: payload_bytes(scheme, [(VALUES,)]) for scheme in ROUNDS}
+RUNGS = [Rung(scheme, 2 * SIZES[scheme], rounds / ROUNDS[Scheme()]) for scheme, rounds in ROUNDS.items()]
+LAN, SLOW = 1e8, 1e5
+
+
+@pytest.mark.parametrize(
+    ("bits_s", "expected"),
+    [(1e4, ["ternary 0.0025"]), (1e5, ["ternary 0.01"]), (1e6, ["ternary 0.05"]), (1e7, ["ternary 0.05", "quantize 4"]), (1e9, ["none"])],
+)
+def test_equal_links_get_the_choice_of_the_prototype(bits_s: float, expected: list[str]):
+    """Exactly so with the prototype's rounds. With ours, the two leanest rungs cost the same at 10 kbit/s, and the richer one is taken."""
+    nodes = [NodeCosts(0.2 + 0.05, 8 / bits_s)] * 10
+    theirs = [Rung(rung.scheme, rung.size_bytes, rounds / 10.7) for rung, rounds in zip(RUNGS, (10.7, 10.7, 11, 14, 25.7, 55), strict=True)]
+    (at,) = set(Pricing(theirs, nodes).best())
+    assert str(RUNGS[at].scheme) in expected
+    ours = Pricing(RUNGS, nodes)
+    assert ours.best() == [at] * 10 or (bits_s == 1e4 and ours.cost(ours.best()) <= CLOSE * ours.cost([at] * 10))
+
+
+@pytest.mark.parametrize("prices", [Prices(), Prices(0.0, 1.0), Prices(1.0, 0.1, 0.5)], ids=str)
+@pytest.mark.parametrize("seed", range(15))
+def test_no_choice_of_three_nodes_is_much_cheaper(prices: Prices, seed: int):
+    dice = Random(seed)
+    nodes = [
+        NodeCosts(dice.uniform(0.05, 0.4), 10 ** dice.uniform(-8, -3), dice.randint(1, 5), 3.0, 0.3, dice.choice([1e-8, 3e-6])) for _ in range(3)
+    ]
+
+    def cost(choice: Any) -> float:
+        own = [(node, RUNGS[at]) for node, at in zip(nodes, choice, strict=True)]
+        seconds = max(node.fixed_s + node.byte_s * rung.size_bytes for node, rung in own)
+        joules = sum(3.0 * seconds + 0.3 + node.byte_j * rung.size_bytes for node, rung in own)
+        rounds = prod(rung.rounds**node.rows for node, rung in own) ** (1 / sum(node.rows for node in nodes))
+        return float(rounds * (prices.latency * seconds + prices.energy * joules + prices.bytes * sum(rung.size_bytes for _, rung in own) / 1e6))
+
+    assert cost(Pricing(RUNGS, nodes, prices).best()) <= CLOSE * min(map(cost, product(range(len(RUNGS)), repeat=3))) * (1 + 1e-9)
+
+
+class Played:
+    """A chooser with nodes that compute 0.2 s and answer as their links allow."""
+
+    def __init__(self, announced: list[float | None], **sections: Any) -> None:
+        job = job_from(
+            {"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "compression": {"up": "auto"}, "train": {"rounds": 200}, **sections}
+        )
+        chooser = SchemeChooser.of(job, 20)
+        assert chooser is not None
+        self.chooser, self.live, self.number, self.changes = chooser, range(len(announced)), 0, list[int]()
+        chooser.values = VALUES
+        for slot, rate in enumerate(announced):
+            link = NodeLink(rtt_s=0.03, bandwidth_bytes_s=rate, byte_j=1e-5 if slot == 0 else 1e-8)
+            chooser.meet(Peer(f"t{slot}", "trainer", slot, f"n{slot}", "home", "edge", link=link))
+        chooser.place()
+
+    @property
+    def ups(self) -> list[str]:
+        return [str(self.chooser.schemes(slot)[0]) for slot in self.live]
+
+    def play(self, rounds: int, rates: list[float], base_s: Callable[[], float] = lambda: 0.05) -> list[str]:
+        for _ in range(rounds):
+            self.number += 1
+            for slot, rate in enumerate(rates):
+                up, down = (SIZES[scheme] for scheme in self.chooser.schemes(slot))
+                self.chooser.slots[slot].down_bytes = down = down if self.number > 1 else 0
+                self.chooser.hear(slot, 0.2 + base_s() + (HEADER_BYTES + up + down) / rate, 0.2, up)
+            before = self.ups
+            self.chooser.close(self.number, nan, self.live, ())
+            self.changes += [self.number] * (self.ups != before)
+            self.chooser = msgspec.msgpack.decode(msgspec.msgpack.encode(self.chooser), type=SchemeChooser)
+        return self.ups
+
+
+def test_faster_nodes_send_the_richest_scheme_that_costs_no_time():
+    played = Played([SLOW, 1.5e6, LAN])
+    assert played.ups == played.play(20, [SLOW, 1.5e6, LAN]) == ["ternary 0.05", "quantize 4", "none"]
+    assert played.changes == []
+    assert played.chooser.lines(played.live)[:3:2] == [
+        "none for n2: costs no time",
+        "ternary 0.05 for n0 (100 kB/s): sending more would lengthen the round",
+    ]
+
+
+@pytest.mark.parametrize("announced", [None, 0.0, 1e3, 1e9])
+@pytest.mark.parametrize("rates", [[SLOW, LAN, LAN], [2e3, 2e3, 2e3], [LAN, LAN, LAN]], ids=str)
+def test_unknown_or_wrong_rates_end_in_about_the_choice_of_the_true_ones(announced: float | None, rates: list[float]):
+    played, truth = Played([announced] * 3), Pricing(RUNGS, [NodeCosts(0.25, 1 / rate) for rate in rates])
+    played.play(16, rates)
+    assert truth.cost([played.chooser.slots[slot].rung for slot in played.live]) <= 1.1 * truth.cost(truth.best())
+
+
+def test_a_long_round_trip_is_not_taken_for_a_slow_link():
+    assert set(Played([None] * 3).play(16, [LAN] * 3, lambda: 1.0)) <= {"none", "quantize 8", "quantize 4"}
+
+
+def test_a_link_that_slows_down_and_recovers_is_followed():
+    played = Played([LAN] * 3)
+    assert played.play(10, [LAN] * 3) == ["none"] * 3
+    assert played.play(3, [SLOW, LAN, LAN]) == ["ternary 0.05", "none", "none"]
+    assert played.play(20, [LAN] * 3)[0] in ("none", "quantize 8", "quantize 4")
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_noise_and_single_delays_change_little(seed: int):
+    played, dice = Played([SLOW, 1.5e6, LAN]), Random(seed)
+    played.play(100, [SLOW, 1.5e6, LAN], lambda: dice.uniform(0.04, 0.07) + (2.0 if played.number % 10 == 0 else 0.0))
+    assert len(played.changes) <= 3
+
+
+def test_a_link_that_flaps_changes_the_choice_at_most_once_in_some_rounds():
+    played = Played([1e9] * 3)
+    for turn in range(30):
+        played.play(2, [[2e6, 1e9][turn % 2]] * 3)
+    assert 0 < len(played.changes) <= 60 / HOLD
+
+
+def test_a_change_that_needs_a_whole_model_must_pay_for_it():
+    for down, changes in (({}, False), ({"down": {"ternary": 0.01}}, True)):
+        played = Played([8e3, 6e4], compression={"up": "auto", **down})
+        played.play(8, [8e3, 6e4])
+        before = played.ups
+        assert (played.play(10, [8e3, 9e3]) != before) == changes
+
+
+def test_under_the_objective_energy_a_dear_radio_sends_less_than_it_could():
+    played = Played([LAN] * 3, placement={"objective": "energy"})
+    assert played.ups == ["ternary 0.05", "quantize 4", "quantize 4"]
+    assert played.chooser.slots[0].reason == "price"
+
+
+def test_a_rule_that_compares_values_gets_dense_schemes():
+    assert Played([1e3] * 3, aggregation="median").ups == ["quantize 4"] * 3
+
+
+def test_a_node_that_misses_rounds_goes_down_and_gives_the_others_no_time():
+    played = Played([LAN] * 3)
+    played.chooser.measures(played.live)
+    for number, expected in enumerate(["none", "ternary 0.0025"], 1):
+        played.chooser.close(number, nan, played.live, [0])
+        assert played.ups == [expected, "none", "none"]
+    assert played.chooser.measures(played.live) == [Measure("codec/none/free", 2.0), Measure("codec/ternary 0.0025/late", 1.0)]
+    assert played.play(12, [LAN] * 3) == ["none"] * 3
+    assert Measure("codec/ternary 0.0025/late", 0.0) in played.chooser.measures(played.live)
+
+
+@pytest.mark.parametrize("claim", [nan, inf, -1.0, 1e300, None])
+def test_a_false_time_of_computation_leaves_the_others_alone(claim: float | None):
+    played = Played([LAN] * 3)
+    for number in range(1, 9):
+        for slot in played.live:
+            played.chooser.slots[slot].down_bytes = 0
+            played.chooser.hear(slot, 0.26, 0.2 if slot else claim, SIZES[played.chooser.schemes(slot)[0]])
+        played.chooser.close(number, nan, played.live, ())
+    assert played.ups[1:] == ["none", "none"]
+
+
+@pytest.mark.parametrize(("true_multiple", "verdict"), [(2.0, 0), (6.0, 1), (1.0, -1)])
+def test_the_fall_of_the_loss_after_a_change_corrects_the_table(true_multiple: float, verdict: int):
+    """The table says 2 for the second choice. The loss falls by 30 % in a round without compression."""
+    trend, loss = LossTrend(), 1.0
+    for number in range(101, 114):
+        loss *= 0.7 ** (1 if number <= 106 else 1 / true_multiple)
+        trend.hear(number, loss, 1.0 if number <= 106 else 2.0)
+    assert (trend.harshness > 1.05) - (trend.harshness < 0.95) == verdict
+    assert MILDEST <= trend.harshness <= HARSHEST
+
+
+def test_a_loss_that_rises_under_compression_leads_to_richer_schemes():
+    played = Played([1.5e4] * 3)
+    before = played.ups
+    for number in range(1, 40):
+        played.chooser.close(number, 1.1**number, played.live, ())
+    assert (before, played.ups) == (["ternary 0.01"] * 3, ["ternary 0.05"] * 3)
+    assert "and the job's loss suggests more than usual" in played.chooser.lines(played.live)[-1]

@@ -1,0 +1,178 @@
+"""Jobs with asynchronous rounds: what is refused, the update rule, the replay of the order, the plan."""
+
+from __future__ import annotations
+
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from fog_common.errors import ConfigError, OpError
+from fog_common.runtime.closed_rounds import PAGE, ClosedRounds
+from fog_common.runtime.delta_replicas import copy_of
+from fog_common.runtime.machine import RoundRecord
+from fog_common.transfer.blobs import MemoryBlobs
+from fog_coordinator.placement.cost import buffer_period
+from fog_learning.compression.error_feedback import Residual
+from fog_learning.core.arrays import Arrays
+from fog_learning.core.job_reader import job_from
+from fog_learning.job.sections import JobFile, job_spec
+from fog_learning.protocols.buffered.ops import advance, difference
+from fog_sim.campaign.buffered import BufferBook, CodedBufferBook, miscounted
+from fog_sim.replay import replay
+from support.backends import backend_for, first_of
+from support.few import few
+from support.inline import Inline
+
+PLAIN = {"name": "a", "method": {"name": "fedavg", "local_steps": 2}, "model": {"name": "mlp", "hidden": [8]}, "evaluation": {"where": "none"}}
+TWO = {"mode": "async", "buffer": 2}
+
+
+def job(**sections: Any) -> JobFile:
+    return job_from({**PLAIN, "rounds": TWO, **sections})
+
+
+@pytest.mark.parametrize(
+    ("sections", "text"),
+    [
+        ({"method": {"name": "gossip"}}, "rounds: method gossip does not read"),
+        ({"rounds": {**TWO, "buffer": 1}}, "rounds.server_lr: with buffer: 1"),
+        ({"rounds": 30}, "rounds: "),
+        ({"nodes": {"count": 1}}, "rounds.buffer: 2 updates of different nodes"),
+        ({"aggregation": "median"}, "rounds.buffer: median compares at least 3"),
+        ({"method": {"name": "fedavg", "layers": ["head"]}}, "method.layers: with `rounds"),
+        ({"method": {"name": "fedavg", "server_optimizer": "adam"}}, "method.server_optimizer: with `rounds"),
+        ({"method": {"name": "fedavg", "server_lr": 0.5}}, "method.server_lr: .* depends only on rounds.server_lr"),
+        ({"stragglers": {"late": "accept"}}, "stragglers.late: with `rounds"),
+        ({"compression": {"up": "sign"}}, "compression.up: with `rounds"),
+        ({"compression": {"up": {"topk": 0.1}}, "aggregation": "krum"}, "compression.up: krum compares"),
+        ({"participation": {"count": 2}}, "participation: with `rounds"),
+        ({"evaluation": {"where": "federated"}}, "evaluation.where: with `rounds"),
+        ({"data": {"shared": {"part": 0.1}}}, "data.shared: with `rounds"),
+    ],
+)
+def test_what_does_not_work_is_refused_by_name(sections: dict[str, Any], text: str):
+    with pytest.raises(ConfigError, match=text):
+        job(**sections)
+
+
+def test_only_a_job_with_the_section_has_it_in_its_spec():
+    assert "rounds" not in job_spec(job_from(PLAIN)) and job_from(job_spec(job())) == job()
+
+
+def test_the_model_is_that_of_the_formula_and_of_the_replay_bit_for_bit():
+    spec = job(rounds={**TWO, "server_lr": 0.7}, train={"rounds": 10}, data={"partition": {"kind": "dirichlet"}})
+    backend = backend_for(spec)
+    run = Inline(spec, backend, 4)
+    run.order = Random(1)
+    run.run()
+    orders = [run.closed[number].order for number in range(1, 11)]
+    models = [first_of(backend)]
+    for version, order in enumerate(orders):
+        total, rows = dict.fromkeys(models[0], 0.0), 0.0
+        for slot, turn, base in order:
+            trained, measured = backend.run("train", "", {"weights": models[base]}, {"slot": slot, "round": turn, "steps": 2})
+            share, rows = measured["examples"] / (1 + version - base) ** 0.5, rows + measured["examples"]
+            total = {name: value + share * (trained["weights"][name] - models[base][name]) for name, value in total.items()}
+        models.append(type(models[0])({name: models[-1][name] + 0.7 * value / rows for name, value in total.items()}))
+    assert max(record.numbers["most_staleness"] for record in run.closed.values()) > 1
+    assert all(torch.allclose(run.weights()[name], tensor, atol=1e-5) for name, tensor in models[-1].items())
+    assert backend.encode(replay(spec, backend, orders)) == backend.encode(run.weights())
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", few(range(5), 1, 3))
+@pytest.mark.parametrize(
+    "compression", [None, {"up": {"ternary": 0.1}}, {"up": {"topk": 0.1}, "down": "union"}, {"up": {"quantize": 2}, "down": "none"}]
+)
+def test_in_any_order_and_with_restarts_an_update_counts_once_or_is_refused(compression: dict[str, Any] | None, seed: int):
+    assert violations(compression, seed) == []
+
+
+def test_the_book_finds_a_refused_update_that_does_not_return_to_the_residual(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(Residual, "settle", lambda self, receipt: None)
+    assert "differ from what was computed" in violations({"up": {"ternary": 0.1}}, 0)[0]
+
+
+def violations(compression: dict[str, Any] | None, seed: int) -> list[str]:
+    """Of a job whose messages overtake each other, whose tasks restart, and whose server falls back."""
+    spec = job(rounds={**TWO, "max_staleness": 1 + seed % 4}, train={"rounds": 12}, compression=compression)
+    book, draw = (CodedBufferBook if compression else BufferBook)(spec, {}, 5), Random(seed)
+    run = Inline(spec, book, 5)
+    run.order = draw
+    while run.finished is None:
+        run.turn()
+        if "server" in run.records and run.finished is None and draw.random() < 0.02:
+            labels = sorted(run.shelf["server"])
+            if len(labels) > 1 and draw.random() < 0.5:  # the copy lacks the newest Save
+                del run.shelf["server"][labels.pop()]
+                run.records["server"] = copy_of(run.shelf["server"][labels[-1]])
+            run.come_back("server")
+        elif run.records and run.finished is None and draw.random() < 0.02:
+            run.come_back(draw.choice(sorted(run.records)))
+    history = [{"order": run.closed[number].order} for number in range(1, 13)]
+    return book.verify({"history": history}, bytes(book.encode(run.weights())), ()).violations
+
+
+@pytest.mark.parametrize(
+    ("orders", "text"),
+    [
+        ([[(0, 1, 0)], [(0, 1, 1)]], "counts after turn 1"),
+        ([[(0, 1, 0)], [(0, 3, 1)]], "has lost an update"),
+        ([[(0, 1, 0)], [(0, 2, 1)], [(1, 1, 0)]], "is of version 0"),
+    ],
+)
+def test_the_book_finds_a_wrong_count(orders: list[list[tuple[int, int, int]]], text: str):
+    settings = job(rounds={**TWO, "max_staleness": 1}).rounds
+    assert settings is not None
+    (violation,) = miscounted(settings, orders)
+    assert text in violation
+
+
+@pytest.mark.thorough
+def test_a_job_that_compresses_learns_with_a_tenth_of_the_bytes():
+    sent, accuracy = [], []
+    for compression in (None, {"up": {"ternary": 0.05}}):
+        method = {"name": "fedavg", "local_steps": 10}
+        spec = job(method=method, model={"name": "mlp", "hidden": [32]}, train={"rounds": 30}, evaluation={"every": 30}, compression=compression)
+        run = Inline(spec, backend_for(spec), 4)
+        accuracy.append(run.run().numbers["accuracy"])
+        sent.append(sum(run.sent_bytes.values()))
+    assert sent[1] < sent[0] / 10 and accuracy[1] > accuracy[0] - 0.05 > 0.85
+
+
+def test_running_statistics_are_averaged_and_a_robust_rule_leaves_an_outlier_out():
+    backend: Any = SimpleNamespace(untrained=frozenset({"variance"}))
+
+    def model(weight: float, variance: float) -> Arrays:
+        return Arrays({"w": np.full(3, weight, np.float32), "variance": np.full(3, variance, np.float32)})
+
+    changes = [difference(backend, "", {"trained": model(1 + way, 0.5), "base": model(1, 9)}, {})[0]["change"] for way in (2, 4, 3e38)]
+    inputs = {"weights": model(10, 0.1), **{f"add{i}": change for i, change in enumerate(changes)}}
+    numbers: dict[str, Any] = {"byzantine": 0, "clip": 0.0, "n0": 1, "n1": 3, "n2": 90, "factor0": 1.0, "factor1": 0.25, "factor2": 2.0}
+    assert advance(backend, "", inputs, {**numbers, "rule": "mean", "updates": 2})[0]["weights"].encode() == model(11.25, 0.5).encode()
+    with np.errstate(all="ignore"):
+        assert (
+            advance(backend, "", inputs, {**numbers, "rule": "median", "updates": 3, "factor2": 1.0})[0]["weights"].encode()
+            == model(12, 0.5).encode()
+        )
+        with pytest.raises(OpError, match=r"w is not finite .* lower rounds\.server_lr"):
+            advance(backend, "", inputs, {**numbers, "rule": "mean", "updates": 3})
+
+
+def test_the_order_outlives_the_pages_of_the_history():
+    records = [RoundRecord(number, 1.0, order=((number % 3, number, number - 1),)) for number in range(1, 2 * PAGE + 2)]
+    blobs = MemoryBlobs()
+    closed = ClosedRounds(blobs)
+    for record in records:
+        closed.close(record)
+    assert ClosedRounds(blobs, closed.save()[0]).whole() == tuple(records)
+
+
+def test_the_planned_time_of_a_round():
+    assert buffer_period([2.0] * 20, 5) == pytest.approx(0.5, rel=1e-4)
+    assert buffer_period([1.0, 1.0, 50.0], 2) == pytest.approx(1.0, rel=1e-4)
+    assert buffer_period([1.0, 1.0, 50.0], 3) == 50.0 and buffer_period([0.0], 1) == 0.0

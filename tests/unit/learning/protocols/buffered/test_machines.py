@@ -1,0 +1,268 @@
+"""Server and trainer of asynchronous rounds, by plain calls."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from fog_common.runtime.machine import (
+    Cancel,
+    Close,
+    Command,
+    Delivered,
+    Event,
+    Failed,
+    Finish,
+    Handle,
+    Joined,
+    Left,
+    Measure,
+    Peer,
+    Ran,
+    Ref,
+    Rewound,
+    RoundRecord,
+    Run,
+    Save,
+    Send,
+    Started,
+    WakeAt,
+    Woke,
+)
+from fog_common.runtime.slots import Slots
+from fog_common.runtime.walk import refs_in
+from fog_learning.compression.error_feedback import Residual
+from fog_learning.compression.messages import Delivery, Receipt
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import resolve_method
+from fog_learning.job.scheme import Scheme
+from fog_learning.protocols.buffered.coding import TurnCoding
+from fog_learning.protocols.buffered.messages import MOST_BASES, Base, CodedTurnCall, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
+from fog_learning.protocols.buffered.server import PATIENCE_S, BufferServer
+from fog_learning.protocols.buffered.trainer import BufferTrainer
+
+ROOT = Peer("server", "server", -1, "cloud", "cloud", "cloud", 1, 1)
+PEERS = tuple(Peer(f"trainer-{slot}", "trainer", slot, f"n{slot}", "home", "edge", 1, 1, examples=10) for slot in range(4))
+MODEL = Handle("model")
+OUTPUTS: dict[str, Ref] = {"weights": MODEL, "reference": MODEL}
+
+
+class Desk:
+    """A server whose ops end at once, unless they are `held`."""
+
+    def __init__(self, buffer: int = 2, max_staleness: int | None = None, **sections: Any) -> None:
+        rounds = {"mode": "async", "buffer": buffer, "max_staleness": max_staleness}
+        spec = {"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": 999}, "evaluation": {"where": "none"}}
+        job = job_from({**spec, "rounds": rounds, **sections})
+        method, plan = resolve_method(job)
+        server = method.build(job, plan, ROOT)
+        assert isinstance(server, BufferServer)
+        self.server, self.now, self.saved = server, 0.0, b""
+        self.invited: dict[int, TurnCall] = {}
+        self.closed: dict[int, RoundRecord] = {}
+        self.held: set[str] = set()
+        self.give(Started((ROOT, *PEERS)))
+
+    def give(self, event: Event) -> list[Command]:
+        commands = self.server.step(event, self.now)
+        for command in commands:
+            match command:
+                case Send(to, invitation):
+                    self.invited[int(to[-1])] = invitation
+                case Close(record):
+                    self.closed[record.round] = record
+                case Save():
+                    self.saved = msgspec.msgpack.encode(self.server)
+        runs = [command for command in commands if isinstance(command, Run) and command.op not in self.held]
+        return [*commands, *(later for run in runs for later in self.give(Ran(run.tag, OUTPUTS, {"digest": 7, "bytes": 100})))]
+
+    def update(self, slot: int, **changes: Any) -> Delivered:
+        invitation = self.invited[slot]
+        return Delivered(f"trainer-{slot}", replace(TurnUpdate(invitation.turn, invitation.bases[0], Handle("change"), 10, 1.0), **changes))
+
+    def answer(self, *slots: int) -> list[Command]:
+        return [command for slot in slots for command in self.give(self.update(slot))]
+
+    def restore(self) -> list[Command]:
+        self.server = msgspec.msgpack.decode(self.saved, type=BufferServer)
+        return self.give(Rewound(self.server.base.version, (ROOT, *PEERS)))
+
+
+def reasons(commands: list[Command]) -> list[str]:
+    return [command.reason for command in commands if isinstance(command, Measure) and command.reason]
+
+
+def test_a_round_takes_the_first_updates_and_invites_their_trainers_behind_its_save():
+    desk = Desk()
+    commands = desk.answer(3, 1)
+    kinds = [type(command) for command in commands if isinstance(command, Save | Send)]
+    assert kinds == [Save, Send, Send] and [desk.invited[slot].turn for slot in range(4)] == [1, 2, 1, 2]
+    run = next(command for command in desk.answer(1, 0) if isinstance(command, Run) and command.op == "advance")
+    assert (run.numbers["factor0"], run.numbers["factor1"]) == (pytest.approx(0.5**0.5), 1.0)
+    assert [record.order for record in desk.closed.values()] == [((3, 1, 0), (1, 1, 0)), ((1, 2, 1), (0, 1, 0))]
+    assert desk.closed[2].numbers == {"loss": 1.0, "mean_staleness": 0.5, "most_staleness": 1.0}
+    assert Slots.from_bits(desk.closed[2].unchosen) == Slots.of(2, 3), "they are not absent"
+
+
+def test_a_flood_takes_one_place_in_a_round_and_a_false_version_none():
+    desk = Desk()
+    desk.answer(0, 1)
+    assert reasons(desk.give(desk.update(2, base=desk.server.base))) == ["late"], "this model was not given to it"
+    assert reasons(desk.give(desk.update(2, base=Base(1 << 40, "")))) == ["late"]
+    first = desk.update(0)
+    desk.give(first)
+    for turn in range(50):
+        assert [type(command) for command in desk.give(desk.update(0, turn=turn))] == [Measure]
+    assert reasons(desk.give(first)) == ["repeated"] and reasons(desk.give(Delivered("rater", first.message))) == ["bad"]
+    assert list(desk.server.buffer) == [0] and len(desk.closed) == 1
+
+
+def test_an_update_that_is_or_becomes_too_stale_is_refused_and_its_trainer_begins_anew():
+    desk = Desk(max_staleness=0)
+    desk.held = {"advance"}
+    desk.answer(0, 1, 2)
+    desk.held = set()
+    desk.give(Ran(("advanced", 1), {"weights": MODEL}))
+    assert reasons(desk.answer(3, 0)) == ["late", "late"]
+    assert [(desk.invited[slot].turn, desk.invited[slot].bases) for slot in (2, 3)] == [(2, (desk.server.base,))] * 2
+    desk.answer(3)
+    assert desk.closed[2].order == ((0, 2, 1), (3, 2, 1)) and "refused as too stale (rounds.max_staleness: 0): 2" in desk.server.note()
+
+
+def test_bad_updates_put_a_node_out_of_the_job():
+    desk = Desk(aggregation={"strikes": 2})
+    assert reasons(desk.give(desk.update(0, examples=11))) == ["bad"] and desk.invited[0].turn == 2
+    desk.held = {"vet"}
+    desk.answer(0)
+    assert [type(command) for command in desk.give(Failed(("checked", 0, 2), "NaN"))] == [Measure]
+    assert desk.give(Joined(PEERS[0])) == [] and not desk.server.buffer and "n0 is out of the job: NaN" in desk.server.note()
+
+
+def test_with_fewer_live_nodes_than_the_buffer_a_round_closes_with_those():
+    desk = Desk(buffer=3)
+    desk.answer(0)
+    assert (waiting := desk.server.waiting(1.0)) and (waiting.have, waiting.need, waiting.who) == (1, 3, ())
+    assert (waiting := desk.server.waiting(PATIENCE_S)) and len(waiting.who) == 3
+    desk.give(Left(PEERS[2]))
+    desk.give(Left(PEERS[3]))
+    assert (waiting := desk.server.waiting(1.0)) and (waiting.have, waiting.need, waiting.who) == (1, 2, ("trainer-1",))
+    desk.give(Left(PEERS[1]))
+    assert desk.closed[1].updates == 1 and "rounds close with 1 of 3 updates" in desk.server.note()
+    desk.give(Left(PEERS[0]))
+    assert (waiting := desk.server.waiting(1.0)) and waiting.what == "trainers"
+    desk.give(Joined(PEERS[3]))
+    desk.answer(3)
+    assert desk.closed[2].order == ((3, 1, 0),), "its training from before still counts"
+
+
+def test_a_deadline_closes_a_round_that_silent_nodes_hold_up():
+    desk = Desk(buffer=4, stragglers={"deadline_s": 5})
+    desk.answer(0)
+    desk.now = 5.0
+    assert WakeAt(10.0) in desk.give(Woke()) and desk.closed[1].updates == 1
+
+
+def test_a_failed_training_is_tried_again_in_the_next_round_and_the_job_fails_if_all_do():
+    desk = Desk(buffer=4)
+    desk.give(Delivered("trainer-0", TurnTrouble(1, "no memory")))
+    desk.answer(1, 2, 3)
+    assert desk.closed[1].updates == 3 and (desk.invited[0].turn, desk.invited[0].bases[-1].version) == (1, 1)
+    said = [command for slot in range(4) for command in desk.give(Delivered(f"trainer-{slot}", TurnTrouble(desk.invited[slot].turn, "diverged")))]
+    assert said[-1] == Finish(why="no trainer can continue in round 2: slot 0: diverged")
+
+
+def test_a_save_holds_the_buffer_in_its_order_and_counts_no_update_twice():
+    desk = Desk(buffer=3)
+    counted, waiting = desk.update(0), desk.update(3)
+    desk.held = {"advance"}
+    desk.answer(0, 1, 2, 3)
+    desk.held = set()
+    desk.give(Ran(("advanced", 1), {"weights": MODEL}))
+    lost = desk.update(1)
+    desk.give(lost)
+    assert [command.to for command in desk.restore() if isinstance(command, Send)] == ["trainer-0", "trainer-1", "trainer-2"]
+    assert reasons([*desk.give(counted), *desk.give(waiting)]) == ["repeated"] * 2
+    desk.answer(2)
+    desk.give(lost)
+    assert desk.closed[2].order == ((3, 1, 0), (2, 2, 1), (1, 2, 1))
+
+
+def test_a_job_that_is_stopped_closes_the_round_of_its_model():
+    desk = Desk(evaluation={"where": "central"})
+    desk.held = {"evaluate"}
+    desk.answer(0, 1)
+    close, finish = desk.server.stop("by its user", (), 1.0)
+    assert not desk.closed and isinstance(close, Close) and len(close.record.order) == 2 and finish == Finish({"weights": MODEL})
+
+
+def test_the_state_grows_neither_with_rounds_nor_with_restarts():
+    desk, sizes = Desk(), []
+    for _ in range(400):
+        desk.answer(0, 1)
+        desk.give(Joined(PEERS[2]))
+        sizes.append(len(desk.saved))
+    assert sizes[-1] == sizes[299] and len(desk.invited[2].bases) == MOST_BASES
+
+
+def test_a_trainer_that_cannot_follow_the_coded_changes_gets_the_whole_model_once():
+    server = Desk(compression={"up": {"ternary": 0.1}}).server
+    behind = Delivered("trainer-1", TurnBehind(1))
+    (answer,) = server.step(behind, 0.0)
+    assert isinstance(answer, Send) and answer.message.model.whole == MODEL and server.step(behind, 0.0) == []
+    trainer = BufferTrainer(1, 5, coding=TurnCoding(Scheme("ternary", 0.1), 0, Residual()))
+    (drawing,) = trainer.step(Delivered("server", replace(answer.message, model=Delivery(7))), 0.0)
+    assert isinstance(drawing, Run)
+    assert trainer.step(Ran(drawing.tag, {"reference": MODEL}, {"digest": 8, "bytes": 100}), 0.0) == [Send("server", behind.message, latest=True)]
+    (following,) = trainer.step(Delivered("server", answer.message), 0.0)
+    assert isinstance(following, Run) and following.op == "follow_changes"
+    assert trainer.step(Failed(following.tag, "other bits"), 0.0) == [Send("server", TurnTrouble(1, "training failed: other bits"), latest=True)]
+
+
+def test_a_trainer_whose_last_two_updates_were_too_stale_offers_its_residual_without_training():
+    trainer = BufferTrainer(1, 5, coding=TurnCoding(Scheme("ternary", 0.1), 0, Residual()))
+    outputs: dict[str, Ref] = {name: Handle(name) for name in ("reference", "weights", "coded", "rest")}
+    numbers = {"digest": 7.0, "bytes": 100.0, "examples": 10.0, "loss": 0.5, "left": 1.0}
+    trained = []
+    for turn, counted in enumerate([(), (), (), ((3, 3),)], 1):
+        commands = trainer.step(Delivered("server", CodedTurnCall(turn, (Base(turn, ""),), Delivery(7), Receipt(turn, turn, counted))), 0.0)
+        while isinstance(run := commands[0], Run):
+            trained += [turn] if run.op == "train" else []
+            commands = trainer.step(Ran(run.tag, outputs, {**numbers, "mark": turn}), 0.0)
+        assert trainer.update is not None and (trainer.update.turn, trainer.update.examples) == (turn, 10)
+    assert trained == [1, 2, 4]
+
+
+def test_a_server_that_goes_on_from_a_copy_calls_and_stops_only_with_the_rebuilt_model():
+    lean = Desk(compression={"up": {"ternary": 0.1}}).server.copied()
+    assert lean is not None and MODEL not in refs_in(lean)
+    restored, stopped = (msgspec.msgpack.decode(msgspec.msgpack.encode(lean), type=BufferServer) for _ in range(2))
+    (rebuilding,) = restored.step(Rewound(0, (ROOT, *PEERS)), 0.0)
+    assert isinstance(rebuilding, Run) and [type(command) for command in restored.step(Ran(rebuilding.tag), 0.0)] == [Send] * 4
+    assert stopped.stop("by its user", (), 0.0) == [rebuilding]
+    assert stopped.step(Ran(rebuilding.tag), 0.0) == [Finish({"weights": rebuilding.into["reference"]})]
+
+
+def test_a_trainer_answers_an_invitation_again_and_ignores_an_older_one():
+    trainer, first, second = BufferTrainer(2, 5), Base(0, ""), Base(3, "b")
+
+    def invite(turn: int, *bases: Base) -> list[Any]:
+        return trainer.step(Delivered("server", TurnCall(turn, bases, MODEL)), 0.0)
+
+    trainer.step(Started((ROOT,)), 0.0)
+    (train,) = invite(1, first)
+    assert invite(1, first, second) == [], "the running training still counts"
+    (difference,) = trainer.step(Ran(train.tag, {"weights": Handle("trained")}, {"examples": 10.0, "loss": 0.5}), 1.0)
+    assert isinstance(difference, Run)
+    sent = trainer.step(Ran(difference.tag, {"change": Handle("change")}), 1.0)[0]
+    assert sent == Send("server", TurnUpdate(1, first, Handle("change"), 10, 0.5), latest=True) and invite(1, first, second) == [sent]
+    (train,) = invite(2, second)
+    trainer.step(Joined(ROOT), 2.0)
+    assert train.numbers["round"] == 2 and invite(1, first) == []
+    trainer.step(Joined(replace(ROOT, incarnation=2)), 2.0)
+    *obsolete, again = invite(2, Base(3, "another branch"))
+    assert Cancel(train.tag) in obsolete and again.op == "train" and trainer.step(Failed(train.tag, "late"), 3.0) == []
+    assert trainer.step(Failed(again.tag, "why"), 3.0) == [Send("server", TurnTrouble(2, "training failed: why"), latest=True)]
+    assert invite(1, first) == [] and len(invite(2, Base(3, "another branch"))) == 1

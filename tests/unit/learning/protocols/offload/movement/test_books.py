@@ -1,0 +1,104 @@
+"""Rows that move between trainers: whatever happens, no row is twice in the model, and without faults each is in it once."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from fog_common.runtime.machine import Delivered, Event, Joined, Left
+from fog_learning.job.arrivals import Arrivals
+from fog_learning.job.sections import Data, Evaluation, JobFile, Privacy, Stragglers, Train
+from fog_sim.campaign.moving_rows import RowBook
+from support.few import few
+from support.inline import Inline
+
+SLOTS, ROUNDS, INTERVALS = 4, 12, 5
+JOB = JobFile(
+    "books",
+    {"name": "network_aware", "local_steps": INTERVALS},
+    {"name": "mlp"},
+    data=Data("digits", arrive=Arrivals(ROUNDS * INTERVALS)),
+    train=Train(rounds=ROUNDS),
+    stragglers=Stragglers(),
+    evaluation=Evaluation("none"),
+    privacy=Privacy(share_samples=True),
+)
+
+
+class Wandering(Inline):
+    """Trainers and the server die and come back."""
+
+    def lose(self, name: str) -> None:
+        """The task is gone for so long that the others are told."""
+        self.leave(name)
+        self.queue.extend((other, Left(self.peers[name])) for other in self.machines if other not in self.gone)
+
+    def restart(self, name: str) -> None:
+        self.values = {key: value for key, value in self.values.items() if key[0] != name}
+        super().restart(name)
+
+    def blink(self, name: str) -> None:
+        """The task comes back from its last Save before anybody gives it up."""
+        self.leave(name)
+        self.queue.extend((other, Left(self.peers[name], in_order=True)) for other in self.machines if other not in self.gone)
+        self.come_back(name)
+
+    def _next(self) -> tuple[str, Event]:
+        """A task learns of a new instance before it hears it."""
+        name, event = super()._next()
+        if isinstance(event, Delivered):
+            news = [(to, other) for to, other in self.queue if to == name and isinstance(other, Joined | Left) and other.peer.task == event.sender]
+            if news:
+                self.queue.remove(news[0])
+                self.queue.append((name, event))
+                return news[0]
+        return name, event
+
+    def drive(self, random: Random, faults: int) -> None:
+        acts = {random.randrange(10, 2000) for _ in range(faults)}
+        count = 0
+        while self.finished is None:
+            count += 1
+            assert count < 20_000, f"no end: {self.machines[self.root].waiting(self.now)}"
+            if count in acts:
+                name = random.choice(sorted(self.records))
+                if name in self.gone:
+                    self.come_back(name)
+                elif name != self.root and random.random() < 0.5:
+                    self.lose(name)
+                else:
+                    self.blink(name)
+            if not self.queue:
+                self.come_back(min(self.gone))
+            self.turn()
+
+
+def storm_of(random: Random) -> Wandering:
+    storm = Wandering(replace(JOB, seed=random.randrange(1000)), RowBook(JOB, {}, SLOTS), SLOTS)
+    storm.order = random
+    return storm
+
+
+def twice(storm: Inline) -> list[str]:
+    assert isinstance(storm.backend, RowBook)
+    return storm.backend.twice(storm.weights())
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_without_faults_each_row_is_in_the_model_once(seed: int):
+    storm = storm_of(Random(seed))
+    storm.run()
+    assert isinstance(storm.backend, RowBook)
+    assert twice(storm) == []
+    late = storm.backend.arrived - set(storm.weights())
+    assert all(int(row.split(".")[1]) > (ROUNDS - 2) * INTERVALS for row in late), late
+
+
+@pytest.mark.parametrize("seed", few(range(400), 6, 20))
+def test_no_row_is_twice_in_the_model(seed: int):
+    random = Random(seed)
+    storm = storm_of(random)
+    storm.drive(random, random.choice((1, 2, 6, 12, 24)))
+    assert twice(storm) == []

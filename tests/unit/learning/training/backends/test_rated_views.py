@@ -1,0 +1,14 @@
+"""Rows by which a node without data rates a model over several sources."""
+
+from __future__ import annotations
+
+from fog_learning.core.job_reader import load_job
+from fog_learning.training.backends.torch import TorchBackend
+from support.paths import TESTS
+
+
+def test_views_of_the_test_part_are_not_read_again_after_an_assignment():
+    backend = TorchBackend(load_job(TESTS.parent / "examples" / "fpl.yaml"), {}, 5)
+    rows = backend.rows.held(2)
+    backend.assign({}, 5)
+    assert backend.rows.held(2) is rows

@@ -1,0 +1,35 @@
+"""`nodes.device: auto` that ends on the CPU of a machine with a GPU says so."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+
+from fog_common.program.board import unused_gpu
+from fog_learning.training import child
+from fog_learning.training.backends import device
+from support.backends import JOB
+from support.boards import tree
+
+
+@pytest.mark.parametrize(
+    ("sign", "wanted", "cuda", "words"),
+    [
+        ("etc/nv_tegra_release", "auto", None, "its torch is built without CUDA"),
+        ("proc/driver/nvidia/version", "auto", "13.0", "torch cannot open it; run `fog-agent install` again"),
+        ("etc/nv_tegra_release", "cpu", None, ""),
+        ("etc/os-release", "auto", None, ""),
+    ],
+)
+def test_a_worker_and_a_learner_say_why(tmp_path: Path, monkeypatch, caplog, capsys, sign: str, wanted: str, cuda: str | None, words: str) -> None:
+    for module in (device, child):
+        monkeypatch.setattr(module, "unused_gpu", partial(unused_gpu, root=tree(tmp_path, **{sign: ""})))
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(torch.version, "cuda", cuda)
+    opened = device.Device(JOB, wanted)
+    assert opened.place.type == opened.place.type == child._device(wanted) == "cpu"
+    for said in (caplog.messages, capsys.readouterr().err.splitlines()):
+        assert [words in line and "computes on the CPU" in line for line in said] == ([True] if words else [])
