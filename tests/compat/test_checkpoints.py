@@ -1,0 +1,88 @@
+"""Checkpoints that releases wrote in the middle of jobs (record_checkpoints.py): all their fields are read, and the jobs go on to the same end."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cache
+from typing import Any
+
+import pytest
+from msgspec.msgpack import decode, encode
+from msgspec.structs import replace
+
+from compat.record_checkpoints import CHECKPOINTS, JOBS, Recording, difference, kept_rounds, load, resume
+from fog_agent.worker.hosting import current, program_of
+from fog_common.runtime import saves
+from fog_learning.job.reading import job_from
+from fog_learning.methods import method_of
+
+NAMES = sorted(f"{path.parent.name}/{path.stem}" for path in CHECKPOINTS.glob("v*/*.xz"))
+BY_LENGTH = {"fedavg-auto"}
+"""Jobs whose weights depend on the lengths of messages, which a release may change."""
+REMEDY = "keep the name, or raise FORMAT and convert the checkpoint"
+
+
+@cache
+def recorded(name: str) -> Recording:
+    return load(CHECKPOINTS / f"{name}.xz")
+
+
+@pytest.fixture(autouse=True)
+def _beside_the_learner(monkeypatch):
+    monkeypatch.chdir(CHECKPOINTS)
+
+
+def losses(stored: Any, read: Any, path: str) -> Iterator[str]:
+    """Name the parts of a stored value that are missing or different after it was decoded and encoded again. New parts do not count."""
+    if isinstance(stored, dict) and isinstance(read, dict):
+        for key, value in stored.items():
+            yield from losses(value, read[key], f"{path}.{key}") if key in read else [f"{path}.{key} is dropped"]
+    elif isinstance(stored, list) and isinstance(read, list):
+        if len(read) < len(stored):
+            yield f"{path} has {len(read)} of its {len(stored)} items"
+        for index, (one, other) in enumerate(zip(stored, read, strict=False)):
+            yield from losses(one, other, f"{path}[{index}]")
+    elif stored != read and encode(stored) != encode(read):  # NaN differs from itself
+        yield f"{path} turns from {stored!r:.60} into {read!r:.60}"
+
+
+def cases() -> Iterator[Any]:
+    for name in NAMES:
+        lean = any(decode(content).get("lean") for content in recorded(name).checkpoints)
+        for case in recorded(name).cases:
+            quick = case == "open" or (lean and case != "closed")
+            yield pytest.param(name, case, marks=() if quick else pytest.mark.slow)
+
+
+def test_every_job_has_a_recording():
+    assert JOBS.keys() <= {name.partition("/")[2] for name in NAMES}
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_every_stored_field_is_read_and_every_awaited_op_exists(name):
+    """The decoder skips a field that it does not know, so a renamed field would silently get its default."""
+    job = job_from(recorded(name).spec)
+    codebook, ops = saves.Codebook(program_of(job)), {op.name for op in method_of(job).ops}
+    problems = set()
+    for content in recorded(name).checkpoints:
+        record = current(job, codebook, saves.read(content, name))
+        rest = codebook.rest(record)
+        for part, read in {"machine": codebook.machine(record), "rest": rest, "kept": codebook.kept(record)}.items():
+            problems.update(losses(decode(getattr(record, part)), decode(encode(read)), f"{record.role}: {part}"))
+        if record.lean:
+            lean = codebook.machine(replace(record, machine=record.lean))
+            problems.update(losses(decode(record.lean), decode(encode(lean)), f"{record.role}: lean"))
+        problems.update(f"{record.role} waits for the op {run.op!r}, which is gone" for run in rest if hasattr(run, "op") and run.op not in ops)
+    assert not problems, f"{name}: {'; '.join(sorted(problems)[:10])}; {REMEDY}"
+
+
+@pytest.mark.parametrize(("name", "way"), list(cases()))
+def test_a_resumed_job_keeps_its_rounds_and_ends_as_recorded(name, way):
+    recording = recorded(name)
+    case, whole = recording.cases[way], recording.uninterrupted
+    outcome = resume(recording, case)
+    assert [row["round"] for row in outcome.history] == [row["round"] for row in whole.history]
+    assert kept_rounds(outcome, whole) >= case.kept, "rounds that the checkpoints had closed were lost or run again"
+    if recording.spec["name"] not in BY_LENGTH:
+        wrong = difference(outcome, case.deviating or whole)
+        assert not wrong, f"{name} ends otherwise than in the release that recorded it: {wrong}"
