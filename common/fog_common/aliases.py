@@ -158,7 +158,7 @@ MODULES: Final[dict[str, str]] = {
         "fog_learning.training",
         "adapt:adaptation cut:segments evaluate:ops losses optimise:optimizers parcels:packed_rows passes train:ops",
     ),
-    **_moved("fog_learning.reinforcement", "fog_learning.methods.marl", "payloads plan"),
+    "fog_learning.reinforcement.plan": "fog_learning.methods.marl.plan",
     **_moved(
         "fog_learning.rounds",
         "fog_learning.core",

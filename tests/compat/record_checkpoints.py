@@ -19,10 +19,10 @@ import numpy as np
 from msgspec import Struct
 
 from fog_common.formats import FORMAT
-from fog_common.runtime import saves
+from fog_common.runtime import checkpoints as saves
 from fog_common.wire.messages import DesiredJob
-from fog_learning.backend.torch import TorchBackend
-from fog_learning.job.reading import job_from
+from fog_learning.core.job_reader import job_from
+from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import torch_backend
 from fog_sim.disk import SimDisk
 from fog_sim.links import PRESETS, Fleet

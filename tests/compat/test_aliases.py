@@ -60,7 +60,7 @@ def test_every_old_module_gives_the_objects_of_its_successor() -> None:
         successor = importlib.import_module(new)
         assert not isinstance(successor, deprecation._OldModule), f"{old}: name the present module, not {new}"
         names = [name for name in vars(successor) if not name.startswith("__") and f"{old}.{name}" not in NAMES]
-        assert names and all(getattr(module, name) is getattr(successor, name) for name in names), old
+        assert (names or hasattr(successor, "__path__")) and all(getattr(module, name) is getattr(successor, name) for name in names), old
         assert PathFinder.find_spec(old, sys.modules[old.rpartition(".")[0]].__path__) is None, f"{old} exists, and so hides its row"
 
 

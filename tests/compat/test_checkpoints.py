@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from compat.record_checkpoints import CHECKPOINTS, JOBS, Recording, difference, kept_rounds, load, resume
 from fog_agent.worker.hosting import current, program_of
-from fog_common.runtime import saves
-from fog_learning.job.reading import job_from
-from fog_learning.methods import method_of
+from fog_common.runtime import checkpoints as saves
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import method_of
 
 NAMES = sorted(f"{path.parent.name}/{path.stem}" for path in CHECKPOINTS.glob("v*/*.xz"))
 BY_LENGTH = {"fedavg-auto"}

@@ -16,8 +16,8 @@ from support.source import ROOT, circles, deployment, imported, imports, product
 
 KNOWN: Final[tuple[tuple[str, ...], ...]] = ()
 """Circles that are still to go. The list only shrinks."""
-EXPERIMENTS: Final = "fog_sim.experiments"
-"""The experiments of a paper are about its method."""
+OF_ONE_METHOD: Final = ("fog_sim.experiments", "fog_sim.campaign", "fogctl.team")
+"""The experiments of a paper, the oracles of the fault campaign and the replay of a team are each about one method."""
 
 
 def method_at(module: str) -> str:
@@ -48,7 +48,7 @@ def test_edges_for_type_checkers_and_inside_functions_are_seen() -> None:
 
 def test_no_module_outside_a_methods_folder_imports_it() -> None:
     """The migration of old checkpoints knows the fields of five methods, so that all conversions stand in one place."""
-    edges = {module: imports(module) for module in product() if not module.startswith((EXPERIMENTS, "fog_learning.migrations"))}
+    edges = {module: imports(module) for module in product() if not module.startswith((*OF_ONE_METHOD, "fog_learning.migrations"))}
     edges |= {name: set(imported(script.tree)) for name, script in deployment().items()}
     inward = {(module, name) for module, names in edges.items() for name, _ in names if method_at(name)}
     assert inward, "the files of a method import each other"

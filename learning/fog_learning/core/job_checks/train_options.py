@@ -15,20 +15,20 @@ from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
 
 OPTIONS: Final = ("schedule", "local_epochs", "clip_norm", "class_weights", "label_smoothing", "precision")
-MOVING: Final = "ops.moving"
+MOVING: Final = "protocols.offload.movement.row_ops"
 """Its op trains in place of all others if rows arrive during the job."""
 LIMITS: Final[dict[str, tuple[tuple[str, ...], str]]] = {
-    "ops.train": ((), ""),
-    "ops.meta": ((), ""),
-    "ops.pulled": (("local_epochs",), "counts the steps of its two models by method.local_steps and method.own_steps"),
-    "ops.union": (("local_epochs",), "takes a batch of every node in each of its method.round_steps"),
+    "training.ops": ((), ""),
+    "methods.per_fedavg.ops": ((), ""),
+    "methods.ditto.ops": (("local_epochs",), "counts the steps of its two models by method.local_steps and method.own_steps"),
+    "methods.centralized.ops": (("local_epochs",), "takes a batch of every node in each of its method.round_steps"),
     MOVING: (("schedule", "local_epochs", "class_weights"), "trains once on the rows of each interval, whose number and classes vary (data.arrive)"),
-    "ops.students": (
+    "methods.distill.ops.student": (
         ("schedule", "local_epochs", "class_weights", "label_smoothing"),
         "also learns from the outputs of other nodes, in separate steps",
     ),
-    "ops.split": (OPTIONS, "cuts the model, so that no node has the whole training step"),
-    "ops.joint": (OPTIONS, "cuts the model, so that no node has the whole training step"),
+    "methods.fcddt.ops": (OPTIONS, "cuts the model, so that no node has the whole training step"),
+    "protocols.vertical.ops.training": (OPTIONS, "cuts the model, so that no node has the whole training step"),
 }
 """Module of a training op, in this package -> (the options that it does not support, the reason after "method NAME")."""
 OTHERWISE: Final = (OPTIONS, "has its own training step")
