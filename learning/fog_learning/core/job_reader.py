@@ -20,6 +20,7 @@ from fog_common.errors import ConfigError
 from fog_learning.core.job_checks.learner import check_learner, with_project
 from fog_learning.core.job_checks.metrics import check_metrics
 from fog_learning.core.job_checks.startable import check_startable
+from fog_learning.core.job_checks.strategy import check_strategy
 from fog_learning.core.method import Method
 from fog_learning.core.registry import resolve_method
 from fog_learning.data.known import known_shape
@@ -70,6 +71,8 @@ def _checked(document: config.Document) -> JobFile:
         job = with_windows(_with_slots(document.to(JobFile)))
         if job.learner is not UNSET:
             check_learner(job)
+        if job.strategy is not UNSET:
+            check_strategy(job)
         check(job)
         if job.learner is UNSET and registered_model(job) is None:
             check_model(job.model)

@@ -294,6 +294,8 @@ class Method(Struct, frozen=True):
     """(job, plan) -> keys that have no effect in this job, which `check` has passed. A file that has one runs with a warning. Pure."""
     autoencoders: bool = False
     """It trains with `loss: reconstruction`: by the ops for whole models, to one model, whose evaluations pass its Ledger."""
+    strategies: bool = False
+    """Its root makes each model by ops with `Op.strategy`, so a job may bring a `strategy`."""
 
     @property
     def reads_data(self) -> bool:

@@ -129,3 +129,5 @@ class Op(Struct, frozen=True, kw_only=True):
     result: str = ""
     """'package.module:function' with the signature (backend) -> name -> shape, of the tensors of the job's result, if this op makes it and they are
     not those of the model; '' for all others."""
+    strategy: bool = False
+    """In a job with the section `strategy`, its input `strategy` is the user's Strategy. Only the root may run it then, and not aside."""

@@ -30,6 +30,7 @@ from fog_learning.job.participation import Participation
 from fog_learning.job.public import PublicData
 from fog_learning.job.schedule import Kind, Schedule
 from fog_learning.job.shared import SharedData
+from fog_learning.job.strategy import StrategySection
 from fog_learning.job.table_format import TableFormat
 from fog_learning.job.views import WHOLE, Transform, View
 from fog_learning.job.windows import Windows
@@ -480,6 +481,9 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     """The seed for everything random in the job, including initial weights, batches, partitions and clusters."""
     learner: LearnerSection | UnsetType = UNSET
     """Your own training code, which replaces `model`, `data`, `loss` and the built-in training loop."""
+    strategy: StrategySection | UnsetType = UNSET
+    """Your own rule for making the next model from a round's updates, in place of `method.server_optimizer`. If the section is left out, the next
+    model is what `aggregation` gives."""
 
     @property
     def averaging(self) -> Aggregation:
