@@ -16,7 +16,7 @@ import numpy as np
 
 from bench.rounds import JOB, NODES
 from bench.roundtime import running
-from fog_agent.worker.heap import keep_freed_memory
+from fog_agent.worker.threads import keep_freed_memory
 from fog_learning.compression.codecs.coding import decode, encode
 from fog_learning.compression.codecs.positions import write_positions
 from fog_learning.core.arrays import Array

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 import torch
 from torch import Tensor
 
-from fog_agent.worker.heap import keep_freed_memory
+from fog_agent.worker.threads import keep_freed_memory
 from fog_learning.data import load_dataset
 from fog_learning.models import resolve_model
 from fog_learning.models.build import build

@@ -15,17 +15,16 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_agent.assignments import Assignments, Stored, takes_requests
-from fog_agent.effects import Effect, Renew, Say, SendLog, Speak
+from fog_agent.effects import Effect, MeasureData, Renew, Say, SendLog, Speak
 from fog_agent.link import LinkProbe
 from fog_agent.presence import COALESCE_S, Herald, earliest
-from fog_agent.stats_desk import StatsDesk
 from fog_agent.supervised import Slot, answers
 from fog_agent.supervisor import AgentLimits, Supervisor
 from fog_common.errors import WireError
 from fog_common.ids import COORDINATOR, is_id
 from fog_common.telemetry.speed import SPEED_GAUGES, speed_facts
 from fog_common.wire.contents import Contents
-from fog_common.wire.data_stats import StatsQuery
+from fog_common.wire.data_stats import StatsAnswer, StatsQuery
 from fog_common.wire.devices import DeviceTable
 from fog_common.wire.enrolment import Renewal
 from fog_common.wire.logs import LogPiece, LogQuery
@@ -53,6 +52,34 @@ from fog_common.wire.types import LARGEST
 if TYPE_CHECKING:
     from fog_agent.file_cache import FileCache
     from fog_common.files.store import FileStore
+
+KEPT: Final = 4
+"""Answers that are kept in case they are lost on their way."""
+
+
+class StatsDesk:
+    """Queries for statistics of the node's data sets: one is measured at a time, and the others wait by being repeated."""
+
+    def __init__(self, node: str, effects: list[Effect]) -> None:
+        self._node, self._effects = node, effects
+        self._busy = False
+        self._answers: dict[str, StatsAnswer] = {}
+
+    def on_query(self, query: StatsQuery, refusal: str) -> None:
+        """refusal: why the node does not answer it; '' if it does."""
+        ticket = query.ask.ticket
+        if not (refusal or self._busy or ticket in self._answers):
+            self._busy = True
+            self._effects.append(Say(f"measuring a data set data={printable(query.ask.data, 64)!r} user={printable(query.user, 64)!r}"))
+            self._effects.append(MeasureData(query))
+        waiting = StatsAnswer(self._node, ticket, refusal=printable(refusal, 500))
+        self._effects.append(Speak(waiting if refusal else self._answers.get(ticket, waiting)))
+
+    def on_measured(self, answer: StatsAnswer) -> None:
+        self._busy = False
+        self._answers = dict([*self._answers.items(), (answer.ticket, answer)][-KEPT:])
+        self._effects.append(Speak(answer))
+
 
 HIGHEST: Final = LARGEST // 2
 """Incarnation from which a job may be told to go on: there must be room for those that follow."""

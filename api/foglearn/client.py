@@ -12,13 +12,17 @@ import secrets
 import time
 from collections.abc import Callable
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Final, Literal, Self
 
 import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.bus.base import Bus, BusEvent, Connected, Disconnected, OnEvent, Received
 from fog_common.errors import ConfigError, FogError, JobFailed, Refused, TimedOut, TooLarge, Unreachable, WireError
+from fog_common.identity.calls import opened_reply, signed_request
+from fog_common.identity.roles import Holder, Keys
 from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.program.version import VERSION
 from fog_common.wire import messages, topics
@@ -26,10 +30,66 @@ from fog_common.wire.api.shown import shown
 from fog_common.wire.api.verbs import QUESTIONS, Body, Ping, Question
 from fog_common.wire.messages import Reply, Request
 from fog_common.wire.parts import ControlCodec
+from fog_common.wire.proofs import CoordinatorStamp
 from fog_common.wire.text import printable
+from fog_common.wire.versions import SEALS_SINCE
 from foglearn.settings import Settings
-from foglearn.signer import Signer
-from foglearn.silence import AnswerWait
+
+ECHO_S: Final = 0.75
+"""Wait for an answer after which an echo is sent, and the time between two echoes."""
+SILENT_S: Final = 1.75
+"""Wait after which a party counts as silent. With the pause between two polls a watcher knows within 3 s."""
+
+
+class AnswerWait(Struct):
+    """One wait. Times are seconds of a monotonic clock."""
+
+    since: float
+    echoed_at: float | None = None
+    """Time at which the last echo was sent."""
+
+    def echo_due(self, now: float) -> bool:
+        return now >= (self.since if self.echoed_at is None else self.echoed_at) + ECHO_S
+
+    def party(self, now: float, connected: bool, heard_at: float) -> Literal["", "broker", "coordinator"]:
+        """'' while the wait is short. heard_at: time of the last sign of the broker."""
+        if now < self.since + SILENT_S:
+            return ""
+        return "coordinator" if connected and now < heard_at + SILENT_S else "broker"
+
+
+class Signer:
+    """The operator's identity in one session: it signs requests, and opens replies (ADR 38)."""
+
+    def __init__(self, keys: Keys, session: str, insecure: bool) -> None:
+        """insecure: unsigned replies count."""
+        self.keys, self._session, self.insecure = keys, session, insecure
+        self.coordinator: Holder | None = None
+        """Known from its first signed reply."""
+        self.stamp = CoordinatorStamp()
+
+    def signed(self, request: Request) -> Request:
+        return signed_request(self.keys, self._session, request, self.stamp)
+
+    def opened(self, reply: Reply) -> Reply | None:
+        """None: the request is to be signed and sent again. Refused for an answer that may not be the coordinator's."""
+        if reply.parcel is None:
+            if self.insecure:
+                return reply
+            if reply.exit_code:
+                return replace(reply, error=f"{reply.error} (this answer is not signed)")
+            raise Refused(
+                f"the answer is not signed: the coordinator has no `identity:`, is older than {SEALS_SINCE}, or something else answers in its "
+                "name; until it has an identity, set `insecure: true` under `broker:` in fogctl.yaml"
+            )
+        try:
+            content = opened_reply(self.keys, self._session, reply.id, reply.parcel)
+        except WireError as error:
+            raise Refused(f"the answer is not the coordinator's: {error}; check `identity:` in fogctl.yaml, and who runs the broker") from None
+        self.coordinator = self.coordinator or self.keys.holder(reply.parcel.certificate)
+        self.stamp = content.stamp
+        return content.reply
+
 
 RESEND_S = 2.0
 LISTEN_S = 0.125

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import ast
 import mmap
 import os
 import re
+import symtable
 import tempfile
 import warnings
 from collections.abc import Callable
-from importlib.util import find_spec
+from importlib.util import decode_source, find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -23,20 +25,43 @@ from fog_common.wire import tensors
 from fog_common.wire.api.models import ModelRow, ModelTagged, ModelVersion, Pushed
 from fog_common.wire.api.verbs import ListModels, PushModel, PushModule, PushWeights, ReadModel, ReadPush, RemoveModel, TagModel
 from fog_common.wire.inputs import Scale
-from fog_common.wire.modules import ShippedModule
+from fog_common.wire.modules import FACTORY, MAX_MODULE_BYTES, ShippedModule
 from fog_common.wire.projects import pinned_project
 from fog_common.wire.serving import Export, Precision
 from foglearn.client import Client
 from foglearn.files import check_upload, download, upload
 from foglearn.following import poll
 from foglearn.keys import read_key
-from foglearn.module_source import read_source
 from foglearn.result import check_folder, described, write_whole
 
 if TYPE_CHECKING:
     import builtins
 
     from fog_learning.serving.results.result_file import Supplied
+
+
+def read_source(path: Path, factory: str) -> bytes:
+    """ConfigError unless the file is Python that defines `factory` and has no relative import."""
+    if not re.fullmatch(FACTORY, factory):
+        raise ConfigError(f"--factory: name the class or function in {path.name} that builds the model")
+    try:
+        with path.open("rb") as file:
+            source = file.read(MAX_MODULE_BYTES + 1)
+    except OSError as error:
+        raise ConfigError(f"{path}: {error.strerror}") from None
+    if len(source) > MAX_MODULE_BYTES:
+        raise ConfigError(f"{path}: a module has at most {MAX_MODULE_BYTES} B; weights belong in model.weights")
+    try:
+        text = decode_source(source)
+        tree, symbols = ast.parse(text, path.name), symtable.symtable(text, path.name, "exec").get_symbols()
+    except (SyntaxError, ValueError, RecursionError, MemoryError) as error:
+        raise ConfigError(f"{path} is not Python: {error}") from None
+    if line := next((node.lineno for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) and node.level), 0):
+        raise ConfigError(f"{path}:{line}: only this file is shipped, so it cannot import its neighbours; copy what it needs into it")
+    defined = [symbol.get_name() for symbol in symbols if symbol.is_assigned()]
+    if factory not in defined:
+        raise ConfigError(f"--factory: {path.name} does not define {factory}" + (f": {suggest(factory, defined, 'name')}" if defined else ""))
+    return source
 
 
 class Registry:

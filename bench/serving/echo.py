@@ -10,7 +10,7 @@ from starlette.types import Receive, Scope, Send
 
 from fog_agent.http.config import HttpConfig
 from fog_agent.http.server import HttpServer
-from fog_agent.worker.heap import keep_freed_memory
+from fog_agent.worker.threads import keep_freed_memory
 
 
 async def echo(scope: Scope, receive: Receive, send: Send) -> None:

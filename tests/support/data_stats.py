@@ -16,8 +16,8 @@ from fog_common.wire.api.data_stats import DataStats, RelayedStats
 from fog_common.wire.api.verbs import ListNodes, ReadDataStats
 from fog_common.wire.data_stats import StatsAnswer, StatsOrder, StatsQuery
 from fog_learning.data.stats.answer import answer
+from foglearn.client import Signer
 from foglearn.data_stats import data_stats
-from foglearn.signer import Signer
 from support.identities import keyring
 
 

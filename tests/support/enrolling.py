@@ -20,7 +20,7 @@ from fog_coordinator.core import Core
 from fog_coordinator.exchange import Effect, Exchange
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Answer, JournalRecord, Tables, Tell
-from foglearn.signer import Signer
+from foglearn.client import Signer
 from support.identities import keyring
 
 START = 1.8e9

@@ -23,8 +23,8 @@ from fog_common.wire.enrolment import EnrolAnswer
 from fog_common.wire.messages import Announce, Control, Heartbeat, Profile, Reply, Request
 from fog_coordinator.shell import app, service
 from fog_coordinator.shell.config import CoordinatorConfig
+from foglearn.client import Signer
 from foglearn.fleet.identities import Identities
-from foglearn.signer import Signer
 from support.enrolling import request_of
 
 DAY_S = 86_400.0

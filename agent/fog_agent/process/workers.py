@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import glob
+import logging
 import os
 import queue
 import signal
@@ -17,6 +18,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -29,7 +31,6 @@ from fog_agent.http.config import HttpConfig
 from fog_agent.node.logfile import LINE_BYTES, LogFile
 from fog_agent.node.probes import memory_bytes
 from fog_agent.process.forked import Forked
-from fog_agent.process.warm import WarmSpawner
 from fog_agent.supervised import exit_reason
 from fog_agent.supervisor import CANNOT_START
 from fog_agent.worker import pipe
@@ -39,6 +40,48 @@ from fog_common.program.child import environment
 from fog_common.program.logs import without_stamp
 from fog_common.wire.messages import DesiredJob, WorkerState
 from fog_common.wire.text import printable
+
+log = logging.getLogger(__name__)
+
+FIRST_PAUSE_S: Final = 1.0
+LONGEST_PAUSE_S: Final = 600.0
+"""Between two starts; the pause doubles, so that a machine without the memory for a spawner is not kept busy."""
+
+
+class WarmSpawner:
+    """An agent's own spawner (`warm_spawner`): a child of the daemon that is started again whenever it ends, and ends with the daemon."""
+
+    def __init__(self, path: Path) -> None:
+        self.socket = ""
+        """Where the spawner listens; '' while it is not ready, and workers start without it."""
+        threading.Thread(target=self._keep, args=(str(path),), name="spawner", daemon=True).start()
+
+    def _keep(self, path: str) -> None:
+        pause_s = FIRST_PAUSE_S
+        while True:
+            began = time.monotonic()
+            try:
+                why = exit_reason(self._run(path))
+            except OSError as error:
+                why = f"cannot start: {error}"
+            if time.monotonic() - began > LONGEST_PAUSE_S:
+                pause_s = FIRST_PAUSE_S
+            log.warning("spawner gone reason=%r again_in_s=%.0f", why, pause_s)
+            time.sleep(pause_s)
+            pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+
+    def _run(self, path: str) -> int:
+        """Run one spawner to its end; returns its exit code."""
+        tether = [sys.executable, "-m", "fog_common.program.tether", str(os.getpid())]
+        command = [*tether, sys.executable, "-m", "fog_agent.process.spawner", "--socket", path]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment(), start_new_session=True) as process:
+            for line in process.stdout or ():
+                if line == b"ready\n":
+                    self.socket = path
+                    log.info("spawner ready pid=%d", process.pid)
+            self.socket = ""
+        return process.returncode
+
 
 GRACE_S: Final = 10.0
 """Seconds after which a worker is killed that closed its socket but does not exit."""

@@ -27,12 +27,10 @@ from msgspec.structs import replace
 from fog_agent.worker import hosting
 from fog_agent.worker.checkpoint_queue import CheckpointQueue
 from fog_agent.worker.effects import Connect, Effect, Note, Prepare, Reslot, Subscribe, Trace, Unsubscribe
-from fog_agent.worker.figures import WorkerFigures
+from fog_agent.worker.figures import UsageCounter, WorkerFigures
 from fog_agent.worker.frames import State, WorkerSetup
 from fog_agent.worker.hosting import Prepared
 from fog_agent.worker.table_trust import ReadKeys, TableTrust
-from fog_agent.worker.unnamed import alone
-from fog_agent.worker.usage import UsageCounter
 from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, Received
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, WireError
@@ -50,6 +48,24 @@ from fog_learning.core.registry import method_of
 
 if TYPE_CHECKING:
     from fog_agent.devices.door import DeviceDoor
+
+
+def alone(table: DesiredJob, node: str, incarnation: int) -> DesiredJob:
+    """The table by which a worker serves until the coordinator has named it, which takes for ever if the coordinator is away (ADR 54).
+
+    The table in which this worker runs the node's entry task, and no other task runs; any other job's table as it is.
+
+    Other nodes would refuse the worker, so it does not count on them. It leaves out the candidate of a rollout, which answers no request and may
+    be what has ended the last worker. The task goes on without a break under the table that names the worker.
+    """
+    deployment = table.deployment
+    if deployment is None or deployment.segment:
+        return table
+    rows = tuple(replace(peer, incarnation=incarnation if peer.node == node else 0) for peer in table.placement.tasks)
+    if not deployment.falls_back:
+        deployment = replace(deployment, standby=None, shadow=False)
+    return replace(table, placement=replace(table.placement, tasks=rows), deployment=deployment)
+
 
 REPORT_S: Final = 2.0
 """Seconds between two reports to the agent without urgent changes."""

@@ -10,6 +10,7 @@ A worker that serves takes requests on the thread that asks, and has further way
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import fcntl
 import io
 import logging
@@ -26,21 +27,21 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from fog_agent.node import probes
 from fog_agent.worker import hosting, pipe
 from fog_agent.worker.backends import first_backend, with_providers
-from fog_agent.worker.checkpoint_store import CheckpointStore
-from fog_agent.worker.checkpoint_thread import CheckpointThread, Saved, SaveRefused, SaveUnfit
+from fog_agent.worker.checkpoint_store import CheckpointStore, CheckpointThread, Saved, SaveRefused, SaveUnfit, save_seconds
 from fog_agent.worker.core import WorkerCore
 from fog_agent.worker.effects import Connect, Note, Prepare, PublishReply, Reslot, Subscribe, Trace, Unsubscribe
 from fog_agent.worker.frames import Assign, State, Stop, WorkerSetup
-from fog_agent.worker.heap import keep_freed_memory, return_freed_memory
 from fog_agent.worker.hosting import Prepared
 from fog_agent.worker.lanes import BUS_SHORT_S, Lender, OpLanes, Soon
 from fog_agent.worker.log_lines import LogLines
+from fog_agent.worker.message_cost import message_seconds
 from fog_agent.worker.opqueue import OpDone, OpFailed
 from fog_agent.worker.personalised_model import keep, write_model
-from fog_agent.worker.speed import measured_speed
 from fog_agent.worker.tickets import NO_TASK, Tickets
 from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
@@ -55,11 +56,59 @@ from fog_common.runtime.effects import Compute, Persist, Withdraw
 from fog_common.runtime.personalised_models import KEEP
 from fog_common.runtime.requests import Offering, Requested, Respond
 from fog_common.transfer.endpoint import PublishFrame
+from fog_common.wire import topics
 from fog_common.wire.messages import DesiredJob
+from fog_learning.core.backend import Backend
 from fog_learning.serving.inference.messages import InferReply, InferRequest
 
 if TYPE_CHECKING:
     from fog_agent.http.frontend import HttpFrontend
+
+
+def measured_speed(setup: WorkerSetup, backend: Backend, folder: Path) -> dict[str, float]:
+    """Gauges for placement: the standard op, slowed by `duty` and the CPU quota, a message and a Save; {} if the backend measures nothing."""
+    whole, quota = backend.speed(), probes.cpu_quota()
+    if whole is None:
+        return {}
+    connect = partial(MqttBus, setup.broker, f"{setup.node}-{setup.job}-rally")
+    speed = replace(
+        whole.slowed(setup.duty * min(1.0, quota or 1.0)),
+        message_s=message_seconds(connect, topics.rally(setup.fleet, setup.site, setup.node, setup.job)),
+        save_s=save_seconds(folder),
+    )
+    with contextlib.suppress(OSError):
+        probes.save_speed(Path(setup.state_dir), speed)
+    return speed.gauges()
+
+
+MAPPED_BYTES: Final = 32 << 20
+"""Buffers from this size on are still returned as soon as they are freed."""
+KEPT_BYTES: Final = 64 << 20
+"""Free memory that stays at the end of a heap. Both are the highest values to which glibc raises them by itself."""
+_M_TRIM_THRESHOLD: Final = -1
+_M_MMAP_THRESHOLD: Final = -3
+_M_ARENA_MAX: Final = -8
+
+
+def keep_freed_memory() -> None:
+    """The C heap of a worker.
+
+    Every round frees and allocates buffers of a model's size. By default glibc returns them to the system, and each of their pages then costs a
+    fault.
+
+    Call before any thread starts: all share one heap, so that each reuses what another has freed. Does nothing without glibc.
+    """
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    if mallopt is not None and mallopt(_M_MMAP_THRESHOLD, MAPPED_BYTES):  # a system with 32 bits may refuse
+        mallopt(_M_TRIM_THRESHOLD, KEPT_BYTES)
+        mallopt(_M_ARENA_MAX, 1)
+
+
+def return_freed_memory() -> None:
+    """Give all free pages back: loading a model frees several times its size, which no round will use again. Does nothing without glibc."""
+    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        trim(0)
+
 
 log = logging.getLogger(__name__)
 

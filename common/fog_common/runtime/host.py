@@ -24,23 +24,22 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from fog_common.runtime import computes
 from fog_common.runtime.barrier import Barrier
 from fog_common.runtime.checkpoint_index import CheckpointIndex
 from fog_common.runtime.checkpoints import Program, Record
 from fog_common.runtime.consent_gate import MayMove, RowGate
 from fog_common.runtime.delta_replicas import NO_BASE
 from fog_common.runtime.effects import Compute, Effect, Persist, Raised
+from fog_common.runtime.faults import Faults
 from fog_common.runtime.host_state import HostState
 from fog_common.runtime.inbound import Inbound
-from fog_common.runtime.machine import Blob, Failed, Machine, Numbers, Peer, Woke
+from fog_common.runtime.machine import Blob, Failed, Machine, Numbers, Peer, Ran, Ref, Woke
 from fog_common.runtime.outbound import Outbound
 from fog_common.runtime.outbox import Outbox
 from fog_common.runtime.placing import Placer
 from fog_common.runtime.refs import Refs
 from fog_common.runtime.requests import Offering
 from fog_common.runtime.serving import Serving
-from fog_common.runtime.states import task_states
 from fog_common.runtime.stepping import Stepping
 from fog_common.runtime.sweep import sweep
 from fog_common.runtime.table import Table
@@ -50,6 +49,69 @@ from fog_common.transfer.letters import Output
 from fog_common.wire import topics
 from fog_common.wire.messages import DesiredJob, ReplicaState, TaskState
 from fog_common.wire.text import printable
+
+
+def task_states(hosted: HostState, now: float) -> tuple[TaskState, ...]:
+    states = []
+    for name, task in hosted.tasks.items():
+        at = task.job_now(now)
+        history, more = hosted.history(task) if name == hosted.table.root else ((), False)
+        states.append(
+            TaskState(
+                task=name,
+                since=task.peer.since,
+                labels=hosted.shelf.labels(name),
+                round=task.machine.progress(),
+                waiting=None if task.finished else (task.collector or task.machine).waiting(at),
+                now=at,
+                history=history,
+                finished=task.finished and not more,
+                why=task.why,
+                note="" if task.finished else task.machine.note(),
+                busy=bool(task.computing or task.saving or task.held or task.result) or hosted.mail.under_way(name),
+                fault=hosted.faults[name].worst if name in hosted.faults else None,
+                refusers=hosted.copies.refusers(name),
+                serving=None if task.finished else task.machine.serving(),
+            )
+        )
+    running = {state.task for state in states}
+    for name in sorted(hosted.shelf.own() - running):  # earlier tasks, whose Saves the coordinator may need
+        states.append(TaskState(task=name, since=0, labels=hosted.shelf.labels(name)))
+    return tuple(states)
+
+
+def _store_outputs(hosted: HostState, compute: Compute, outputs: dict[str, Any], numbers: Numbers, seconds: float) -> Ran:
+    """Store the outputs of an op that is done; returns its event."""
+    task, result = hosted.tasks.get(compute.task), None
+    refs: dict[str, Ref] = {}
+    if task is not None and task.epoch == compute.epoch:
+        for name, value in outputs.items():
+            if name == "result" and compute.argument is not None:
+                result = value
+                continue
+            refs[name] = handle = compute.into.get(name) or hosted.refs.invent()
+            if name not in compute.into:
+                hosted.refs.store(compute.task, handle, value)
+    return Ran(compute.tag, refs, numbers, seconds, result)
+
+
+def _end_op(hosted: HostState, compute: Compute, event: Ran | Failed) -> None:
+    """Give the event to the task, unless that has cancelled the op or gone back, and note it for the task's present round."""
+    hosted.refs.spend(compute.refs.values())
+    task = hosted.tasks.get(compute.task)
+    if task is None or task.epoch != compute.epoch or task.computing.pop(compute.serial, None) is None:
+        return
+    if compute.serial in task.cancelled:
+        task.cancelled.discard(compute.serial)
+        return
+    faults = hosted.faults.setdefault(compute.task, Faults())
+    if isinstance(event, Ran):
+        faults.ran(compute.op, task.machine.progress())
+    else:
+        faults.failed(compute.op, task.machine.progress(), event.why)
+        hosted.change(urgent=True)
+    hosted.post(compute.task, event)
+
 
 AGAIN: Final = frozenset({"not_placed", "no_such_task"})
 """Refusals after which a task's letter is sent again: the two hosts have different tables."""
@@ -140,12 +202,12 @@ class Host:
 
     def on_ran(self, now: float, compute: Compute, outputs: dict[str, Any], numbers: Numbers, seconds: float = 0.0) -> None:
         """The op is done. outputs: its values by name. seconds: its duration."""
-        computes.end(self._hosted, compute, computes.ran(self._hosted, compute, outputs, numbers, seconds))
+        _end_op(self._hosted, compute, _store_outputs(self._hosted, compute, outputs, numbers, seconds))
         self._pump(now)
 
     def on_failed(self, now: float, compute: Compute, why: str) -> None:
         """The op ended with an error."""
-        computes.end(self._hosted, compute, Failed(compute.tag, printable(why)))
+        _end_op(self._hosted, compute, Failed(compute.tag, printable(why)))
         self._pump(now)
 
     def on_withdrawn(self, compute: Compute) -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from typing import Any, Final
 
 from fog_common.runtime.checkpoint_index import CheckpointIndex
 from fog_common.runtime.checkpoints import Codebook, Program, Record
@@ -14,16 +15,108 @@ from fog_common.runtime.faults import Faults
 from fog_common.runtime.fetches import Fetches
 from fog_common.runtime.machine import Delivered, Event, Machine, Peer, RoundRecord
 from fog_common.runtime.outbox import Outbox
-from fog_common.runtime.parked import Parked
 from fog_common.runtime.refs import Refs
 from fog_common.runtime.replication import Replication
 from fog_common.runtime.sessions import IngressSessions
-from fog_common.runtime.silence import Silence
-from fog_common.runtime.stimuli import Stimuli
 from fog_common.runtime.table import Table
 from fog_common.runtime.task import OpenTask
 from fog_common.runtime.undelivered import Undelivered
 from fog_common.transfer.endpoint import Address, Endpoint, Letter
+
+KEPT: Final = 200
+"""Number of stimuli that are remembered."""
+_NONE: Final[deque[Any]] = deque(maxlen=0)
+
+
+class Stimuli:
+    """The last stimuli of a host, for debugging. Pure, bounded, cheap."""
+
+    def __init__(self) -> None:
+        self._log: deque[tuple[float, str, str, Any]] = deque(maxlen=KEPT)
+        self._detailed = True
+
+    def switch_off(self) -> None:
+        """Remember nothing."""
+        self._log = _NONE
+
+    def without_details(self) -> None:
+        """Remember only the kind of each stimulus: events of a task that serves hold inputs."""
+        self._detailed = False
+
+    def note(self, now: float, kind: str, task: str, detail: Any = "") -> None:
+        """Remember a stimulus. task: '' if it concerns all tasks. detail: turned into text only by story()."""
+        self._log.append((now, kind, task, detail if self._detailed else ""))
+
+    def story(self, task: str = "") -> Iterator[str]:
+        """Lines `time kind task detail`, oldest first, of the stimuli that concern the task; '': of all."""
+        for now, kind, name, detail in self._log:
+            if not task or name in ("", task):
+                yield f"{now:.3f} {kind} {name} {detail}".rstrip()
+
+    def __len__(self) -> int:
+        return len(self._log)
+
+
+EVERY: Final = 8
+"""Safe Saves of the root after which such a node is told."""
+
+
+class Silence:
+    """Nodes below this one that no letter tells of the root's Saves, because its tasks have nothing to say to them."""
+
+    def __init__(self) -> None:
+        self._missed: dict[str, int] = {}
+        """node -> safe Saves since its last letter"""
+
+    def over(self, table: Table, written: set[str]) -> list[Address]:
+        """Another Save of the root is safe: nodes to be told now. written: nodes that had letters since the last call; it is emptied."""
+        missed = {peer.node: self._missed.get(peer.node, 0) + 1 for peer in table.below if peer.node not in written}
+        written.clear()
+        due = [table.address(peer) for peer in table.below if missed.get(peer.node, 0) >= EVERY]
+        self._missed = {node: 0 if number >= EVERY else number for node, number in missed.items()}
+        return due
+
+
+ROOM_BYTES: Final = 256 << 20
+LEAST_BYTES: Final = 1 << 20
+"""Room of one node beside its first letter, however many nodes wait."""
+LETTERS: Final = 256
+"""Largest number of letters of one node."""
+HEAD_BYTES: Final = 500
+"""Memory of a letter beside its body and blobs."""
+
+
+class Parked:
+    """Letters that wait for a newer table, or for a task to open: each node has its own room, so that nobody's letters crowd out another's.
+
+    A node's first letter always has room, whatever its size. Its further ones share ROOM_BYTES with those of the other nodes.
+    """
+
+    def __init__(self) -> None:
+        self._letters: list[Letter] = []
+        self._held: dict[str, tuple[int, int]] = {}
+        """node -> (number, bytes) of its letters"""
+
+    def add(self, letter: Letter) -> bool:
+        """Keep the letter; False if its node has no room for it."""
+        number, size = self._held.get(letter.node, (0, 0))
+        size += HEAD_BYTES + len(letter.content.body) + sum(meta.size for meta in letter.content.blobs)
+        if number and (number >= LETTERS or size > max(LEAST_BYTES, ROOM_BYTES // len(self._held))):
+            return False
+        self._held[letter.node] = number + 1, size
+        self._letters.append(letter)
+        return True
+
+    def take(self) -> list[Letter]:
+        """All letters, oldest first; none is left."""
+        letters, self._letters, self._held = self._letters, [], {}
+        return letters
+
+    def __iter__(self) -> Iterator[Letter]:
+        return iter(self._letters)
+
+    def __len__(self) -> int:
+        return len(self._letters)
 
 
 class HostState:

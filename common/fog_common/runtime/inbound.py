@@ -2,7 +2,7 @@
 
 Nothing of a letter but its view counts before the table says that its sender (the node that the broker has authenticated) may say it:
 
-- a letter that needs a newer table here waits for it, within the room of its node (fog_common.runtime.parked), and is then looked at anew;
+- a letter that needs a newer table here waits for it, within the room of its node (fog_common.runtime.host_state), and is then looked at anew;
 - refused are letters of a dead incarnation (`dead_incarnation`), of an older view than its node is told (`stale_view`; in a job that serves: than
   its task began in), from a task that the table does not have there (`not_placed`), from a role that does not speak to the receiver's
   (`wrong_role`), from a node whose messages raised errors here again and again (`faulty`), to no task of this node (`no_such_task`), letters that

@@ -4,19 +4,55 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import astuple
 
 from fog_common.errors import FogError
-from fog_common.runtime.acks import Acks
 from fog_common.runtime.checkpoints import Codebook
 from fog_common.runtime.effects import HOST, HostMessage, Replica
 from fog_common.runtime.machine import Blob, Carrying, Cast, Catching, Frequent, Send
 from fog_common.runtime.personalised_models import Handing
 from fog_common.runtime.walk import refs_in
+from fog_common.telemetry.metrics import ACK_SUM, ack_counter
 from fog_common.transfer.endpoint import Address, BlobMeta, Content, Endpoint
+
+LARGE_BYTES: Final = 256 * 1024
+"""Size of a letter from which its time tells the link's bandwidth."""
+MAX_OPEN: Final = 10_000
+
+
+class Acks:
+    """counters: acknowledgements by time (fog_common.telemetry.metrics.ack_counter) and the sum of the times, for the worker's report."""
+
+    def __init__(self) -> None:
+        self.counters: dict[str, float] = {}
+        self.bandwidth_bytes_per_second: float | None = None
+        """Bandwidth by the last large letter, a lower bound, because its time includes waiting at both ends."""
+        self._open: dict[Any, tuple[float, int]] = {}
+
+    def sent(self, now: float, key: Any, size_bytes: int) -> None:
+        """A letter was sent. size_bytes: of its blobs."""
+        if len(self._open) >= MAX_OPEN:
+            del self._open[next(iter(self._open))]
+        self._open[key] = now, size_bytes
+
+    def acked(self, now: float, key: Any) -> None:
+        """A receiver has acknowledged the letter; a cast has several receivers."""
+        if key not in self._open:
+            return
+        began, size = self._open[key]
+        seconds = max(0.0, now - began)
+        name = ack_counter(seconds)
+        self.counters[name] = self.counters.get(name, 0.0) + 1.0
+        self.counters[ACK_SUM] = self.counters.get(ACK_SUM, 0.0) + seconds
+        if size >= LARGE_BYTES and seconds > 0:
+            self.bandwidth_bytes_per_second = size / seconds
+
+    def forget(self, key: Any) -> None:
+        self._open.pop(key, None)
+
 
 Key = tuple[str, int]
 """The endpoint's name for a letter: (task, number)."""

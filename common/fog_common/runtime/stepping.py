@@ -1,6 +1,6 @@
 """Steps of machines, and what becomes of one that raises an error.
 
-The machine goes back to its state before the step (fog_common.runtime.rollback). Then a message is dropped, and counts against the node that sent
+The machine goes back to its state before the step (fog_common.runtime.task). Then a message is dropped, and counts against the node that sent
 it; a local request is refused; an op counts as failed; any other event ends the task with the reason.
 """
 

@@ -8,10 +8,10 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, Refused
+from fog_common.facts import NodeLink
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.plans import DryRun, Measured, PlannedTask, PlanPart, PlanReport, PlanShown, StepBytes
 from fog_common.wire.api.states import FINISHED
-from fog_coordinator.api.codecs import planned_codecs
 from fog_coordinator.api.row_movement import row_places
 from fog_coordinator.api.usage import RoundSums, energy
 from fog_coordinator.core import Core
@@ -19,6 +19,7 @@ from fog_coordinator.lifecycle import admission
 from fog_coordinator.lifecycle.pinning import pin
 from fog_coordinator.placement import choice, planner
 from fog_coordinator.placement.consent import rows_stay
+from fog_coordinator.placement.cost import compute_s
 from fog_coordinator.placement.eligible import TaskNeeds, eligible, occupied, where_of
 from fog_coordinator.placement.free import free_tasks
 from fog_coordinator.placement.planner import Plan
@@ -30,11 +31,34 @@ from fog_coordinator.state.history import History
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.troubles import merged
+from fog_learning.compression.auto.chooser import SchemeChooser
 from fog_learning.core.costs.traffic import Count
 from fog_learning.core.method import Method
 from fog_learning.core.registry import resolve_method
 from fog_learning.data.known import known_value_bytes
+from fog_learning.job.place import Place
 from fog_learning.job.sections import JobFile, Placing
+
+
+def planned_codecs(job: Job, file: JobFile, registry: Registry) -> tuple[str, ...]:
+    """Sentences for a person; () for any other job, or if the costs of the job's model are not known here."""
+    chooser, seats = SchemeChooser.of(file), [seat for seat in job.seats if seat.slot >= 0]
+    if chooser is None or not seats:
+        return ()
+    try:
+        chooser.values, training = planner.model_of(file).parameters, planner.ways(file, len(seats))[0].cycle[0]
+    except ConfigError:
+        return ()
+    if not chooser.values:
+        return ()
+    for seat in seats:
+        node = registry.get(seat.node)
+        place = Place(seat.node, node.facts if node is not None else None)
+        chooser.meet(replace(seat.peer(), link=NodeLink.of(place.known)))
+        chooser.slots[seat.slot].gauge.busy = [compute_s(training, place)]
+    chooser.place()
+    return tuple(chooser.lines(chooser.slots))
+
 
 MOST_TRIED: Final = 100
 """Entries of a serving job whose helpers a dry run chooses."""

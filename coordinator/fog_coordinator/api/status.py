@@ -7,9 +7,11 @@ from collections.abc import Mapping, Sequence
 from itertools import accumulate, islice
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.slots import Slots
+from fog_common.wire.api.classes import ClassMetrics, ClassShown
 from fog_common.wire.api.jobs import ByteParts, Figure, JobStatus, JobSummary, RoundShown, SentBytes, TaskShown, WaitShown
 from fog_common.wire.api.plans import StepBytes
 from fog_common.wire.api.states import ENDED, FAILED, PAUSED, PLACED, QUEUED, RUNNING, WAITING
@@ -18,7 +20,6 @@ from fog_common.wire.planes import SAVED, SENT_AS
 from fog_coordinator.accounts import budgets
 from fog_coordinator.accounts.idle import idle_lines
 from fog_coordinator.api import plans
-from fog_coordinator.api.classes import class_metrics
 from fog_coordinator.api.headline import absent_metrics, figures
 from fog_coordinator.api.nodes import ago
 from fog_coordinator.api.row_movement import rows_moved
@@ -35,9 +36,28 @@ from fog_coordinator.state.history import ClosedRound
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.seats import Seat
 from fog_coordinator.state.troubles import mistakes
+from fog_learning.core.class_counts import class_totals, confusion, consistent, counts_of, in_one_form
+from fog_learning.core.evaluation_sums import credible
 from fog_learning.core.job_checks.unused_keys import warnings_of_tasks
+from fog_learning.core.job_metrics import COUNTED_ROUND
 from fog_learning.core.source_contributions import without_parts
 from fog_learning.job.sections import Budgets
+
+
+def class_metrics(job: Job) -> ClassMetrics | UnsetType:
+    """Return UNSET unless the job has ended with counts of classes that are credible."""
+    counts, number = counts_of(job.numbers), job.numbers.get(COUNTED_ROUND, 0.0)
+    if not credible(number, 1, job.rounds) or not consistent(counts) or not (totals := class_totals(counts)):
+        return UNSET
+    names = dict(enumerate(job.inputs.classes if job.inputs is not None else ()))
+    classes = tuple(
+        ClassShown(label=k, name=names.get(k, str(k))[:64], examples=int(each.labels), recall=each.recall, precision=each.precision, f1=each.f1)
+        for k, each in totals.items()
+    )
+    cells = confusion(in_one_form(counts))
+    matrix = tuple(tuple(int(cells.get((true, predicted), 0)) for predicted in totals) for true in totals) if cells else ()
+    return ClassMetrics(round=int(number), classes=classes, confusion=matrix)
+
 
 MAX_ROUNDS = 2000
 """Rounds of the history in one reply; ask again with `after` for more."""

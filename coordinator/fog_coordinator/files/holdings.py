@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final
 
 from fog_common.errors import FogError, WireError
+from fog_common.files.check import DigestCheck
 from fog_common.files.sealed import PieceOpener, PieceSeal, PieceTerms
 from fog_common.files.sending import PieceSender
 from fog_common.files.store import FileStore, digest_in
@@ -16,10 +17,52 @@ from fog_common.wire.pieces import PieceLack
 from fog_common.wire.serving import StoredFile
 from fog_coordinator.accounts.rate_limit import RateLimit
 from fog_coordinator.files.grants import FileGrant
-from fog_coordinator.files.scrubber import Scrubber
 from fog_coordinator.files.uploads import FilePeer, Uploads
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import EffectQueue, EraseFiles
+
+BYTES_PER_S: Final = 100_000_000
+"""Mean rate at which one file is read again and again, at most."""
+LEAST_PAUSE_S: Final = 1.0
+
+
+class Scrubber:
+    """Checks of the coordinator's files against their digests while they are sent, so that damage is blamed on the right disk."""
+
+    def __init__(self, store: FileStore) -> None:
+        self._store = store
+        self.damaged: set[str] = set()
+        self._checks: dict[str, DigestCheck] = {}
+        self._again_at: dict[str, float] = {}
+        self._now = 0.0
+
+    def look_at(self, now: float, digest: str) -> None:
+        """Begin a check, unless the last one is recent. That of a small file ends at once."""
+        if digest not in self._checks and now >= self._again_at.get(digest, now):
+            self._checks[digest] = DigestCheck(self._store, digest)
+            self._step(now, digest)
+
+    def forget(self, digest: str) -> None:
+        """The file was deleted or replaced."""
+        self.damaged.discard(digest)
+        self._checks.pop(digest, None)
+        self._again_at.pop(digest, None)
+
+    def next_timer(self) -> float | None:
+        return self._now if self._checks else None
+
+    def on_timer(self, now: float) -> None:
+        if self._checks:
+            self._step(now, next(iter(self._checks)))
+
+    def _step(self, now: float, digest: str) -> None:
+        self._now, check = now, self._checks[digest]
+        if (matches := check.step()) is not None:
+            self.forget(digest)
+            self._again_at[digest] = now + max(LEAST_PAUSE_S, check.read_bytes / BYTES_PER_S)
+            if not matches:
+                self.damaged.add(digest)
+
 
 SWEEP_S: Final = 60.0
 UNCLAIMED_S: Final = 3600.0

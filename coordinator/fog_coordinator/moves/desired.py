@@ -12,9 +12,10 @@ from msgspec.structs import replace
 
 from fog_common.ids import CLOUD_SITE
 from fog_common.sealing.grants import digest_of, terms_of
-from fog_common.wire.api.states import ENDED, PLACED
+from fog_common.wire.api.states import ENDED, PAUSED, PLACED
 from fog_common.wire.devices import DeviceTable
-from fog_common.wire.held import MOST_ENDS, HeldJob, JobEnd
+from fog_common.wire.held import MOST_ENDS, HeldJob, JobEnd, Pause
+from fog_common.wire.inputs import Inputs
 from fog_common.wire.messages import Desired, DesiredJob, Placement, WorkerState
 from fog_common.wire.parts import smallest
 from fog_common.wire.table_delta import header
@@ -22,7 +23,6 @@ from fog_common.wire.types import FEW, LARGEST
 from fog_coordinator.files.grants import FileGrant
 from fog_coordinator.moves.contacts import Contacts
 from fog_coordinator.moves.excerpts import Excerpt, Excerpts
-from fog_coordinator.moves.paused import PausedTables
 from fog_coordinator.serving.deployment import deployment_of
 from fog_coordinator.state.effects import Tell
 from fog_coordinator.state.job_keys import JobKeys, key_holder
@@ -32,6 +32,48 @@ from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import READY, Rules
 from fog_coordinator.state.seal import Seal
+
+
+class PausedTables:
+    """The tables that nodes store of a paused job, from which a coordinator without its journal takes the job over (ADR 55).
+
+    Of one job, as its row in the journal is now. They carry no key, also if the job is sealed.
+    """
+
+    def __init__(self, entry: Entry, excerpts: Excerpts, seal: Seal, inline_rows: int, inputs: Inputs | None) -> None:
+        """inputs: of the job, as its nodes are told them."""
+        self._inputs = inputs
+        job = self._job = entry.job
+        self._excerpts, self._seal, self._inline_rows = excerpts, seal, inline_rows
+        self._short = Pause(entry.last_round, job.why if job.state == PAUSED else "", job.sealed, job.age_s(job.since))
+        moving = (seat.task for seat in job.seats if seat.movable or seat.heir)
+        self._long = replace(self._short, stale=dict(job.stale), saves={task: dict(job.saves[task]) for task in moving if task in job.saves})
+        self._tables: dict[str, DesiredJob] = {}
+
+    def of(self, node: str) -> DesiredJob | None:
+        """None for a node without a task in a job that serves."""
+        job = self._job
+        if job.serves and not job.seating.on(node):
+            return None
+        if node not in self._tables:
+            excerpt = self._excerpts.of(node)
+            table = DesiredJob(
+                job=job.id,
+                spec=job.told_spec,
+                placement=excerpt.placement,
+                inputs=self._inputs,
+                submitted_at=job.submitted_at,
+                user=job.user,
+                files=job.files,
+                deployment=deployment_of(job, node),
+                pause=self._short if excerpt.placement.partial else self._long,
+            )
+            if job.serves or not excerpt.seal:
+                excerpt.seal = self._seal.of(table)
+            if not job.serves and len(excerpt.placement.tasks) > self._inline_rows:
+                table = replace(table, placement=header(excerpt.placement, self._excerpts.own(node)), delta=excerpt.delta_from(None))
+            self._tables[node] = replace(table, seal=excerpt.seal)
+        return self._tables[node]
 
 
 class Desk:

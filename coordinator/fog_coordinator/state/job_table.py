@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, Final
 
 from msgspec import Struct
 
@@ -12,15 +14,58 @@ from fog_common.telemetry.requests import REQUESTS
 from fog_common.wire.api.states import ENDED, FAILED, PLACED
 from fog_common.wire.messages import DesiredJob
 from fog_common.wire.planes import Planes
+from fog_common.wire.text import gist
 from fog_coordinator.state.counts import Tally
 from fog_coordinator.state.effects import Row, Tables
 from fog_coordinator.state.history import History, Log
 from fog_coordinator.state.jobs import Job, decode_job
-from fog_coordinator.state.quotes import Quotes
 from fog_coordinator.state.seats import Seat
+from fog_coordinator.state.troubles import Alike, cut, listed
 from fog_coordinator.state.usage import RoundUsage
 from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
+
+TOGETHER_S: Final = 300.0
+"""Age of a line up to which the same mistake is added to it."""
+OPEN: Final = 32
+"""Lines to which something can be added, the newest ones."""
+
+
+@dataclass(slots=True)
+class _Quote:
+    number: int
+    """Of its line."""
+    at: float
+    alike: Alike
+    times: Counter[str]
+    """Node -> its reports."""
+
+
+class Quotes:
+    """Words of nodes in a job's log: a mistake has one line, which names more nodes as they report it."""
+
+    def __init__(self, log: Log) -> None:
+        self._log = log
+        self._open: dict[tuple[str, str], _Quote] = {}
+
+    def add(self, now: float, node: str, lead: str, words: str) -> Row:
+        """The journal's row of the line 'LEAD: WORDS'. lead: with `{}` in place of the nodes."""
+        words = cut(words)
+        key = (lead, gist(words))
+        if (quote := self._open.get(key)) is not None and now - quote.at < TOGETHER_S:
+            quote.alike.add(node, words)
+            quote.times[node] += 1
+            most = max(quote.times.values())
+            often = "" if most == 1 else f" ({most} times)" if len(quote.times) == 1 else f" (up to {most} times each)"
+            if row := self._log.amend(quote.number, f"{lead.format(listed(list(quote.times)))}{often}: {quote.alike.text}"):
+                return row
+        row = self._log.add(now, f"{lead.format(node)}: {words}")
+        self._open.pop(key, None)
+        self._open[key] = _Quote(self._log.lines[-1].number, now, Alike(node, words), Counter([node]))
+        if len(self._open) > OPEN:
+            del self._open[next(iter(self._open))]
+        return row
+
 
 Check = Callable[[Mapping[str, Any]], tuple[JobFile, Method]]
 """Job file as builtins -> (its types, its method). ConfigError if it is invalid."""

@@ -46,9 +46,8 @@ from fog_coordinator.placement.hysteresis import Hysteresis
 from fog_coordinator.placement.planner import Plan
 from fog_coordinator.serving.state import Serving
 from fog_coordinator.state.effects import Row
-from fog_coordinator.state.meters import MOST_METERS, Metering, SentMeter
-from fog_coordinator.state.seating import Seating
-from fog_coordinator.state.seats import Seat
+from fog_coordinator.state.seats import Seat, Seating
+from fog_coordinator.state.usage import MOST_METERS, Metering, SentMeter
 from fog_learning.core.costs.demands import SERVING_BYTES
 from fog_learning.core.method import Method
 from fog_learning.job.registered import registered_model

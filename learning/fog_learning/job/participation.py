@@ -32,7 +32,7 @@ class SamplingRule(Struct, frozen=True):
     listens: bool = False
     """The rule needs the seconds or the norms of answers."""
     weighs: bool = False
-    """Slots are drawn with unequal chances and get gains (fog_learning.protocols.rounds.importance); the rank only orders substitutes."""
+    """Slots are drawn with unequal chances and get gains (fog_learning.protocols.rounds.sampling); the rank only orders substitutes."""
 
 
 SAMPLING_RULES: Final[dict[str, SamplingRule]] = {

@@ -16,8 +16,8 @@ from fog_coordinator.state.callers import Callers
 from fog_coordinator.state.credentials import Credentials
 from fog_sim.campaign import chaos
 from fog_sim.keys import SimKeys
+from foglearn.client import Signer
 from foglearn.inference import InferenceClient
-from foglearn.signer import Signer
 from support.letternet import sealer
 from support.operated import Operated, spec
 from support.serving import REQUEST, ServingWorld

@@ -12,7 +12,7 @@ from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.verbs import PlanJob
 from fog_common.wire.inputs import Scale
 from fog_common.wire.serving import ExitCounts, ExitTable
-from fog_coordinator.api.serving_metrics import add_serving
+from fog_coordinator.api.exporter import add_serving
 from fog_learning.core.costs.demands import SERVING_BYTES
 from fog_learning.serving.exits.confidence import confidence
 from fog_learning.serving.export.files import ExportFiles

@@ -13,7 +13,7 @@ from rich.console import Console
 from fog_common.errors import ConfigError, FogError, OpError
 from fog_common.wire.api.verbs import ReadJob
 from fog_coordinator.state.history import LOG_LINES, Log
-from fog_coordinator.state.quotes import TOGETHER_S, Quotes
+from fog_coordinator.state.job_table import TOGETHER_S, Quotes
 from fog_coordinator.state.troubles import mistakes
 from fog_sim.costs import nominal_costs
 from fog_sim.standins.integers import StandinBackend

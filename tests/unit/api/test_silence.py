@@ -67,6 +67,6 @@ def test_the_silent_party_is_named_once_and_in_time(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_watch_names_a_broker_that_is_not_there_at_its_start(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, closed_port: int):
-    monkeypatch.setattr("foglearn.silence.SILENT_S", 0.0)
+    monkeypatch.setattr("foglearn.client.SILENT_S", 0.0)
     code, _, notes = run(capsys, "job", "watch", "digits", "--broker", f"127.0.0.1:{closed_port}", "--timeout", "1")
     assert code == 3 and notes.startswith(f"the broker 127.0.0.1:{closed_port} does not answer; trying again")

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from msgspec import field
+from msgspec import Struct, field
 
 from fog_common.runtime.machine import Command, Delivered, Event, Failed, Machine, Ran, Ref, RunOn, Send, WakeAt, Woke
 from fog_common.runtime.requests import Deployed, Dismissed, Offering, Requested, Respond
@@ -16,12 +16,57 @@ from fog_common.wire.serving import ServingState
 from fog_learning.core.op import TOUCH_FLOPS
 from fog_learning.methods.serve.backlog import Admitted, Caller, RequestQueue
 from fog_learning.methods.serve.plan import Plan
-from fog_learning.methods.serve.remembered import KeptAnswer, Remembered
 from fog_learning.methods.serve.shadowing import Shadowing
 from fog_learning.methods.serve.versions import NodeVersions
 from fog_learning.serving.inference.checks import request_problem
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferReply, InferRequest, InferTensors, RefusalReason, tensor_bytes
 from fog_learning.serving.inference.ops import ShadowResult
+
+
+class KeptAnswer(Struct, frozen=True, array_like=True, gc=False):
+    outputs: InferTensors
+    version: int
+    signature: bytes
+    """As in RunningVersion."""
+    until: float
+    """Job time."""
+
+
+class Remembered(Struct):
+    """The newest answers to requests with an id, for repeats.
+
+    The user who holds the most gives way. Otherwise the clients of HTTP would push out the answers of those who wait for the broker to return,
+    which are the ones that will be asked for again.
+    """
+
+    answers: dict[str, dict[str, KeptAnswer]] = {}
+    """By Caller.user and Caller.key, oldest first."""
+    size_bytes: dict[str, int] = {}
+    """By Caller.user."""
+
+    def recall(self, caller: Caller, signature: bytes, now: float) -> KeptAnswer | None:
+        """signature: of the version that would answer now. The client reads the outputs by it, so an answer of another one does not count."""
+        kept = self.answers.get(caller.user, {}).get(caller.key)
+        return kept if kept is not None and kept.signature == signature and now < kept.until else None
+
+    def keep(self, plan: Plan, caller: Caller, answer: KeptAnswer) -> None:
+        user, key = caller.user, caller.key
+        if key in self.answers.get(user, ()):
+            self._forget(user, key)
+        if (size := tensor_bytes(answer.outputs)) <= plan.remember_mb << 20:
+            self.answers.setdefault(user, {})[key] = answer
+            self.size_bytes[user] = self.size_bytes.get(user, 0) + size
+        while sum(self.size_bytes.values()) > plan.remember_mb << 20:
+            self._forget(max(self.size_bytes, key=self.size_bytes.__getitem__))
+        if sum(map(len, self.answers.values())) > plan.remember:
+            self._forget(max(self.answers, key=lambda each: len(self.answers[each])))
+
+    def _forget(self, user: str, key: str = "") -> None:
+        """key: '' for the user's oldest."""
+        answers = self.answers[user]
+        self.size_bytes[user] -= tensor_bytes(answers.pop(key or next(iter(answers))).outputs)
+        if not answers:
+            del self.answers[user], self.size_bytes[user]
 
 
 class EntryTask(Machine, kw_only=True):

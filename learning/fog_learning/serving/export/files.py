@@ -19,8 +19,7 @@ from fog_learning.serving.export.blocks import block_models
 from fog_learning.serving.export.borders import Chain
 from fog_learning.serving.export.graph import BlockModel
 from fog_learning.serving.export.heads import head_model
-from fog_learning.serving.export.screening import screen
-from fog_learning.serving.export.strings import check_strings
+from fog_learning.serving.export.screening import check_strings, screen
 from fog_learning.serving.export.trial import TrialSession, tried_signature
 
 COPIES: Final = 2

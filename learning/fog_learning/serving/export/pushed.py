@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import ast
+import json
+import warnings
+from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 from msgspec import UNSET
@@ -12,13 +17,43 @@ from onnx import GraphProto, ModelProto, helper, numpy_helper
 
 from fog_common.errors import ConfigError
 from fog_common.wire.serving import Export, ModelLabel, Signature
+from fog_common.wire.text import printable
 from fog_learning.serving.export.classifiers import model_label, need_opset, sources, unzip_maps
 from fog_learning.serving.export.files import ExportFiles, checked_file
 from fog_learning.serving.export.graph import all_nodes
-from fog_learning.serving.export.names import listed_names
 from fog_learning.serving.export.screening import screen
 from fog_learning.serving.export.trial import ROWS, TrialSession, drawn_inputs, independent_rows
 from fog_learning.serving.inference.scores import are_probabilities
+
+
+def listed_names(text: str, shape: Sequence[int], axis: int, tensor: str) -> tuple[str, ...]:
+    """The names along an axis of a tensor: a list, or a dict by number, in JSON or as Python prints it. ValueError says why they cannot be used."""
+    value = _literal(text)
+    if isinstance(value, dict):
+        by_number = {str(key): name for key, name in value.items()}
+        value = [by_number.get(str(number)) for number in range(len(value))]
+    if not isinstance(value, list | tuple) or not all(isinstance(name, str | int | float) for name in value):
+        raise ValueError(f"{printable(text, 60)!r} is not a list of names; write it with json.dumps(list(names))")
+    names = tuple(map(str, value))
+    if not -len(shape) <= axis < len(shape) or shape[axis] < 0:
+        raise ValueError(f"{tensor} has shape {list(shape)}, without a fixed number of columns")
+    if len(names) != shape[axis]:
+        commas = "; separate the names with commas" if len(names) == 1 and "," not in text and " " in text else ""
+        raise ValueError(f"its length is {len(names)}, but {tensor} has shape {list(shape)}{commas}")
+    if twice := [name for name, count in Counter(names).items() if count > 1]:
+        raise ValueError(f"it has {printable(twice[0], 60)!r} more than once")
+    return names
+
+
+def _literal(text: str) -> Any:
+    for read in (json.loads, ast.literal_eval):
+        try:
+            with warnings.catch_warnings(action="ignore"):  # of unknown escapes
+                return read(text.strip())
+        except (ValueError, SyntaxError, TypeError, RecursionError):
+            continue
+    return None
+
 
 _STEPPING: Final = {"LSTM", "GRU", "RNN", "Scan", "CumSum"}
 """If rows affect each other in a model with one of these, they are taken for the steps of one sequence."""

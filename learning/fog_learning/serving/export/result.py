@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from math import prod
 from typing import Final
 
 import msgspec
 import numpy as np
+from onnx import TensorProto
 
 from fog_common.errors import ConfigError, Refused
 from fog_common.ids import is_id
+from fog_common.wire.anomalies import ANOMALY, SCORE
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.inputs import Inputs
 from fog_common.wire.tensors import Buffer
@@ -18,12 +21,30 @@ from fog_learning.core.arrays import Array, Arrays, widened
 from fog_learning.core.model_card import anomaly_threshold, check_shapes, check_whole, class_names, joint_spec, node_inputs, read_card, source_inputs
 from fog_learning.job.registered import card_learner
 from fog_learning.models import resolve_model
+from fog_learning.models.layers import Shape
 from fog_learning.models.spec import ModelSpec
-from fog_learning.serving.export.anomalies import write_scores
-from fog_learning.serving.export.graph import INPUT, BlockModel, GraphWriter
+from fog_learning.serving.export.graph import INPUT, BlockModel, GraphWriter, rows_info
 from fog_learning.serving.export.heads import side_models
 from fog_learning.serving.export.scale import write_input, write_output
 from fog_learning.serving.export.zoo import joint_flops, write_blocks, write_joint
+
+
+def write_scores(writer: GraphWriter, scaled: str, reconstructed: str, shape: Shape, threshold: float) -> None:
+    """End the graph with the outputs SCORE and ANOMALY. scaled: the model's inputs, (B, *shape). reconstructed: its outputs.
+
+    The graph keeps no borders, because its end needs the inputs, which would have to cross every cut.
+    """
+    columns = (shape[0], prod(shape[1:]))
+    pair = [writer.reshape(reconstructed, columns, "_score.reconstructed"), writer.reshape(scaled, columns, "_score.given")]
+    value = writer.node("Cast", [writer.node("Sub", pair, "_score.errors")], "_score.wide", to=TensorProto.DOUBLE)
+    value = writer.node("Mul", [value, value], "_score.squares")
+    value = writer.node("ReduceMean", [value, writer.constant("_score.places", [2], np.int64)], "_score.columns", keepdims=0)
+    writer.node("ReduceMax", [value, writer.constant("_score.axis", [1], np.int64)], SCORE, keepdims=0)
+    normal = writer.node("LessOrEqual", [SCORE, writer.constant("_score.threshold", threshold, np.float64)], "_score.normal")
+    writer.node("Not", [normal], ANOMALY)
+    writer.graph.output.extend([rows_info(SCORE, TensorProto.DOUBLE, ()), rows_info(ANOMALY, TensorProto.BOOL, ())])
+    writer.borders.clear()
+
 
 SUBJECT: Final = "the file"
 """Errors call the result so."""

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 
@@ -15,13 +15,54 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.serving.inference.arrays import values_problem
 from fog_learning.serving.inference.computing import load_failure
-from fog_learning.serving.inference.joining import joined_blocks
 from fog_learning.serving.inference.ops import Advance
 from fog_learning.serving.inference.passing import FAILED, NOT_FINITE, OPEN, RowEnds
 from fog_learning.serving.inference.segments import Advanced, BlockGraphs, Rows, SegmentSession, as_bytes, joined, packed, unpacked
 from fog_learning.serving.inference.session import Runnable, Terminable, scale_feed
 from fog_learning.serving.providers.choice import Source
 from fog_learning.serving.session_backend import SessionBackend
+
+GRAPH: Final = 7
+"""Field of ModelProto."""
+INPUTS, OUTPUTS = 11, 12
+"""Fields of GraphProto."""
+VARINT, SIZED = 0, 2
+"""Protobuf's wire types."""
+
+
+def joined_blocks(files: Sequence[bytes]) -> bytes:
+    """files: in order, cut from one model, so that their names agree. ValueError or IndexError for other content."""
+    fields: dict[bytes, None] = {}  # a weight that two blocks share stands once
+    for index, file in enumerate(files):
+        inner = (INPUTS,) * (index > 0) + (OUTPUTS,) * (index < len(files) - 1)
+        (graph,) = (value for number, value, _ in _fields(file) if number == GRAPH)
+        fields |= {whole: None for number, _, whole in _fields(graph) if number not in inner}
+    graph, others = b"".join(fields), [whole for number, _, whole in _fields(files[0]) if number != GRAPH]
+    return b"".join([*others, _varint(GRAPH << 3 | SIZED), _varint(len(graph)), graph])
+
+
+def _fields(message: bytes) -> Iterator[tuple[int, bytes, bytes]]:
+    """(number, content, whole field) of each."""
+    end = 0
+    while (start := end) < len(message):
+        key, at = _read_varint(message, start)
+        if key & 7 not in (VARINT, SIZED):
+            raise ValueError(f"field {key >> 3} has the wire type {key & 7}")
+        value, at = _read_varint(message, at)
+        end = at + (value if key & 7 == SIZED else 0)
+        yield key >> 3, message[at:end], message[start:end]
+
+
+def _read_varint(message: bytes, at: int) -> tuple[int, int]:
+    """(value, offset behind it)"""
+    end = at
+    while message[end] & 0x80:
+        end += 1
+    return sum((byte & 0x7F) << 7 * place for place, byte in enumerate(message[at : end + 1])), end + 1
+
+
+def _varint(value: int) -> bytes:
+    return bytes([value]) if value < 0x80 else bytes([value & 0x7F | 0x80]) + _varint(value >> 7)
 
 
 def load_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:

@@ -9,12 +9,14 @@ from dataclasses import replace as replaced
 from itertools import pairwise
 from typing import Final
 
+import torch
 from msgspec import UNSET
 from msgspec.structs import replace
-from torch import nn
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
 
 from fog_common.errors import ConfigError, FogError
-from fog_common.sealing.vocabulary import with_words
+from fog_common.sealing.vocabulary import with_words, words_of
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import MOST_COUNTED, ExampleSet
 from fog_common.wire.tensors import layout
@@ -24,18 +26,97 @@ from fog_learning.core.registry import method_of, plan_of
 from fog_learning.core.result_layout import shared_layout
 from fog_learning.core.torch_weights import NAMES
 from fog_learning.data import DataError, Dataset, NoData
+from fog_learning.data.columns import UNSCALED, too_many_words
 from fog_learning.data.doubts import doubts
 from fog_learning.data.public import public_digest
 from fog_learning.job.sections import Data, GivenScale, JobFile
 from fog_learning.job.views import unequal
+from fog_learning.models import is_own
 from fog_learning.models.custom_checks import takes_whole
-from fog_learning.training.backends.columns import column_problems
+from fog_learning.models.exits import exit_keys
+from fog_learning.models.groups import model_sections
+from fog_learning.models.spec import ModelSpec
 from fog_learning.training.backends.device import Device
 from fog_learning.training.backends.frozen import NO_BASE, FrozenBase
 from fog_learning.training.backends.outline import SAY_SHAPE, method_problems
 from fog_learning.training.backends.row_sources import FileRows
 from fog_learning.training.backends.tensors import TensorBackend
-from fog_learning.training.backends.trial import step_on_rows, step_on_zeros
+
+
+def step_on_zeros(module: nn.Module, spec: ModelSpec, dtype: torch.dtype) -> None:
+    """Rate a user's module on two examples of zeros, and find its gradients. ConfigError, whose text goes on after `model NAME`."""
+    with torch.random.fork_rng(devices=[]):
+        for training in (False, True):
+            try:
+                output = module.train(training)(torch.zeros(2, *spec.input_shape, dtype=dtype))
+            except Exception as error:  # a user's module may raise any exception
+                raise ConfigError(f"does not take examples of shape {tuple(spec.input_shape)}: {error}") from None
+            if not isinstance(output, Tensor):
+                raise ConfigError(f"gives a {type(output).__name__}; forward must return one tensor of shape (rows, {spec.classes})")
+            if output.shape != (2, spec.classes) and (spec.classes > 1 or output.shape != (2,)):
+                wanted = f"the data has {spec.classes} classes" if spec.classes > 1 else "a regression needs one number"
+                raise ConfigError(f"gives {tuple(output.shape[1:])} per example, {wanted}")
+        if not output.requires_grad:
+            raise ConfigError("gives outputs without gradients; forward must not detach them, nor compute them under no_grad")
+        try:
+            torch.autograd.grad(output.sum(), [each for each in module.parameters() if each.requires_grad], allow_unused=True)
+        except RuntimeError as error:
+            raise ConfigError(f"has no gradients: {error}") from None
+    module.eval()
+
+
+def step_on_rows(backend: TensorBackend, slot: int) -> str:
+    """Train on two rows of the slot as the job's method does, and rate a user's module on them. A sentence for a person if that fails."""
+    small, spec = backend.with_batches(2), backend.models.spec
+    x, _ = small.batches.at(slot, 0)
+    own = backend.models.built().to(backend.device).eval() if spec.factory else None
+    rows = backend.rows.train(slot).x
+    if own is not None and takes_whole(own) and rows.is_floating_point() and bool(rows.frac().any()):
+        return f"model {spec.name} takes whole numbers only, such as token ids, but this node's data has other values"
+    try:
+        for op in method_of(backend.job).ops:
+            if op.trial:
+                function_of(op.trial)(small, slot)
+        if own is not None:
+            with torch.no_grad():
+                if not bool(torch.isfinite(own(x)).all()):
+                    return f"model {spec.name} gives NaN or infinity when it is evaluated on rows of this node"
+    except FogError as error:
+        return f"a training step on {len(x)} rows of this node fails: {error}"
+    except Exception as error:  # a user's module may raise any exception
+        normalises = own is not None and any(isinstance(layer, _BatchNorm) for layer in own.modules())
+        advice = (
+            "BatchNorm cannot train on batches of one row: choose nodes with more rows and train.batch_size above 1, or use GroupNorm"
+            if len(x) == 1 and normalises
+            else ""
+        )
+        return f"model {spec.name} fails in a training step on {len(x)} rows of this node: {error}{advice and '; ' + advice}"
+    return ""
+
+
+def column_problems(job: JobFile, dataset: Dataset, examples: ExampleSet) -> list[str]:
+    """Sentences for a person about keys of the job that cannot work with `Dataset.columns`."""
+    if not dataset.columns:
+        return []
+    method, models = method_of(job), model_sections(job).values()
+    wide = next((column for column in dataset.columns if column.kind in UNSCALED), None)
+    unfit = {
+        f"method {method.name}": method.branches,
+        "data.views": bool(job.data.views),
+        "data.public": job.data.public is not UNSET,
+        "model.exits": bool(exit_keys(job.model).exits),
+        "data.scale: per_node": wide is not None and job.data.scale == "per_node",
+        "model.weights": wide is not None and any(model.get("weights") for model in models),
+        "a module of your own": wide is not None and any(map(is_own, models)),
+    }
+    if key := next((key for key, wrong in unfit.items() if wrong), ""):
+        other = wide or next((column for column in dataset.columns if column.kind != "number"), None)
+        if other is None:
+            return [f"{key} does not work with data.missing: {job.data.missing}; set data.missing: drop; see `fogctl docs columns`"]
+        remedy = "leave it out with data.ignore, or write it as numbers; see `fogctl docs columns`"
+        return [f"{key} does not work with column {other.name} of data set {dataset.name}, which holds {other.kind}s; {remedy}"]
+    return [f"data set {dataset.name}: {why}"] if (why := too_many_words(dataset.features, words_of(examples))) else []
+
 
 SHOWN: Final = 20
 """Names of classes that are reported."""

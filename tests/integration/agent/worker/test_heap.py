@@ -7,7 +7,7 @@ import sys
 
 ROUNDS = """
 from resource import RUSAGE_SELF, getrusage
-from fog_agent.worker.heap import keep_freed_memory
+from fog_agent.worker.threads import keep_freed_memory
 keep_freed_memory()
 for _ in range(4):
     before = getrusage(RUSAGE_SELF).ru_minflt

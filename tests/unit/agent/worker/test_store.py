@@ -14,8 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_agent.worker.checkpoint_queue import RETRY_S, CheckpointQueue
-from fog_agent.worker.checkpoint_store import OWN_BYTES, CheckpointStore
-from fog_agent.worker.checkpoint_thread import CheckpointThread, Saved, SaveRefused, SaveUnfit
+from fog_agent.worker.checkpoint_store import OWN_BYTES, CheckpointStore, CheckpointThread, Saved, SaveRefused, SaveUnfit
 from fog_common.errors import WireError
 from fog_common.formats import FormatError
 from fog_common.runtime import checkpoints, delta_replicas

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fog_common.runtime import parked
+from fog_common.runtime import host_state
+from fog_common.runtime.host_state import EVERY
 from fog_common.runtime.inbound import FAULTS
 from fog_common.runtime.machine import Command, Delivered, Event, Handle, Run, Save, Send
-from fog_common.runtime.rollback import MESSAGE_BYTES, Rollback
-from fog_common.runtime.silence import EVERY
+from fog_common.runtime.task import MESSAGE_BYTES, Rollback
 from fog_common.wire import topics
 from fog_common.wire.messages import DesiredJob, Placement
 from support.few import draws
@@ -76,13 +76,13 @@ def test_a_node_that_has_no_other_letters_is_told_of_the_roots_saves():
 def test_letters_of_a_newer_view_have_room_by_node_and_are_offered_again():
     loud, quiet = Asker("loud", view=FAR), Asker("quiet", view=2)
     puppets = fleet(loud, quiet)
-    for number in range(parked.LETTERS + 20):
+    for number in range(host_state.LETTERS + 20):
         loud.ask(puppets.now, "leaf-0", f"{number}", "m")
     puppets.settle()
     said(puppets, quiet, "leaf-0", "hello", "m")
     host = puppets.hosts["m"]
     waiting = [letter.node for letter in host._hosted.parked]
-    assert (waiting.count("loud"), waiting.count("quiet")) == (parked.LETTERS, 1)
+    assert (waiting.count("loud"), waiting.count("quiet")) == (host_state.LETTERS, 1)
     assert host.counters["postponed_letters_total"] == 20
     puppets.place(*puppets.peers, ingress={"quiet": ("leaf",)}, places={"quiet": ("out", "cloud")})
     assert puppets.heard("leaf-0") == ["Started", "word hello"]

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fog_common.transfer.casting import PACE, CastPace
 from fog_common.transfer.endpoint import TransferLimits
-from fog_common.transfer.pace import PACE, CastPace
 from support.letternet import Net, content
 from support.lines import grown, lines_by_file
 

@@ -8,7 +8,7 @@ import pytest
 
 from fog_common.sealing.primitives import PRIMITIVES
 from fog_common.sealing.sealer import Sealer
-from fog_common.transfer import frames, outgoing, unopened
+from fog_common.transfer import endpoint, frames, outgoing
 from fog_common.transfer.endpoint import Endpoint, PublishFrame, TransferLimits
 from fog_common.wire import topics
 from support.letternet import JOB, KIND, Net, Site, Weather, content, new_key
@@ -83,9 +83,9 @@ def test_a_lasting_failure_is_a_problem_until_it_ends(reason: str, words: str) -
     else:
         (ada if reason == "unknown_key" else bob).sealer.use(second, "aes-gcm")
     send(net, ada, bob)
-    net.run(unopened.LASTING_S / 2)
+    net.run(endpoint.LASTING_S / 2)
     assert bob.endpoint.problems == []
-    net.run(2 * unopened.WAIT_S)
+    net.run(2 * endpoint.WAIT_S)
     (problem,) = bob.endpoint.problems
     assert "frames of ada" in problem and words in problem and list(bob.endpoint.rejected) == [reason] and not bob.arrived
     if reason != "unsealed":

@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fog_agent.worker.usage import UsageCounter
+from fog_agent.worker.figures import UsageCounter
 from fog_common.energy.model import Parts
 from fog_common.wire.messages import WorkerState
 from fog_common.wire.planes import Planes

@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fog_coordinator.placement import planner, shortlist
+from fog_coordinator.placement import planner
+from fog_coordinator.placement import planner as shortlist
 from fog_coordinator.placement.cost import step_cost, value
 from fog_coordinator.placement.planner import plans
 from fog_learning.core.costs.demands import WORKER_BYTES, Demands

@@ -15,12 +15,12 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.states import ONLINE
 from fog_common.wire.messages import Profile
+from fog_coordinator.placement.choice import spread
 from fog_coordinator.placement.cost import step_cost, value
 from fog_coordinator.placement.free import MOST_ASSIGNMENTS, FreeTask, free_tasks
 from fog_coordinator.placement.greedy import greedy, room_for_all
 from fog_coordinator.placement.planner import Plan, Planned, plans, ways
 from fog_coordinator.placement.simple import rank
-from fog_coordinator.placement.spread import spread
 from fog_coordinator.state.nodes import Node
 from fog_learning.core.costs.demands import WORKER_BYTES, Demands, Phase
 from fog_learning.core.job_reader import job_from

@@ -9,8 +9,7 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_coordinator.placement.cost import value
-from fog_coordinator.placement.planner import Plan, plans
-from fog_coordinator.placement.shortlist import shortlist
+from fog_coordinator.placement.planner import Plan, plans, shortlist
 from fog_learning.core.job_reader import job_from, load_job
 from fog_learning.core.registry import METHODS
 from fog_learning.job.objectives import OBJECTIVES, Cost, Objective, Prices

@@ -23,8 +23,8 @@ from fog_learning.data.given import encoded_columns
 from fog_learning.data.moments import examples_of
 from fog_learning.data.scaling import inputs_of
 from fog_learning.job.sections import Data, JobFile
-from fog_learning.training.backends.columns import column_problems
 from fog_learning.training.backends.outline import whole_dataset
+from fog_learning.training.backends.preflight import column_problems
 from support.rooms import JOB, LOCAL, write_rooms
 
 

@@ -15,7 +15,7 @@ from fog_learning.core.arrays import Arrays
 from fog_learning.core.job_reader import job_from
 from fog_learning.training.backends import learner
 from fog_learning.training.backends.learner import LearnerBackend
-from fog_learning.training.output import MOST_LINES
+from fog_learning.training.process import MOST_LINES
 from support.learner_jobs import PROJECT, faulty_spec, learner_spec, line_of
 
 

@@ -14,8 +14,7 @@ from msgspec.structs import replace
 from fog_common.runtime.slots import Slots
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.participation import EXPLORE_EVERY, Participation
-from fog_learning.protocols.rounds.importance import chances, draw, gains
-from fog_learning.protocols.rounds.sampling import ClientSampler, Showing
+from fog_learning.protocols.rounds.sampling import ClientSampler, Showing, chances, draw, gains
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.tree.intake import Vetted
 from fog_learning.protocols.tree.messages import Ready

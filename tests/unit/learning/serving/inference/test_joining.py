@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fog_learning.serving.export.trial import TrialSession
-from fog_learning.serving.inference.joining import joined_blocks
+from fog_learning.serving.inference.advancing import joined_blocks
 from support.exported import small_export
 
 
