@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from msgspec import Struct
+from msgspec.structs import asdict, replace
 
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.method import LOSS, RATING, Method, Role
@@ -15,6 +16,7 @@ from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.checks import refuse_idle
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
+from fog_learning.methods.network_aware.machines import OffloadingServer, OffloadingTrainer
 from fog_learning.protocols.evaluator import descriptor as rater
 from fog_learning.protocols.offload.movement.descriptor import COST, MESSAGES, OPS
 from fog_learning.protocols.offload.movement.lost_rows import Eras
@@ -43,9 +45,10 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         return plan.rows.planner(plan.local_steps)
     machine = star.build(job, plan, peer)
     if isinstance(machine, Server):
-        machine.eras, machine.conduct.may_have = Eras(), may_have(job)
-    elif isinstance(machine, Trainer):
-        machine.stock = plan.rows.stock(peer.slot, plan.local_steps, job.train.rounds)
+        machine.conduct.may_have = may_have(job)
+        return OffloadingServer(**asdict(machine), eras=Eras())
+    if isinstance(machine, Trainer):
+        return OffloadingTrainer(**asdict(machine), stock=plan.rows.stock(peer.slot, plan.local_steps, job.train.rounds))
     return machine
 
 
@@ -73,8 +76,8 @@ METHOD = Method(
     source="Tu et al. 2020, Network-Aware Optimization of Distributed Learning for Fog Computing",
     plan=Plan,
     roles=(
-        star.SERVER,
-        Role("trainer", Trainer, bound="slot", talks_to=("server", "trainer", "planner")),
+        replace(star.SERVER, machine=OffloadingServer),
+        Role("trainer", OffloadingTrainer, bound="slot", talks_to=("server", "trainer", "planner")),
         Role("planner", FlowPlanner, bound="free", light=True, count=planners, talks_to=("trainer",)),
         rater.role("server"),
     ),

@@ -31,7 +31,6 @@ from fog_learning.compression.held import HeldModel, first
 from fog_learning.core.evaluation_sums import first_metric
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.adaptation import Adaptation
-from fog_learning.protocols.offload.movement.row_queue import Stock
 from fog_learning.protocols.offload.sharing.sharer import SampleSharer
 from fog_learning.protocols.rounds.adapting import adapted_name
 from fog_learning.protocols.rounds.first_weights import gives_first_weights
@@ -69,8 +68,6 @@ class Trainer(OwnState):
     since: float = 0.0
     sharer: SampleSharer | None = None
     """Rows that nodes share; None: each trains on its own."""
-    stock: Stock | None = None
-    """Rows that arrive during the job and may move; None: the slot's rows are all here, and stay."""
     coding: TrainerCoding | None = None
     """With `compression`."""
     ops: TrainerOps | UnsetType = UNSET
@@ -91,9 +88,8 @@ class Trainer(OwnState):
     def step(self, event: Event, now: float) -> list[Command]:
         if self.held_out and isinstance(event, Delivered) and isinstance(event.message, RoundCall | CodedCall) and event.message.train:
             return []
-        moved = [] if self.stock is None else self.stock.step(event, 2 * self.newest - 1)
         shared = [] if self.sharer is None else self.sharer.step(event)
-        return [*moved, *shared, *self._step(event, now), *([] if self.coding is None else self._step_coded(self.coding, event, now))]
+        return [*shared, *self._step(event, now), *([] if self.coding is None else self._step_coded(self.coding, event, now))]
 
     def _step(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -136,9 +132,7 @@ class Trainer(OwnState):
         return self.doing is not None and self.doing.round.number == number
 
     def _called(self, call: Called) -> list[Command]:
-        number = call.round.number
-        anew = number == self.newest and call.round.branch != self.branch  # the server fell back and closed the previous round again
-        anew = anew or (self.stock is not None and isinstance(call.round, RoundCall) and self.stock.was_lost(call.round.lost))
+        number, anew = call.round.number, self._is_anew(call.round)
         fresh = number > self.newest or (self.renewed and number <= self.newest) or anew or not call.round.train
         if not fresh or (self._does(number) and not anew):
             return []
@@ -147,6 +141,10 @@ class Trainer(OwnState):
         if self.next is None or self.renewed or number >= self.next.round.number:
             self.next = call
         return []
+
+    def _is_anew(self, call: RoundCall | CodedCall) -> bool:
+        """Whether the call voids the training that was begun: the server fell back and closed the previous round again."""
+        return call.number == self.newest and call.branch != self.branch
 
     def _begin(self, call: Called) -> list[Command]:
         self.doing, self.newest, self.branch, self.renewed, self.scores = call, call.round.number, call.round.branch, False, {}
@@ -158,20 +156,27 @@ class Trainer(OwnState):
         self.using = self.own_before(number)
         if self.using is not None:
             weights["own"] = self.using
-        common = self._numbers
         commands = [] if call.round.train else self._adapt(number, weights)
         if call.round.rate or not call.round.train:
-            commands.append(Run(ops.rate, weights, ("scored", number), common))
+            commands.append(Run(ops.rate, weights, ("scored", number), self._numbers))
         if call.round.train:
             if self.coding is not None and isinstance(call.round, CodedCall) and self.coding.residual.full:
                 last = self.coding.residual.sent[-1]
                 return [*commands, self.coding.encode(call.round, model, last.examples, last.numbers)]
-            if self.stock is not None and isinstance(call.round, RoundCall):
-                return [*commands, *self.stock.train(number, model, call.round.lost, ("trained", number))]
-            numbers: OpNumbers = {**common, "round": number, "steps": self.plan.local_steps, "prox_mu": self.plan.prox_mu, **gained(call.round.gain)}
-            weights = weights if self.sharer is None else weights | self.sharer.refs()
-            commands.append(Run(ops.train, weights, ("trained", number), numbers))
+            commands += self._train(call.round, weights)
         return commands
+
+    def _train(self, call: RoundCall | CodedCall, inputs: dict[str, Ref]) -> list[Command]:
+        """The ops of a training; the last has the tag ("trained", round)."""
+        numbers: OpNumbers = {
+            **self._numbers,
+            "round": call.number,
+            "steps": self.plan.local_steps,
+            "prox_mu": self.plan.prox_mu,
+            **gained(call.gain),
+        }
+        shared = {} if self.sharer is None else self.sharer.refs()
+        return [Run((self.ops or AVERAGING).train, inputs | shared, ("trained", call.number), numbers)]
 
     @property
     def _numbers(self) -> OpNumbers:
@@ -199,20 +204,27 @@ class Trainer(OwnState):
         examples = int(numbers["examples"])
         if self.coding is not None and isinstance(self.doing.round, CodedCall):
             return [self.coding.encode(self.doing.round, refs["weights"], examples, reported(numbers))]
-        era, portions, told = (0, (), []) if self.stock is None else (self.stock.era, *self.stock.trained(examples))
-        measured = {**reported(numbers), **({} if self.stock is None else self.stock.spent)}
-        update = Update(number, refs["weights"] if examples else None, examples, Slots.of(self.slot), measured, branch, self.scores, era, portions)
+        weights = refs["weights"] if examples else None
+        update, told = self._completed(Update(number, weights, examples, Slots.of(self.slot), reported(numbers), branch, self.scores))
         after = self._go_on(now)
         if self.late == "drop" and after and (self.newest, self.branch) != (number, branch):
             return [Measure("updates", 1, "late"), *after]  # the round is closed or called anew, so the update would not count
         keep = number + self.late_rounds if self.late == "accept" else number
-        save, send = Save(number if self.stock is None else 2 * number), Send(sender, update, keep=keep)
+        save, send = Save(self._label(number)), Send(sender, update, keep=keep)
         return [*((send, save) if self._repeatable else (save, send)), *told, *measure_loss(numbers), *after]
+
+    def _completed(self, update: Update) -> tuple[Update, list[Command]]:
+        """The update with what a method adds to it, and the messages that follow it."""
+        return update, []
+
+    def _label(self, number: int) -> int:
+        """The label of the checkpoint after a round's training."""
+        return number
 
     @property
     def _repeatable(self) -> bool:
         """Whether a call is all that it takes to make its update again, which then travels while it is saved (ADR 27)."""
-        return self.late == "drop" and not self.keeps and not self.undo and self.stock is None and self.sharer is None
+        return self.late == "drop" and not self.keeps and not self.undo and self.sharer is None
 
     def _failed(self, what: str, why: str, now: float) -> list[Command]:
         assert self.doing is not None

@@ -1,0 +1,88 @@
+"""The server and the trainer of a star whose rows move between the trainers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec.structs import replace
+
+from fog_common.runtime.machine import Command, Event, Numbers, Ref, RoundRecord
+from fog_learning.core.evaluation_sums import credible
+from fog_learning.protocols.offload.movement.figures import FLOW, flows_of, largest
+from fog_learning.protocols.offload.movement.lost_rows import Eras
+from fog_learning.protocols.offload.movement.row_queue import Stock
+from fog_learning.protocols.star.coded_messages import CodedCall
+from fog_learning.protocols.star.counted import Counted
+from fog_learning.protocols.star.messages import RoundCall, Update
+from fog_learning.protocols.star.server import Server
+from fog_learning.protocols.star.trainer import Trainer
+
+SUMS: Final = 12
+"""Numbers that trainers may add to those of a round, beside the flows of their rows."""
+
+
+class OffloadingServer(Server, kw_only=True):
+    """Tells the trainers which of them it gave up, and which rows those had processed. A trainer without rows answers without weights."""
+
+    eras: Eras
+
+    def _give_up(self, slot: int) -> None:
+        if self.trainers.lose(slot):
+            self.eras.give_up(slot, self.round)
+
+    def _call(self) -> RoundCall:
+        return replace(super()._call(), lost=self.eras.lost)
+
+    def _is_void(self, update: Update) -> bool:
+        return not self.eras.allows(update.slots.members[0], update.era, update.round)
+
+    def _trains(self, update: Update) -> bool:
+        return super()._trains(update) and (update.examples > 0 or update.weights is not None)
+
+    def _arrived(self, update: Update, seconds: float) -> None:
+        super()._arrived(update, seconds)
+        self.eras.hear(update.slots.members[0], update.round, update.used)
+
+    def _is_empty(self) -> bool:
+        return not any(answer.examples for answer in self._good())
+
+    def _recorded(self, record: RoundRecord) -> RoundRecord:
+        self.eras.close(record.round, self.trainers.owners)
+        return replace(record, numbers={**record.numbers, **summed(self._good())})
+
+
+class OffloadingTrainer(Trainer, kw_only=True):
+    """Trains on the rows of its queue. Round n has two checkpoints: 2n - 1 before rows leave, and 2n before the update does."""
+
+    stock: Stock
+
+    def step(self, event: Event, now: float) -> list[Command]:
+        return [*self.stock.step(event, 2 * self.newest - 1), *super().step(event, now)]
+
+    def _is_anew(self, call: RoundCall | CodedCall) -> bool:
+        return super()._is_anew(call) or (isinstance(call, RoundCall) and self.stock.was_lost(call.lost))
+
+    def _train(self, call: RoundCall | CodedCall, inputs: dict[str, Ref]) -> list[Command]:
+        assert isinstance(call, RoundCall)
+        return self.stock.train(call.number, inputs["weights"], call.lost, ("trained", call.number))
+
+    def _completed(self, update: Update) -> tuple[Update, list[Command]]:
+        used, told = self.stock.trained(update.examples)
+        return replace(update, numbers={**update.numbers, **self.stock.spent}, era=self.stock.era, used=used), told
+
+    def _label(self, number: int) -> int:
+        return 2 * number
+
+    @property
+    def _repeatable(self) -> bool:
+        return False
+
+
+def summed(answers: Iterable[Counted]) -> Numbers:
+    """Sums of what the trainers measured beside the loss."""
+    every = list(answers)
+    names = sorted({name for answer in every for name in answer.numbers if not name.startswith(FLOW)} - {"loss"})[:SUMS]
+    sums = {name: sum(value for answer in every if credible(value := answer.numbers.get(name, 0.0), 0.0)) for name in names}
+    flows = (flow for answer in every for flow in flows_of(answer.slots.members[0], answer.numbers).items())
+    return sums | largest((name, rows) for name, rows in flows if credible(rows, 0.0))
