@@ -22,7 +22,7 @@ from fog_learning.core.evaluation_sums import credible
 from fog_learning.data.known import known_value_bytes
 from fog_learning.job.place import Place
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.offload.movement.figures import PARTS, PLANNED, SPENT, by_pair
+from fog_learning.protocols.offload.movement.costs import PARTS, PLANNED, SPENT, by_pair
 
 MOST_FLOWS: Final = 100
 """Flows in a reply."""

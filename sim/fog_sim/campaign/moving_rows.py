@@ -10,7 +10,7 @@ from typing import Any
 from fog_common.runtime.machine import Numbers
 from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.offload.movement.figures import PARTS
+from fog_learning.protocols.offload.movement.costs import PARTS
 from fog_sim.campaign.oracles import Verdict
 from fog_sim.standins.shares import SharesBackend
 

@@ -7,11 +7,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fog_learning.protocols.offload.movement.closed import cheapest_ways
 from fog_learning.protocols.offload.movement.network import build_network
 from fog_learning.protocols.offload.movement.problem import movement_problem
 from fog_learning.protocols.offload.movement.solvers import flow_solver
-from fog_learning.protocols.offload.movement.theory import capacity_for_wait, expected_overloads, offloading_value, shares_with_server
+from fog_learning.protocols.offload.movement.theory import capacity_for_wait, cheapest_ways, expected_overloads, offloading_value, shares_with_server
 from fog_sim.experiments.base import ExperimentSettings, Outcome, TableRow, held
 from fog_sim.experiments.naware_fleet import MovingFleet
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from fog_learning.protocols.offload.movement.figures import by_pair
+from fog_learning.protocols.offload.movement.costs import by_pair
 from fog_sim.costs import torch_backend
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.world import Simulation

@@ -19,41 +19,120 @@ A node's model of round r is the one that has digested the consensus of round r.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any, Final
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, Literal
 
 from msgspec import UNSET, Struct
 from msgspec.structs import asdict, replace
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import Machine, Peer
+from fog_common.runtime.machine import Machine, Peer, RoundRecord
+from fog_learning.core.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, role_bytes, value_bytes
+from fog_learning.core.costs.traffic import Count as Traffic
 from fog_learning.core.method import LOSS, RATING, Method, OwnKind, Role
-from fog_learning.core.op import counted_steps
+from fog_learning.core.op import Arguments, Work, counted_steps
 from fog_learning.core.op_table import OPS, Op, rows
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.checks import refuse_idle
 from fog_learning.job.idle import Idle
-from fog_learning.job.sections import JobFile
-from fog_learning.methods.distill import costs
-from fog_learning.methods.distill.plan import DistillPlan
-from fog_learning.methods.distill.server import ConsensusServer
-from fog_learning.methods.distill.student import Student
+from fog_learning.job.sections import Count, JobFile, NotNegative, Positive
+from fog_learning.methods.distill.machines import ConsensusServer, Student
+from fog_learning.models import ModelSpec
 from fog_learning.protocols.star import descriptor as star
 from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update
+from fog_learning.protocols.star.own_state import UNDONE
 from fog_learning.protocols.star.trainer_ops import TrainerOps
+
+
+class DistillPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    variant: Literal["fd", "fedmd", "dsfl"] = "fd"
+    """With `fd`, the nodes exchange their mean output for each label. With `fedmd`, they exchange their outputs on examples from `data.public`, and
+    learn from the mean. `dsfl` is like `fedmd`, but sharpens the mean with `temperature`."""
+    local_steps: Count = 10
+    """The number of optimiser steps that a node takes on its own data in each round."""
+    gamma: NotNegative = 1.0
+    """For `fd`, the weight of the other nodes' mean output in the loss. With 0, each node trains alone."""
+    public_per_round: Count = 500
+    """For `fedmd` and `dsfl`, the number of public examples that are drawn for each round. It can be at most `data.public.rows`."""
+    distill_steps: Count = 10
+    """For `fedmd` and `dsfl`, the number of optimiser steps on the public examples in each round."""
+    temperature: Positive = 0.1
+    """For `dsfl`, the nodes learn from `softmax(mean / temperature)`. A lower value gives sharper targets."""
+
+    @property
+    def per_label(self) -> bool:
+        """The outputs are means for each label, and the job has no public rows."""
+        return self.variant == "fd"
+
+    def turn_rows(self, job: JobFile) -> int:
+        """Public rows of a round; 0 without any."""
+        return 0 if job.data.public is UNSET else min(self.public_per_round, job.data.public.rows)
+
+
+def digest_steps(numbers: Arguments) -> float:
+    return float(numbers["digest_steps"])
+
+
+def digest_flops(work: Work, numbers: Arguments) -> float:
+    return TRAIN * work.batch * digest_steps(numbers) + UPDATE_FLOPS * work.parameters
+
+
+def revisit_flops(work: Work, numbers: Arguments) -> float:
+    """Per label a node's rows count as those of its steps."""
+    steps = counted_steps(numbers)
+    return TRAIN * work.batch * steps + work.forward * (float(numbers["rows"]) or steps * work.batch_size)
+
+
+def consensus_flops(work: Work, numbers: Arguments) -> float:
+    """A row counts as a hundred outputs."""
+    return UPDATE_FLOPS * 100 * float(numbers.get("rows") or 10)
+
+
+def outputs_bytes(job: JobFile, plan: DistillPlan, spec: ModelSpec) -> int:
+    """Of an update, and of a consensus."""
+    return (plan.turn_rows(job) or spec.classes) * spec.classes * value_bytes(job)
+
+
+def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
+    """The only way to run the job. slots: number of trainers."""
+    assert isinstance(plan, DistillPlan)
+    batch, size = job.train.batch_size, outputs_bytes(job, plan, spec)
+    steps = plan.local_steps + (0 if plan.per_label else plan.distill_steps)
+    rated = test_examples / job.evaluation.every if job.evaluation.where == "central" else 0.0
+    flops = (TRAIN * spec.flops * batch + UPDATE_FLOPS * spec.parameters) * steps + spec.flops * ((plan.turn_rows(job) or steps * batch) + rated)
+    chosen = None if job.participation is None else job.participation.among(slots)
+    updates = chosen or slots
+    trainer = Phase("trainer", flops, 2, to="server", bytes=size, steps=steps * (len(spec.facts()) + 1) / STANDARD_BLOCKS, saves=1)
+    server = Phase("server", UPDATE_FLOPS * size / value_bytes(job) * updates, updates + 1, to="trainer", bytes=size, cast=chosen is None, saves=1)
+    memory = {"trainer": role_bytes(job, spec, 6 + UNDONE, trains=True), "server": role_bytes(job, spec, 0, light=True) + 8 * size}
+    return (Demands(title="", cycle=(trainer, server), steps=steps, chosen=chosen, waits_for=job.stragglers.quorum, memory=memory),)
+
+
+def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Traffic:
+    """The papers count an update and a consensus for each node."""
+    assert isinstance(plan, DistillPlan)
+    size, updates = outputs_bytes(job, plan, spec), sum(record.updates for record in records)
+    return Traffic(plan.local_steps * len(records), size * (updates + (updates if job.participation else len(records))), 2.0 * size * updates)
+
 
 _OPS: Final = (
     *(
-        Op(name=name, function=f"fog_learning.methods.distill.ops.consensus:{name}", family="average", engine="plain", flops=costs.consensus_flops)
+        Op(name=name, function=f"fog_learning.methods.distill.ops.consensus:{name}", family="average", engine="plain", flops=consensus_flops)
         for name in ("first_consensus", "add_outputs", "next_consensus")
     ),
-    Op(name="digest", function="fog_learning.methods.distill.ops.student:digest", family="train", flops=costs.digest_flops, steps=costs.digest_steps),
+    Op(
+        name="digest",
+        function="fog_learning.methods.distill.ops.student:digest",
+        family="train",
+        flops=digest_flops,
+        steps=digest_steps,
+    ),
     Op(
         name="revisit",
         function="fog_learning.methods.distill.ops.student:revisit",
         trial="fog_learning.methods.distill.ops.student:try_revisit",
         family="train",
-        flops=costs.revisit_flops,
+        flops=revisit_flops,
         steps=counted_steps,
     ),
     replace(OPS["evaluate"], tells="rating"),
@@ -130,8 +209,8 @@ METHOD = Method(
     headline=(RATING, LOSS),
     check=check,
     idle=idle,
-    demands=costs.demands,
-    traffic=costs.traffic,
+    demands=demands,
+    traffic=traffic,
     gives_model=False,
     own=own,
     models_differ=True,

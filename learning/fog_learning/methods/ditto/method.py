@@ -52,12 +52,12 @@ TRAIN: Final = replace(
     flops=lambda work, numbers: 3.0 * work.batch * _steps(numbers),
     steps=_steps,
 )
-RATE: Final = replace(OPS["evaluate_local"], name="evaluate_own", function="fog_learning.methods.ditto.ops:evaluate_own")
+EVALUATE: Final = replace(OPS["evaluate_local"], name="evaluate_own", function="fog_learning.methods.ditto.ops:evaluate_own")
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     assert isinstance(plan, Plan)
-    return star.build(job, plan, peer, TrainerOps(TRAIN.name, RATE.name, {"pull": plan.pull, "own_steps": plan.steps_of_own}, keeps=True))
+    return star.build(job, plan, peer, TrainerOps(TRAIN.name, EVALUATE.name, {"pull": plan.pull, "own_steps": plan.steps_of_own}, keeps=True))
 
 
 def check(job: JobFile, plan: Struct) -> None:
@@ -87,7 +87,7 @@ METHOD = replace(
     title="Ditto: personalised models, regularised towards a shared one",
     source="Li et al. 2021, Algorithm 1",
     plan=Plan,
-    ops=(*personal.PERSONAL.ops, TRAIN, RATE),
+    ops=(*personal.PERSONAL.ops, TRAIN, EVALUATE),
     build=build,
     check=check,
     idle=idle,

@@ -1,0 +1,1 @@
+"""Federated averaging, in synchronous or asynchronous rounds. Read `method.py` first."""

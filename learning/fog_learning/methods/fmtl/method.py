@@ -16,30 +16,68 @@ duals whatever is lost or repeated (ADR 46).
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import Machine, Peer
+from fog_common.runtime.machine import Machine, Peer, RoundRecord
 from fog_common.wire.pairs import MOST_PAIRED
+from fog_learning.core.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, role_bytes, value_bytes
+from fog_learning.core.costs.traffic import Count
 from fog_learning.core.method import LOSS, RATING, Headline, Method, OwnKind, Role, ledger_of
-from fog_learning.core.op import Op
+from fog_learning.core.op import Arguments, Op, Work
 from fog_learning.core.op_table import OPS
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.checks import refuse_idle
 from fog_learning.job.sections import Evaluation, JobFile
-from fog_learning.methods.fmtl import costs
+from fog_learning.methods.fmtl.machines import MultiTaskServer, OwnCalls, SubproblemSolver
 from fog_learning.methods.fmtl.plan import MultiTaskPlan
-from fog_learning.methods.fmtl.server import OwnCalls, RelatingServer
-from fog_learning.methods.fmtl.solver import SubproblemSolver
-from fog_learning.models import is_own
+from fog_learning.models import ModelSpec, is_own
 from fog_learning.protocols.rounds.closing import Closing
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update
 from fog_learning.protocols.star.trainer_ops import TrainerOps
+
+SERVER_COPIES: Final = 10
+"""Last layers that the server holds for each node: sums, updates, calls, and products in float64."""
+
+
+def mixing_flops(parameters: int, slots: float) -> float:
+    """Of one product of an (n, n) matrix with n models, and of solving for that matrix."""
+    return slots * (UPDATE_FLOPS * parameters + 2.0 * slots * (parameters + slots))
+
+
+def mixing(work: Work, numbers: Arguments) -> float:
+    return mixing_flops(work.parameters, float(numbers["slots"]))
+
+
+def taking(work: Work, numbers: Arguments) -> float:
+    return UPDATE_FLOPS * work.parameters * float(numbers["slots"]) + 2.0 * float(numbers["relate"]) * mixing(work, numbers)
+
+
+def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
+    assert isinstance(plan, MultiTaskPlan)
+    steps, layer = plan.local_steps, spec.facts()[-1].parameters
+    size, chosen = float(layer * value_bytes(job)), None if job.participation is None else job.participation.among(slots)
+    trainer = Phase("trainer", TRAIN * spec.flops * job.train.batch_size * steps, to="server", bytes=size, steps=steps / STANDARD_BLOCKS, saves=1)
+    server = Phase("server", mixing_flops(layer, slots), (chosen or slots) + 2, to="trainer", bytes=2 * size, saves=1)
+    memory = {
+        "trainer": role_bytes(job, spec, 4, trains=True),
+        "server": role_bytes(job, spec, 2 + SERVER_COPIES * slots * layer / spec.parameters, light=True),
+    }
+    return (Demands(title="", cycle=(trainer, server), steps=steps, chosen=chosen, waits_for=job.stragglers.quorum, memory=memory),)
+
+
+def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
+    """The paper sends one layer each way."""
+    assert isinstance(plan, MultiTaskPlan)
+    layers = float(spec.facts()[-1].parameters * value_bytes(job) * sum(record.updates for record in records))
+    return Count(plan.local_steps * len(records), 3 * layers, 2 * layers)
+
 
 GAP: Final = Headline("gap", "duality gap of a row", better="less")
 ON_ROWS: Final = "fog_learning.methods.fmtl.ops.solver:"
@@ -55,7 +93,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     ledger, rules = ledger_of(job), job.averaging
     if job.evaluation.where == "none":  # The call that rates the result also brings each node its final model.
         ledger.evaluation = Evaluation(where="federated", every=job.train.rounds)
-    return RelatingServer(
+    return MultiTaskServer(
         plan=steps,
         settings=plan,
         ledger=ledger,
@@ -96,7 +134,7 @@ METHOD = Method(
     source="Smith et al. 2017, Algorithm 1",
     plan=MultiTaskPlan,
     roles=(
-        Role("server", RelatingServer, bound="free", light=True, stateful=True, talks_to=("trainer",)),
+        Role("server", MultiTaskServer, bound="free", light=True, stateful=True, talks_to=("trainer",)),
         Role("trainer", SubproblemSolver, bound="slot", talks_to=("server",)),
     ),
     messages=(RoundCall, Update, NoUpdate),
@@ -104,9 +142,9 @@ METHOD = Method(
         replace(OPS["train"], name="ascend_duals", function=f"{ON_ROWS}ascend_duals", trial=f"{ON_ROWS}try_ascend"),
         replace(OPS["evaluate_local"], name="rate_last_layer", function=f"{ON_ROWS}rate_last_layer"),
         Op(name="first_relation", function=f"{PLAIN}first_relation", family="train", engine="plain"),
-        Op(name="own_calls", function=f"{PLAIN}own_calls", family="average", engine="plain", flops=costs.mixing),
+        Op(name="own_calls", function=f"{PLAIN}own_calls", family="average", engine="plain", flops=mixing),
         Op(name="vet_sum", function=f"{PLAIN}vet_sum", family="average", engine="plain"),
-        Op(name="take_sums", function=f"{PLAIN}take_sums", family="average", engine="plain", flops=costs.taking),
+        Op(name="take_sums", function=f"{PLAIN}take_sums", family="average", engine="plain", flops=taking),
         Op(name="called_model", function=f"{PLAIN}called_model", family="other", engine="plain"),
     ),
     root="server",
@@ -114,8 +152,8 @@ METHOD = Method(
     sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation"),
     headline=(RATING, LOSS, GAP),
     check=check,
-    demands=costs.demands,
-    traffic=costs.traffic,
+    demands=demands,
+    traffic=traffic,
     gives_model=False,
     own=held,
     pairs="nodes that are alike (correlations of Ω⁻¹)",

@@ -47,9 +47,9 @@ from fog_learning.protocols.evaluator.messages import EVALUATOR
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation
 from fog_learning.protocols.evaluator.task import Evaluator
 from fog_learning.protocols.offload.movement import descriptor as movement
-from fog_learning.protocols.offload.movement.lost_rows import Eras
+from fog_learning.protocols.offload.movement.descriptor import check_movement, may_have
+from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
 from fog_learning.protocols.offload.movement.planner import FlowPlanner
-from fog_learning.protocols.offload.movement.settings import check_movement, may_have
 from fog_learning.protocols.offload.sharing import descriptor as sharing
 from fog_learning.protocols.offload.sharing.keeper import RowKeeper
 from fog_learning.protocols.rounds import first_weights
@@ -117,7 +117,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         intake=Vetted(job.averaging, Strikes(job.averaging.strikes), Places(peer.task, heads=peer.layer != 1)),
     )
     if plan.rows is not None:
-        head.intake.eras, head.intake.conduct.may_have = Eras(), may_have(job)
+        head.intake.eras, head.intake.conduct.may_have = LostTrainers(), may_have(job)
     if job.participation is not None and job.participation.rule.listens:
         head.intake.showings = {}
     if codecs and (below := codecs.head(peer)):

@@ -7,7 +7,7 @@ from typing import Literal
 from msgspec import Struct
 
 from fog_learning.job.sections import MAX_NODES, BlockName, Count, Fraction, NotNegative
-from fog_learning.protocols.offload.movement.settings import Movement, RowPlan
+from fog_learning.protocols.offload.movement.descriptor import Movement, RowPlan
 from fog_learning.protocols.tree.messages import Consensus
 from fog_learning.protocols.tree.tradeoff import LinkCosts, Objective
 

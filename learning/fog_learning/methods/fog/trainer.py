@@ -13,7 +13,7 @@ from fog_learning.compression.error_feedback import SentUpdate
 from fog_learning.methods.fog.coding import LeafCoding
 from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.protocols.offload.movement.messages import Flows, RowParcel, Used
-from fog_learning.protocols.offload.movement.row_queue import Stock
+from fog_learning.protocols.offload.movement.row_queue import RowQueue
 from fog_learning.protocols.offload.sharing.messages import SharedSet
 from fog_learning.protocols.offload.sharing.sharer import SampleSharer
 from fog_learning.protocols.rounds.alarm import Alarm
@@ -53,7 +53,7 @@ class Leaf(Alarm, kw_only=True):
     """This node asked for a whole model, without which it cannot join the round."""
     saved: int = 0
     since: float = 0.0
-    stock: Stock | None = None
+    stock: RowQueue | None = None
     """Rows that arrive during the job and may move; None: the slot's rows are all here, and stay."""
     sharer: SampleSharer | None = None
     """Rows that nodes share; None: each trains on its own."""

@@ -1,0 +1,1 @@
+"""Network-aware learning: federated averaging over rows that move to cheaper nodes. Read `method.py` first."""

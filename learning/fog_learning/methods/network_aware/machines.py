@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from msgspec import field
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Event, Numbers, Ref, RoundRecord
 from fog_learning.core.evaluation_sums import credible
-from fog_learning.protocols.offload.movement.figures import FLOW, flows_of, largest
-from fog_learning.protocols.offload.movement.lost_rows import Eras
-from fog_learning.protocols.offload.movement.row_queue import Stock
+from fog_learning.protocols.offload.movement.costs import FLOW, flows_of, largest
+from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
+from fog_learning.protocols.offload.movement.row_queue import RowQueue
 from fog_learning.protocols.star.coded_messages import CodedCall
 from fog_learning.protocols.star.counted import Counted
 from fog_learning.protocols.star.messages import RoundCall, Update
@@ -25,51 +26,51 @@ SUMS: Final = 12
 class OffloadingServer(Server, kw_only=True):
     """Tells the trainers which of them it gave up, and which rows those had processed. A trainer without rows answers without weights."""
 
-    eras: Eras
+    given_up: LostTrainers = field(name="eras")
 
     def _give_up(self, slot: int) -> None:
         if self.trainers.lose(slot):
-            self.eras.give_up(slot, self.round)
+            self.given_up.give_up(slot, self.round)
 
     def _call(self) -> RoundCall:
-        return replace(super()._call(), lost=self.eras.lost)
+        return replace(super()._call(), lost=self.given_up.lost)
 
     def _is_void(self, update: Update) -> bool:
-        return not self.eras.allows(update.slots.members[0], update.era, update.round)
+        return not self.given_up.allows(update.slots.members[0], update.era, update.round)
 
     def _trains(self, update: Update) -> bool:
         return super()._trains(update) and (update.examples > 0 or update.weights is not None)
 
     def _arrived(self, update: Update, seconds: float) -> None:
         super()._arrived(update, seconds)
-        self.eras.hear(update.slots.members[0], update.round, update.used)
+        self.given_up.hear(update.slots.members[0], update.round, update.used)
 
     def _is_empty(self) -> bool:
         return not any(answer.examples for answer in self._good())
 
     def _recorded(self, record: RoundRecord) -> RoundRecord:
-        self.eras.close(record.round, self.trainers.owners)
+        self.given_up.close(record.round, self.trainers.owners)
         return replace(record, numbers={**record.numbers, **summed(self._good())})
 
 
 class OffloadingTrainer(Trainer, kw_only=True):
     """Trains on the rows of its queue. Round n has two checkpoints: 2n - 1 before rows leave, and 2n before the update does."""
 
-    stock: Stock
+    queue: RowQueue = field(name="stock")
 
     def step(self, event: Event, now: float) -> list[Command]:
-        return [*self.stock.step(event, 2 * self.newest - 1), *super().step(event, now)]
+        return [*self.queue.step(event, 2 * self.newest - 1), *super().step(event, now)]
 
     def _is_anew(self, call: RoundCall | CodedCall) -> bool:
-        return super()._is_anew(call) or (isinstance(call, RoundCall) and self.stock.was_lost(call.lost))
+        return super()._is_anew(call) or (isinstance(call, RoundCall) and self.queue.was_lost(call.lost))
 
     def _train(self, call: RoundCall | CodedCall, inputs: dict[str, Ref]) -> list[Command]:
         assert isinstance(call, RoundCall)
-        return self.stock.train(call.number, inputs["weights"], call.lost, ("trained", call.number))
+        return self.queue.train(call.number, inputs["weights"], call.lost, ("trained", call.number))
 
     def _completed(self, update: Update) -> tuple[Update, list[Command]]:
-        used, told = self.stock.trained(update.examples)
-        return replace(update, numbers={**update.numbers, **self.stock.spent}, era=self.stock.era, used=used), told
+        used, told = self.queue.trained(update.examples)
+        return replace(update, numbers={**update.numbers, **self.queue.spent}, era=self.queue.era, used=used), told
 
     def _label(self, number: int) -> int:
         return 2 * number

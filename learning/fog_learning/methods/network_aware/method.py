@@ -18,10 +18,9 @@ from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.network_aware.machines import OffloadingServer, OffloadingTrainer
 from fog_learning.protocols.evaluator import descriptor as rater
-from fog_learning.protocols.offload.movement.descriptor import COST, MESSAGES, OPS
-from fog_learning.protocols.offload.movement.lost_rows import Eras
+from fog_learning.protocols.offload.movement.descriptor import COST, MESSAGES, OPS, Movement, RowPlan, check_movement, may_have
+from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
 from fog_learning.protocols.offload.movement.planner import FlowPlanner
-from fog_learning.protocols.offload.movement.settings import Movement, RowPlan, check_movement, may_have
 from fog_learning.protocols.star import descriptor as star
 from fog_learning.protocols.star.server import Server
 from fog_learning.protocols.star.trainer import Trainer
@@ -46,9 +45,9 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     machine = star.build(job, plan, peer)
     if isinstance(machine, Server):
         machine.conduct.may_have = may_have(job)
-        return OffloadingServer(**asdict(machine), eras=Eras())
+        return OffloadingServer(**asdict(machine), given_up=LostTrainers())
     if isinstance(machine, Trainer):
-        return OffloadingTrainer(**asdict(machine), stock=plan.rows.stock(peer.slot, plan.local_steps, job.train.rounds))
+        return OffloadingTrainer(**asdict(machine), queue=plan.rows.stock(peer.slot, plan.local_steps, job.train.rounds))
     return machine
 
 

@@ -1,0 +1,1 @@
+"""Per-FedAvg: a shared model that each node adapts in one step. Read `method.py` first."""

@@ -1,4 +1,4 @@
 """Training rows that leave their node with its consent: moved to cheaper nodes (`movement/`) or shared (`sharing/`).
 
-Read `sharing/keeper.py` first.
+Read `movement/row_queue.py` or `sharing/keeper.py` first.
 """

@@ -10,7 +10,7 @@ from msgspec import UNSET, Struct, UnsetType, field
 from fog_common.runtime.machine import Handle, Ref, Run, Tag
 from fog_common.runtime.slots import Slots
 from fog_learning.job.aggregation import Aggregation
-from fog_learning.protocols.offload.movement.lost_rows import Eras
+from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
 from fog_learning.protocols.offload.movement.messages import Lost
 from fog_learning.protocols.rounds.sampling import Showing
 from fog_learning.protocols.rounds.strikes import Strikes
@@ -42,7 +42,7 @@ class Vetted(Struct):
     """The last round that had too few updates for the rule."""
     dispute: str = ""
     """The last dispute about slots, for a person."""
-    eras: Eras | None = None
+    eras: LostTrainers | None = None
     """With moving rows, of members with data."""
     showings: dict[int, Showing] | UnsetType = UNSET
     """Slot -> its last answer, if the rule of `participation` listens."""

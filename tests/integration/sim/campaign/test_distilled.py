@@ -7,8 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_learning.methods.distill.server import ConsensusServer
-from fog_learning.methods.distill.student import Student
+from fog_learning.methods.distill.machines import ConsensusServer, Student
 from fog_sim.campaign import chaos
 from fog_sim.faults import Fault, Schedule
 

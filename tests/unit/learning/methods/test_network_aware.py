@@ -5,7 +5,7 @@ from __future__ import annotations
 from fog_common.runtime.machine import Numbers
 from fog_common.runtime.slots import Slots
 from fog_learning.methods.network_aware.machines import summed
-from fog_learning.protocols.offload.movement.figures import MOST
+from fog_learning.protocols.offload.movement.costs import MOST
 from fog_learning.protocols.star.counted import Counted
 
 

@@ -1,1 +1,4 @@
-"""Which node processes which datapoint: the optimiser of network-aware learning (Tu et al., INFOCOM 2020). Arrays in, arrays out: docs/methods/network-aware.md."""
+"""Rows that are processed on the node where it costs least (Tu et al., INFOCOM 2020; docs/methods/network-aware.md).
+
+Read `row_queue.py` first for the protocol, and `problem.py` for the optimiser.
+"""

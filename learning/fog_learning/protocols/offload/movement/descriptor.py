@@ -1,12 +1,85 @@
-"""Parts of the descriptor of every method whose rows may move."""
+"""The key `method.movement`, and the parts of the descriptor of every method whose rows may move."""
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Iterator
+from typing import Annotated, Final, Literal
 
+from msgspec import Meta, Struct
+
+from fog_common.errors import ConfigError
 from fog_learning.core.method import Headline
 from fog_learning.core.op_table import rows
+from fog_learning.job.idle import Idle
+from fog_learning.job.objectives import Prices
+from fog_learning.job.sections import Count, JobFile, Positive
 from fog_learning.protocols.offload.movement.messages import Flows, RowParcel, RowReport, Used
+from fog_learning.protocols.offload.movement.planner import FlowPlanner
+from fog_learning.protocols.offload.movement.row_queue import RowQueue
+
+RowPlan = Literal["none", "theorem3", "optimal"]
+
+
+class Movement(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The key `method.movement`; a way alone leaves the others at their defaults."""
+
+    way: RowPlan = "optimal"
+    """How the plan is made. With `none`, each node processes the examples that arrive there. `theorem3` gives each example its cheapest option,
+    ignoring the capacities of nodes and links. `optimal` finds the cheapest plan within those capacities."""
+    error_cost: Literal["linear", "sqrt"] = "linear"
+    """How lost accuracy is priced. With `linear`, each discarded example costs `discard`. With `sqrt`, a node that processes G examples in an
+    interval costs `discard / sqrt(G + 1)`."""
+    discard: Positive = 2.0
+    """The cost of discarding an example, as a multiple of the mean cost of processing one."""
+    load: Annotated[float, Meta(ge=1)] = 1.5
+    """The largest number of examples that a node processes in an interval, as a multiple of its share if all examples were divided in proportion to
+    speed."""
+    prices: Prices = Prices()
+    """The prices of a second, a joule and a megabyte. With the defaults, all costs are in seconds."""
+    window: Count = 1
+    """The number of rounds between one plan and the next."""
+
+    @classmethod
+    def of(cls, said: RowPlan | Movement) -> Movement:
+        return said if isinstance(said, Movement) else cls(way=said)
+
+    @property
+    def planners(self) -> int:
+        """Number of tasks that plan."""
+        return int(self.way != "none")
+
+    def idle(self) -> Iterator[Idle]:
+        if self.way == "none":
+            yield Idle("method.movement", ("error_cost", "discard", "load", "window"), "way: none makes no plan", "set way: optimal")
+        if self.way == "theorem3":
+            yield Idle("method.movement", ("load",), "way: theorem3 ignores the capacities of nodes", "set way: optimal")
+            if self.error_cost != "linear":
+                yield Idle("method.movement", ("way",), "theorem3 finds no plan with this error_cost, so no example moves", "set error_cost: linear")
+
+    def planner(self, intervals: int) -> FlowPlanner:
+        return FlowPlanner(self.way, self.error_cost, self.discard, self.load, self.prices, intervals)
+
+    def stock(self, slot: int, intervals: int, rounds: int) -> RowQueue:
+        """Of a trainer. intervals: of a round."""
+        return RowQueue(slot, intervals, rounds, self.prices, self.window)
+
+
+def check_movement(job: JobFile, plan: Movement) -> None:
+    """ConfigError for a job whose rows cannot move."""
+    if job.stragglers.late == "accept":
+        raise ConfigError("stragglers.late: moved examples count in the round in which they are processed; expected drop, got accept")
+    if job.data.arrive is None:
+        raise ConfigError("data.arrive: set the number of intervals over which the examples arrive, e.g. {intervals: 100}")
+    if job.data.arrive.rate == "live" and not (job.data.local and job.data.train_limit is None):
+        raise ConfigError("data.arrive.rate: live needs nodes with their own files (data.local: true), without data.train_limit")
+    if plan.way != "none" and not job.privacy.share_samples:
+        raise ConfigError("privacy.share_samples: examples move only with consent; set it to true, or set method.movement: none")
+
+
+def may_have(job: JobFile) -> Literal["all", "any"]:
+    """Most examples of an update, as of Strikes."""
+    return "any" if job.data.arrive is not None and job.data.arrive.rate == "live" else "all"
+
 
 MESSAGES: Final = (RowParcel, Used, RowReport, Flows)
 OPS: Final = rows("receive_rows", "check_rows", "train_interval", "plan_rows")

@@ -14,7 +14,7 @@ MEMORY: Final = 8
 """Rounds for which the server remembers what an update had, and tells of a lost trainer."""
 
 
-class Eras(Struct):
+class LostTrainers(Struct):
     """An update counts only in the era in which it was made: a trainer that was given up begins a new one."""
 
     lost: dict[int, Lost] = field(default_factory=dict)

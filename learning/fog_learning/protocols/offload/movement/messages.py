@@ -79,7 +79,7 @@ class Flows(Struct, frozen=True, tag="Flows"):
     discard: Amount
     """Price of a discarded row."""
     planned: Annotated[tuple[Amount, ...], Meta(max_length=3)] = ()
-    """What a row that arrives is to cost on average, by figures.PARTS."""
+    """What a row that arrives is to cost on average, by costs.PARTS."""
 
 
 class Lost(Struct, frozen=True, array_like=True):

@@ -9,7 +9,7 @@ from msgspec import field
 
 from fog_common.runtime.machine import Command, Delivered, Event, Joined, Left, Machine, Measure, Peer, Ran, Rewound, Run, Send, Started, Waiting
 from fog_learning.job.objectives import Prices
-from fog_learning.protocols.offload.movement.figures import PARTS
+from fog_learning.protocols.offload.movement.costs import PARTS
 from fog_learning.protocols.offload.movement.messages import Flows, RowNode, RowReport
 
 

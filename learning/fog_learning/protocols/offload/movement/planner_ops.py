@@ -10,8 +10,7 @@ import msgspec
 
 from fog_learning.core.op import Arguments
 from fog_learning.job.objectives import Prices
-from fog_learning.protocols.offload.movement.costs import processing_price, sending_price
-from fog_learning.protocols.offload.movement.figures import PARTS
+from fog_learning.protocols.offload.movement.costs import PARTS, processing_price, sending_price
 from fog_learning.protocols.offload.movement.messages import RowNode
 
 if TYPE_CHECKING:
@@ -67,9 +66,9 @@ def planned_rows(
     for the flows). may_move: (sender's slot, receiver's). ConfigError without a solver where one is needed, ImportError without numpy."""
     import numpy as np
 
-    from fog_learning.protocols.offload.movement.closed import cheapest_ways
     from fog_learning.protocols.offload.movement.planning import cheapest_plan
     from fog_learning.protocols.offload.movement.problem import movement_problem, plan_of
+    from fog_learning.protocols.offload.movement.theory import cheapest_ways
 
     prices, intervals = msgspec.json.decode(str(numbers["prices"]), type=Prices), int(numbers["intervals"])
     rows = np.array([round(node.report.arrived) for node in nodes])

@@ -8,11 +8,11 @@ from typing import Final
 
 import numpy as np
 
-from fog_learning.protocols.offload.movement.closed import cheapest_ways
+from fog_learning.protocols.offload.movement.duals import relaxation
 from fog_learning.protocols.offload.movement.network import breakpoints_around, build_network, most_processed, spread_breakpoints
-from fog_learning.protocols.offload.movement.prices import relaxation
 from fog_learning.protocols.offload.movement.problem import Integers, MovementPlan, MovementProblem, fits, plan_of
 from fog_learning.protocols.offload.movement.solvers import FlowSolver, flow_solver
+from fog_learning.protocols.offload.movement.theory import cheapest_ways
 
 PIECES: Final = 16
 """Chords of the error cost in the first network."""

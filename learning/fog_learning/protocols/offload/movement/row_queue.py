@@ -42,18 +42,17 @@ from fog_common.runtime.machine import (
     Tag,
 )
 from fog_learning.job.objectives import Prices
-from fog_learning.protocols.offload.movement.costs import processing_price, sending_price
-from fog_learning.protocols.offload.movement.figures import FLOW, PARTS, PLANNED, SPENT
+from fog_learning.protocols.offload.movement.costs import FLOW, PARTS, PLANNED, SPENT, processing_price, sending_price
 from fog_learning.protocols.offload.movement.messages import Flows, Lost, Portion, Portions, RowParcel, RowReport, Used
 
 IDLE: Final = 3
 """Rounds without rows after which a node keeps those of one interval, by which its speed is measured again."""
 
-Lot = tuple[Portion, int]
+PortionKey = tuple[Portion, int]
 """Of rows that are processed here; and the receiver from which they came back, otherwise this trainer."""
 
 
-class Held(Struct, frozen=True):
+class HeldRows(Struct, frozen=True):
     """Rows of a parcel that arrived at their owner in the intervals first … last."""
 
     rows: Ref
@@ -65,7 +64,7 @@ class Held(Struct, frozen=True):
     """That of this trainer when it got them."""
 
 
-class Sent(Struct, frozen=True):
+class SentParcel(Struct, frozen=True):
     """A parcel of this trainer that may have to come back."""
 
     to: int
@@ -74,19 +73,19 @@ class Sent(Struct, frozen=True):
     """Portion -> round of the receiver's update that has it."""
 
 
-class Begun(Struct, frozen=True):
+class RoundRows(Struct, frozen=True):
     """The rows with which a round began."""
 
     kept: Ref
     rate: float
-    """Of `kept`, as of Held."""
+    """Of `kept`, as of HeldRows."""
     first: int
     """The first interval of `kept`."""
-    since: dict[Lot, int] | None
+    since: dict[PortionKey, int] | None
     """None: a round before it began again since."""
 
 
-class Stock(Struct):
+class RowQueue(Struct):
     slot: int
     intervals: int
     """Of a round."""
@@ -112,14 +111,14 @@ class Stock(Struct):
     """The last interval whose rows were shared out."""
     known: float = 0.0
     """Rows in the node's files at that time."""
-    begun: dict[int, Begun] = field(default_factory=dict)
+    begun: dict[int, RoundRows] = field(default_factory=dict)
     """round -> its rows, for the newest rounds."""
-    held: dict[Lot, Held] = field(default_factory=dict)
-    since: dict[Lot, int] = field(default_factory=dict)
+    held: dict[PortionKey, HeldRows] = field(default_factory=dict)
+    since: dict[PortionKey, int] = field(default_factory=dict)
     """The first interval whose rows have not been processed."""
     open: dict[int, int] = field(default_factory=dict)
     """Owner -> the oldest round of whose parcels it may still ask."""
-    sent: list[Sent] = field(default_factory=list)
+    sent: list[SentParcel] = field(default_factory=list)
     trainers: dict[int, str] = field(default_factory=dict)
     """slot -> the live trainer there, this one left out."""
     links: dict[int, NodeLink] = field(default_factory=dict)
@@ -243,19 +242,19 @@ class Stock(Struct):
         for portion, (first, last) in portions_of(parcel).items():
             key = (portion, self.slot)
             if key not in self.held:
-                self.held[key], self.since[key] = Held(parcel.rows, first, last, parcel.rate, max(parcel.era, self.era)), first
+                self.held[key], self.since[key] = HeldRows(parcel.rows, first, last, parcel.rate, max(parcel.era, self.era)), first
             elif self.since[key] > last:
                 finished.append(portion)
         sender = self.trainers.get(owner)
         return [Send(sender, Used(self.slot, tuple(finished), self.number))] if finished and sender else []
 
-    def _take_back(self, sent: Sent, gone: Lost | None) -> None:
+    def _take_back(self, sent: SentParcel, gone: Lost | None) -> None:
         """Rows of a parcel that the receiver has not used in an update that counted."""
         for portion, (first, last) in portions_of(sent.parcel).items():
             if gone is None or not gone.has(portion):
-                self.held[portion, sent.to], self.since[portion, sent.to] = Held(sent.parcel.rows, first, last, sent.parcel.rate), first
+                self.held[portion, sent.to], self.since[portion, sent.to] = HeldRows(sent.parcel.rows, first, last, sent.parcel.rate), first
 
-    def _drop(self, keys: Iterable[Lot]) -> None:
+    def _drop(self, keys: Iterable[PortionKey]) -> None:
         for key in keys:
             del self.held[key], self.since[key]
 
@@ -288,7 +287,7 @@ class Stock(Struct):
     def _shared_out(self, refs: dict[str, Ref], numbers: Numbers, label: int) -> list[Command]:
         first, last = self.arrived + 1, max(self.arrived, self.number * self.intervals)
         self.begun = {number: begun for number, begun in self.begun.items() if number > self.number - WHOLE}
-        self.begun[self.number] = Begun(refs["kept"], numbers["kept"] / max(1, last + 1 - first), first, dict(self.since))
+        self.begun[self.number] = RoundRows(refs["kept"], numbers["kept"] / max(1, last + 1 - first), first, dict(self.since))
         self.arrived = last
         sends: list[Command] = []
         for name in sorted(name for name in refs if name.startswith("to")):
@@ -296,7 +295,7 @@ class Stock(Struct):
             waiting = [sent.parcel.round for sent in self.sent if sent.to == slot]
             era = self.lost[slot].era if slot in self.lost else 0
             rate = numbers.get(f"rows{slot}", 0.0) / (last + 1 - first)
-            sent = Sent(slot, RowParcel(self.slot, self.number, first, last, refs[name], era, rate, min([*waiting, self.number])))
+            sent = SentParcel(slot, RowParcel(self.slot, self.number, first, last, refs[name], era, rate, min([*waiting, self.number])))
             if slot in self.trainers:
                 self.sent.append(sent)
                 sends.append(Send(self.trainers[slot], sent.parcel))

@@ -9,8 +9,8 @@ from typing import Final
 import numpy as np
 
 from fog_common.errors import ConfigError, OpError
+from fog_learning.protocols.offload.movement.duals import distances, shortened
 from fog_learning.protocols.offload.movement.network import FlowNetwork
-from fog_learning.protocols.offload.movement.prices import distances, shortened
 from fog_learning.protocols.offload.movement.problem import Floats, Integers
 
 FlowSolver = Callable[[FlowNetwork], Integers]

@@ -10,11 +10,11 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_learning.protocols.offload.movement import solvers
-from fog_learning.protocols.offload.movement.closed import cheapest_ways
+from fog_learning.protocols.offload.movement.duals import capacity_prices
 from fog_learning.protocols.offload.movement.network import build_network, most_processed
 from fog_learning.protocols.offload.movement.planning import cheapest_plan
-from fog_learning.protocols.offload.movement.prices import capacity_prices
 from fog_learning.protocols.offload.movement.problem import ErrorCost, MovementPlan, MovementProblem, full_mesh, movement_problem
+from fog_learning.protocols.offload.movement.theory import cheapest_ways
 from support.few import few
 from support.movement import check, least_cost, random_problem
 

@@ -1,4 +1,4 @@
-"""The trainer of distillation: that of a star, which keeps its model and learns from the consensus before it rates or trains."""
+"""The server and the trainer of distillation: those of a star, whose `weights` are a consensus."""
 
 from __future__ import annotations
 
@@ -6,13 +6,40 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Cancel, Command, Handle, Ref, Run, Tag
+from fog_common.runtime.machine import Cancel, Command, Event, Handle, Ref, Run, Tag
+from fog_learning.protocols.star.messages import Update
+from fog_learning.protocols.star.server import Server
 from fog_learning.protocols.star.trainer import Called, Trainer
+
+
+class ConsensusServer(Server, kw_only=True):
+    rows: int
+    """Public rows of a turn; 0: the outputs are per label."""
+    temperature: float
+    """0: the consensus is the plain mean."""
+
+    def step(self, event: Event, now: float) -> list[Command]:
+        return [self._own(command) if isinstance(command, Run) else command for command in super().step(event, now)]
+
+    def _own(self, run: Run) -> Run:
+        if run.op == "init":
+            return Run("first_consensus", {}, run.tag)
+        if run.op == "mean":
+            assert self.weights is not None
+            return Run("next_consensus", {**run.refs, "before": self.weights}, run.tag, {"rows": self.rows, "temperature": self.temperature})
+        return run
+
+    def _add(self, update: Update, n: float, index: int) -> Run:
+        run, numbers = super()._add(update, n, index), {"slot": update.slots.members[0], "rows": self.rows}
+        return replace(run, op="add_outputs", refs={name: run.refs[name] for name in ("sum", "add")}, numbers=numbers)
+
 
 DIGESTING: Final = "learning from the consensus"
 
 
 class Student(Trainer):
+    """Keeps its model, and learns from the consensus before it evaluates or trains."""
+
     def own_model(self, shared: Ref | None) -> Run | None:
         return None if shared is None or self.grown is None else self._digest(shared, self.grown, ())
 

@@ -1,4 +1,4 @@
-"""What capacity is worth, and how much cheaper than a plan any other can be."""
+"""The dual prices of capacity, which bound how much cheaper than a plan any other can be."""
 
 from __future__ import annotations
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from fog_learning.protocols.offload.movement.lost_rows import Eras
+from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
 from fog_learning.protocols.offload.movement.messages import Portion
 
 
 def test_a_server_that_fell_back_learns_of_an_era_and_still_knows_which_rows_counted():
-    eras, portion = Eras(), Portion(1, 6, 0)
+    eras, portion = LostTrainers(), Portion(1, 6, 0)
     eras.hear(2, 7, (portion,))
     assert eras.allows(2, 1, 8), "the trainer was given up by the server that was lost"
     assert eras.lost[2].era == 1 and eras.lost[2].has(portion) and not eras.lost[2].has(Portion(1, 7, 0))
@@ -15,7 +15,7 @@ def test_a_server_that_fell_back_learns_of_an_era_and_still_knows_which_rows_cou
 
 
 def test_what_a_lost_trainer_had_is_told_until_all_others_know():
-    eras, used = Eras(), Portion(1, 6, 0)
+    eras, used = LostTrainers(), Portion(1, 6, 0)
     eras.hear(1, 6, ())
     eras.hear(2, 7, (used,))
     eras.give_up(2, 7)

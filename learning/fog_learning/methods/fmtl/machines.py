@@ -1,4 +1,4 @@
-"""The server: that of a star, which keeps each node's newest sum in place of a mean, and calls each node with a model of its own."""
+"""The server and the trainer of MOCHA. The server keeps each node's newest sum in place of a mean, and calls each node with its own model."""
 
 from __future__ import annotations
 
@@ -7,13 +7,43 @@ from typing import Final
 from msgspec import field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Cast, Command, Event, Finish, OpNumbers, Peer, Ran, Ref, RoundRecord, Run, RunOn, Send, Started
+from fog_common.runtime.machine import Cast, Command, Event, Finish, Numbers, OpNumbers, Peer, Ran, Ref, RoundRecord, Run, RunOn, Save, Send, Started
 from fog_common.wire.pairs import MOST_PAIRED
 from fog_learning.core.evaluation_sums import weighted_mean
 from fog_learning.methods.fmtl.plan import MultiTaskPlan
 from fog_learning.protocols.star.messages import RoundCall, Update
 from fog_learning.protocols.star.server import Server
+from fog_learning.protocols.star.trainer import Called, Trainer
 from fog_learning.protocols.star.trainers import Trainers
+
+
+class SubproblemSolver(Trainer, kw_only=True):
+    """A star's trainer whose state is its duals, and which takes as many steps as it has time for."""
+
+    most_steps: int
+    work_s: float | None = None
+    call: Ref | None = None
+    """The newest call, which has the node's model."""
+
+    def own_model(self, shared: Ref | None) -> Run | None:
+        return None if self.call is None else Run("called_model", {"weights": self.call}, ())
+
+    def _step(self, event: Event, now: float) -> list[Command]:
+        if self.work_s is not None and isinstance(event, Ran) and event.tag[0] == "trained" and event.seconds > 0:
+            fitting = int(event.numbers["steps"] * self.work_s / event.seconds)
+            self.plan = replace(self.plan, local_steps=max(1, min(self.most_steps, fitting)))
+        return super()._step(event, now)
+
+    def _work(self, call: Called, model: Ref) -> list[Command]:
+        self.call = model
+        return super()._work(call, model)
+
+    def _scored(self, scores: Numbers, now: float) -> list[Command]:
+        """The final model is durable before the server hears its rating."""
+        assert self.doing is not None
+        saves = [] if self.doing.round.train else [Save(self.doing.round.number)]
+        return [*saves, *super()._scored(scores, now)]
+
 
 MAP_BITS: Final = 3
 """An update of Ω is told if its number has at most so many significant bits: 1 to 8, then four of each doubling. So a long history stays small."""
@@ -34,7 +64,7 @@ class OwnCalls(Trainers):
         return [Send(task, self.call_for(slot, call), latest=True) for task, slot in self.live.items()]
 
 
-class RelatingServer(Server, kw_only=True):
+class MultiTaskServer(Server, kw_only=True):
     """`weights` is the call of a node without a sum. The calls of a round are made behind the Save, which has only `sums` and `relation`."""
 
     trainers: OwnCalls
