@@ -24,6 +24,19 @@ if TYPE_CHECKING:
     from fog_common.wire.api.models import ModelVersion as ModelVersion
     from fog_common.wire.api.plans import DryRun as DryRun
     from fog_learning import load as load
+    from fog_learning.strategies.base import Strategy as Strategy
+    from fog_learning.strategies.base import StrategyWrapper as StrategyWrapper
+    from fog_learning.strategies.base import Update as Update
+    from fog_learning.strategies.base import Updates as Updates
+    from fog_learning.strategies.fedavg import FedAvg as FedAvg
+    from fog_learning.strategies.robust import ClippedMean as ClippedMean
+    from fog_learning.strategies.robust import Krum as Krum
+    from fog_learning.strategies.robust import Median as Median
+    from fog_learning.strategies.robust import MultiKrum as MultiKrum
+    from fog_learning.strategies.robust import TrimmedMean as TrimmedMean
+    from fog_learning.strategies.server_optimizers import FedAdam as FedAdam
+    from fog_learning.strategies.server_optimizers import FedAvgM as FedAvgM
+    from fog_learning.strategies.server_optimizers import FedYogi as FedYogi
     from fog_learning.training.learner import Arrays as Arrays
     from fog_learning.training.learner import Context as Context
     from fog_learning.training.learner import Learner as Learner
@@ -53,6 +66,10 @@ _HOMES: Final = {
     "fog_common.wire.api.models": ("ModelRow", "ModelVersion"),
     "fog_common.wire.api.plans": ("DryRun",),
     "fog_learning": ("load",),
+    "fog_learning.strategies.base": ("Strategy", "StrategyWrapper", "Update", "Updates"),
+    "fog_learning.strategies.fedavg": ("FedAvg",),
+    "fog_learning.strategies.robust": ("ClippedMean", "Krum", "Median", "MultiKrum", "TrimmedMean"),
+    "fog_learning.strategies.server_optimizers": ("FedAdam", "FedAvgM", "FedYogi"),
     "fog_learning.training.learner": ("Arrays", "Context", "Learner", "Round"),
     "fog_learning.training.metrics": ("Count", "class_counts"),
     "fog_learning.training.supervised": ("SupervisedLearner",),

@@ -62,7 +62,8 @@ _ROWS: Final = (
         engine="plain",
         flops=lambda work, numbers: combined(work.parameters, float(numbers["updates"]), str(numbers["rule"])),
     ),
-    Op(name="server_opt", function="fog_learning.strategies.fedavg:server_opt", family="average", engine="plain"),
+    Op(name="server_opt", function="fog_learning.strategies.server_optimizers:server_opt", family="average", engine="plain"),
+    Op(name="aggregate", function="fog_learning.strategies.custom:aggregate", family="average", engine="plain"),
     Op(name="grant", function="fog_learning.protocols.rounds.granting:grant_all", family="other", engine="plain", flops=lambda work, numbers: 0.0),
     Op(name="difference", function="fog_learning.protocols.buffered.ops:difference", family="train", engine="plain"),
     Op(

@@ -2,16 +2,40 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
+from fog_learning.job.idle import Idle
 from fog_learning.job.sections import BlockName, Count, NotNegative, Positive
 
 Decay = Annotated[float, Meta(ge=0, lt=1)]
 
 
-class StarSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class OptimizerSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Keys of the `method` section that select a server optimiser."""
+
+    server_optimizer: Literal["none", "momentum", "adam", "yogi"] = "none"
+    """How the server applies the mean update (FedOpt). `none` takes the average as the new model. `momentum` (FedAvgM), `adam` (FedAdam) and `yogi`
+    (FedYogi) treat the mean update as a gradient. Try `momentum` if the nodes' data differs."""
+    server_lr: Positive = 1.0
+    """The learning rate of `server_optimizer`."""
+    beta1: Decay = 0.9
+    """The momentum for `server_optimizer: momentum`, or the decay of the first moment for `adam` and `yogi`."""
+    beta2: Decay = 0.99
+    """For `server_optimizer: adam` or `yogi`, the decay of the second moment."""
+    eps: Positive = 1e-3
+    """For `server_optimizer: adam` or `yogi`, the constant that is added to the square root of the second moment."""
+
+    def idle_optimizer_keys(self) -> Iterator[Idle]:
+        if self.server_optimizer == "none":
+            yield Idle("method", ("server_lr", "beta1", "beta2", "eps"), "only server_optimizer: momentum, adam or yogi reads it")
+        if self.server_optimizer == "momentum":
+            yield Idle("method", ("beta2", "eps"), "only server_optimizer: adam or yogi reads it")
+
+
+class StarSettings(OptimizerSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Keys of the `method` section."""
 
     local_steps: Count = 10
@@ -20,16 +44,5 @@ class StarSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
     prox_mu: NotNegative = 0.0
     """The weight of FedProx's proximal term, which adds `prox_mu / 2` times the squared distance from the round's starting weights to the local loss.
     0 turns it off. `network_aware` does not accept this key."""
-    server_optimizer: Literal["none", "momentum", "adam"] = "none"
-    """How the server applies the mean update (FedOpt). `none` takes the average as the new model. `momentum` (FedAvgM) and `adam` (FedAdam) treat the
-    mean update as a gradient. Try `momentum` if the nodes' data differs."""
-    server_lr: Positive = 1.0
-    """The learning rate of `server_optimizer`."""
-    beta1: Decay = 0.9
-    """The momentum for `server_optimizer: momentum`, or the decay of the first moment for `adam`."""
-    beta2: Decay = 0.99
-    """For `server_optimizer: adam`, the decay of the second moment."""
-    eps: Positive = 1e-3
-    """For `server_optimizer: adam`, the constant that is added to the square root of the second moment."""
     layers: list[BlockName] = []
     """For `fedavg` only, the blocks that are averaged. Each node keeps its own version of the other blocks. An empty list means all blocks."""

@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-Rule = Literal["mean", "clipped", "median", "trimmed_mean", "krum", "multi_krum"]
+Rule = Literal["mean", "clipped", "median", "trimmed_mean", "krum", "multi_krum", "each"]
 
 SPARE: Final[dict[str, int]] = {"trimmed_mean": 1, "krum": 3, "multi_krum": 3}
 """A rule that withstands f hostile updates needs 2 f + SPARE in all (Yin et al. 2018; Blanchard et al. 2017)."""
@@ -21,7 +21,8 @@ class Aggregation(Struct, frozen=True, forbid_unknown_fields=True):
     limits each update to the L2 norm `clip`. `median` takes the median of each value, and tolerates fewer than half of the updates being hostile.
     `trimmed_mean` averages each value without its f largest and f smallest entries, where f is `byzantine`, and needs 2f + 1 updates. `krum` takes
     the update that is closest to its neighbours, and `multi_krum` averages the n - f - 2 closest of n updates. Both need 2f + 3 updates. The last
-    four rules ignore the numbers of examples, and all rules except `mean` need `stragglers.late: drop`."""
+    four rules ignore the numbers of examples. `each` is the mean too, but the server keeps each update so that the job's `strategy` can iterate over
+    them. All rules except `mean` need `stragglers.late: drop`."""
     byzantine: Annotated[int, Meta(ge=1)] | None = None
     """For `trimmed_mean`, `krum` and `multi_krum`, the number of hostile updates in a round that the rule tolerates. If it is left out, it is a fifth
     of the round's updates, rounded up. If too few updates arrive for the rule, the round uses their median."""
@@ -43,12 +44,12 @@ class Aggregation(Struct, frozen=True, forbid_unknown_fields=True):
         return 2 * self.byzantine + SPARE[self.rule] if self.byzantine is not None and self.rule in SPARE else 1
 
 
-def applied(rule: str, byzantine: int, updates: int) -> tuple[str, int]:
-    """(rule, f) for a round of so many updates. byzantine: 0: a fifth of them.
+def tolerated(rule: str, byzantine: int, updates: int) -> int | None:
+    """The rule's f for a round of so many updates; byzantine: 0 for a fifth of them. 0 for a rule without f.
 
-    The median takes the place of a rule that needs more updates than came: it withstands as many hostile ones as any rule can.
+    None if the rule needs more updates. The median then takes its place: it withstands as many hostile ones as any rule can.
     """
     if rule not in SPARE:
-        return rule, 0
+        return 0
     f = byzantine or ceil(SHARE * updates - 1e-9)
-    return (rule, f) if updates >= 2 * f + SPARE[rule] else ("median", 0)
+    return f if updates >= 2 * f + SPARE[rule] else None

@@ -1,11 +1,13 @@
-"""The ops that make one model of a round's updates, by the job's rules: a sum that grows with every update, or all of them at the end. Pure.
+"""The commands by which a server makes the next model: `take` for each update, `merge` for their mean, and `ServerStrategy` after it. Pure.
 
-| op         | inputs                 | numbers in                                    | outputs | numbers out   |
-|------------|------------------------|-----------------------------------------------|---------|---------------|
-| accumulate | sum?, add, like        | n, without                                    | sum     | n             |
-| vet        | add, like              | without                                       |         |               |
-| mean       | sum                    |                                               | weights | n, bytes      |
-| combine    | like, add0, add1 …     | rule, byzantine, clip, updates, n0 …, without | weights | bytes, median |
+| op         | inputs                         | numbers in                                    | outputs         | numbers out   |
+|------------|--------------------------------|-----------------------------------------------|-----------------|---------------|
+| accumulate | sum?, add, like                | n, without                                    | sum             | n             |
+| vet        | add, like                      | without                                       |                 |               |
+| mean       | sum                            |                                               | weights         | n, bytes      |
+| combine    | like, add0, add1 …             | rule, byzantine, clip, updates, n0 …, without | weights         | bytes, median |
+| server_opt | weights, mean, m?, v?          | kind, lr, beta1, beta2, eps, round            | weights, m, v?  |               |
+| aggregate  | weights, mean, state?, add0? … | round, count, examples, updates, n0 …         | weights, state? |               |
 
 `accumulate_all` adds a batch of updates, with inputs as of `combine` (fog_learning.strategies.batching).
 like: the weights that the aggregating task sent out; without: blocks that the updates lack, separated by commas.
@@ -15,8 +17,85 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from fog_common.runtime.machine import Handle, Ref, Run, Tag
+from msgspec import UNSET, Struct, UnsetType, field
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError
+from fog_common.runtime.machine import Handle, OpNumbers, Ref, Run, Tag
+from fog_learning.core.round_settings import OptimizerSettings
 from fog_learning.job.aggregation import Aggregation
+from fog_learning.job.checks import refuse_idle
+from fog_learning.job.sections import JobFile
+
+
+class ServerStrategy(Struct):
+    """The step from a round's mean to the next weights, and its state: a server optimiser, or the job's `strategy`. A job's root holds it."""
+
+    optimizer: OptimizerSettings | None = None
+    """None: the job's `strategy`."""
+    state: dict[str, Ref] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, job: JobFile, plan: OptimizerSettings) -> ServerStrategy | UnsetType:
+        """UNSET if the mean is the next model."""
+        if getattr(job, "strategy", UNSET) is not UNSET:
+            return cls()
+        keys = {name: getattr(plan, name) for name in OptimizerSettings.__struct_fields__}
+        return UNSET if plan.server_optimizer == "none" else cls(OptimizerSettings(**keys))
+
+    def after(self, mean: Run, weights: Ref, number: int, slots: Sequence[int], examples: float) -> list[Run]:
+        """`mean` is the op that would give the next `weights` without a strategy. It gets the tag ("mean", number), and the step takes its tag.
+
+        slots: of the nodes whose updates are in the mean, in their order.
+        """
+        each = [(mean.refs[f"add{i}"], float(mean.numbers[f"n{i}"])) for i in range(int(mean.numbers["updates"]))] if _keeps(mean) else []
+        step = self.step(weights, handle := Handle(f"mean{number}"), mean.tag, number, len(slots), examples, each)
+        if len(each) == len(slots):
+            step = replace(step, numbers={**step.numbers, **{f"slot{i}": slot for i, slot in enumerate(slots)}})
+        return [replace(mean, tag=("mean", number), into={"weights": handle}), replace(step, into=mean.into)]
+
+    def step(self, weights: Ref, mean: Ref, tag: Tag, number: int, count: int, examples: float, each: Sequence[tuple[Ref, float]] = ()) -> Run:
+        """The op that makes the next weights of round `number` from those with which it began, and the mean of `count` nodes' updates.
+
+        each: (model, examples) in slot order, with `aggregation: each`. Pass the op's outputs to `stepped`.
+        """
+        refs = {"weights": weights, "mean": mean, **self.state}
+        if (keys := self.optimizer) is not None:
+            numbers: OpNumbers = {"kind": keys.server_optimizer, "lr": keys.server_lr, "beta1": keys.beta1, "beta2": keys.beta2, "eps": keys.eps}
+            return Run("server_opt", refs, tag, {**numbers, "round": number})
+        numbers = {"round": number, "count": count, "examples": examples, "updates": len(each), **{f"n{i}": n for i, (_, n) in enumerate(each)}}
+        return Run("aggregate", refs | {f"add{i}": add for i, (add, _) in enumerate(each)}, tag, numbers)
+
+    def stepped(self, outputs: Mapping[str, Ref]) -> Ref:
+        """Keep the new state, and return the next weights."""
+        self.state.clear()
+        self.state.update({name: ref for name, ref in outputs.items() if name != "weights"})
+        return outputs["weights"]
+
+    def for_small_replica(self) -> ServerStrategy:
+        """For the replica of a compressed job, which holds no model. An optimiser's moments can start again at zero; a user's state cannot."""
+        return self if self.optimizer is None else ServerStrategy(self.optimizer)
+
+
+def _keeps(mean: Run) -> bool:
+    return mean.op == "combine" and mean.numbers["rule"] == "each"
+
+
+def check_strategy(job: JobFile, plan: OptimizerSettings) -> None:
+    """ConfigError for keys that do not go with the job's strategy or server optimiser."""
+    custom, optimizer = getattr(job, "strategy", UNSET) is not UNSET, plan.server_optimizer != "none"
+    if custom and optimizer:
+        raise ConfigError(
+            "method.server_optimizer: the section `strategy` also makes the next model; remove the key, and wrap foglearn.FedAdam or its like"
+        )
+    if job.compression is not None and (custom or optimizer):
+        key, what = ("strategy", "a strategy") if custom else ("method.server_optimizer", "a server_optimizer")
+        if job.compression.up == "sign":
+            raise ConfigError(f"{key}: compression.up: sign moves each weight by compression.step; remove one of the two")
+        if job.compression.down == "union":
+            raise ConfigError(f"compression.down: {what} also changes weights that no update touches, so union saves little; name another codec")
+    for unread in plan.idle_optimizer_keys():
+        refuse_idle(plan, "method", unread.keys, unread.why)
 
 
 def take(rules: Aggregation, update: tuple[Ref, float], like: Ref, total: Handle, tag: Tag, without: str = "") -> Run:

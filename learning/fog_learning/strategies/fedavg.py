@@ -1,4 +1,4 @@
-"""Weighted means of models, exactly the same whatever the order in which they come.
+"""FedAvg, and the ops behind `updates.mean()`: weighted means of models, exactly the same whatever the order in which they come.
 
 A sum holds Σ n·w in float64, and Σ n under `#n`. The ops that make a float32 update (train, mean) put its weights on a grid of 2^-32
 (`on_grid`), so that n·w is a whole multiple of the grid. Such numbers add without rounding while they fit into 53 bits: the result is
@@ -17,10 +17,12 @@ import numpy as np
 
 from fog_common.errors import OpError
 from fog_learning.core.array_backend import ArrayBackend
-from fog_learning.core.arrays import Array, Arrays, narrowed, widened
+from fog_learning.core.arrays import Array, Arrays, narrowed
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
+from fog_learning.strategies import base
 from fog_learning.strategies.axpy import axpy
+from fog_learning.strategies.base import Strategy, Updates
 from fog_learning.strategies.batching import add_each
 from fog_learning.strategies.validation import is_finite, require_fit
 
@@ -31,6 +33,13 @@ GRID: Final = 2.0**32
 """Steps per 1, for weights."""
 BLOCK: Final = 131_072
 """Values at a time: a block in float64 stays in the cache between its passes. Measured with 16 Ki to 256 Ki values."""
+
+
+class FedAvg(Strategy):
+    """Federated averaging (McMahan et al. 2017): the next model is the mean of the updates, weighted by their examples."""
+
+    def aggregate(self, weights: base.Arrays, updates: Updates, state: base.Arrays) -> base.Arrays:
+        return updates.mean()
 
 
 def accumulate(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
@@ -49,7 +58,7 @@ def accumulate(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers
     if total is None:
         total = Arrays({name: _aligned(tensor.size).reshape(tensor.shape) for name, tensor in add.items() if name != COUNT})
         total[COUNT] = np.zeros(())
-    _same(total, add)
+    require_same(total, add)
     total = total.own()
     for name, tensor in add.items():
         if name != COUNT:
@@ -87,7 +96,7 @@ def add_multiple(total: Array, tensor: Array, n: float, first: bool = False) -> 
 def on_grid(weights: Arrays) -> Arrays:
     """Its float32 tensors rounded to the grid, in place (the caller's own memory). A value too large for the grid stays as it is."""
     for tensor in weights.values():
-        for part in _blocks(tensor) if tensor.dtype == np.float32 else ():
+        for part in in_blocks(tensor) if tensor.dtype == np.float32 else ():
             if isfinite(np.vdot(part, part)):  # so no value is above 2^64
                 _to_grid(np.multiply(part, GRID, out=part))
             else:
@@ -115,7 +124,7 @@ def _aligned(size: int) -> Array:
     return memory[-memory.ctypes.data % 64 // 8 :][:size]
 
 
-def _blocks(tensor: Array) -> list[Array]:
+def in_blocks(tensor: Array) -> list[Array]:
     flat = tensor.reshape(-1)
     return [flat[first : first + BLOCK] for first in range(0, len(flat), BLOCK)]
 
@@ -141,7 +150,7 @@ def mean(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Argu
 def _divide(total: Array, by: float, result: Array, grid: bool) -> bool:
     """result = total / by, rounded to its dtype and, as float32 with `grid`, to the grid. Returns whether all of it is finite."""
     dtype, finite = result.dtype, True
-    for sums, part in zip(_blocks(total), _blocks(result), strict=True):
+    for sums, part in zip(in_blocks(total), in_blocks(result), strict=True):
         if grid and dtype == np.float32 and is_finite(_to_grid(np.divide(sums, by / GRID, out=part))):
             continue
         part[:] = narrowed(sums / by, dtype)
@@ -151,57 +160,7 @@ def _divide(total: Array, by: float, result: Array, grid: bool) -> bool:
     return finite
 
 
-def server_opt(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """Server optimisers of Reddi et al. 2021 (FedOpt), with Δ = mean - weights.
-
-    momentum (Hsu et al. 2019): m = beta1 m + Δ, w += lr m. adam: m = beta1 m + (1-beta1) Δ, v = beta2 v + (1-beta2) Δ²,
-    w += lr m / (√v + eps), without bias correction as in the paper; v starts at eps². yogi: v -= (1-beta2) Δ² sign(v - Δ²).
-    m, v: tensors by name, in place; absent before the first round. What is not trained, such as running statistics, takes the mean.
-    """
-    kind, lr, beta1 = str(numbers["kind"]), float(numbers["lr"]), float(numbers["beta1"])
-    weights, average = inputs["weights"], inputs["mean"]
-    _same(weights, average)
-    if kind not in ("momentum", "adam", "yogi"):
-        raise OpError(f"there is no server optimiser {kind!r}; known: momentum, adam, yogi")
-    adaptive = kind != "momentum"
-    eps = float(numbers["eps"]) if adaptive else 0.0
-    trained = {name: tensor for name, tensor in weights.items() if name not in backend.untrained}
-    m = inputs["m"].own() if inputs.get("m") is not None else Arrays({name: np.zeros(w.shape, w.dtype) for name, w in trained.items()})
-    new, outputs = Arrays(), {}
-    v = Arrays()
-    if adaptive:
-        beta2 = float(numbers["beta2"])
-        v = inputs["v"].own() if inputs.get("v") is not None else Arrays({name: np.full(w.shape, eps**2, w.dtype) for name, w in trained.items()})
-        outputs["v"] = v
-    for name, old in weights.items():
-        if name not in trained:
-            new[name] = average[name].copy()
-            continue
-        delta = average[name] - old
-        m[name] *= beta1
-        if not adaptive:
-            m[name] += delta
-            new[name] = _fused(old.copy(), lr, m[name])
-            continue
-        _fused(m[name], 1 - beta1, delta)
-        square = np.square(delta)
-        if kind == "adam":
-            v[name] *= beta2
-            _fused(v[name], 1 - beta2, square)
-        else:
-            v[name] -= (1 - beta2) * square * np.sign(v[name] - square)
-        new[name] = np.asarray(old + lr * m[name] / (np.sqrt(v[name]) + eps), old.dtype)
-    return {"weights": new, "m": m, **outputs}, {}
-
-
-def _fused(total: Array, factor: float, tensor: Array) -> Array:
-    """total += factor · tensor, in place; a product of float32 is not rounded before it is added. total: contiguous."""
-    for sums, part in zip(_blocks(total), _blocks(tensor), strict=True):
-        np.add(sums, widened(part) * float(total.dtype.type(factor)), out=sums)
-    return total
-
-
-def _same(one: dict[str, Array], other: dict[str, Array]) -> None:
+def require_same(one: dict[str, Array], other: dict[str, Array]) -> None:
     """OpError unless both hold the same names and shapes."""
     missing = [name for name in one if name not in other and name != COUNT] or [name for name in other if name not in one and name != COUNT]
     if missing:

@@ -153,7 +153,7 @@ class StandinBackend:
                 return {"change": Value(array("q", [after - before for after, before in pairs]))}, {}
             case "advance":
                 return {"weights": self._advance(inputs, numbers)}, {}
-            case "server_opt":
+            case "server_opt" | "aggregate":
                 return {"weights": self._weights(inputs, "mean")}, {}
             case "evaluate" | "evaluate_local":
                 first = self._weights(inputs, "weights").numbers[0]

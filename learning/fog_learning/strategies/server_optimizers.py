@@ -1,0 +1,102 @@
+"""Server optimisers (FedOpt, Reddi et al. 2021), which take Δ = mean - weights as a step. The key `server_optimizer` selects them."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from dataclasses import dataclass, fields
+from typing import Any, Final
+
+import numpy as np
+
+from fog_common.errors import OpError
+from fog_learning.core.array_backend import ArrayBackend
+from fog_learning.core.arrays import Array, Arrays, widened
+from fog_learning.core.backend import OpResult
+from fog_learning.core.op import Arguments
+from fog_learning.strategies import base
+from fog_learning.strategies.base import Strategy, Update, Updates
+from fog_learning.strategies.fedavg import in_blocks, require_same
+
+
+class _FedOpt(Strategy):
+    def aggregate(self, weights: base.Arrays, updates: Updates, state: base.Arrays) -> base.Arrays:
+        mean = updates.mean()
+        return {
+            name: mean[name].copy() if name in updates.buffers else self._step(name, old, mean[name] - old, state) for name, old in weights.items()
+        }
+
+    @abstractmethod
+    def _step(self, name: str, old: Array, delta: Array, state: base.Arrays) -> Array:
+        """Return one tensor after its step, and update its moments `m/NAME` and `v/NAME` in place."""
+
+
+@dataclass
+class FedAvgM(_FedOpt):
+    """Server momentum (Hsu et al. 2019): m = beta1 m + Δ, and w += lr m."""
+
+    lr: float = 1.0
+    beta1: float = 0.9
+
+    def _step(self, name: str, old: Array, delta: Array, state: base.Arrays) -> Array:
+        m = _moment(state, f"m/{name}", old, 0.0)
+        m *= self.beta1
+        m += delta
+        return _fused(old.copy(), self.lr, m)
+
+
+@dataclass
+class FedAdam(_FedOpt):
+    """Adam on the server: m = beta1 m + (1 - beta1) Δ, v = beta2 v + (1 - beta2) Δ², and w += lr m / (√v + eps).
+
+    As in the paper, there is no bias correction, and v starts at eps².
+    """
+
+    lr: float = 1.0
+    beta1: float = 0.9
+    beta2: float = 0.99
+    eps: float = 1e-3
+
+    def _step(self, name: str, old: Array, delta: Array, state: base.Arrays) -> Array:
+        m, v = _moment(state, f"m/{name}", old, 0.0), _moment(state, f"v/{name}", old, self.eps**2)
+        m *= self.beta1
+        _fused(m, 1 - self.beta1, delta)
+        self._track(v, np.square(delta))
+        return np.asarray(old + self.lr * m / (np.sqrt(v) + self.eps), old.dtype)
+
+    def _track(self, v: Array, square: Array) -> None:
+        v *= self.beta2
+        _fused(v, 1 - self.beta2, square)
+
+
+class FedYogi(FedAdam):
+    """Yogi on the server: as `FedAdam`, but v -= (1 - beta2) Δ² sign(v - Δ²)."""
+
+    def _track(self, v: Array, square: Array) -> None:
+        v -= (1 - self.beta2) * square * np.sign(v - square)
+
+
+OPTIMIZERS: Final[dict[str, type[FedAvgM | FedAdam]]] = {"momentum": FedAvgM, "adam": FedAdam, "yogi": FedYogi}
+
+
+def server_opt(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """weights: after a step of the optimiser `kind` towards `mean`. m, v: its moments by tensor, in place; absent before the first round."""
+    if (kind := OPTIMIZERS.get(str(numbers["kind"]))) is None:
+        raise OpError(f"there is no server optimiser {numbers['kind']!r}; known: {', '.join(OPTIMIZERS)}")
+    require_same(inputs["weights"], inputs["mean"])
+    state = {f"{key}/{name}": tensor for key in "mv" if inputs.get(key) is not None for name, tensor in inputs[key].own().items()}
+    optimizer = kind(**{each.name: float(numbers[each.name]) for each in fields(kind)})
+    outputs = {"weights": Arrays(optimizer.aggregate(inputs["weights"], Updates(mean=Update(inputs["mean"]), buffers=backend.untrained), state))}
+    for key, tensor in state.items():
+        outputs.setdefault(key[0], Arrays())[key[2:]] = tensor
+    return outputs, {}
+
+
+def _moment(state: base.Arrays, key: str, like: Array, first: float) -> Array:
+    return state[key] if key in state else state.setdefault(key, np.full(like.shape, first, like.dtype))
+
+
+def _fused(total: Array, factor: float, tensor: Array) -> Array:
+    """total += factor · tensor, in place; a product of float32 is not rounded before it is added. total: contiguous."""
+    for sums, part in zip(in_blocks(total), in_blocks(tensor), strict=True):
+        np.add(sums, widened(part) * float(total.dtype.type(factor)), out=sums)
+    return total
