@@ -19,6 +19,8 @@ from fog_learning.core.registry import method_of
 NAMES = sorted(f"{path.parent.name}/{path.stem}" for path in CHECKPOINTS.glob("v*/*.xz"))
 BY_LENGTH = {"fedavg-auto"}
 """Jobs whose weights depend on the lengths of messages, which a release may change."""
+REMOVED = {"server: machine.eras", "server: lean.eras", "trainer: machine.stock", "trainer: lean.stock"}
+"""Fields that only some methods still have. The others may drop them, provided that they held None."""
 REMEDY = "keep the name, or raise FORMAT and convert the checkpoint"
 
 
@@ -36,7 +38,10 @@ def losses(stored: Any, read: Any, path: str) -> Iterator[str]:
     """Name the parts of a stored value that are missing or different after it was decoded and encoded again. New parts do not count."""
     if isinstance(stored, dict) and isinstance(read, dict):
         for key, value in stored.items():
-            yield from losses(value, read[key], f"{path}.{key}") if key in read else [f"{path}.{key} is dropped"]
+            if key in read:
+                yield from losses(value, read[key], f"{path}.{key}")
+            elif value is not None or f"{path}.{key}" not in REMOVED:
+                yield f"{path}.{key} is dropped"
     elif isinstance(stored, list) and isinstance(read, list):
         if len(read) < len(stored):
             yield f"{path} has {len(read)} of its {len(stored)} items"
