@@ -4,12 +4,18 @@ from __future__ import annotations
 
 from typing import Final
 
-from tools.reference import cli, configuration, job_file, metrics
+from tools.reference import cli, configuration, features, job_file, metrics
 
 NOTE: Final = "This page is generated from the code by `make docs`."
 
 
 def pages() -> dict[str, str]:
     """Return the text of each page by its file name in docs/reference."""
-    made = {"job-file.md": job_file.page(), "configuration.md": configuration.page(), "cli.md": cli.page(), "metrics.md": metrics.page()}
+    made = {
+        "job-file.md": job_file.page(),
+        "configuration.md": configuration.page(),
+        "cli.md": cli.page(),
+        "features.md": features.page(),
+        "metrics.md": metrics.page(),
+    }
     return {name: "\n\n".join([*filter(None, blocks), NOTE]) + "\n" for name, blocks in made.items()}

@@ -19,6 +19,7 @@ from fog_learning.core.anomaly_scores import MEAN_SCORE, THRESHOLD
 from fog_learning.core.class_counts import TRAIN
 from fog_learning.core.costs.demands import Demands
 from fog_learning.core.costs.traffic import Count
+from fog_learning.core.features import Feature
 from fog_learning.core.job_metrics import EVALUATION_LOSS, JobMetrics, named_metrics
 from fog_learning.core.ledger import Ledger
 from fog_learning.core.op import Op
@@ -296,6 +297,8 @@ class Method(Struct, frozen=True):
     """It trains with `loss: reconstruction`: by the ops for whole models, to one model, whose evaluations pass its Ledger."""
     strategies: bool = False
     """Its root makes each model by ops with `Op.strategy`, so a job may bring a `strategy`."""
+    refuses: Mapping[Feature, str] = {}
+    """Feature -> why the method cannot have it, as the rest of a sentence that begins with "method NAME"."""
 
     @property
     def reads_data(self) -> bool:
