@@ -14,7 +14,7 @@ from fog_learning.core.op import Op, adapting, coding, combined, counted_steps, 
 __all__ = ["OPS", "Op", "rows"]
 
 _ROWS: Final = (
-    Op(name="init", function="fog_learning.core.first_weights:init", family="train", engine="plain"),
+    Op(name="init", function="fog_learning.core.first_weights:init", family="train", engine="plain", strategy=True),
     Op(
         name="train",
         function="fog_learning.training.ops:train",
@@ -63,7 +63,7 @@ _ROWS: Final = (
         flops=lambda work, numbers: combined(work.parameters, float(numbers["updates"]), str(numbers["rule"])),
     ),
     Op(name="server_opt", function="fog_learning.strategies.server_optimizers:server_opt", family="average", engine="plain"),
-    Op(name="aggregate", function="fog_learning.strategies.custom:aggregate", family="average", engine="plain"),
+    Op(name="aggregate", function="fog_learning.strategies.custom:aggregate", family="average", engine="plain", strategy=True),
     Op(name="grant", function="fog_learning.protocols.rounds.granting:grant_all", family="other", engine="plain", flops=lambda work, numbers: 0.0),
     Op(name="difference", function="fog_learning.protocols.buffered.ops:difference", family="train", engine="plain"),
     Op(
@@ -76,7 +76,7 @@ _ROWS: Final = (
             + (0.0 if numbers["rule"] == "mean" else combined(work.parameters, float(numbers["updates"]), str(numbers["rule"])))
         ),
     ),
-    Op(name="first_reference", function="fog_learning.compression.ops:first_reference", family="train", engine="plain"),
+    Op(name="first_reference", function="fog_learning.compression.ops:first_reference", family="train", engine="plain", strategy=True),
     Op(name="code_change", function="fog_learning.compression.ops:code_change", family="average", engine="plain", flops=coding),
     Op(name="follow_changes", function="fog_learning.compression.ops:follow_changes", family="average", engine="plain"),
     Op(name="bind_changes", function="fog_learning.compression.ops:bind_changes", family="average", engine="plain"),

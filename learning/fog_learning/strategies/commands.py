@@ -38,7 +38,7 @@ class ServerStrategy(Struct):
     @classmethod
     def of(cls, job: JobFile, plan: OptimizerSettings) -> ServerStrategy | UnsetType:
         """UNSET if the mean is the next model."""
-        if getattr(job, "strategy", UNSET) is not UNSET:
+        if job.strategy is not UNSET:
             return cls()
         keys = {name: getattr(plan, name) for name in OptimizerSettings.__struct_fields__}
         return UNSET if plan.server_optimizer == "none" else cls(OptimizerSettings(**keys))
@@ -83,11 +83,7 @@ def _keeps(mean: Run) -> bool:
 
 def check_strategy(job: JobFile, plan: OptimizerSettings) -> None:
     """ConfigError for keys that do not go with the job's strategy or server optimiser."""
-    custom, optimizer = getattr(job, "strategy", UNSET) is not UNSET, plan.server_optimizer != "none"
-    if custom and optimizer:
-        raise ConfigError(
-            "method.server_optimizer: the section `strategy` also makes the next model; remove the key, and wrap foglearn.FedAdam or its like"
-        )
+    custom, optimizer = job.strategy is not UNSET, plan.server_optimizer != "none"
     if job.compression is not None and (custom or optimizer):
         key, what = ("strategy", "a strategy") if custom else ("method.server_optimizer", "a server_optimizer")
         if job.compression.up == "sign":

@@ -96,7 +96,7 @@ class Round:
     total: int = 1
     """The number of rounds in the job, `train.rounds`."""
     config: Mapping[str, Any] = field(default_factory=dict)
-    """The values in the job's `learner.config`."""
+    """The values in the job's `learner.config`, and over them those that the job's Strategy returns from `configure`."""
     state: Arrays = field(default_factory=dict)
     """Arrays that stay on this node and are checkpointed, such as optimiser state. Change the dict in place, and the next round receives it."""
     seed: int = 0
@@ -106,6 +106,8 @@ class Round:
     """True during the preflight, whose result is discarded. Train as little as you like then, and set `fraction`."""
     fraction: float = 1.0
     """Set this in a trial to the fraction of a whole round that you ran. The job estimates the time of a round from it."""
+    extras: Arrays = field(default_factory=dict)
+    """Arrays that the job's Strategy sends beside the weights. Replace them by arrays of the same shapes and dtypes to send something back."""
 
 
 class Learner(ABC):

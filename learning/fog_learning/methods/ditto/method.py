@@ -67,7 +67,7 @@ def check(job: JobFile, plan: Struct) -> None:
 
 def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
     assert isinstance(plan, Plan)
-    yield from star.idle_at_server(plan)
+    yield from plan.idle_optimizer_keys()
     if plan.steps_of_own == 1:  # otherwise the personalised model has a use for the momentum
         yield from idle_in_one_step(job, plan.local_steps)
 

@@ -65,6 +65,7 @@ METHOD = Method(
     autoencoders=True,
     side_heads=True,
     learners=True,
+    strategies=True,
     summed="train",
     variant=variant,
 )

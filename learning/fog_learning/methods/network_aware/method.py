@@ -65,7 +65,7 @@ def check(job: JobFile, plan: Struct) -> None:
 
 def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
     assert isinstance(plan, Plan)
-    yield from star.idle_at_server(plan)
+    yield from plan.idle_optimizer_keys()
     yield from plan.rows.idle()
 
 

@@ -1,6 +1,6 @@
 """Federated averaging (McMahan et al. 2017). Both sides of the protocol.
 
-local_steps = 1 is FedSGD; prox_mu > 0 is FedProx (Li et al. 2020); server_optimizer momentum or adam is FedOpt (Reddi et
+local_steps = 1 is FedSGD; prox_mu > 0 is FedProx (Li et al. 2020); server_optimizer momentum, adam or yogi is FedOpt (Reddi et
 al. 2021: the mean's difference to the old weights is the server's gradient); `layers` averages only the named blocks and
 leaves the others to each trainer (as gFL does).
 
@@ -11,11 +11,10 @@ Ops (run by fog_learning.ops; `weights` is a mapping of tensors):
 | init           | first?                        | layers                                       | weights             | bytes                   |
 | train          | weights, own?                 | round, slot, steps, prox_mu, layers, gain?   | weights, own?       | examples, loss, norm? … |
 | evaluate_local | weights, own?                 | slot, layers                                 |                     | metrics, loss, examples |
-| server_opt     | weights, mean, m?, v?         | kind, lr, beta1, beta2, eps, round           | weights, m?, v?     |                         |
 | evaluate       | weights                       | round                                        |                     | metrics, loss, examples |
 
 `layers` is a comma-separated string, '' = all: then `weights` holds only those blocks and `own` holds the rest (absent: as
-`init` of the whole model makes it). metrics: those of the job's loss, e.g. accuracy. `rounds.merging` lists the ops that make one
+`init` of the whole model makes it). metrics: those of the job's loss, e.g. accuracy. `strategies.commands` lists the ops that make one
 model of the updates.
 
 With a Learner `own` is its `round.state`, `loss` is optional, and `train` may give further metrics (`rounds.train_metrics`). A server that does not
@@ -48,8 +47,6 @@ from fog_learning.core.job_checks.train_options import idle_in_one_step
 from fog_learning.core.method import ModelFacts, OwnKind, Role, ledger_of
 from fog_learning.core.op_table import rows
 from fog_learning.core.round_settings import StarSettings
-from fog_learning.job.checks import refuse_idle
-from fog_learning.job.compression import Compression
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.evaluator import descriptor as rater
@@ -68,12 +65,25 @@ from fog_learning.protocols.star.trainer import Trainer
 from fog_learning.protocols.star.trainer_coding import TrainerCoding
 from fog_learning.protocols.star.trainer_ops import TrainerOps
 from fog_learning.protocols.star.trainers import Newcomers, Trainers
+from fog_learning.strategies.commands import check_strategy
 
 MESSAGES: Final = (RoundCall, Update, NoUpdate, *rater.MESSAGES)
 CODED_MESSAGES: Final = (CodedCall, CodedUpdate, Behind, CatchUp)
 SERVER: Final = Role("server", Server, bound="free", light=True, stateful=True, talks_to=("trainer", EVALUATOR), casts_to=("trainer",))
 OPS: Final = rows(
-    "init", "train", "evaluate", "evaluate_local", "evaluate_adapted", "accumulate", "accumulate_all", "vet", "mean", "combine", "server_opt", "grant"
+    "init",
+    "train",
+    "evaluate",
+    "evaluate_local",
+    "evaluate_adapted",
+    "accumulate",
+    "accumulate_all",
+    "vet",
+    "mean",
+    "combine",
+    "server_opt",
+    "aggregate",
+    "grant",
 )
 
 
@@ -97,6 +107,7 @@ def build(job: JobFile, plan: Struct, peer: Peer, ops: TrainerOps | UnsetType = 
             adaptation=job.adaptation or UNSET,
             learner=job.learner is not UNSET or UNSET,
             first_weights=FirstWeightsRequest.of(job),
+            custom_strategy=job.strategy is not UNSET or UNSET,
         )
     return Trainer(
         plan=plan,
@@ -113,33 +124,14 @@ def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, StarSettings)
     if plan.layers and job.evaluation.where == "central":
         raise ConfigError("method.layers gives each node a personalised model: evaluation.where must be federated or none, got central")
-    if job.compression is not None and plan.server_optimizer != "none":
-        _check_optimizer(job.compression)
-    for unread in idle_at_server(plan):
-        refuse_idle(plan, "method", unread.keys, unread.why)
-
-
-def idle_at_server(plan: StarSettings) -> Iterator[Idle]:
-    if plan.server_optimizer == "none":
-        yield Idle("method", ("server_lr", "beta1", "beta2", "eps"), "only server_optimizer: momentum or adam reads it")
-    if plan.server_optimizer == "momentum":
-        yield Idle("method", ("beta2", "eps"), "only server_optimizer: adam reads it")
+    check_strategy(job, plan)
 
 
 def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
     """For a star whose trainers take no other steps than those of `train`."""
     assert isinstance(plan, StarSettings)
-    yield from idle_at_server(plan)
+    yield from plan.idle_optimizer_keys()
     yield from idle_in_one_step(job, plan.local_steps)
-
-
-def _check_optimizer(section: Compression) -> None:
-    if section.up == "sign":
-        raise ConfigError("method.server_optimizer: compression.up: sign moves each weight by compression.step; remove one of the two")
-    if section.down == "union":
-        raise ConfigError(
-            "compression.down: a server_optimizer also changes weights that no update touches, so union saves little; name another codec"
-        )
 
 
 def preflight(model: ModelFacts, plan: Struct) -> list[str]:

@@ -47,14 +47,13 @@ from fog_learning.protocols.rounds.closing import Closing, stale_weight
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.rounds.train_metrics import mean_metrics, measure_loss
-from fog_learning.protocols.star.averaging import averaging
 from fog_learning.protocols.star.coded_messages import Behind, CodedUpdate
 from fog_learning.protocols.star.counted import Counted
 from fog_learning.protocols.star.messages import Branch, NoUpdate, Part, RoundCall, Update, branch_of
 from fog_learning.protocols.star.server_coding import ServerCoding
 from fog_learning.protocols.star.trainers import Trainers
 from fog_learning.strategies.batching import UpdateBatches
-from fog_learning.strategies.commands import few, take
+from fog_learning.strategies.commands import ServerStrategy, few, merge, take
 
 AHEAD: Final = 8
 """Rounds beyond the open one whose updates are kept."""
@@ -72,6 +71,7 @@ class Server(Machine):
     branch: Branch = ""
     """Branch of the weights."""
     moments: dict[str, Ref] = field(default_factory=dict)
+    """The state of `strategy`."""
     sum: Handle | None = None
     batches: UpdateBatches = field(default_factory=UpdateBatches)
     answers: list[Counted] = field(default_factory=list)
@@ -99,6 +99,14 @@ class Server(Machine):
     learner: bool | UnsetType = UNSET
     """The job has a Learner, which chooses the metrics of its training."""
     first_weights: FirstWeightsRequest | UnsetType = UNSET
+    custom_strategy: bool | UnsetType = UNSET
+    """The job has the section `strategy`."""
+
+    @property
+    def strategy(self) -> ServerStrategy | None:
+        if self.custom_strategy:
+            return ServerStrategy(None, self.moments)
+        return None if self.plan.server_optimizer == "none" else ServerStrategy(self.plan, self.moments)
 
     @property
     def round(self) -> int:
@@ -173,6 +181,8 @@ class Server(Machine):
                 return [*self.trainers.granted(self._call(), numbers), *self._close_if_ready(now)]
             case Ran(("mean", number), _, numbers):
                 self.few = int(number) if numbers.get("median") else self.few
+                if self.custom_strategy and self.phase == "averaging" and number == self.round:
+                    return self._mean_and_step(numbers.get("n"))[1:]
             case Ran(("weights", number), refs, numbers) if self.phase == "averaging" and number == self.round:
                 self.few = int(number) if numbers.get("median") else self.few
                 return self._averaged(refs, now)
@@ -195,6 +205,8 @@ class Server(Machine):
             case Failed(("mean" | "weights", number)) if number == self.round and not self.mixed and not self._good():
                 self.phase, self.sum = "open", None  # every update of the round was refused
                 return [Cancel(("weights", number)), *self._close_if_ready(now)]
+            case Failed(("weights", _), why) if self.custom_strategy:
+                return self.ledger.fail(f"round {self.round}: {why}")
             case Failed((what, *_), why):
                 return self.ledger.fail(f"{_OPS.get(str(what), str(what))} failed in round {self.round}: {self._first_trouble() or why}")
         return []
@@ -234,7 +246,7 @@ class Server(Machine):
         if self.coding is None:
             return None
         weights = self.model if self.ledger.record(self.ledger.rounds) else None
-        return replace(self, weights=weights, moments={}, coding=replace(self.coding, references={}))
+        return replace(self, weights=weights, moments=self.moments if self.custom_strategy else {}, coding=replace(self.coding, references={}))
 
     def _rebuild(self) -> list[Command]:
         """The op that makes the models which a copy lacks; [] for the server's own Save."""
@@ -469,8 +481,21 @@ class Server(Machine):
 
     def _merging(self) -> list[Command]:
         """The ops that make the next weights; the last has the tag ("weights", round)."""
+        return self._mean_and_step()[: 1 if self.custom_strategy else 2]  # a user's strategy waits until it is known which updates were refused
+
+    def _mean_and_step(self, examples: float | None = None) -> list[Command]:
         assert self.weights is not None
-        return averaging(self.plan, self.rules, self.round, self._good(), self.sum, self.weights, self.moments, self.coding)
+        good, tag = self._good(), ("weights", self.round)
+        if self.coding is not None and self.rules.streams:
+            mean = self.coding.mean(self.weights, self.sum, self.round, tag, {})
+        else:
+            mean = merge(
+                self.rules, [(answer.weights, answer.examples) for answer in good if answer.weights is not None], self.weights, self.sum, tag
+            )
+        if self.strategy is None:
+            return [mean]
+        slots = [*(answer.slots.members[0] for answer in good), *(slot for _, (slot,), _ in self.mixed)]
+        return [*self.strategy.after(mean, self.weights, self.round, slots, examples or sum(answer.examples for answer in good))]
 
     def _good(self) -> list[Counted]:
         """The answers that count, by slot: no result depends on the order in which they came."""
@@ -478,7 +503,7 @@ class Server(Machine):
 
     def _averaged(self, refs: dict[str, Ref], now: float) -> list[Command]:
         self.weights = refs["weights"]
-        self.moments = {name: refs[name] for name in ("m", "v") if name in refs}
+        self.moments = {name: ref for name, ref in refs.items() if name != "weights"} if self.strategy else {}
         if self.coding is None:
             return self._closed(now)
         measures: list[Measure] = []
