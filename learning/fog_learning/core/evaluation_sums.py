@@ -124,6 +124,20 @@ def pooled(parts: Iterable[Numbers]) -> Numbers:
     return {**whole, **summed(known), EXAMPLES: n}
 
 
+def subtotals(parts: Iterable[Numbers], metrics: JobMetrics | UnsetType = UNSET) -> list[Numbers]:
+    """Pool some of the nodes' parts, so that pooling the result with the other parts gives the same as pooling all at once.
+
+    In a job that chooses its metrics, parts with different names stay apart, because each mean counts only the examples of the parts that have it.
+    """
+    if metrics is UNSET:
+        return [whole] if (whole := pooled(parts)) else []
+    groups: dict[frozenset[str], list[Numbers]] = defaultdict(list)
+    for part in filter(None, (_checked(part, metrics) for part in parts)):
+        names = (COUNT if "/" in name.removeprefix(COUNT) else name for name, value in part.items() if credible(value))
+        groups[frozenset(names)].append(part)
+    return [_checked(_pooled_by_name(group), metrics) for group in groups.values()]
+
+
 def _mean(parts: list[Numbers], values: list[float], n: float) -> float:
     products = [part[EXAMPLES] * value for part, value in zip(parts, values, strict=True)]
     return math.fsum(products) / n if all(map(math.isfinite, products)) else math.nan

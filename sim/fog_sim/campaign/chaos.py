@@ -156,6 +156,9 @@ CLOSELY: Final = {"mode": "d2d", "consensus": {"shrink": 1e-9}}
 SIDEWAYS = Scenario(
     "sideways", {**TREE, "method": {**TREE["method"], **CLOSELY}}, CAMPUS, SITES, TreeBook, (*ON_NODES, *ON_FLEET, "cut_site"), slots=6
 )
+FEDERATED: Final = {"evaluation": {"where": "federated"}}
+TREE_FEDERATED = replace(SIDEWAYS, name="tree-federated", job={**SIDEWAYS.job, **FEDERATED, "train": {"rounds": 4}})
+"""It ends while faults still begin, so that they hit the evaluation of the result."""
 AROUND = Scenario("around", RING, tuple(uniform(4)), SLOW, RingBook)
 AROUND_BRIEFLY = replace(AROUND, name="around-briefly", job={**RING, "train": {"rounds": 3}}, nodes=(*uniform(4), CLOUD_2))
 """It ends while faults still begin, so that they hit the collection of the result."""
@@ -246,6 +249,7 @@ LEARNERS: Final = (
     replace(
         UPWARDS, name="learner-tree-coded", job={**IN_A_TREE, **SPARSE, "stragglers": {"quorum": 0.5}}, nodes=UPWARDS_CODED.nodes, book=LearnerBook
     ),
+    replace(UPWARDS, name="learner-tree-federated", job={**IN_A_TREE, **SPARSE, **FEDERATED, "train": {"rounds": 4}}, book=LearnerBook),
     replace(LEARNER, name="learner-ring", job=ON_A_RING),
     replace(LEARNER, name="learner-ring-coded", job={**ON_A_RING, "compression": {"up": {"ternary": 0.1}}}),
     replace(LEARNER, name="learner-ring-federated", job={**ON_A_RING, "train": {"rounds": 3}, "evaluation": {"where": "federated"}}),
@@ -257,6 +261,7 @@ LOST_PAUSES: Final = tuple(
 SCENARIOS: Final = (
     *(STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE),
     *(BUFFERED, BUFFERED_CODED, AROUND_CODED, AROUND_BRIEFLY, UPWARDS_CODED, SIDEWAYS_CODED, CODED, CODED_LATE, CODED_SAMPLED, CODED_AUTO),
+    TREE_FEDERATED,
     SCHEDULED,
     OVER_AIR,
     *PERSONAL,

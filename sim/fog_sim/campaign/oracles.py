@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Collection, Iterable, Mapping
+from itertools import combinations
 from typing import Any, NamedTuple
 
 from blake3 import blake3
@@ -127,6 +128,7 @@ class TreeBook(SharesBackend):
         self.violations: list[str] = []
         self.trainings: set[tuple[int, int]] = set()
         """(slot, round) of every training that ran."""
+        self._federated = job.evaluation.where == "federated"
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> tuple[dict[str, Any], Numbers]:
         if op == "train":
@@ -152,7 +154,21 @@ class TreeBook(SharesBackend):
         whole = all(record["slots"] == wanted for record in status["history"])
         if whole and abs(final[0] - shares_ops.flat(len(status["history"]), wanted)) > self.TOLERANCE:
             violations.append("every slot was counted in every round, and the weights are not those of federated averaging")
+        if self._federated:
+            violations += self._misevaluated(status["history"], final[0], whole, wanted)
         return Verdict(violations, whole, frozenset())
+
+    def _misevaluated(self, history: list[Mapping[str, Any]], result: float, whole: bool, slots: int) -> list[str]:
+        """Check that each evaluation counts its slots once and, as far as the weights are known, that it is of its round's weights."""
+        wrong, possible = [], [shares_ops.accuracy(some) for count in range(slots) for some in combinations(range(slots), count + 1)]
+        for record in history:
+            number = record["round"]
+            weights = result if number == len(history) else shares_ops.flat(number, slots) if whole else record.get("rated_loss")
+            if record.get("accuracy") is None or all(abs(record["accuracy"] - each) > 1e-12 for each in possible):
+                wrong.append(f"round {number}: its accuracy is not that of any set of slots")
+            elif abs(record["rated_loss"] - weights) > self.TOLERANCE:
+                wrong.append(f"round {number} has the evaluation of other weights")
+        return wrong
 
 
 class RingBook(SharesBackend):

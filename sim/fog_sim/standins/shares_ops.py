@@ -7,6 +7,7 @@ shares to that slot alone, so that any mean shows the share of every slot's trai
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 from itertools import zip_longest
 from typing import Any
 
@@ -35,6 +36,12 @@ def _train(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]
         way = after - inputs["weights"][0]
         after, measured["norm"] = inputs["weights"][0] + numbers["gain"] * way, abs(way)
     return {"weights": [after, *(1.0 if slot == other else 0.0 for other in range(SLOTS))]}, measured
+
+
+def _evaluate_local(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:
+    """The accuracy names the slot, and the loss the model."""
+    slot = int(numbers["slot"])
+    return {}, {"accuracy": abs(gain(slot)), "loss": inputs["weights"][0], "examples": float(examples(slot))}
 
 
 def _accumulate(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:
@@ -102,6 +109,7 @@ OPS: dict[str, Any] = {
     "sketch": lambda task, inputs, numbers: ({"sketch": inputs["value"]}, {"exact": 1.0}),
     "spread": _spread,
     "evaluate": lambda task, inputs, numbers: ({}, {"accuracy": 0.5, "loss": 0.5}),
+    "evaluate_local": _evaluate_local,
 }
 
 
@@ -109,6 +117,11 @@ def shares(slots: range | list[int]) -> list[float]:
     """The shares in a mean over these slots, each counted once by its examples."""
     total = sum(examples(slot) for slot in slots)
     return [examples(slot) / total if slot in slots else 0.0 for slot in range(SLOTS)]
+
+
+def accuracy(slots: Collection[int]) -> float:
+    """The accuracy of a federated evaluation that counts each of these slots once."""
+    return sum(examples(slot) * abs(gain(slot)) for slot in slots) / sum(map(examples, slots))
 
 
 def flat(rounds: int, slots: int) -> float:

@@ -34,6 +34,7 @@ from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.protocols.rounds.alarm import Alarm
 from fog_learning.protocols.tree.coded_messages import Lagging
 from fog_learning.protocols.tree.cohort import Cohort
+from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.member import ClusterMember
 from fog_learning.protocols.tree.member_coding import base_of
@@ -65,6 +66,8 @@ class Aggregator(Alarm, kw_only=True):
     saved: int = 0
     since: float = 0.0
     coding: InnerCoding | UnsetType = UNSET
+    evaluation: EvaluationSums | UnsetType = UNSET
+    """Of the parent's weights, which only the first in-block round evaluates."""
 
     def react(self, event: Event, now: float) -> list[Command]:
         if not self.coding:
@@ -182,8 +185,11 @@ class Aggregator(Alarm, kw_only=True):
         assert call is not None
         number = (call.number - 1) * self.period + self.block + 1
         whole = self.blocks.is_whole(root) if self.block else call.whole
-        cohort = Cohort.of(self.plan.clusters, call.chosen, self.head.intake.places).weighed(call.gains, self.head.children)
-        return self.head.open(number, root, call.line, weights, now, cohort, whole, self.base, self.blocks.without(root))
+        cohort = Cohort.of(1.0 if call.evaluate == "only" else self.plan.clusters, call.chosen, self.head.intake.places).weighed(
+            call.gains, self.head.children
+        )
+        evaluate = UNSET if self.block else call.evaluate
+        return self.head.open(number, root, call.line, weights, now, cohort, whole, self.base, self.blocks.without(root), evaluate)
 
     def _after(self, commands: list[Command], now: float) -> list[Command]:
         """Answer the parent if the cluster's round has failed or ended, or the cluster is empty."""
@@ -200,6 +206,11 @@ class Aggregator(Alarm, kw_only=True):
         if agreed is None:
             return commands
         self.head.agreed = None
+        if not self.block:
+            self.evaluation = self.head.evaluation()
+        if call.evaluate == "only":  # no checkpoint: a new instance is called again
+            self.doing, self.since, self.member.showings, self.member.evaluation = None, now, UNSET, self.evaluation
+            return [*commands, *self.member.give(call, call.weights, agreed.examples, agreed.slots, {})]
         self.block += 1
         self.counts = dict(sorted({**self.counts, **agreed.counts}.items()))
         if self.block < self.period:
@@ -222,4 +233,5 @@ class Aggregator(Alarm, kw_only=True):
         self.saved = max(self.saved + 1, call.number)
         counts = tuple(self.counts.values()) if self.plan.has_blocks else ()
         self.member.showings, self.member.stamps = self.head.intake.shown(agreed.slots), stamps
+        self.member.evaluation = self.evaluation
         return [Save(self.saved), *self.member.give(call, agreed.weights, agreed.examples, agreed.slots, agreed.numbers, counts)]

@@ -15,6 +15,9 @@ only every `deep_every` rounds of the root (periods layer by layer): in between 
 updates carry them. The root and the heads keep the newest whole model for members that have no such blocks of their own, and to rate
 and hand out a model at any time.
 
+With `evaluation.where: federated` a call may ask the trainers to run `evaluate_local` on its weights first. Each head adds up the results that come
+with the updates (protocols/tree/evaluation.py). An extra round after the last only evaluates, and calls all trainers.
+
 With `participation` the root chooses among all trainers, and each head calls only the members that have a chosen slot, or have one below them.
 
 With `compression` the clusters that `compressed` names are vertical, and their links carry coded changes (ADR 41). Heads pass the root's changes
@@ -31,6 +34,7 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
 from fog_learning.core.job_checks.train_options import idle_in_one_step
+from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.core.method import LOSS, RATING, Method, ModelFacts, Role, ledger_of
 from fog_learning.core.op_table import rows
 from fog_learning.job.checks import refuse_idle, refuse_rule
@@ -115,6 +119,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         awaited=Awaited(plan.absent_s),
         closing=Closing(job.stragglers),
         intake=Vetted(job.averaging, Strikes(job.averaging.strikes), Places(peer.task, heads=peer.layer != 1)),
+        metrics=JobMetrics.of(job) if job.evaluation.where == "federated" else UNSET,
     )
     if plan.rows is not None:
         head.intake.eras, head.intake.conduct.may_have = LostTrainers(), may_have(job)
@@ -156,8 +161,6 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError(
             "data.arrive: this needs method.movement, which decides where the examples are processed; set it to none, theorem3 or optimal"
         )
-    if job.evaluation.where == "federated":
-        raise ConfigError("evaluation.where: fog evaluates at the root; expected central or none, got federated")
     if plan.clusters < 1.0 and job.topology.layers == []:
         raise ConfigError("method.clusters: a star (topology.layers: []) has no clusters to choose from; remove one of the two")
     if job.participation is not None:
@@ -271,7 +274,9 @@ METHOD = Method(
         *first_weights.MESSAGES,
     ),
     ops=(
-        *rows("init", "train", "evaluate", "accumulate", "vet", "mean", "combine", "pair", "mix", "settle", "join", "sketch", "spread"),
+        *rows(
+            "init", "train", "evaluate", "evaluate_local", "accumulate", "vet", "mean", "combine", "pair", "mix", "settle", "join", "sketch", "spread"
+        ),
         *compression.OPS,
         *movement.OPS,
         *sharing.OPS,

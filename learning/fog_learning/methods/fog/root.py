@@ -12,6 +12,7 @@ from fog_common.runtime.machine import (
     Delivered,
     Event,
     Failed,
+    Finish,
     Handle,
     Joined,
     Left,
@@ -38,6 +39,7 @@ from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, ask
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.train_metrics import measure_loss
 from fog_learning.protocols.tree.cohort import Cohort
+from fog_learning.protocols.tree.evaluation import Evaluate
 from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.messages import Agreed, Contribution, Lacking, NoContribution, Ready, Settled, Stuck, Unserved
 
@@ -58,6 +60,17 @@ class Root(Alarm, kw_only=True):
     remote: RemoteEvaluation | None = None
     coding: RootCoding | UnsetType = UNSET
     first_weights: FirstWeightsRequest | UnsetType = UNSET
+
+    @property
+    def federated(self) -> bool:
+        """Whether the trainers evaluate: each round the weights of the one before, and an extra round the result."""
+        return self.ledger.evaluation.where == "federated"
+
+    @property
+    def model(self) -> Ref:
+        """The weights that are evaluated, and are the result. With compression, trainers can evaluate only their reference model."""
+        assert self.weights is not None
+        return self.coding.reference.held.weights if self.federated and self.coding and self.coding.reference else self.weights
 
     @asks_first_weights
     @evaluated_remotely
@@ -140,7 +153,7 @@ class Root(Alarm, kw_only=True):
         return None if self.remote is None else self.remote.waiting(self.ledger)
 
     def progress(self) -> int:
-        return self.ledger.round
+        return self.ledger.shown
 
     def figures(self) -> Numbers:
         return self.ledger.numbers
@@ -158,7 +171,7 @@ class Root(Alarm, kw_only=True):
             return []
         self.phase = "running"
         number = self.ledger.open()
-        if self.sampler is not None:
+        if self.sampler is not None and number <= self.ledger.rounds:
             self.sampler.open(number)
         return self._call(now)
 
@@ -166,25 +179,32 @@ class Root(Alarm, kw_only=True):
         """Call the members to the open round."""
         assert self.weights is not None
         number = self.ledger.round
-        cohort = Cohort.of(self.plan.clusters, None if self.sampler is None else self.sampler.chosen, self.head.intake.places)
-        cohort = cohort if self.sampler is None else cohort.weighed(self.sampler.gains, self.head.children)
+        evaluate: Evaluate | UnsetType = "first" if self.federated and self.ledger.rates(number - 1) else UNSET
+        if number > self.ledger.rounds:
+            cohort, evaluate = Cohort(), "only"
+        else:
+            cohort = Cohort.of(self.plan.clusters, None if self.sampler is None else self.sampler.chosen, self.head.intake.places)
+            cohort = cohort if self.sampler is None else cohort.weighed(self.sampler.gains, self.head.children)
         if self.coding and self.coding.reference and self.head.intake.coding:
             self.head.intake.coding.open(self.coding.reference.held, self.coding.accounts.of(self.head.intake.places, cohort.chosen))
-        whole = self.blocks.newest_whole(number) == number - 1
-        calls = self.head.open(number, number, (), self.weights, now, cohort, whole, self.base, self.blocks.without(number))
+        whole = self.blocks.newest_whole(number) == number - 1 or evaluate == "only"
+        calls = self.head.open(number, number, (), self.weights, now, cohort, whole, self.base, self.blocks.without(number), evaluate)
         return self._after(calls, now)  # no chosen trainer may have a live head
 
     def _after(self, commands: list[Command], now: float) -> list[Command]:
         agreed = self.head.agreed
-        if self.sampler is not None and (self.head.failed or self.head.deserted()) and self.sampler.widen():
+        trains = self.ledger.round <= self.ledger.rounds
+        if trains and self.sampler is not None and (self.head.failed or self.head.deserted()) and self.sampler.widen():
             view, incarnation, draws = self.head.born
             self.head.born = (view, incarnation, draws + 1)
             return [*commands, *self._call(now)]
         if self.head.failed:
-            return [*commands, *self.ledger.fail(f"no node can continue in round {self.ledger.round}: {self.head.failed}")]
+            return [*commands, *self.ledger.fail(f"no node can continue in round {self.ledger.shown}: {self.head.failed}")]
         if agreed is None or self.phase != "running":
             return commands
-        if self.coding and not self.ledger.last:
+        if not trains:
+            return [*commands, *self._evaluated(), *self.ledger.finish(self.model)]
+        if self.coding and (self.federated or not self.ledger.last):
             self.phase = "coding"
             return [*commands, *self.coding.advance(agreed.weights, self.ledger.round)]
         return [*commands, *self._close(agreed, now)]
@@ -203,6 +223,10 @@ class Root(Alarm, kw_only=True):
         numbers = {**agreed.numbers, "slots": float(len(agreed.slots)), **(self.coding.accounts.receipts.numbers if self.coding else {})}
         record = RoundRecord(number, now, agreed.members, agreed.examples, numbers, slots, unchosen)
         measured = measure_loss(agreed.numbers)
+        if self.federated:
+            model = self.model if self.base in (None, self.weights) else None
+            closed = [*self._evaluated(), *self.ledger.close(record, rate=self.ledger.rates(number), weights=model)]
+            return [*closed, Save(number), *measured, *self._open(now)]
         rated = self.ledger.rates_here(number)
         refs = {"weights": self.weights} if self.base in (None, self.weights) else {"weights": self.weights, "own": self.base}
         rating = [Run("evaluate", refs, ("rated", number), {"round": number})] if rated else []
@@ -214,6 +238,11 @@ class Root(Alarm, kw_only=True):
             return [*commands, *self._open(now), *rating]  # the evaluation overlaps the next round
         self.phase = "rating"
         return [*commands, *(rating or self.ledger.finish(self.weights))]
+
+    def _evaluated(self) -> list[Command]:
+        """Record the trainers' evaluation of the round before the one that has just ended."""
+        sums = self.head.evaluation()
+        return [] if sums is UNSET else self.ledger.rate(self.ledger.round - 1, sums.numbers(self.ledger.metrics))
 
     def _rated(self, number: int, numbers: Numbers) -> list[Command]:
         rated = self.ledger.rate(number, numbers)
@@ -228,8 +257,10 @@ class Root(Alarm, kw_only=True):
         if rebuilding := self._rebuild():
             self.phase, self.ledger.over = "stopping", False
             return [*closed, *rebuilding]
-        if self.weights is None or self.base in (None, self.weights):
+        if self.weights is None:
             return [*closed, *super().stop(why, roster, now)]
+        if self.base in (None, self.weights):
+            return [*closed, Finish({"weights": self.model}, self.figures())]
         self.phase = "stopping"
         total = Handle("whole")
         add = Run("accumulate", {"sum": total, "add": self.weights}, ("summed",), {"n": 1}, {"sum": total})
@@ -269,7 +300,7 @@ class Root(Alarm, kw_only=True):
     def _restore(self, label: int) -> list[Command]:
         """The ops that stood before the Save."""
         commands = self._rebuild()
-        if self.weights is not None and self.phase != "rating" and self.remote is None and self.ledger.waits_for(label):
+        if self.weights is not None and self.phase != "rating" and self.remote is None and not self.federated and self.ledger.waits_for(label):
             commands.append(Run("evaluate", {"weights": self.weights}, ("rated", label), {"round": label}))
         return commands
 

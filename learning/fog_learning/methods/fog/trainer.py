@@ -6,7 +6,24 @@ from collections.abc import Mapping
 
 from msgspec import UNSET, UnsetType
 
-from fog_common.runtime.machine import Command, Delivered, Event, Failed, Measure, Numbers, Ran, Ref, Rewound, Run, Save, Send, Started, Waiting, Woke
+from fog_common.runtime.machine import (
+    Cancel,
+    Command,
+    Delivered,
+    Event,
+    Failed,
+    Measure,
+    Numbers,
+    Ran,
+    Ref,
+    Rewound,
+    Run,
+    Save,
+    Send,
+    Started,
+    Waiting,
+    Woke,
+)
 from fog_common.runtime.slots import Slots
 from fog_learning.compression.descriptor import seed_of
 from fog_learning.compression.error_feedback import SentUpdate
@@ -21,11 +38,16 @@ from fog_learning.protocols.rounds.first_weights import gives_first_weights
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.sampling import gained, reported
 from fog_learning.protocols.rounds.train_metrics import measure_loss
+from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.member import ClusterMember
 from fog_learning.protocols.tree.member_coding import base_of
 from fog_learning.protocols.tree.messages import Call, Lacking, NoContribution
 
 RowMessages = RowParcel | Used | Flows | SharedSet
+
+
+def _sums(scores: Numbers | UnsetType) -> EvaluationSums | UnsetType:
+    return EvaluationSums((scores,)) if scores else UNSET
 
 
 class Leaf(Alarm, kw_only=True):
@@ -59,6 +81,8 @@ class Leaf(Alarm, kw_only=True):
     """Rows that nodes share; None: each trains on its own."""
     coding: LeafCoding | UnsetType = UNSET
     state: LearnerState | UnsetType = UNSET
+    scores: Numbers | UnsetType = UNSET
+    """The evaluation of the weights of `doing` on the held-out rows."""
 
     @gives_first_weights
     def react(self, event: Event, now: float) -> list[Command]:
@@ -89,16 +113,20 @@ class Leaf(Alarm, kw_only=True):
                 return [*self.member.called(call), *self._called(call)]
             case Delivered(sender, said):
                 return self.member.hear(sender, said, now)
+            case Ran(("evaluated", _, begun), _, numbers) if begun == self.begun and self.doing:
+                return self._evaluated(self.doing, numbers, now)
             case Ran(("trained", _, begun), refs, numbers) if begun == self.begun and self.coding and self.doing and self.doing.model:
                 return self._encode(self.coding, self.doing, refs["weights"], numbers)
             case Ran(("encoded", _, begun), refs, numbers) if begun == self.begun and self.coding and self.doing:
                 return self._encoded(self.coding, self.doing, refs, numbers, now)
             case Ran(("trained", _, begun), refs, numbers) if begun == self.begun:
                 return self._trained(refs["weights"], refs.get("own"), numbers, now)
-            case Failed(("trained" | "encoded", _, begun), why) if begun == self.begun and self.doing is not None:
+            case Failed(("evaluated" | "trained" | "encoded" as what, _, begun), why) if begun == self.begun and self.doing is not None:
                 call = self.doing
                 self.newest = call.number - 1  # another call of this round tries again
-                return [Send(call.head, NoContribution(call.number, call.line, f"training failed: {why}"), latest=True), *self._go_on(now)]
+                why = f"{'evaluation' if what == 'evaluated' else 'training'} failed: {why}"
+                waiting = [Cancel((op, call.number, begun)) for op in ("trained", "encoded")] if what == "evaluated" else []
+                return [*waiting, Send(call.head, NoContribution(call.number, call.line, why), latest=True), *self._go_on(now)]
             case Ran():
                 return self.member.ran(event, now)
             case Failed():
@@ -145,15 +173,29 @@ class Leaf(Alarm, kw_only=True):
         if self.coding and call.model and (sent := self.coding.residual.find(call.number, call.model.digest)):
             self.newest = call.number
             return self._give(call, sent)
-        self.doing, self.newest, self.using = call, call.number, own
+        self.doing, self.newest, self.using, self.scores = call, call.number, own, UNSET
         self.begun += 1
         if self.state:
             self.state.drop()
+        refs = {"weights": call.weights} if own is None else {"weights": call.weights, "own": own}
+        if call.evaluate is UNSET:
+            return self._train(call, refs)
+        state = self.state.before(call.root, call.number) if self.state else {}
+        evaluation = Run("evaluate_local", refs | state, ("evaluated", call.number, self.begun), {"slot": self.slot, "layers": ""})
+        return [evaluation] if call.evaluate == "only" else [evaluation, *self._train(call, refs)]
+
+    def _evaluated(self, call: Call, scores: Numbers, now: float) -> list[Command]:
+        self.scores = scores
+        if call.evaluate != "only":
+            return []
+        self.member.evaluation = _sums(scores)  # the head takes no answer without examples; here their number weighs nothing
+        return [*self.member.give(call, call.weights, 1, Slots.of(self.slot), {}), *self._go_on(now)]
+
+    def _train(self, call: Call, refs: dict[str, Ref]) -> list[Command]:
         if self.coding and call.model and self.coding.residual.full:
             return self._encode(self.coding, call, call.weights, self.coding.trained)
         if self.stock is not None:
             return self.stock.train(call.number, call.weights, call.lost, ("trained", call.number, self.begun))
-        refs = {"weights": call.weights} if own is None else {"weights": call.weights, "own": own}
         refs |= {} if self.sharer is None else self.sharer.refs()
         refs |= self.state.begin(call.root, call.number) if self.state else {}
         numbers: dict[str, float | int | str] = {
@@ -188,7 +230,7 @@ class Leaf(Alarm, kw_only=True):
         self.saved = max(self.saved + 1, call.number)
         if not examples:
             return [Save(self.saved), Send(call.head, NoContribution(call.number, call.line, "no rows to process", empty=True), latest=True), *told]
-        self.member.stamps = UNSET
+        self.member.stamps, self.member.evaluation = UNSET, _sums(self.scores)
         given = self.member.give(call, weights, examples, Slots.of(self.slot), reported(numbers), (), era, used)
         return [Save(self.saved), *given, *told, *measure_loss(numbers)]
 
@@ -218,10 +260,11 @@ class Leaf(Alarm, kw_only=True):
             self.state.commit()
         sent = coding.residual.encoded(call.number, base, refs, numbers)
         sent.examples, sent.numbers = int(coding.trained["examples"]), reported(coding.trained)
+        sent.rating = self.scores or {}
         given = [Measure("updates", 1, "late")] if late else [*self._give(call, sent), *measure_loss(sent.numbers)]
         self.saved = max(self.saved + 1, call.number)
         return [Save(self.saved), *given, *self._go_on(now)]
 
     def _give(self, call: Call, sent: SentUpdate) -> list[Command]:
-        self.member.stamps = {str(self.slot): sent.stamp}
+        self.member.stamps, self.member.evaluation = {str(self.slot): sent.stamp}, _sums(sent.rating)
         return self.member.give(call, sent.coded, sent.examples, Slots.of(self.slot), sent.numbers)

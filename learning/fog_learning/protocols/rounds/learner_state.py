@@ -45,8 +45,13 @@ class LearnerState(Struct):
 
     def begin(self, number: int, part: int = 0) -> dict[str, Ref]:
         """Begin a training, and return the further inputs of its op."""
+        inputs = self.before(number, part)
+        self.running, self.result = Training(number, part, inputs.get("own")), None
+        return inputs
+
+    def before(self, number: int, part: int = 0) -> dict[str, Ref]:
+        """Return the state with which that training begins, as further inputs of an op."""
         before = next((each.before for each in self.done[self._earlier(number, part) :]), self.newest)
-        self.running, self.result = Training(number, part, before), None
         return {} if before is None else {"own": before}
 
     def trained(self, outputs: Mapping[str, Ref]) -> None:

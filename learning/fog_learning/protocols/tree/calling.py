@@ -7,11 +7,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal
 
 import msgspec
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from fog_common.runtime.machine import Command, Ref, Send
 from fog_learning.protocols.offload.movement.messages import Lost
 from fog_learning.protocols.tree.cohort import Cohort
+from fog_learning.protocols.tree.evaluation import Evaluate
 from fog_learning.protocols.tree.messages import Call, Child, Line, PassOn
 
 
@@ -47,6 +48,7 @@ class Calling(Struct):
     """As in Call."""
     defer_s: float = 30.0
     """Seconds that a neighbour has for it."""
+    evaluate: Evaluate | UnsetType = UNSET
 
     def open(self, number: int, root: int, line: Line, weights: Ref, whole: bool, base: Ref | None, cohort: Cohort) -> None:
         """Begin the Call of another round, which no member has yet."""
@@ -82,6 +84,7 @@ class Calling(Struct):
             lost=self.lost,
             chosen=self.cohort.below.get(name),
             gains=self.cohort.gains_of(name),
+            evaluate=self.evaluate,
         )
 
     def held_by(self, name: str) -> None:

@@ -11,6 +11,7 @@ from fog_common.runtime.slots import Slots
 from fog_common.wire.types import MANY, Round, Whole, Word
 from fog_learning.compression.messages import Delivery, Receipt
 from fog_learning.protocols.rounds.sampling import Gains
+from fog_learning.protocols.tree.evaluation import Evaluate
 from fog_learning.protocols.tree.messages import Line
 
 
@@ -36,6 +37,7 @@ class LeanCall(Struct, frozen=True, tag="LeanCall", omit_defaults=True):
     gains: Gains | UnsetType = UNSET
     again: bool = False
     """One of the two tasks has joined anew, so that the member's last question may stay without an answer."""
+    evaluate: Evaluate | UnsetType = UNSET
 
 
 class Lagging(Struct, frozen=True, tag="Lagging"):

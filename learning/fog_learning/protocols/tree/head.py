@@ -10,14 +10,16 @@ import math
 from typing import Literal
 
 import msgspec
-from msgspec import Struct, field
+from msgspec import UNSET, Struct, UnsetType, field
 
 from fog_common.runtime.machine import Blob, Command, Failed, Handle, Measure, Peer, Ran, Ref, Send, Waiting
+from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.protocols.rounds.closing import Closing
 from fog_learning.protocols.tree.agreement import Agreement
 from fog_learning.protocols.tree.awaited import Awaited
 from fog_learning.protocols.tree.calling import Calling, headed
 from fog_learning.protocols.tree.cohort import Cohort
+from fog_learning.protocols.tree.evaluation import Evaluate, EvaluationSums
 from fog_learning.protocols.tree.intake import Vetted
 from fog_learning.protocols.tree.messages import (
     Agreed,
@@ -64,6 +66,8 @@ class ClusterHead(Struct):
     awaited: Awaited = field(default_factory=Awaited)
     agreed: Agreed | None = None
     failed: str = ""
+    metrics: JobMetrics | UnsetType = UNSET
+    """With federated evaluation, in a job that chooses its metrics."""
 
     # -- members ---------------------------------------------------------------------------
 
@@ -188,10 +192,11 @@ class ClusterHead(Struct):
         whole: bool = True,
         base: Ref | None = None,
         without: str = "",
+        evaluate: Evaluate | UnsetType = UNSET,
     ) -> list[Command]:
-        """Call the members to round `number`. above: line of the parent's call; cohort, whole, base, without: see the fields."""
+        """Call the members to round `number`. above: line of the parent's call; cohort, whole, base, without, evaluate: see the fields."""
         self.calling.open(number, root, (*above, *self.born), weights, whole, base, cohort)
-        self.without = without
+        self.without, self.calling.evaluate = without, evaluate
         self.opening += 1
         self.phase, self.agreed, self.failed = "gathering", None, ""
         self.intake.open()
@@ -210,6 +215,9 @@ class ClusterHead(Struct):
     def _decide(self) -> None:
         """Choose between vertical and d2d for the members called now."""
         calling, weights = self.calling, self.calling.weights
+        if calling.evaluate == "only":  # nothing is averaged
+            calling.d2d = False
+            return
         members = [self.children[name] for name in self.called if name in self.children]
         size = weights.size if isinstance(weights, Blob) else self.size_bytes
         calling.d2d = self.chooser.decide(len(self.called), members, self.agreement, size, relay=calling.downlink == "relay")
@@ -256,7 +264,8 @@ class ClusterHead(Struct):
         calling = self.calling
         if not calling.is_of(message.number, message.line) or sender not in self.called:
             return [Measure("updates", 1, "late")]
-        if isinstance(message, Ready) != calling.d2d:  # called before the switch between vertical and d2d
+        trains = calling.evaluate != "only"
+        if isinstance(message, Ready) != (calling.d2d or not trains):  # called before the switch between vertical and d2d
             # not `latest`, which would replace a Call that this member must pass on
             return [Send(sender, calling.message(sender))] if self.phase in ("gathering", "agreeing") and sender not in self.answers else []
         calling.held_by(sender)
@@ -264,15 +273,16 @@ class ClusterHead(Struct):
             return [Measure("updates", 1, "repeated")]
         if self.phase not in ("gathering", "agreeing"):
             return [Measure("updates", 1, "late")]
-        if self.intake.is_outdated(message):
+        if trains and self.intake.is_outdated(message):
             return [Measure("updates", 1, "late")]
         if (why := self.intake.doubt(sender, message, self.children, self.answers, self.missing())) is not None:
             return self._refuse(sender, why, now) if why else []
         self.closing.arrived(now)
         self.troubled.pop(sender, None)
         self.empty = tuple(name for name in self.empty if name != sender)
-        self.intake.hear(message, now - self.closing.opened_at)
-        self.answers[sender] = Input(message.slots, message.examples, message.numbers, message.counts)
+        if trains:
+            self.intake.hear(message, now - self.closing.opened_at)
+        self.answers[sender] = Input(message.slots, message.examples, message.numbers, message.counts, message.evaluation)
         if self.phase == "agreeing":  # the member is back in time: the consensus begins again with it
             return self._agree(now)
         adding: list[Command] = []
@@ -321,6 +331,9 @@ class ClusterHead(Struct):
 
     def _close(self, now: float) -> list[Command]:
         self.closing.close()
+        if self.calling.evaluate == "only":
+            self._end(self.calling.like)
+            return []
         if self.calling.d2d:
             return self._agree(now)
         self.phase = "averaging"
@@ -363,6 +376,12 @@ class ClusterHead(Struct):
         self.phase, self.calling.weights = "idle", None
         self.intake.open()
         self.agreement.clear()
+
+    def evaluation(self) -> EvaluationSums | UnsetType:
+        """Add up the members' evaluations of the weights with which the ended round began; UNSET if it asked for none."""
+        if self.calling.evaluate is UNSET:
+            return UNSET
+        return EvaluationSums.total(((each.slots, each.evaluation) for _, each in sorted(self.answers.items())), self.metrics)
 
     # -- d2d: the members agree ------------------------------------------------------------
 

@@ -60,7 +60,7 @@ class HeadCoding(Struct):
         assert self.base is not None
         again, last = name not in self.told, log.changes.get(self.base.digest)
         holds = self.told.get(name, self.base.digest if last is None else last.base)
-        return LeanCall(call.number, call.line, self._since(name, holds, log), receipts, call.chosen, call.gains, again)
+        return LeanCall(call.number, call.line, self._since(name, holds, log), receipts, call.chosen, call.gains, again, call.evaluate)
 
     def hear(self, event: Event, log: ChangeLog, children: Mapping[str, Child]) -> list[Command]:
         """Take any event before the head does. A Lagging before the first round has no answer: the next call says `again`."""

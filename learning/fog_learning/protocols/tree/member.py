@@ -13,6 +13,7 @@ from fog_common.runtime.slots import Slots
 from fog_learning.compression.messages import Stamp
 from fog_learning.protocols.offload.movement.messages import Portions
 from fog_learning.protocols.rounds.sampling import Showings
+from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.messages import (
     Call,
     Consensus,
@@ -78,6 +79,8 @@ class ClusterMember(Struct):
     """Job time at which silent neighbours are reported."""
     patience: tuple[Epoch, int] = ((), 0)
     """(epoch, turn) of `stuck_at`."""
+    evaluation: EvaluationSums | UnsetType = UNSET
+    """Of the weights from which the input was made; the owner sets it."""
 
     def meet(self, own: Iterable[Peer]) -> None:
         """own: this task, if the table has it."""
@@ -153,14 +156,11 @@ class ClusterMember(Struct):
     def give_again(self, call: Call) -> list[Command]:
         """Give the input again, to a head that began anew or did not get it."""
         assert self.weights is not None
-        if call.d2d:
-            return [
-                Send(
-                    call.head,
-                    Ready(call.number, call.line, self.examples, self.slots, self.numbers, self.counts, self.era, self.used, self.showings),
-                    keep=call.root,
-                )
-            ]
+        if call.d2d or call.evaluate == "only":
+            ready = Ready(
+                call.number, call.line, self.examples, self.slots, self.numbers, self.counts, self.era, self.used, self.showings, self.evaluation
+            )
+            return [Send(call.head, ready, keep=call.root)]
         update = Contribution(
             call.number,
             call.line,
@@ -173,6 +173,7 @@ class ClusterMember(Struct):
             used=self.used,
             showings=self.showings,
             stamps=self.stamps,
+            evaluation=self.evaluation,
         )
         return [Send(call.head, update, keep=call.root)]
 

@@ -85,7 +85,17 @@ class MemberCoding(Struct):
             return [], None
         if (model := self.follower.holds(call.model.digest)) is not None:
             self.due = False
-            return [], Call(call.number, call.number, model.weights, self.head, call.line, chosen=call.chosen, gains=call.gains, model=model.whole)
+            return [], Call(
+                call.number,
+                call.number,
+                model.weights,
+                self.head,
+                call.line,
+                chosen=call.chosen,
+                gains=call.gains,
+                model=model.whole,
+                evaluate=call.evaluate,
+            )
         run = self.follower.follow(call.model.digest, ("followed",)) if self.started else held.first(("first",))
         if run is not None:
             self.running = True

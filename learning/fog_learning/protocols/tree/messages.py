@@ -24,6 +24,7 @@ from fog_learning.job.sections import Count, NotNegative, Positive
 from fog_learning.protocols.offload.movement.messages import Lost, Portions
 from fog_learning.protocols.rounds.sampling import Gains, Showings
 from fog_learning.protocols.rounds.train_metrics import mean_metrics
+from fog_learning.protocols.tree.evaluation import Evaluate, EvaluationSums
 from fog_learning.protocols.tree.graphs import Kind
 from fog_learning.protocols.tree.mixing import Epoch
 
@@ -102,6 +103,7 @@ class Call(Struct, frozen=True, tag="Call"):
     """With `participation.by: importance`: of the member's slot, or of those below it."""
     model: Delivery | UnsetType = UNSET
     """Never sent: a member makes such a Call of a LeanCall, and `weights` are this reference model."""
+    evaluate: Evaluate | UnsetType = UNSET
 
 
 class PassOn(Struct, frozen=True, tag="Pass"):
@@ -133,7 +135,7 @@ class Lacking(Fading, frozen=True, tag="Lacking"):
 
 
 class Ready(Fading, frozen=True, tag="Ready"):
-    """Member -> head (d2d): the sender's input of this round is durable. counts: as in Contribution."""
+    """Member -> head (d2d): the sender's input of this round is durable. It also answers a call that only evaluates. counts: as in Contribution."""
 
     number: Round
     line: Line
@@ -145,6 +147,7 @@ class Ready(Fading, frozen=True, tag="Ready"):
     """With moving rows, as in Contribution: era of the sender, and rows of others in its input."""
     used: Portions = ()
     showings: Showings | UnsetType = UNSET
+    evaluation: EvaluationSums | UnsetType = UNSET
 
 
 class Contribution(Fading, frozen=True, tag="Update"):
@@ -169,6 +172,8 @@ class Contribution(Fading, frozen=True, tag="Update"):
     """From a member that heads a cluster, if the rule of `participation` listens."""
     stamps: Annotated[dict[Word, Stamp], Meta(max_length=MANY)] | UnsetType = UNSET
     """In a compressed cluster, where `weights` is a coded change: of the sender and of those in its aggregate, by `sender_key`."""
+    evaluation: EvaluationSums | UnsetType = UNSET
+    """Of the call's weights, if the call asks for it."""
 
 
 class NoContribution(Struct, frozen=True, tag="Trouble"):
@@ -248,6 +253,7 @@ class Input(Struct):
     examples: int
     numbers: Numbers
     counts: tuple[int, ...] = ()
+    evaluation: EvaluationSums | UnsetType = UNSET
 
     def by_slot(self) -> dict[int, int]:
         """Examples of each slot; {} if they are unknown."""
