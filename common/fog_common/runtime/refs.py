@@ -6,7 +6,6 @@ from collections.abc import Iterable
 from typing import Any, Protocol, runtime_checkable
 
 from blake3 import blake3
-from msgspec import UnsetType
 
 from fog_common.errors import OpError
 from fog_common.runtime.machine import Blob, Handle, Ref
@@ -24,15 +23,10 @@ class Codec(Protocol):
 
 @runtime_checkable
 class Completing(Protocol):
-    """A codec whose weights may lack a frozen base that all nodes have."""
-
-    @property
-    def frozen(self) -> str | UnsetType:
-        """Digest of the base; UNSET without one."""
-        ...
+    """A codec whose weights differ from the job's result: they lack a frozen base that all nodes have, or carry a strategy's arrays."""
 
     def complete(self, content: bytes | bytearray | memoryview) -> bytearray | None:
-        """Join encoded weights with the base. Returns the whole model, encoded; None if they lack nothing."""
+        """Return the whole model and nothing else, encoded; None if the weights are just that."""
         ...
 
 
@@ -174,9 +168,9 @@ class Refs:
         return blob
 
     def whole(self, task: str, ref: Ref) -> Blob:
-        """As `blob`, for a model of the job's result: with the frozen base, if the weights lack it."""
+        """As `blob`, for a model of the job's result: see `Completing`."""
         blob = self.blob(task, ref)
-        if not isinstance(self._codec, Completing) or not self._codec.frozen:
+        if not isinstance(self._codec, Completing):
             return blob
         if (given := self.blobs.get(blob.digest)) is None or (content := self._codec.complete(given)) is None:
             return blob

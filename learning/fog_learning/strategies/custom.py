@@ -17,7 +17,7 @@ import numpy as np
 
 from fog_common.errors import OpError
 from fog_learning.core.array_backend import ArrayBackend
-from fog_learning.core.arrays import TYPE_NAMES, Array, Arrays, narrowed
+from fog_learning.core.arrays import ARRAY_TYPES, TYPE_NAMES, Array, Arrays, narrowed
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.strategies.base import Strategy, Update, Updates
@@ -27,6 +27,13 @@ from fog_learning.strategies.validation import is_finite, require_fit
 BESIDE: Final = "~"
 CONFIG: Final = "~U8/"
 CONFIG_BYTES: Final = 512
+
+
+class Untrained(frozenset[str]):
+    """These names, and those of all tensors beside the model."""
+
+    def __contains__(self, name: object) -> bool:
+        return str(name).startswith(BESIDE) or super().__contains__(name)
 
 
 def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
@@ -65,7 +72,7 @@ def beside_model(strategy: Strategy, weights: Arrays, state: Arrays, number: int
     extras = _arrays("extras", _call("extras", strategy.extras, _read_only(weights), _read_only(state)))
     if bad := next((name for name, array in extras.items() if not is_finite(array)), None):
         raise OpError(f"the strategy's extras returned NaN or infinity in {bad[:80]!r}")
-    beside, config = with_extras(Arrays(), extras), _call("configure", strategy.configure, number, _read_only(state))
+    beside, config = _named(extras), _call("configure", strategy.configure, number, _read_only(state))
     if not isinstance(config, Mapping):
         raise OpError(f"the strategy's configure returned {type(config).__name__}; expected a dict")
     if config or configures:
@@ -89,8 +96,21 @@ def extras_of(value: Mapping[str, Array]) -> Arrays:
     return Arrays({name.partition("/")[2]: array for name, array in value.items() if name.startswith(BESIDE) and name != CONFIG})
 
 
-def with_extras(model: Mapping[str, Array], extras: Mapping[str, Array]) -> Arrays:
-    return Arrays({**model, **{f"{BESIDE}{TYPE_NAMES[array.dtype]}/{name}": array for name, array in extras.items()}})
+def returned_beside(sent: Arrays, extras: Mapping[str, Array]) -> Arrays:
+    """What travels back beside a trained model: the config as it came, and the Learner's `round.extras`. OpError unless they fit."""
+    try:
+        require_fit(extras, extras_of(sent))
+    except OpError as error:
+        raise OpError(f"train left round.extras in which {error}; keep the names, shapes and dtypes that the job's strategy sent") from None
+    return Arrays(sent | _named(extras))
+
+
+def dtype_beside(name: str) -> np.dtype[Any]:
+    return ARRAY_TYPES[name.removeprefix(BESIDE).partition("/")[0]]
+
+
+def _named(extras: Mapping[str, Array]) -> Arrays:
+    return Arrays({f"{BESIDE}{TYPE_NAMES[array.dtype]}/{name}": array for name, array in extras.items()})
 
 
 def config_of(value: Mapping[str, Array]) -> dict[str, Any]:
@@ -104,6 +124,8 @@ def config_of(value: Mapping[str, Array]) -> dict[str, Any]:
 def _call(name: str, method: Callable[..., Any], *arguments: Any) -> Any:
     try:
         return method(*arguments)
+    except OpError:
+        raise
     except (Exception, SystemExit) as error:
         frames = traceback.extract_tb(error.__traceback__)
         frame = next((each for each in reversed(frames) if each.filename == frames[min(1, len(frames) - 1)].filename), frames[-1])

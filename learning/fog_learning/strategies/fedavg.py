@@ -8,7 +8,10 @@ ordinary rounding. A weight moves by at most 2^-33 ≈ 1.2e-10 on its way to the
 
 from __future__ import annotations
 
-from functools import lru_cache, partial
+import ctypes
+from collections.abc import Callable
+from functools import cache, lru_cache, partial
+from importlib import import_module
 from math import isfinite
 from threading import get_ident
 from typing import Any, Final
@@ -21,10 +24,31 @@ from fog_learning.core.arrays import Array, Arrays, narrowed
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.strategies import base
-from fog_learning.strategies.axpy import axpy
 from fog_learning.strategies.base import Strategy, Updates
 from fog_learning.strategies.batching import add_each
 from fog_learning.strategies.validation import is_finite, require_fit
+
+
+def axpy(a: float, x: Array, y: Array) -> None:
+    """x, y: flat, of one length; x may be overwritten. The result is the same with every build if the products are exact."""
+    if len(x) == len(y) >= 4096 and x.dtype == y.dtype == np.float64 and x.flags.carray and y.flags.carray and (daxpy := _daxpy()) is not None:
+        daxpy(len(x), a, ctypes.c_double.from_buffer(x.data), 1, ctypes.c_double.from_buffer(y.data), 1)
+    else:
+        np.add(y, np.multiply(x, a, out=x), out=y)
+
+
+@cache
+def _daxpy() -> Callable[..., None] | None:
+    """None without this library, and if it would start threads, which in a worker it does not."""
+    try:
+        library = ctypes.CDLL(import_module("numpy._core._multiarray_umath").__file__)
+        daxpy, threads = library.scipy_cblas_daxpy64_, library.scipy_openblas_get_num_threads64_()
+    except (ImportError, OSError, AttributeError):
+        return None
+    whole, vector = ctypes.c_int64, ctypes.POINTER(ctypes.c_double)
+    daxpy.argtypes, daxpy.restype = (whole, ctypes.c_double, vector, whole, vector, whole), None
+    return daxpy if threads == 1 else None
+
 
 COUNT: Final = "#n"
 COUNT_GRID: Final = 2.0**20

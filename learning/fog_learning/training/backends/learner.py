@@ -23,6 +23,7 @@ from fog_learning.core.job_checks.metrics import missing_metrics
 from fog_learning.core.model_card import short_digest
 from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
+from fog_learning.strategies.custom import BESIDE, Untrained, beside_model, config_of, dtype_beside, extras_of, model_of, returned_beside
 from fog_learning.strategies.fedavg import on_grid
 from fog_learning.strategies.validation import is_finite, require_fit
 from fog_learning.training.process import LearnerProcess
@@ -101,9 +102,11 @@ class LearnerBackend:
         row = self._method.op(op)
         if op == "mean" and not self._rounds_to_grid:
             numbers = {**numbers, "off_grid": 1.0}
-        if "first" in inputs:
+        if "first" in inputs or (row.strategy and op != "aggregate" and "strategy" in inputs):
             given = copy(self)
-            given._first = self._received(inputs["first"])
+            given._first = first = self._received(self._model(inputs["first"])) if "first" in inputs else self.first_arrays()
+            if "strategy" in inputs:
+                given._first = Arrays(first | beside_model(inputs["strategy"], first, Arrays(), 1), frozen=True)
             return run_plain(given, row, task, {name: value for name, value in inputs.items() if name != "first"}, numbers)
         if row.engine == "plain":
             return run_plain(self, row, task, inputs, numbers)
@@ -131,11 +134,17 @@ class LearnerBackend:
         if self._process is not None:
             self._process.close()
 
+    def complete(self, content: Any) -> bytearray | None:
+        """The job's result, without what its strategy sends beside the model."""
+        if self.job.strategy is UNSET:
+            return None
+        return None if len(model := model_of(weights := Arrays.decode(content))) == len(weights) else model.encode()
+
     # -- ArrayBackend ----------------------------------------------------------------------
 
     @property
     def untrained(self) -> frozenset[str]:
-        return frozenset(self.shared.buffers)
+        return (frozenset if self.job.strategy is UNSET else Untrained)(self.shared.buffers)
 
     def first_arrays(self) -> Arrays:
         if self._first is None:
@@ -145,6 +154,8 @@ class LearnerBackend:
 
     def dtype_of(self, name: str) -> np.dtype[Any]:
         """A name that the model does not have is that of a slice through all its arrays."""
+        if self.job.strategy is not UNSET and name.startswith(BESIDE):
+            return dtype_beside(name)
         dtypes = self.shared.dtypes
         return ARRAY_TYPES[dtypes.get(name, "F64" if not name and "F64" in dtypes.values() else "F32")]
 
@@ -181,6 +192,10 @@ class LearnerBackend:
             self._rows[slot] = answer["examples"]
         if self._first is None:
             first = Arrays(groups["weights"])
+            if reserved := sorted(first.keys() - self._model(first).keys()):
+                raise OpError(
+                    f"initial_weights names an array {reserved[0][:80]!r}, but a job with a strategy reserves the prefix {BESIDE}; rename it"
+                )
             self._shared = _described(first, answer["buffers"])
             self._first, self.layout = Arrays(first, frozen=True), self._shared.layout
             self.weights = short_digest(answer["base"])
@@ -197,23 +212,31 @@ class LearnerBackend:
             self._on_unfit(str(error))
             raise
 
+    def _model(self, weights: Arrays) -> Arrays:
+        return weights if self.job.strategy is UNSET else model_of(weights)
+
     def _ordered(self, weights: Arrays) -> Arrays:
         """In the order of `initial_weights`, on which the user's code may rely."""
         first = self.first_arrays()
-        require_fit(weights, first)
+        require_fit(self._model(weights), first)
         return Arrays({name: weights[name] for name in first})
 
     def _train(self, weights: Arrays, state: Arrays, slot: int, number: int, trial_s: float = 0.0) -> tuple[dict[str, Any], dict[str, Arrays]]:
         """(the answer, the outputs of the op); no outputs of a trial that was interrupted."""
-        answer, groups = self._call("train", {"weights": self._ordered(weights), "state": state}, slot=slot, round=number, trial_s=trial_s)
+        model, given = self._model(weights), {"weights": self._ordered(weights), "state": state}
+        beside = Arrays({name: array for name, array in weights.items() if name not in model})
+        given |= {"extras": extras_of(beside)} if beside else {}
+        answer, groups = self._call("train", given, slot=slot, round=number, trial_s=trial_s, config=config_of(beside))
         if not groups:
             return answer, {}
         try:
-            require_fit(groups["weights"], weights)
+            require_fit(groups["weights"], model)
         except OpError as error:
             hint = "the training has diverged" if "NaN" in str(error) else "keep the names, shapes and dtypes of initial_weights"
             raise OpError(f"train returned weights in which {error}; {hint}") from None
-        outputs = {"weights": Arrays(groups["weights"])}
+        if not trial_s:
+            beside = returned_beside(beside, groups.get("extras", {}))
+        outputs = {"weights": Arrays(groups["weights"] | beside)}
         return answer, outputs | ({"own": Arrays(groups["state"])} if groups["state"] else {})
 
     def _evaluate(self, weights: Arrays, slot: int = 0, central: bool = False, trial_s: float = 0.0, state: Arrays | None = None) -> dict[str, Any]:
@@ -223,7 +246,7 @@ class LearnerBackend:
     def _scale(self, weights: Arrays, start: Arrays, gain: float) -> float:
         """Multiply the update by `gain`, in place; returns its norm before that."""
         squares = 0.0
-        for name in sorted(weights.keys() - self.untrained):
+        for name in sorted(self._model(weights).keys() - self.untrained):
             update = weights[name].astype(np.float64) - start[name]
             squares += float(np.vdot(update, update))
             weights[name][...] = start[name] + gain * update
@@ -243,8 +266,7 @@ class LearnerBackend:
         for slot in slots:
             self._describe(slot)
         if slots and self._trial:
-            answer, outputs = self._train(self.first_arrays(), Arrays(), slots[0], 1, TRIAL_S)
-            self.seconds["train"], state_bytes = answer["seconds"], outputs.get("own", Arrays()).size_bytes
+            state_bytes = self._try_training(slots[0])
             if self.job.evaluation.where == "federated":
                 self._try_evaluation("evaluate_local", slots[0], central=False)
             self._call("forget", slot=slots[0])
@@ -254,6 +276,17 @@ class LearnerBackend:
         if self._process is not None:
             costs = LearnerCosts(self.seconds.get("train", 0.0), self._process.peak_bytes + STATE_COPIES * state_bytes)
             self.examples = ExampleSet((), rows=dict(self._rows), shared=self.shared, costs=costs)
+
+    def _try_training(self, slot: int) -> int:
+        """Returns the bytes of the Learner's state. The strategy runs elsewhere, so a trial that misses its config or extras proves nothing."""
+        try:
+            answer, outputs = self._train(self.first_arrays(), Arrays(), slot, 1, TRIAL_S)
+        except OpError as error:
+            if self.job.strategy is UNSET or "KeyError" not in str(error):
+                raise
+            return 0
+        self.seconds["train"] = answer["seconds"]
+        return outputs.get("own", Arrays()).size_bytes
 
     def _inspect_central(self, alone: bool) -> None:
         try:

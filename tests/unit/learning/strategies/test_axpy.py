@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from fog_common.program.child import environment
-from fog_learning.strategies import axpy
+from fog_learning.strategies import fedavg
 
 CODE = """
 import numpy as np
@@ -38,6 +38,6 @@ def test_without_a_private_name_numpy_adds_in_two_passes(missing: str, monkeypat
     else:
         symbols = {name: lambda *_: 1 for name in ("scipy_cblas_daxpy64_", "scipy_openblas_get_num_threads64_") if name != missing}
         monkeypatch.setattr(ctypes, "CDLL", lambda path: SimpleNamespace(**symbols))
-    monkeypatch.setattr(axpy, "_daxpy", axpy._daxpy.__wrapped__)  # without its cache
-    axpy.axpy(3.0, x, y)
+    monkeypatch.setattr(fedavg, "_daxpy", fedavg._daxpy.__wrapped__)  # without its cache
+    fedavg.axpy(3.0, x, y)
     assert (y == expected).all()
