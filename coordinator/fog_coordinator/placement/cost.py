@@ -107,6 +107,17 @@ def buffer_period(times: Sequence[float], size: int) -> float:
     return enough
 
 
+def sampled_period(times: Sequence[float], size: int, concurrency: int) -> float:
+    """Seconds for so many updates if only `concurrency` tasks work at a time. Between two turns each task is idle for the same mean time."""
+    if concurrency >= len(times) or not any(times):
+        return 0.0
+    short, idle = 0.0, sum(times) / concurrency
+    for _ in range(20):
+        middle = (short + idle) / 2
+        short, idle = (middle, idle) if sum(time / (time + middle) for time in times) > concurrency else (short, middle)
+    return size / sum(1 / (time + idle) for time in times)
+
+
 class _Walk:
     """Adds up joules and bytes of a step while the phases are timed."""
 
@@ -163,7 +174,7 @@ class _Walk:
             return 0.0
         chosen = min(len(times), self.demands.chosen or len(times))
         if self.demands.buffered:
-            return buffer_period(times, chosen)
+            return max(buffer_period(times, chosen), sampled_period(times, chosen, self.demands.concurrency or len(times)))
         last = max(1, ceil(self.demands.waits_for * chosen - 1e-9))
         return sorted(times)[round(last * (len(times) + 1) / (chosen + 1)) - 1]
 

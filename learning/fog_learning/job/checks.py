@@ -107,7 +107,7 @@ def _check_participation(job: JobFile) -> None:
         raise ConfigError(f"participation.count: {part.count} nodes in a round, but the job has {nodes}; lower it")
     if part.rule.weighs and not say.streams:
         raise ConfigError(f"participation.by: {part.by} scales updates, which {say.rule} compares; choose another rule, or aggregation: mean")
-    if (chosen := part.count or part.among(nodes)) and chosen < say.least:
+    if job.rounds is None and (chosen := part.count or part.among(nodes)) and chosen < say.least:
         raise ConfigError(f"participation: {say.rule} with byzantine: {say.byzantine} needs {say.least} nodes in a round, not {chosen}; choose more")
 
 
@@ -163,8 +163,8 @@ def unread_keys(job: JobFile) -> Iterator[Idle]:
         yield Idle("evaluation", ("holdout",), f"only where: federated reads it, this is {evaluation.where}")
     if evaluation.where != "central":
         yield Idle("evaluation", ("by",), f"only where: central reads it, this is {evaluation.where}")
-    if evaluation.by == "root":
-        yield Idle("evaluation", ("wait_s",), "only by: data_node reads it")
+    if evaluation.by == "root" and (evaluation.where != "federated" or job.rounds is None):
+        yield Idle("evaluation", ("wait_s",), "only by: data_node reads it, and where: federated in asynchronous rounds")
     if evaluation.where == "none":
         yield Idle("evaluation", ("every", "keep_best", "keep_every"), "nothing is evaluated with where: none")
     if stragglers.late == "drop":

@@ -51,9 +51,9 @@ def lot(seed: int, round_: int, slot: int) -> float:
 
 class Participation(Struct, frozen=True, forbid_unknown_fields=True):
     fraction: Annotated[float, Meta(gt=0, le=1)] | None = None
-    """The fraction of the live nodes with data that train in a round, rounded up."""
+    """The fraction of the live nodes with data that train in a round, rounded up. In asynchronous rounds, that train at a time."""
     count: Annotated[int, Meta(ge=1)] | None = None
-    """The number of nodes that train in a round. If fewer are live, all of them train."""
+    """The number of nodes that train in a round, or at a time in asynchronous rounds. If fewer are live, all of them train."""
     by: str = "random"
     """How the nodes are chosen. `random` gives each the same chance. `importance` prefers nodes with many examples and large updates, and rescales
     their updates so that the mean stays unbiased, which needs `aggregation: mean`. `fast` takes the nodes that answered fastest, except that every

@@ -265,7 +265,8 @@ class Evaluation(Struct, frozen=True, forbid_unknown_fields=True):
     """For `central`, which task evaluates. `root` is the job's root. `data_node` is a task with the role `rater` on one of the nodes with data, so
     that the root does not need torch. That sends one more model for each evaluation, and cannot be combined with `data.local`."""
     wait_s: Annotated[float, Meta(gt=0, le=86_400)] = 120.0
-    """With `by: data_node`, how many seconds the root waits for one evaluation. After that, the rounds that are waiting stay unevaluated."""
+    """With `by: data_node`, how many seconds the root waits for one evaluation. After that, the rounds that are waiting stay unevaluated.
+    With `where: federated` in asynchronous rounds, the root then uses the answers that it has."""
     batch_size: Count | UnsetType = UNSET
     """The number of examples in one forward pass. If it is left out, it is the largest power of two up to 512 for which three copies of the model's
     largest activation fit into 256 MiB, or into a quarter of `resources.memory_mb` if that is set."""

@@ -22,6 +22,11 @@ VALUES: Final = 256
 TOLERANCE: Final = 1e-6
 
 
+def _size(weights: Arrays) -> float:
+    """The loss of a federated evaluation, which tells one model from another."""
+    return float(np.abs(weights["w"]).mean())
+
+
 class BufferBook(StandinBackend):
     violations: tuple[str, ...] = ()
     untrained: frozenset[str] = frozenset()
@@ -38,6 +43,8 @@ class BufferBook(StandinBackend):
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, float]]:
         if op == "evaluate":
             return {}, {"accuracy": 0.5, "loss": 1.0, "examples": 100.0}
+        if op == "evaluate_local":
+            return {}, {"accuracy": 0.5, "loss": _size(inputs["weights"]), "examples": float(examples(int(numbers["slot"])))}
         if op != "train":
             return run_plain(self, method_of(self.job).op(op), task, inputs, numbers)
         slot, old = int(numbers["slot"]), inputs["weights"]["w"]
@@ -57,7 +64,18 @@ class BufferBook(StandinBackend):
         orders = [record["order"] for record in status["history"]]
         violations = list(miscounted(self.job.rounds, orders))
         violations = violations or list(self._unlike(orders, weights))
+        if self.job.evaluation.where == "federated" and not violations:
+            violations = list(self._misevaluated(status["history"], weights))
         return Verdict(violations, all(len(order) == self.job.rounds.buffer for order in orders), frozenset())
+
+    def _misevaluated(self, history: Sequence[Mapping[str, Any]], weights: bytes) -> Iterator[str]:
+        """Violations of: the result is evaluated, and each evaluation is one of its round's model. With compression only the result is known."""
+        for number, record in enumerate(history, 1):
+            last, loss = number == len(history), record.get("rated_loss")
+            if last or (loss is not None and self.job.compression is None):
+                model = self.decode(weights) if last else replay(self.job, self, [each["order"] for each in history[:number]])
+                if loss is None or abs(loss - _size(model)) > 1e-12:
+                    yield f"round {number}: the evaluation gives {loss}, and its model {_size(model)}"
 
     def _unlike(self, orders: Sequence[Sequence[Sequence[int]]], weights: bytes) -> Iterator[str]:
         if self.encode(replay(self.job, self, orders)) != weights:

@@ -93,6 +93,8 @@ class Demands(Struct, frozen=True, kw_only=True):
     """The end of the cycle before, during which that work runs already."""
     memory: dict[str, int] = {}
     """role -> bytes of its worker."""
+    concurrency: int | None = None
+    """With `buffered`: only so many data tasks work at a time; None: all."""
 
     @property
     def round_steps(self) -> int:

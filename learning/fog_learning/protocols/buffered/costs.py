@@ -10,11 +10,13 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import RoundRecord
 from fog_learning.compression.descriptor import CODING_COPIES
 from fog_learning.compression.link_bytes import link_bytes
+from fog_learning.compression.messages import CHANGES
 from fog_learning.core.costs.demands import Demands, role_bytes, value_bytes
 from fog_learning.core.costs.traffic import Count
 from fog_learning.job.participation import Participation
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
+from fog_learning.protocols.buffered.evaluation import MOST_OPEN
 from fog_learning.protocols.star import demands as star_demands
 from fog_learning.protocols.star import traffic as star_traffic
 
@@ -31,29 +33,47 @@ def _exchange(job: JobFile, spec: ModelSpec, size: int, slots: int) -> tuple[flo
     return (whole, whole) if coded is None else (coded[0], min(whole, slots / size * coded[1]))
 
 
+def _evaluated(job: JobFile, spec: ModelSpec, size: int) -> float:
+    """Bytes that one trainer gets for one federated evaluation: the model, or the changes since the evaluation before if that is less."""
+    whole, coded = float(spec.exchanged * value_bytes(job)), link_bytes(job, spec, size)
+    if job.evaluation.where != "federated":
+        return 0.0
+    return whole if coded is None or job.evaluation.every > CHANGES else min(whole, job.evaluation.every * coded[1])
+
+
 def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
     """The only way to run the job. slots: number of trainers, each of which may have an update at the server."""
     assert job.rounds is not None
     size, coded = max(1, min(job.rounds.buffer, slots)), job.compression is not None
     (way,) = star_demands.demands(_sampled(job, size), plan, spec, slots, test_examples)
     (trainer, server), (up, down) = way.cycle, _exchange(job, spec, size, slots)
+    kept = MOST_OPEN if job.evaluation.where == "federated" else 0
     memory = {
-        "trainer": role_bytes(job, spec, 5 + coded * CODING_COPIES, trains=True),
+        "trainer": role_bytes(job, spec, 5 + kept + coded * CODING_COPIES, trains=True),
         "server": role_bytes(
-            job, spec, 7 + coded * CODING_COPIES + slots + size * (coded + (not job.averaging.streams)), light=not job.evaluation.at_root
+            job, spec, 7 + kept + coded * CODING_COPIES + slots + size * (coded + (not job.averaging.streams)), light=not job.evaluation.at_root
         ),
     }
-    cycle = (replace(trainer, bytes=up, saves=int(coded)), replace(server, bytes=down))
-    return (replace(way, cycle=cycle, chosen=size, waits_for=1.0, buffered=True, memory=memory),)
+    evaluated = slots / size * _evaluated(job, spec, size) / job.evaluation.every  # a round's share, as if it went to the trainers of its updates
+    cycle = (replace(trainer, bytes=up, saves=int(coded)), replace(server, bytes=down + evaluated))
+    concurrency = None if job.participation is None else job.participation.among(slots)
+    return (replace(way, cycle=cycle, chosen=size, waits_for=1.0, buffered=True, concurrency=concurrency, memory=memory),)
 
 
 def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
-    """A model down and a change up for each counted update, and a model for each training that the last round has left running."""
+    """A model down and a change up for each counted update, and a model for each training that the last round has left running.
+
+    A federated evaluation sends a model to each trainer, the first time whole.
+    """
     assert job.rounds is not None
     if not records or (count := star_traffic.traffic(_sampled(job, job.rounds.buffer), plan, spec, records, stored)) is None:
         return None
-    updates, running = sum(record.updates for record in records), int.from_bytes(records[-1].unchosen).bit_count()
-    size = max(1, records[-1].updates)
-    up, down = _exchange(job, spec, size, size + running)
-    ratings = count.formula - 2 * updates * spec.exchanged * value_bytes(job)
+    updates, others = sum(record.updates for record in records), int.from_bytes(records[-1].unchosen).bit_count()
+    size, whole = max(1, records[-1].updates), spec.exchanged * value_bytes(job)
+    running = others if job.participation is None else min(others, job.participation.among(size + others) - 1)
+    up, down = _exchange(job, spec, size, size + others)
+    ratings = count.formula - 2 * updates * whole
+    evaluations = sum(record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records)
+    if job.evaluation.where == "federated" and evaluations:
+        ratings += (size + others) * (whole + (evaluations - 1) * _evaluated(job, spec, size))
     return replace(count, formula=ratings + updates * up + (updates + running) * down)

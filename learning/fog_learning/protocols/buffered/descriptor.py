@@ -7,6 +7,9 @@ update's base. The trainers of these updates are invited again behind the round'
 An update is named by (slot, turn). It counts if its turn is open and its base is one that the server gave for that turn. Its arrival ends the turn,
 whether it is counted or refused. A new instance of either side leads to the same invitation again.
 
+With `participation` only so many trainers have an invitation at a time, and a place that becomes free goes to an idle one (`sampling.py`).
+A federated evaluation has calls of its own, for which no round waits (`evaluation.py`).
+
 | op         | inputs                 | numbers in                                    | outputs | numbers out   |
 |------------|------------------------|-----------------------------------------------|---------|---------------|
 | difference | trained, base          |                                               | change  |               |
@@ -31,9 +34,20 @@ from fog_learning.job.checks import refuse_idle
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.buffered import costs
 from fog_learning.protocols.buffered.coding import BufferCoding, TurnCoding
-from fog_learning.protocols.buffered.messages import CodedTurnCall, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
+from fog_learning.protocols.buffered.evaluation import ServerEvaluations, TrainerEvaluations
+from fog_learning.protocols.buffered.messages import (
+    SERVER,
+    CodedTurnCall,
+    EvaluationAnswer,
+    EvaluationCall,
+    TurnBehind,
+    TurnCall,
+    TurnTrouble,
+    TurnUpdate,
+)
+from fog_learning.protocols.buffered.sampling import TurnSampler
 from fog_learning.protocols.buffered.server import BufferServer
-from fog_learning.protocols.buffered.trainer import SERVER, BufferTrainer
+from fog_learning.protocols.buffered.trainer import BufferTrainer
 from fog_learning.protocols.evaluator import descriptor as rater
 from fog_learning.protocols.evaluator.messages import EVALUATOR
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation
@@ -53,8 +67,18 @@ def asynchronous(method: Method) -> Method:
             Role("trainer", BufferTrainer, bound="slot", talks_to=(SERVER,)),
             rater.role(SERVER),
         ),
-        messages=(TurnCall, TurnUpdate, TurnTrouble, CodedTurnCall, TurnBehind, *rater.MESSAGES, *first_weights.MESSAGES),
-        ops=(*rows("init", "train", "evaluate", "difference", "vet", "advance"), *compression.OPS),
+        messages=(
+            TurnCall,
+            TurnUpdate,
+            TurnTrouble,
+            CodedTurnCall,
+            TurnBehind,
+            *rater.MESSAGES,
+            *first_weights.MESSAGES,
+            EvaluationCall,
+            EvaluationAnswer,
+        ),
+        ops=(*rows("init", "train", "evaluate", "evaluate_local", "difference", "vet", "advance"), *compression.OPS),
         summed="",
         build=build,
         check=check,
@@ -79,8 +103,12 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
             BufferCoding.of(job),
             learner=job.learner is not UNSET or UNSET,
             first_weights=first_weights.FirstWeightsRequest.of(job),
+            sampler=TurnSampler.of(job),
+            evaluations=ServerEvaluations.of(job),
         )
-    return BufferTrainer(peer.slot, plan.local_steps, plan.prox_mu, TurnCoding.of(job), state=LearnerState.of(job))
+    return BufferTrainer(
+        peer.slot, plan.local_steps, plan.prox_mu, TurnCoding.of(job), state=LearnerState.of(job), evaluations=TrainerEvaluations.of(job, peer.slot)
+    )
 
 
 def check(job: JobFile, plan: Struct) -> None:
@@ -109,13 +137,14 @@ def _refuse_synchronous(job: JobFile, plan: Struct) -> None:
     refuse_idle(job.data, "data", ("shared",), f"{mode} nodes share no rows")
     if job.adaptation is not None:
         raise ConfigError(f"adaptation: {mode} the final model is not sent to all nodes; remove the section")
-    if job.participation is not None:
-        raise ConfigError(f"participation: {mode} every node trains all the time; remove the section")
+    if job.participation is not None and job.participation.rule.weighs:
+        raise ConfigError(
+            f"participation.by: {job.participation.by} divides each update by its node's chance to be in the round, and {mode} that chance "
+            "depends on the nodes' speeds and is unknown; choose random, fair or fast"
+        )
     if job.compression is not None:
         for key, scheme in (("up", job.compression.up_scheme), ("down", job.compression.down_scheme)):
             if scheme is None or scheme.codec in ("sign", "tcs"):
                 raise ConfigError(
                     f"compression.{key}: {mode} there is no common round, which auto, sign and tcs need; name another codec, e.g. {{ternary: 0.01}}"
                 )
-    if job.evaluation.where == "federated":
-        raise ConfigError(f"evaluation.where: {mode} the nodes never hold the same model; use central or none")

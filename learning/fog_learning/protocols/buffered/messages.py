@@ -10,6 +10,7 @@ from fog_common.runtime.machine import Catching, Numbers, Ref
 from fog_common.wire.types import AnyFloat, Round, Text, Whole, Word
 from fog_learning.compression.messages import Delivery, Receipt, Stamp
 
+SERVER: Final = "server"
 MOST_BASES: Final = 4
 
 
@@ -78,3 +79,21 @@ class TurnTrouble(Struct, frozen=True, tag="TurnTrouble"):
 
     turn: Round
     why: Text
+
+
+class EvaluationCall(Struct, frozen=True, tag="EvaluationCall"):
+    """Server -> trainer: evaluate this model on the held-out rows. Without compression the model comes whole, with the digest 0."""
+
+    base: Base
+    model: Delivery
+
+
+class EvaluationAnswer(Struct, frozen=True, tag="EvaluationAnswer", omit_defaults=True):
+    """Trainer -> server. base, digest: those of the call; part: as in `core.evaluation_sums`; why: the reason if there is none, for a person."""
+
+    base: Base
+    digest: Whole
+    part: Numbers = {}
+    why: Text = ""
+    behind: bool = False
+    """The changes of the call lead from no model here. The server answers once, with the whole model."""

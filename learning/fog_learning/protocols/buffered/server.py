@@ -13,6 +13,7 @@ from fog_common.runtime.machine import (
     Delivered,
     Event,
     Failed,
+    Finish,
     Joined,
     Left,
     Machine,
@@ -22,6 +23,7 @@ from fog_common.runtime.machine import (
     Ran,
     Ref,
     Rewound,
+    RoundRecord,
     Run,
     Save,
     Send,
@@ -32,12 +34,15 @@ from fog_common.runtime.machine import (
 from fog_common.runtime.slots import Slots
 from fog_common.wire.text import printable
 from fog_learning.compression.held import first
+from fog_learning.compression.messages import Delivery
 from fog_learning.core.evaluation_sums import rated_numbers
 from fog_learning.core.ledger import Ledger
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.asynchrony import Asynchrony
 from fog_learning.protocols.buffered.coding import BufferCoding
-from fog_learning.protocols.buffered.messages import Base, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
+from fog_learning.protocols.buffered.evaluation import ServerEvaluations
+from fog_learning.protocols.buffered.messages import Base, EvaluationAnswer, EvaluationCall, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
+from fog_learning.protocols.buffered.sampling import TurnSampler
 from fog_learning.protocols.buffered.stepping import SlotUpdate, advance, record_of
 from fog_learning.protocols.buffered.turns import Turns
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
@@ -86,13 +91,15 @@ class BufferServer(Machine):
     learner: bool | UnsetType = UNSET
     """The job has a Learner, which chooses the metrics of its training."""
     first_weights: FirstWeightsRequest | UnsetType = UNSET
+    sampler: TurnSampler | UnsetType = UNSET
+    evaluations: ServerEvaluations | UnsetType = UNSET
 
     @asks_first_weights
     @evaluated_remotely
     def step(self, event: Event, now: float) -> list[Command]:
         if self.ledger.over:
             return []
-        commands = [*self._react(event, now), *self._advance_if_ready(now)]
+        commands = [*self._react(event, now), *self._drop_stale(now), *self._sample(now), *self._advance_if_ready(now), *self._pool(now)]
         if self.coding is not None:  # an op behind the Save would bring the weights into its copy
             commands.sort(key=lambda command: not isinstance(command, Run))
         return commands
@@ -104,16 +111,23 @@ class BufferServer(Machine):
                 return [Run("init", {}, ("init",)) if self.coding is None else first(("init",))]
             case Rewound(label, roster):  # invitations and updates since the Save may be lost
                 self._meet(roster)
-                return [*self._restore(label), *map(self._check, self.unchecked.values()), *self._invite(self.turns.live)]
+                return [
+                    *self._restore(label),
+                    *map(self._check, self.unchecked.values()),
+                    *self._invite(self.turns.live),
+                    *self._ask_again(self.turns.live),
+                ]
             case Joined(peer) if peer.role == "trainer":
                 self._admit(peer)
-                return self._invite([peer.slot])
+                return [*self._invite([peer.slot]), *self._ask_again([peer.slot])]
             case Left(peer, False) if peer.role == "trainer":  # in order: Joined comes with its new instance
                 self.turns.lose(peer.slot)
-            case Delivered(sender, TurnUpdate() | TurnTrouble() | TurnBehind()) if sender not in self.turns.slots or self.conduct.is_out(sender):
+            case Delivered(sender, TurnUpdate() | TurnTrouble() | TurnBehind() | EvaluationAnswer()) if not self._takes_part(sender):
                 return [Measure("updates", 1, "bad")]
+            case Delivered(sender, EvaluationAnswer() as answer) if self.evaluations:
+                return self.evaluations.hear(self.turns.slots[sender], sender, answer)
             case Delivered(sender, TurnUpdate() as update) if self._is_open:
-                return self._hear(SlotUpdate(self.turns.slots[sender], update))
+                return self._hear(SlotUpdate(self.turns.slots[sender], update), now)
             case Delivered(sender, TurnTrouble(turn, why)) if self.turns.excuse(self.turns.slots[sender], turn, printable(why, 300)):
                 return [Measure("updates", 1, "troubled")]
             case Delivered(sender, TurnBehind()) if self.coding is not None and self.coding.forget(self.turns.slots[sender]):
@@ -135,7 +149,7 @@ class BufferServer(Machine):
                 self.coding.trail.bound(refs)
             case Ran(("rebuilt",)) if self.coding is not None and self.weights is not None:
                 self.coding.rebuilding = False
-                return self.ledger.finish(self.weights) if self.stopping else self._invite(self.turns.live)
+                return self.ledger.finish(self._model) if self.stopping else self._invite(self.turns.live)
             case Ran(("rated", number), _, numbers):
                 return self._rated(int(number), rated_numbers(numbers))
             case Failed((str(what), *_), why) if what in _OPS:
@@ -146,24 +160,29 @@ class BufferServer(Machine):
         if self.first_weights:
             return self.first_weights.waiting()
         if not self._is_open or self.taken:
+            if self.evaluations:
+                return self.evaluations.waiting(self.ledger, self.turns.tasks(self.turns.live))
             return None if self.remote is None else self.remote.waiting(self.ledger)
         have, training = len(self.buffer) + len(self.unchecked), self.turns.training
         if not have and not training:
             return Waiting("trainers", 0, 1, (), self.opened_at)
-        need = min(self.settings.buffer, have + len(training))
-        named = have + len(training) == need or now >= self.opened_at + PATIENCE_S
+        possible = have + len(training) + len(self._idle)
+        need = min(self.settings.buffer, possible)
+        named = possible == need or now >= self.opened_at + PATIENCE_S
         who = tuple(self.turns.of[slot].task for slot in sorted(training)) if named else ()
         return Waiting("updates", min(have, need), need, who, self.opened_at, None if self._is_overdue(now) else self._ends_at)
 
     def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         """Rounds that wait for their rating close without it, so that the history has the order of all updates in the result."""
         self.stopping = True
-        finish = self._rebuild() or super().stop(why, roster, now)
+        finish = self._rebuild() or (super().stop(why, roster, now) if self.weights is None else [Finish({"weights": self._model}, self.figures())])
         return [*self.ledger.skip_ratings(), *finish]
 
     def copied(self) -> Self | None:
         """With compression: without the models, which `coding.trail` rebuilds (ADR 40). The job's last weights stay."""
-        return None if self.coding is None or not self._is_open else replace(self, weights=None, coding=replace(self.coding, reference=None))
+        if self.coding is None or not self._is_open:
+            return None
+        return replace(self, weights=None, coding=replace(self.coding, reference=None), evaluations=self.evaluations and ServerEvaluations())
 
     def _rebuild(self) -> list[Command]:
         """The op that makes the weights which a copy lacks; [] for any other Save."""
@@ -177,7 +196,9 @@ class BufferServer(Machine):
         if self.coding is None:
             return []
         self.taken = 0
-        return [*self._rebuild(), *(() if self.remote else self._rating(label))]
+        if self.evaluations and self.weights is None:  # a replica lacks the models of the open evaluations
+            return [*self._rebuild(), *self.ledger.skip_ratings()]
+        return [*self._rebuild(), *(() if self.remote or self.evaluations else self._rating(label, self.opened_at))]
 
     def note(self) -> str:
         live, size = len(self.turns.live), self.settings.buffer
@@ -188,6 +209,7 @@ class BufferServer(Machine):
             few(self.rules, self.few),
             self.coding and self.coding.receipts.note(),
             self.remote and self.remote.note,
+            self.evaluations and self.evaluations.note,
         )
         return "; ".join(str(part) for part in parts if part)
 
@@ -200,11 +222,13 @@ class BufferServer(Machine):
     # -- trainers --------------------------------------------------------------------------
 
     def _meet(self, roster: tuple[Peer, ...]) -> None:
+        training = list(self.turns.training)
         for slot in list(self.turns.live):
             self.turns.lose(slot)
         for peer in roster:
             if peer.role == "trainer":
                 self._admit(peer)
+        self.turns.training = {slot: True for slot in training if slot in self.turns.live}
 
     def _admit(self, peer: Peer) -> None:
         """Let a trainer take part, unless its node is out of the job."""
@@ -212,13 +236,39 @@ class BufferServer(Machine):
         if not self.conduct.meet(peer):
             self.turns.lose(peer.slot)
 
+    def _takes_part(self, task: str) -> bool:
+        return task in self.turns.slots and not self.conduct.is_out(task)
+
     def _invite(self, slots: Iterable[int]) -> list[Command]:
-        """Invite those of these slots that have no update here."""
-        if self.weights is None or not self._is_open or (self.coding is not None and self.coding.rebuilding):
+        """Call those of these slots that have no update here. With sampling only those that were drawn; the others may be drawn again."""
+        free = [slot for slot in slots if slot in self.turns.live and slot not in self.buffer and slot not in self.unchecked]
+        if not self.sampler:
+            return self._call(free)
+        for slot in free:
+            self.turns.troubled.pop(slot, None)
+        return self._call(slot for slot in free if slot in self.turns.training)
+
+    def _sample(self, now: float) -> list[Command]:
+        """Give the free places to idle slots. Once the round has its updates, they wait for its model."""
+        if not self.sampler or not self._can_call or self.taken or len(self.buffer) + len(self.unchecked) >= self.settings.buffer:
             return []
-        idle = sorted(slot for slot in slots if slot in self.turns.live and slot not in self.buffer and slot not in self.unchecked)
+        return self._call(self.sampler.draw(self._idle, len(self.turns.training), len(self.turns.live), now))
+
+    @property
+    def _idle(self) -> list[int]:
+        """Live slots that wait to be drawn."""
+        busy = (self.turns.training, self.turns.troubled, self.buffer, self.unchecked)
+        return list(set(self.turns.live).difference(*busy)) if self.sampler else []
+
+    @property
+    def _can_call(self) -> bool:
+        return self._is_open and not self.ledger.over and (self.coding is None or not self.coding.rebuilding)
+
+    def _call(self, slots: Iterable[int]) -> list[Command]:
+        if self.weights is None or not self._can_call:
+            return []
         calls: list[Command] = []
-        for slot in idle:
+        for slot in sorted(slots):
             turn = self.turns.invite(slot, self.base)
             call = TurnCall(turn.number, turn.bases, self.weights) if self.coding is None else self.coding.call(slot, turn.number, turn.bases)
             calls.append(Send(turn.task, call, latest=True))
@@ -226,11 +276,13 @@ class BufferServer(Machine):
 
     # -- updates ---------------------------------------------------------------------------
 
-    def _hear(self, arrival: SlotUpdate) -> list[Command]:
+    def _hear(self, arrival: SlotUpdate, now: float) -> list[Command]:
         slot, update = arrival.slot, arrival.update
         if not self.turns.expects(slot, update):
             return [Measure("updates", 1, "repeated" if update.turn < self.turns.of[slot].number else "late")]
         self.turns.end(slot)
+        if self.sampler:
+            self.sampler.answered(slot, now)
         if self.coding is not None:
             self.coding.hear(slot, update)
         if why := self.conduct.overstated(self.turns.of[slot].task, update.examples):
@@ -284,14 +336,17 @@ class BufferServer(Machine):
         self.opened_at = now
         return [*self._invite(slots), *([] if self._ends_at is None else [WakeAt(self._ends_at)])]
 
+    def _drop_stale(self, now: float) -> list[Command]:
+        """Refuse the updates that became too stale in the buffer, before a round takes them."""
+        stale = [slot for slot, arrival in self.buffer.items() if arrival.update.base.version < self._oldest] if self._is_ready(now) else []
+        return [command for slot in stale for command in self._expire(slot)]
+
     def _advance_if_ready(self, now: float) -> list[Command]:
-        if self.ledger.over or self.taken or not self._is_open or not self._is_ready(now):
+        if not self._is_ready(now):
             return []
         if not self.buffer:
             slot = min(self.turns.troubled)
             return self.ledger.fail(f"no trainer can continue in round {self.ledger.round}: slot {slot}: {self.turns.troubled[slot]}")
-        if stale := [slot for slot, arrival in self.buffer.items() if arrival.update.base.version < self._oldest]:
-            return [*(command for slot in stale for command in self._expire(slot)), *self._advance_if_ready(now)]
         assert self.weights is not None
         self.taken = min(len(self.buffer), self.settings.buffer)
         return [
@@ -299,43 +354,70 @@ class BufferServer(Machine):
         ]
 
     def _is_ready(self, now: float) -> bool:
-        """Whether the open round waits for no further update."""
+        """Whether the open round waits for no further update, and its op has not begun."""
+        if self.ledger.over or self.taken or not self._is_open:
+            return False
         if self.buffer and (len(self.buffer) >= self.settings.buffer or self._is_overdue(now)):
             return True
-        return bool(self.buffer or self.turns.troubled) and not (self.turns.training or self.unchecked)
+        return bool(self.buffer or self.turns.troubled) and not (self.turns.training or self.unchecked or self._idle)
 
     @property
     def _taken(self) -> list[SlotUpdate]:
         return list(self.buffer.values())[: self.taken]
 
+    def _record(self, arrivals: list[SlotUpdate], now: float) -> RoundRecord:
+        """The record of the round that closes with these updates."""
+        later = Slots.of(*self.turns.on_time(self._oldest), *list(self.buffer)[self.taken :], *self.unchecked, *self._idle)
+        record = record_of(self.base.version, arrivals, later, now, bool(self.learner))
+        return record if self.coding is None else replace(record, numbers=record.numbers | self.coding.receipts.numbers)
+
     def _closed(self, weights: Ref, now: float) -> list[Command]:
         """The next model is ready: close the round, save, open the next or finish."""
         arrivals, before, ledger = self._taken, self.base, self.ledger
+        record = self._record(arrivals, now)
         for arrival in arrivals:
             del self.buffer[arrival.slot]
-        record = record_of(
-            before.version, arrivals, Slots.of(*self.turns.on_time(self._oldest), *self.buffer, *self.unchecked), now, bool(self.learner)
-        )
-        if self.coding is not None:
-            record = replace(record, numbers=record.numbers | self.coding.receipts.numbers)
         parts = [(arrival.update.turn, (arrival.slot,), arrival.update.base.branch) for arrival in arrivals]
         number = record.round
         self.weights, self.base, self.taken = weights, Base(number, branch_of(before.branch, parts)), 0
-        closed = ledger.close(record, rate=ledger.rates(number), weights=weights)
+        closed = ledger.close(record, rate=ledger.rates(number), weights=self._model)
         measured = [*measure_loss(record.numbers), Measure("staleness_rounds", record.numbers["most_staleness"])]
-        rating = self._rating(number)
+        rating = self._rating(number, now)
         if ledger.last:
             self.buffer, self.unchecked = {}, {}
-            return [*closed, Save(number), *measured, *(rating or ledger.finish(weights))]
+            return [*closed, Save(number), *measured, *(rating if ledger.waits_for(number) else ledger.finish(weights))]
         return [*closed, Save(number), *measured, *self._open([*(arrival.slot for arrival in arrivals), *self.turns.troubled], now), *rating]
 
-    def _rating(self, number: int) -> list[Command]:
+    # -- evaluation ------------------------------------------------------------------------
+
+    @property
+    def _model(self) -> Ref:
+        """The weights that are evaluated, and are the result. With compression the trainers can evaluate only the reference."""
         assert self.weights is not None
-        return [Run("evaluate", {"weights": self.weights}, ("rated", number), {"round": number})] if self.ledger.waits_for(number) else []
+        return self.coding.reference.held.weights if self.evaluations and self.coding and self.coding.reference else self.weights
+
+    def _rating(self, number: int, now: float) -> list[Command]:
+        if not self.ledger.waits_for(number):
+            return []
+        if not self.evaluations:
+            return [Run("evaluate", {"weights": self._model}, ("rated", number), {"round": number})]
+        model = self.coding.reference.since(self.evaluations.digest) if self.coding and self.coding.reference else Delivery(0, whole=self._model)
+        return self.evaluations.begin(EvaluationCall(self.base, model), self._model, self.turns.tasks(self.turns.live).values(), now)
+
+    def _ask_again(self, slots: Iterable[int]) -> list[Command]:
+        return self.evaluations.ask_again(self.turns.tasks(slots)) if self.evaluations else []
+
+    def _pool(self, now: float) -> list[Command]:
+        """Record the federated evaluations that have ended. After the last round they have the alarm."""
+        if not self.evaluations or self.ledger.over or self.stopping:
+            return []
+        ended = self.evaluations.ended(self.ledger, self.turns.live, now)
+        commands = [command for number, numbers in ended for command in self._rated(number, numbers)]
+        waiting = self.evaluations.waiting(self.ledger, {})
+        return [*commands, WakeAt(waiting.until)] if waiting and waiting.until else commands
 
     def _rated(self, number: int, numbers: Numbers) -> list[Command]:
         rated = self.ledger.rate(number, numbers)
         if not rated or number < self.ledger.rounds:
             return rated
-        assert self.weights is not None
-        return [*rated, *self.ledger.finish(self.weights)]
+        return [*rated, *self.ledger.finish(self._model)]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
 
 from msgspec import UNSET, UnsetType, field
 
@@ -29,12 +28,11 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_learning.protocols.buffered.coding import TurnCoding
-from fog_learning.protocols.buffered.messages import Base, CodedTurnCall, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
+from fog_learning.protocols.buffered.evaluation import TrainerEvaluations
+from fog_learning.protocols.buffered.messages import SERVER, Base, CodedTurnCall, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
 from fog_learning.protocols.rounds.first_weights import gives_first_weights
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.train_metrics import measure_loss, train_metrics
-
-SERVER: Final = "server"
 
 
 class BufferTrainer(Machine):
@@ -62,9 +60,14 @@ class BufferTrainer(Machine):
     state: LearnerState | UnsetType = UNSET
     saves: int | UnsetType = UNSET
     """Checkpoints that were made for that state alone."""
+    evaluations: TrainerEvaluations | UnsetType = UNSET
 
     @gives_first_weights
     def step(self, event: Event, now: float) -> list[Command]:
+        evaluating = self.evaluations.step(event, self.state.newest if self.state else None) if self.evaluations else []
+        return [*evaluating, *self._react(event, now)]
+
+    def _react(self, event: Event, now: float) -> list[Command]:
         match event:
             case Started(roster) | Rewound(_, roster):
                 self.since = now

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec import Struct, field
 
 from fog_common.runtime.machine import Peer
@@ -64,6 +66,10 @@ class Turns(Struct):
             return False
         self.troubled[slot] = why
         return True
+
+    def tasks(self, slots: Iterable[int]) -> dict[int, str]:
+        """Slot -> task, for those of these slots that are live."""
+        return {slot: self.of[slot].task for slot in sorted(slots) if slot in self.live}
 
     def on_time(self, oldest: int) -> list[int]:
         """Slots whose running training may still count. oldest: the first version from which an update counts."""

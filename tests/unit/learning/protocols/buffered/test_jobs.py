@@ -15,11 +15,13 @@ from fog_common.runtime.closed_rounds import PAGE, ClosedRounds
 from fog_common.runtime.delta_replicas import copy_of
 from fog_common.runtime.machine import RoundRecord
 from fog_common.transfer.blobs import MemoryBlobs
-from fog_coordinator.placement.cost import buffer_period
+from fog_coordinator.placement.cost import buffer_period, sampled_period
 from fog_learning.compression.error_feedback import Residual
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import plan_of
 from fog_learning.job.sections import JobFile, job_spec
+from fog_learning.protocols.buffered.costs import traffic
 from fog_learning.protocols.buffered.ops import advance, difference
 from fog_sim.campaign.buffered import BufferBook, CodedBufferBook, miscounted
 from fog_sim.replay import replay
@@ -49,8 +51,7 @@ def job(**sections: Any) -> JobFile:
         ({"stragglers": {"late": "accept"}}, "stragglers.late: with `rounds"),
         ({"compression": {"up": "sign"}}, "compression.up: with `rounds"),
         ({"compression": {"up": {"topk": 0.1}}, "aggregation": "krum"}, "compression.up: krum compares"),
-        ({"participation": {"count": 2}}, "participation: with `rounds"),
-        ({"evaluation": {"where": "federated"}}, "evaluation.where: with `rounds"),
+        ({"participation": {"count": 2, "by": "importance"}}, "participation.by: importance divides .* depends on the nodes' speeds"),
         ({"data": {"shared": {"part": 0.1}}}, "data.shared: with `rounds"),
     ],
 )
@@ -92,14 +93,47 @@ def test_in_any_order_and_with_restarts_an_update_counts_once_or_is_refused(comp
     assert violations(compression, seed) == []
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", few(range(6), 1, 2))
+@pytest.mark.parametrize("compression", [None, {"up": {"ternary": 0.1}}])
+def test_with_sampling_and_restarts_the_nodes_evaluate_the_model_of_each_round(compression: dict[str, Any] | None, seed: int):
+    participation = {"count": 1 + seed % 3, "by": ("random", "fair", "fast")[seed // 2]}
+    assert violations(compression, seed, participation=participation, evaluation={"where": "federated", "every": 2}) == []
+
+
+@pytest.mark.parametrize("compression", [None, {"up": {"ternary": 0.3}}])
+def test_a_federated_evaluation_is_that_of_all_held_out_rows(compression: dict[str, Any] | None):
+    spec = job(train={"rounds": 4}, evaluation={"where": "federated", "every": 2, "keep_every": 2}, compression=compression)
+    backend = backend_for(spec)
+    run = Inline(spec, backend, 4)
+    run.run()
+    kept = run.values["server", run.machines["server"].kept()[2].name]  # type: ignore[union-attr]
+    for number, weights in ((2, kept), (4, run.weights())):
+        parts = [backend.run("evaluate_local", "", {"weights": weights}, {"slot": slot})[1] for slot in range(4)]
+        loss = np.average([part["loss"] for part in parts], weights=[part["examples"] for part in parts])
+        assert run.closed[number].numbers["rated_loss"] == pytest.approx(loss, rel=1e-12)
+    assert "accuracy" not in run.closed[3].numbers
+
+
+@pytest.mark.parametrize("compression", [None, {"up": {"ternary": 0.05}}])
+def test_the_formula_gives_the_bytes_of_a_job_that_samples_and_evaluates(compression: dict[str, Any] | None):
+    sections = {"evaluation": {"where": "federated", "every": 2}, "participation": {"count": 3}, "compression": compression}
+    spec = job(model={"name": "mlp", "hidden": [128]}, train={"rounds": 8}, **sections)
+    backend = backend_for(spec)
+    run = Inline(spec, backend, 4)
+    run.run()
+    count = traffic(spec, plan_of(spec)[1], backend.models.spec, list(run.closed.values()), None)
+    assert count is not None and count.formula == pytest.approx(sum(run.sent_bytes.values()), rel=0.1)
+
+
 def test_the_book_finds_a_refused_update_that_does_not_return_to_the_residual(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(Residual, "settle", lambda self, receipt: None)
     assert "differ from what was computed" in violations({"up": {"ternary": 0.1}}, 0)[0]
 
 
-def violations(compression: dict[str, Any] | None, seed: int) -> list[str]:
+def violations(compression: dict[str, Any] | None, seed: int, **sections: Any) -> list[str]:
     """Of a job whose messages overtake each other, whose tasks restart, and whose server falls back."""
-    spec = job(rounds={**TWO, "max_staleness": 1 + seed % 4}, train={"rounds": 12}, compression=compression)
+    spec = job(rounds={**TWO, "max_staleness": 1 + seed % 4}, train={"rounds": 12}, compression=compression, **sections)
     book, draw = (CodedBufferBook if compression else BufferBook)(spec, {}, 5), Random(seed)
     run = Inline(spec, book, 5)
     run.order = draw
@@ -113,7 +147,7 @@ def violations(compression: dict[str, Any] | None, seed: int) -> list[str]:
             run.come_back("server")
         elif run.records and run.finished is None and draw.random() < 0.02:
             run.come_back(draw.choice(sorted(run.records)))
-    history = [{"order": run.closed[number].order} for number in range(1, 13)]
+    history = [{"order": run.closed[number].order, **run.closed[number].numbers} for number in range(1, 13)]
     return book.verify({"history": history}, bytes(book.encode(run.weights())), ()).violations
 
 
@@ -176,3 +210,4 @@ def test_the_planned_time_of_a_round():
     assert buffer_period([2.0] * 20, 5) == pytest.approx(0.5, rel=1e-4)
     assert buffer_period([1.0, 1.0, 50.0], 2) == pytest.approx(1.0, rel=1e-4)
     assert buffer_period([1.0, 1.0, 50.0], 3) == 50.0 and buffer_period([0.0], 1) == 0.0
+    assert sampled_period([2.0] * 20, 5, 4) == pytest.approx(2.5, rel=1e-4) and sampled_period([2.0] * 20, 5, 20) == 0.0

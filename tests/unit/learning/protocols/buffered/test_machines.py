@@ -38,9 +38,21 @@ from fog_learning.compression.error_feedback import Residual
 from fog_learning.compression.messages import Delivery, Receipt
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import resolve_method
+from fog_learning.job.participation import lot
 from fog_learning.job.scheme import Scheme
 from fog_learning.protocols.buffered.coding import TurnCoding
-from fog_learning.protocols.buffered.messages import MOST_BASES, Base, CodedTurnCall, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
+from fog_learning.protocols.buffered.evaluation import MOST_OPEN, TrainerEvaluations
+from fog_learning.protocols.buffered.messages import (
+    MOST_BASES,
+    Base,
+    CodedTurnCall,
+    EvaluationAnswer,
+    EvaluationCall,
+    TurnBehind,
+    TurnCall,
+    TurnTrouble,
+    TurnUpdate,
+)
 from fog_learning.protocols.buffered.server import PATIENCE_S, BufferServer
 from fog_learning.protocols.buffered.trainer import BufferTrainer
 
@@ -62,6 +74,7 @@ class Desk:
         assert isinstance(server, BufferServer)
         self.server, self.now, self.saved = server, 0.0, b""
         self.invited: dict[int, TurnCall] = {}
+        self.asked: dict[int, list[EvaluationCall]] = {}
         self.closed: dict[int, RoundRecord] = {}
         self.held: set[str] = set()
         self.give(Started((ROOT, *PEERS)))
@@ -70,6 +83,8 @@ class Desk:
         commands = self.server.step(event, self.now)
         for command in commands:
             match command:
+                case Send(to, EvaluationCall() as call):
+                    self.asked.setdefault(int(to[-1]), []).append(call)
                 case Send(to, invitation):
                     self.invited[int(to[-1])] = invitation
                 case Close(record):
@@ -85,6 +100,10 @@ class Desk:
 
     def answer(self, *slots: int) -> list[Command]:
         return [command for slot in slots for command in self.give(self.update(slot))]
+
+    def evaluate(self, slot: int, accuracy: float, index: int = 0) -> list[Command]:
+        call, part = self.asked[slot][index], {"examples": slot + 1.0, "accuracy": accuracy}
+        return self.give(Delivered(f"trainer-{slot}", EvaluationAnswer(call.base, call.model.digest, part)))
 
     def restore(self) -> list[Command]:
         self.server = msgspec.msgpack.decode(self.saved, type=BufferServer)
@@ -266,3 +285,94 @@ def test_a_trainer_answers_an_invitation_again_and_ignores_an_older_one():
     assert Cancel(train.tag) in obsolete and again.op == "train" and trainer.step(Failed(train.tag, "late"), 3.0) == []
     assert trainer.step(Failed(again.tag, "why"), 3.0) == [Send("server", TurnTrouble(2, "training failed: why"), latest=True)]
     assert invite(1, first) == [] and len(invite(2, Base(3, "another branch"))) == 1
+
+
+# -- client sampling -----------------------------------------------------------------------
+
+
+def test_so_many_nodes_train_at_a_time_and_the_seed_gives_a_free_place_to_an_idle_one():
+    desk = Desk(participation={"count": 2}, seed=5)
+    training, waiting = set(sorted(range(4), key=lambda slot: lot(5, 1, slot))[:2]), set()
+    for draw in range(2, 20):
+        assert set(desk.server.turns.training) == training
+        desk.answer(done := min(training))
+        training, waiting = training - {done}, set() if waiting else {done}
+        training.add(min({0, 1, 2, 3} - training - waiting, key=lambda slot: lot(5, draw, slot)))
+    assert all(len({*Slots.from_bits(record.slots), *Slots.from_bits(record.unchosen)}) == 4 for record in desk.closed.values()), "none is absent"
+
+
+@pytest.mark.parametrize(("rule", "least", "most"), [("fair", 10, 10), ("fast", 2, 8)])
+def test_the_rule_decides_how_often_a_slow_node_trains(rule: str, least: int, most: int):
+    desk, slow = Desk(participation={"count": 1, "by": rule}), 0
+    for _ in range(40):
+        (slot,) = desk.server.turns.training
+        desk.now, slow = desk.now + (9.0 if slot == 2 else 1.0), slow + (slot == 2)
+        desk.answer(slot)
+    assert least <= slow <= most and {record.updates for record in desk.closed.values()} == {2}
+
+
+def test_the_place_of_a_node_that_leaves_or_fails_goes_to_another_and_a_restart_keeps_the_draw():
+    desk = Desk(participation={"count": 1})
+    (first,) = desk.invited
+    assert [command.to for command in desk.restore() if isinstance(command, Send)] == [f"trainer-{first}"]
+    desk.give(Left(PEERS[first]))
+    for _ in range(3):
+        (slot,) = desk.server.turns.training
+        said = desk.give(Delivered(f"trainer-{slot}", TurnTrouble(1, "no memory")))
+    assert len(desk.invited) == 4 and isinstance(said[-1], Finish) and "no trainer can continue" in said[-1].why
+
+
+# -- federated evaluation ------------------------------------------------------------------
+
+FEDERATED = {"where": "federated", "wait_s": 50}
+
+
+def test_no_round_waits_for_an_evaluation_and_each_node_counts_once_by_its_rows():
+    desk = Desk(evaluation=FEDERATED)
+    desk.answer(0, 1, 0, 1)
+    assert desk.server.base.version == 2 and not desk.closed and [call.base.version for call in desk.asked[3]] == [1, 2]
+    desk.give(Delivered("trainer-3", EvaluationAnswer(Base(1, "another branch"), 0, {"examples": 4.0, "accuracy": 0.0})))
+    for slot, accuracy in ((0, 0.1), (0, 1.0), (1, 0.2), (2, 0.3), (3, 0.4)):
+        desk.evaluate(slot, accuracy)
+    assert list(desk.closed) == [1] and desk.closed[1].numbers["accuracy"] == pytest.approx(0.3) and not desk.server.note()
+
+
+def test_a_slow_node_leaves_few_evaluations_open():
+    desk = Desk(evaluation=FEDERATED)
+    for _ in range(MOST_OPEN + 1):
+        assert not desk.closed
+        desk.answer(0, 1)
+        desk.evaluate(0, 0.5, -1)
+    assert desk.closed[1].numbers["accuracy"] == 0.5 and "round 1 was evaluated on 1 of 4 nodes: the slowest" in desk.server.note()
+
+
+def test_the_last_evaluation_is_asked_for_again_and_ends_without_a_silent_node():
+    desk = Desk(evaluation=FEDERATED, train={"rounds": 1})
+    assert WakeAt(50.0) in desk.answer(0, 1)
+    desk.restore()
+    desk.evaluate(0, 0.5)
+    desk.give(Joined(PEERS[0]))
+    desk.give(Joined(PEERS[1]))
+    desk.give(Left(PEERS[2]))
+    assert [len(desk.asked[slot]) for slot in range(4)] == [2, 3, 2, 2]
+    assert (waiting := desk.server.waiting(1.0)) and (waiting.have, waiting.who, waiting.until) == (1, ("trainer-1", "trainer-3"), 50.0)
+    desk.now = 50.0
+    assert isinstance(finish := desk.give(Woke())[-1], Finish) and finish.numbers["accuracy"] == 0.5
+
+
+def test_a_node_that_cannot_follow_gets_the_evaluated_model_whole_once_and_reports_a_failure():
+    desk = Desk(evaluation=FEDERATED, compression={"up": {"ternary": 0.1}})
+    desk.held = {"code_change"}
+    desk.answer(0, 1)
+    desk.give(Ran(("coded", 1), OUTPUTS, {"digest": 7, "left": 0.0}))
+    assert (lean := desk.server.copied()) is not None and MODEL not in refs_in(lean)
+    trainer = BufferTrainer(1, 5, evaluations=TrainerEvaluations(1))
+    behind: Any = trainer.step(Delivered("server", replace(desk.asked[1][0], model=Delivery(7))), 0.0)[0]
+    whole: Any = desk.give(Delivered("trainer-1", behind.message))[0]
+    assert whole.message.model.whole == MODEL and desk.give(Delivered("trainer-1", behind.message)) == []
+    following: Any = trainer.step(Delivered("server", whole.message), 0.0)[0]
+    failure: Any = trainer.step(Failed(following.tag, "other bits"), 0.0)[0]
+    desk.give(Delivered("trainer-1", failure.message))
+    for slot in (0, 2, 3):
+        desk.evaluate(slot, 0.5)
+    assert desk.closed[1].numbers["accuracy"] == 0.5 and "on 3 of 4 nodes: slot 1: other bits" in desk.server.note()
