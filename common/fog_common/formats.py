@@ -21,28 +21,31 @@ from fog_common.errors import ConfigError
 
 FORMAT: Final = 3
 """The version that this release writes, and the newest that it reads."""
+CHECKPOINT_FORMAT: Final = 4
+"""The newest version of checkpoints. Only jobs whose state differs from version 3 write it, so that the others also run on older nodes."""
 
 
 class FormatError(ConfigError):
     """Stored data has a format version that this release cannot read. Whoever catches it leaves the data as it is."""
 
 
-def check_format(what: str, found: object) -> int:
+def check_format(what: str, found: object, newest: int = FORMAT) -> int:
     """Check the version that a stored record names.
 
     Args:
         what: The record and where it is, for the message.
         found: Its mark, as it was decoded.
+        newest: The newest version of this kind of record.
 
     Returns:
         The version.
 
     Raises:
-        FormatError: The version is newer than `FORMAT`, or is no version at all.
+        FormatError: The version is newer than that, or is no version at all.
     """
-    if type(found) is not int or not 1 <= found <= FORMAT:
+    if type(found) is not int or not 1 <= found <= newest:
         raise FormatError(
-            f"{what} has format version {found!r:.40}, and this foglearn reads versions 1 to {FORMAT}. "
+            f"{what} has format version {found!r:.40}, and this foglearn reads versions 1 to {newest}. "
             "It is left as it is; open it with the release that wrote it, or a later one"
         )
     return found

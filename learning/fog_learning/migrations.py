@@ -1,6 +1,8 @@
 """Conversion of checkpoints of earlier format versions to the state machines of today.
 
-Version 2 has today's fields. Version 1 had five methods, whose roots kept the job's history in their state. Its checkpoints are converted by
+Versions 2 and 3 have today's fields, except in compressed jobs of `fog` and of asynchronous rounds, whose tasks each had their own form of a channel.
+
+Version 1 had five methods, whose roots kept the job's history in their state. Its checkpoints are converted by
 building the task anew and giving it what had been learned: weights, optimiser state, local blocks, closed rounds. The round that was open is
 called again, so its messages are dropped. Every trainer repeats a round from the state with which it first began it.
 """
@@ -15,12 +17,13 @@ from msgspec import Struct, field
 from msgspec.structs import fields, replace
 
 from fog_common.errors import WireError
-from fog_common.formats import FORMAT
 from fog_common.runtime.checkpoints import Codebook, Record
 from fog_common.runtime.closed_rounds import saved_rounds
 from fog_common.runtime.machine import Command, Finish, Machine, Peer, RoundRecord, Run, Send
+from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
 from fog_learning.core.ledger import Ledger
 from fog_learning.core.registry import resolve_method
+from fog_learning.job.scheme import Scheme
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.centralized.center import Center
 from fog_learning.methods.fcddt.trunk import Trunk
@@ -146,19 +149,51 @@ _FIRST: Final[dict[type[Machine], tuple[Callable[[dict[str, Any]], bool], Callab
 """Machine -> (whether its stored fields are those of version 1, their conversion)."""
 
 
+def _server_channel(job: JobFile, old: dict[str, Any], **others: Any) -> dict[str, Any]:
+    """The stored form of a server's channel that goes on from the reference model and the trail in `old`. others: further stored fields."""
+    new = _stored(CompressedServerChannel.of(job))
+    references = {} if old["reference"] is None else {str(msgspec.convert(old["down"], Scheme)): old["reference"]}
+    return {**new, "references": references, "trail": old["trail"], **others}
+
+
+def _client_channel(job: JobFile, slot: int, **stored: Any) -> dict[str, Any]:
+    """The stored form of a client's channel with these stored fields."""
+    return {**_stored(CompressedClientChannel.of(job, slot)), **stored}
+
+
+def _stored(value: Struct | None) -> dict[str, Any]:
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=dict[str, Any])
+
+
+_THIRD: Final[dict[type[Machine], Callable[[dict[str, Any], JobFile], None]]] = {}
+"""Machine -> the conversion, in place, of its stored fields of version 2 or 3 if they have a `coding`."""
+
+
+def _with_channel(record: Record, job: JobFile, codebook: Codebook, machine: type[Machine]) -> Record:
+    def convert(content: bytes) -> bytes:
+        if not (state := msgspec.msgpack.decode(content)).get("coding"):
+            return content
+        _THIRD[machine](state, job)
+        return msgspec.msgpack.encode(codebook.machine(replace(record, machine=msgspec.msgpack.encode(state))))
+
+    if machine not in _THIRD:
+        return record
+    return replace(record, machine=convert(record.machine), lean=record.lean and convert(record.lean), format=codebook.format)
+
+
 def converted(record: Record, job: JobFile, codebook: Codebook) -> Record:
     """Convert a checkpoint to the present format. The result names no blob that the stored record does not.
 
     Raises:
         WireError: The record has the fields of no known version.
     """
-    if record.format == FORMAT or record.label < 0:
+    if record.format >= codebook.format or record.label < 0:
         return record
     method, plan = resolve_method(job)
     try:
-        is_first, convert = _FIRST.get(method.role(record.role).machine, (None, None))
-        if is_first is None or convert is None or not is_first(state := msgspec.msgpack.decode(record.machine)):
-            return record
+        is_first, convert = _FIRST.get(kind := method.role(record.role).machine, (None, None))
+        if record.format or is_first is None or convert is None or not is_first(state := msgspec.msgpack.decode(record.machine)):
+            return _with_channel(record, job, codebook, kind)
         old = _Old(record.label, state, codebook.rest(record), codebook.kept(record))
         machine = method.build(job, plan, _place(record, state))
         convert(machine, old)

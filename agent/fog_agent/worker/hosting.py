@@ -13,7 +13,7 @@ from fog_agent.worker.effects import Note
 from fog_agent.worker.frames import WorkerSetup
 from fog_common.errors import FogError, OpError, WireError
 from fog_common.files.store import FileStore
-from fog_common.formats import FORMAT
+from fog_common.formats import CHECKPOINT_FORMAT, FORMAT
 from fog_common.ids import TIERS
 from fog_common.runtime.checkpoint_index import CheckpointIndex
 from fog_common.runtime.checkpoints import Codebook, Program, Record, unknown_version
@@ -58,12 +58,14 @@ class Prepared(Struct, frozen=True):
 
 
 @lru_cache(maxsize=16)
-def _program(roles: tuple[Role, ...], messages: tuple[type[Struct], ...], lockstep: bool, serves: bool, own: OwnTerms | None) -> Program:
+def _program(
+    roles: tuple[Role, ...], messages: tuple[type[Struct], ...], lockstep: bool, serves: bool, own: OwnTerms | None, version: int
+) -> Program:
     """One for all hosts of a simulated fleet."""
     machines = {role.name: role.machine for role in roles}
     messages += () if own is None else MESSAGES
     return Program(
-        machines, messages, {role.name: role.talks_to for role in roles}, {role.name: role.casts_to for role in roles}, lockstep, serves, own
+        machines, messages, {role.name: role.talks_to for role in roles}, {role.name: role.casts_to for role in roles}, lockstep, serves, own, version
     )
 
 
@@ -71,13 +73,14 @@ def program_of(job: JobFile, withhold: tuple[Statistic, ...] = ()) -> Program:
     """Return the part of the job's method that a host needs. withhold: as in the node's policy."""
     method = method_of(job)
     own = None if (terms := own_terms(job)) is None else replace(terms, withheld="own_model" in withhold)
-    return _program(method.roles, method.messages, method.lockstep, method.serves, own)
+    reshaped = job.compression is not None and (job.rounds is not None or method.name == "fog")  # see fog_learning.migrations
+    return _program(method.roles, method.messages, method.lockstep, method.serves, own, CHECKPOINT_FORMAT if reshaped else FORMAT)
 
 
 def current(job: JobFile, codebook: Codebook, record: Record) -> Record:
     """Return a checkpoint from the disk in the present format. FormatError if the method cannot go on from it."""
     try:
-        if record.format != FORMAT:
+        if record.format < codebook.format:
             from fog_learning.migrations import converted  # imports five methods, which few workers need
 
             record = converted(record, job, codebook)

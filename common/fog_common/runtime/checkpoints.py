@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from fog_common.errors import WireError
-from fog_common.formats import FORMAT, FormatError, check_format
+from fog_common.formats import CHECKPOINT_FORMAT, FORMAT, FormatError, check_format
 from fog_common.runtime.closed_rounds import ClosedRounds
 from fog_common.runtime.machine import Blob, Cancel, Cast, Close, Command, Finish, Machine, Measure, Rewind, Run, Save, Send, WakeAt
 from fog_common.runtime.personalised_models import OwnTerms
@@ -36,6 +36,8 @@ class Program(Struct, frozen=True):
     """Its tasks have no rounds and no Saves, so that a letter of an older view still counts."""
     own: OwnTerms | None = None
     """None: the job collects no models of its nodes."""
+    format: int = FORMAT
+    """The version of the job's checkpoints."""
 
     def may_send(self, sender: str, role: str) -> bool:
         return self.talks_to is None or role in self.talks_to.get(sender, ())
@@ -97,6 +99,7 @@ class Codebook:
         self._message_decoder = decoder_of(*(program.messages or (_NoMessage,)))
         self._messages: Any = self._message_decoder.type
         self._machines = program.machines
+        self.format = program.format
 
     def encode_message(self, message: Struct) -> bytes:
         return _encoder.encode(message)
@@ -141,7 +144,7 @@ class Codebook:
             covered=covered,
             lean=None if lean is None else _encoder.encode(lean),
             local=() if lean is None else tuple(sorted(set(blobs.values()).difference(copied), key=lambda blob: blob.digest)),
-            format=FORMAT,
+            format=self.format,
         )
 
     def check(self, record: Record, blobs: Blobs | None = None) -> None:
@@ -149,8 +152,10 @@ class Codebook:
 
         blobs: its blobs; then the older part of its spool is read, too.
         """
-        if record.format > FORMAT:
-            raise WireError(f"checkpoint of {record.task}: it has format version {record.format}, and this foglearn reads versions 1 to {FORMAT}")
+        if record.format > CHECKPOINT_FORMAT:
+            raise WireError(
+                f"checkpoint of {record.task}: it has format version {record.format}, and this foglearn reads versions 1 to {CHECKPOINT_FORMAT}"
+            )
         if record.label < 0:
             return
         pages = [blobs.get(page.digest) for page in record.spooled] if blobs is not None else []
@@ -214,7 +219,7 @@ def read(content: bytes, where: str) -> Record:
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise WireError(f"checkpoint record: {error}") from None
     if "format" in stored:
-        check_format(where, stored["format"])
+        check_format(where, stored["format"], CHECKPOINT_FORMAT)
         return decode(content)
     try:
         return decode(content)
@@ -225,7 +230,7 @@ def read(content: bytes, where: str) -> Record:
 def unknown_version(where: str, error: WireError) -> FormatError:
     """Make the error for a checkpoint whose fields are those of no version that this release reads."""
     return FormatError(
-        f"{where} comes from another version of foglearn: its format version is unknown, and this foglearn reads versions 1 to {FORMAT} "
+        f"{where} comes from another version of foglearn: its format version is unknown, and this foglearn reads versions 1 to {CHECKPOINT_FORMAT} "
         f"({error}). It is left as it is; continue with the release that wrote it"
     )
 

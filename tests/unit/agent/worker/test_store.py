@@ -191,7 +191,7 @@ def files_of(store: CheckpointStore) -> dict[Path, bytes]:
 
 @pytest.mark.parametrize(
     ("change", "said"),
-    [({"format": 4}, "has format version 4"), ({"format": "x", "task": 1}, "has format version 'x'"), ({"blobs": {}}, "format version is unknown")],
+    [({"format": 5}, "has format version 5"), ({"format": "x", "task": 1}, "has format version 'x'"), ({"blobs": {}}, "format version is unknown")],
 )
 def test_a_checkpoint_of_an_unknown_version_is_refused_and_nothing_is_deleted(tmp_path: Path, change: dict, said: str):
     store = CheckpointStore(tmp_path, "digits")
@@ -200,7 +200,7 @@ def test_a_checkpoint_of_an_unknown_version_is_refused_and_nothing_is_deleted(tm
     path = store.folder / "saves" / "server" / "2.save"
     path.write_bytes(msgspec.msgpack.encode(msgspec.msgpack.decode(path.read_bytes()) | change))
     before = files_of(store)
-    with pytest.raises(FormatError, match=f"2.save .*{said}, and this foglearn reads versions 1 to 3"):
+    with pytest.raises(FormatError, match=f"2.save .*{said}, and this foglearn reads versions 1 to 4"):
         CheckpointStore(tmp_path, "digits").load()
     assert files_of(store) == before
 
@@ -223,8 +223,8 @@ def test_a_checkpoint_names_its_version_and_a_replica_of_a_newer_one_is_refused(
     made = codebook.encode_record("server", "server", 1, 0.0, Machine(), [], [], None)
     assert msgspec.msgpack.decode(checkpoints.encode(made))["format"] == 3
     codebook.check(made)
-    with pytest.raises(WireError, match="format version 4, and this foglearn reads versions 1 to 3"):
-        codebook.check(replace(made, format=4))
+    with pytest.raises(WireError, match="format version 5, and this foglearn reads versions 1 to 4"):
+        codebook.check(replace(made, format=5))
 
 
 def test_a_node_that_drops_the_version_from_its_replica_still_reads_the_next_difference():
