@@ -12,7 +12,7 @@ from fog_learning.core.registry import resolve_method
 from fog_learning.core.torch_weights import Weights
 from fog_learning.data.known import known_shape
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.centralized import traffic as centralized
+from fog_learning.methods.centralized import costs as centralized
 from fog_learning.models import ModelSpec, resolve_model
 from fog_learning.protocols.star import traffic as fedavg
 from fog_learning.protocols.vertical.costs import sizes

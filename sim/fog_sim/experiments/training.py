@@ -10,8 +10,8 @@ from msgspec import Struct
 
 from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.centralized import traffic as centralized
-from fog_learning.methods.fcddt import traffic as fcddt
+from fog_learning.methods.centralized import costs as centralized
+from fog_learning.methods.fcddt import costs as fcddt
 from fog_learning.methods.fcddt.messages import Plan, cut_at
 from fog_learning.models import ModelSpec, resolve_model
 from fog_learning.protocols.star import traffic as fedavg

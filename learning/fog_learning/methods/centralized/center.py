@@ -79,7 +79,7 @@ class Center(Machine):
             case Ran(("trained", number), refs, numbers) if number == self.ledger.round:
                 return self._trained(refs, numbers, now)
             case Ran(("rated", number), _, numbers):
-                return self._rated(int(number), numbers)
+                return self._evaluated(int(number), numbers)
             case Failed((what, *_), why):
                 return self.ledger.fail(f"{what} failed in round {self.ledger.round}: {why}")
         return []
@@ -136,7 +136,7 @@ class Center(Machine):
             following = [] if rated else self.ledger.finish(self.weights)
         return [measured, *closed, Save(number), *rating, *following]
 
-    def _rated(self, number: int, numbers: Numbers) -> list[Command]:
+    def _evaluated(self, number: int, numbers: Numbers) -> list[Command]:
         rated = self.ledger.rate(number, rated_numbers(numbers))
         if not rated or number < self.ledger.rounds:
             return rated

@@ -30,7 +30,7 @@ def samples(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: 
 
 
 def try_samples(backend: TensorBackend, slot: int) -> None:
-    """Two rows to a letter and back."""
+    """Two rows to a message and back."""
     value = samples(backend, "", {}, {"slot": slot})[0]["samples"]
     some = Weights({name: tensor[:2] if name in ("x", "y") else tensor for name, tensor in value.items()})
     SentRows({slot: backend.decode(backend.encode(some))}, backend.device, backend.dtype, backend.models.spec.classes).train(slot).take(slice(None))

@@ -24,7 +24,7 @@ LOCAL, OPT, GRAPH, TAIL = (Handle(name) for name in ("local", "opt", "graph", "t
 
 
 class Front(Machine):
-    """Holds no state beyond a step but the weights from the trunk, and makes no Saves."""
+    """Holds no state beyond a step but the weights from the trunk, and makes no checkpoints."""
 
     plan: Plan
     slot: int

@@ -12,7 +12,7 @@ and `frozen_front` (the front does not learn, and no gradient comes back). One s
     trunk             computes dl/dw of its own weights and steps them, while the fronts forward
 
 This equals one step of the unsplit model on the union batch, for SGD, momentum and Adam. The trunk owns all weights and all optimiser
-state: a front holds no state beyond a step, so it may die, return or move at any time, and a trunk that is restored from its Save
+state: a front holds no state beyond a step, so it may die, return or move at any time, and a trunk that is restored from its checkpoint
 casts the step again. If a front leaves before it has sent its gradient, the step is repeated without its rows.
 
 The trunk takes large activations in up to four micro-batches of whole fronts, so that the first Cuts travel while it computes the others.
@@ -47,7 +47,7 @@ A round is `round_steps` steps; at its end the trunk saves (label = round) and e
 | evaluate       | trunk   | weights                                 | round                         |                              | metrics, loss, examples |
 
 Ops read the job (model, cut, wire, optimiser). own = 1: gradients are scaled to each node's own mean. `loss` of front_head is the
-sum over its rows divided by total. metrics: those of the job's loss, e.g. accuracy. graph, grads and tail live in one process between two ops; no Save holds them.
+sum over its rows divided by total. metrics: those of the job's loss, e.g. accuracy. graph, grads and tail live in one process between two ops; no checkpoint holds them.
 """
 
 from __future__ import annotations
@@ -64,10 +64,9 @@ from fog_learning.core.method import AUTO, LOSS, RATING, Method, ModelFacts, Rol
 from fog_learning.core.op_table import rows
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.fcddt.demands import demands
+from fog_learning.methods.fcddt.costs import demands, traffic
 from fog_learning.methods.fcddt.front import Front
 from fog_learning.methods.fcddt.messages import Cut, Features, FrontRows, Go, Heads, Local, NoStep, Plan, Step, cut_at
-from fog_learning.methods.fcddt.traffic import traffic
 from fog_learning.methods.fcddt.trunk import Trunk
 from fog_learning.models import MODELS, nominal_spec
 
@@ -93,7 +92,7 @@ def check(job: JobFile, plan: Struct) -> None:
     entry = MODELS.get(str(job.model.get("name")))
     if plan.cut == AUTO and entry is None:
         raise ConfigError("method.cut: auto needs a built-in model; name the last block of your module that runs on the nodes (`fogctl models show`)")
-    if entry is not None:  # a user's own module is cut on a node, by the preflight
+    if entry is not None:  # a custom module is cut on a node, by the preflight
         cut_at(plan if plan.cut != AUTO else replace(plan, cut=1), nominal_spec(job.model).block_names)
 
 

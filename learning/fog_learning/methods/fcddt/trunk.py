@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import math
+from typing import Literal
+
+from msgspec import field
 
 from fog_common.runtime.machine import (
     Blob,
@@ -16,6 +19,7 @@ from fog_common.runtime.machine import (
     Handle,
     Joined,
     Left,
+    Machine,
     Measure,
     Numbers,
     OpNumbers,
@@ -28,10 +32,11 @@ from fog_common.runtime.machine import (
     Send,
     Started,
     Tag,
+    Waiting,
 )
 from fog_learning.core.evaluation_sums import rated_numbers
-from fog_learning.methods.fcddt.messages import MICRO_BATCHES, Cut, Features, FrontRows, Go, Heads, Local, NoStep, Step
-from fog_learning.methods.fcddt.state import TrunkState
+from fog_learning.core.ledger import Ledger
+from fog_learning.methods.fcddt.messages import MICRO_BATCHES, Cut, Features, FrontRows, Go, Heads, Local, NoStep, Plan, Step
 from fog_learning.protocols.rounds.sums import Sums
 
 LOCAL, TRUNK, OPT, GRAPH = (Handle(name) for name in ("local", "trunk", "opt", "graph"))
@@ -39,7 +44,40 @@ LOCAL, TRUNK, OPT, GRAPH = (Handle(name) for name in ("local", "trunk", "opt", "
 GRADS = tuple(Handle(f"grads{index}") for index in range(MICRO_BATCHES))
 
 
-class Trunk(TrunkState):
+class Trunk(Machine):
+    plan: Plan
+    ledger: Ledger
+    phase: Literal["starting", "idle", "rows", "computing", "heads", "locals", "applying", "ending"] = "starting"
+    life: str = ""
+    number: int = 1
+    """The running step, from 1."""
+    attempt: int = 0
+    local: Ref | None = None
+    trunk: Ref | None = None
+    opt: Ref | None = None
+    fronts: dict[str, int] = field(default_factory=dict)
+    """Live fronts: task -> slot."""
+    active: dict[int, str] = field(default_factory=dict)
+    """Fronts that have the weights and take part: slot -> task."""
+    rows: dict[int, dict[int, FrontRows]] = field(default_factory=dict)
+    """step -> slot -> received rows, for the running step and, with a frozen front, the next."""
+    chosen: list[int] = field(default_factory=list)
+    """Slots whose rows make up the step, in order."""
+    examples: dict[int, int] = field(default_factory=dict)
+    """slot -> rows of the step, for the chosen slots."""
+    micro_batches: int = 1
+    """Ops that compute the step."""
+    backwards: list[Handle] = field(default_factory=list)
+    """The output `grads` of those that have ended."""
+    graph: Handle | None = None  # the host drops values that no state names
+    heads: dict[int, Heads] = field(default_factory=dict)
+    locals: dict[int, Local] = field(default_factory=dict)
+    troubled: dict[int, str] = field(default_factory=dict)
+    sums: Sums = field(default_factory=Sums)
+    loss: float = 0.0
+    weights: Ref | None = None
+    since: float = 0.0
+
     def step(self, event: Event, now: float) -> list[Command]:
         if self.ledger.over:
             return []
@@ -49,7 +87,7 @@ class Trunk(TrunkState):
                 return [Run("split_init", {}, ("init",))]
             case Rewound(_, roster):
                 self._meet(roster)
-                return self._end() if self.phase == "ending" else [*self._begin(now), *self._rating()]
+                return self._end() if self.phase == "ending" else [*self._begin(now), *self._evaluation()]
             case Joined(peer) if peer.role == "front":
                 self.fronts[peer.task] = peer.slot
                 return self._joined(peer, now)
@@ -79,7 +117,7 @@ class Trunk(TrunkState):
                 return self._stepped(refs, numbers, now)
             case Ran(("synced", *at)) if self._is_at(at):
                 self.local, self.trunk, self.opt = LOCAL, TRUNK, OPT  # the ops of the next step run behind the trunk's update
-                return self._done(now) if self.number % self.plan.round_steps else []  # a Save waits for that update
+                return self._done(now) if self.number % self.plan.round_steps else []  # a checkpoint waits for that update
             case Ran(("applied", *at), refs) if self._is_at(at):
                 return self._applied(refs, now)
             case Ran(("rated", number), _, numbers):
@@ -91,8 +129,32 @@ class Trunk(TrunkState):
                 return self.ledger.fail(f"{what} failed in step {at[1] if what == 'applied' else self.number}: {why}")
         return []
 
+    def waiting(self, now: float) -> Waiting | None:
+        who: list[int] = []
+        match self.phase:
+            case "idle":
+                return Waiting("fronts", 0, 1, (), self.since)
+            case "rows":
+                received = self.rows.get(self.number, {})
+                who = [slot for slot in self.active if slot not in received]
+                return Waiting(f"activations of step {self.number}", len(received), self.plan.chosen(len(self.active)), self._names(who), self.since)
+            case "heads":
+                who = [slot for slot in self.chosen if slot not in self.heads]
+                return Waiting(f"head gradients of step {self.number}", len(self.heads), len(self.chosen), self._names(who), self.since)
+            case "locals":
+                what = "weights" if self.plan.own else "gradients"
+                who = [slot for slot in self.chosen if slot not in self.locals]
+                return Waiting(f"front {what} of step {self.number}", len(self.locals), len(self.chosen), self._names(who), self.since)
+        return None
+
+    def progress(self) -> int:
+        return min(1 + (self.number - 1) // self.plan.round_steps, self.ledger.rounds)
+
+    def figures(self) -> Numbers:
+        return self.ledger.numbers
+
     def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
-        """Join front and trunk of the newest Save."""
+        """Join front and trunk of the newest checkpoint."""
         if self.local is None or self.trunk is None:
             return [Finish(why=f"{why}; there was no model yet")]
         return [self._whole(("joined",), {})]
@@ -147,6 +209,27 @@ class Trunk(TrunkState):
         return self.phase == "locals" or (self.phase == "applying" and self.plan.own) or (self.phase == "computing" and self.plan.pipelines)
 
     # -- a step ------------------------------------------------------------------------
+
+    def _names(self, slots: list[int]) -> tuple[str, ...]:
+        return tuple(self.active[slot] for slot in slots if slot in self.active)
+
+    def _at(self) -> tuple[str, int, int]:
+        return self.life, self.number, self.attempt
+
+    def _is_at(self, at: list[str | int]) -> bool:
+        return tuple(at) == self._at()
+
+    def _is_now(self, message: Heads | Local | NoStep, sender: str) -> bool:
+        return (message.life, message.number, message.attempt) == self._at() and self.active.get(message.slot) == sender
+
+    def _clear(self, now: float) -> None:
+        self.rows = {number: rows for number, rows in self.rows.items() if number == self.number}
+        self.chosen, self.heads, self.locals, self.backwards, self.graph = [], {}, {}, [], None
+        self.since = now
+
+    def _until(self) -> int:
+        """Last step that the fronts may forward: with a frozen front one ahead, but never beyond the round, whose checkpoint holds no activations."""
+        return self.number + 1 if self.plan.frozen and self.number % self.plan.round_steps else self.number
 
     def _call(self) -> Step:
         assert self.local is not None
@@ -329,16 +412,16 @@ class Trunk(TrunkState):
             self._clear(now)
             self.phase = "ending"
             return [*self._end(), *closed, Save(number)]
-        # fronts keep no state, so the next step is cast before the Save and does not wait for the disk
-        return [*self._next(now), *self._rating(), *closed, Save(number)]
+        # fronts keep no state, so the next step is cast before the checkpoint and does not wait for the disk
+        return [*self._next(now), *self._evaluation(), *closed, Save(number)]
 
     def _whole(self, tag: Tag, into: dict[str, Handle]) -> Run:
         assert self.local is not None
         assert self.trunk is not None
         return Run("split_join", {"local": self.local, "trunk": self.trunk}, tag, {"copy": int(self.ledger.keeps)}, into)
 
-    def _rating(self) -> list[Command]:
-        """Evaluate the weights of the newest unrated round, before the next step changes them."""
+    def _evaluation(self) -> list[Command]:
+        """Evaluate the weights of the newest unevaluated round, before the next step changes them."""
         if not self.ledger.unrated:
             return []
         number = max(self.ledger.unrated)
@@ -349,4 +432,4 @@ class Trunk(TrunkState):
         ]
 
     def _end(self) -> list[Command]:
-        return [*self._rating(), self._whole(("joined",), {})]
+        return [*self._evaluation(), self._whole(("joined",), {})]

@@ -1,0 +1,1 @@
+"""Decentralised SGD: peers average with their neighbours, and an observer keeps the history. Read `method.py` first."""

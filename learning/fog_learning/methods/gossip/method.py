@@ -1,7 +1,7 @@
 """Decentralised SGD without a server (Lian et al. 2017; Hosseinalipour et al. 2020, fully decentralised learning).
 
 Every peer trains on its own data, then averages with its neighbours for a few turns; each peer has a model of its own.
-Neighbours are chosen inside a site; neighbouring sites are linked by one pair of peers each (`clusters.graphs.over_sites`).
+Neighbours are chosen inside a site; neighbouring sites are linked by one pair of peers each (`protocols.tree.graphs.over_sites`).
 The observer does not take part: it keeps the history, and asks one peer for its model now and then to evaluate it. The result is the mean of the
 peers' last models, weighted by their examples (`collection`), and the last round's evaluation is that of the result.
 
@@ -12,7 +12,7 @@ that was running begins again from its inputs. Messages of another crew do not c
 
 All peers together minimise sum_i n_i f_i, n_i being the examples of peer i. Its mass is y_i = (n_i + mean of all n) / 2, and x_i = y_i w_i.
 A round adds n_i (w_i' - w_i) to x_i, w_i' being the trained weights, and mixes: w_i <- sum_j W_ij x_j / y_j, with the weights of
-`clusters.graphs.metropolis` for these masses. As y_i W_ij = y_j W_ji, mixing keeps sum_i x_i and every y_i: no peer's training counts for more
+`protocols.tree.graphs.metropolis` for these masses. As y_i W_ij = y_j W_ji, mixing keeps sum_i x_i and every y_i: no peer's training counts for more
 where its neighbours have more examples, and a new crew needs no new start, since y follows from the n_i of its peers (`Here`) and x from their
 models. On a full graph a turn is federated averaging. The masses lie between two extremes: with the same y_i for all, a peer with many examples
 moves by n_i / y_i times its training, which drives the peers apart where that is above 2 (here it is always below); with y_i = n_i it would
@@ -27,7 +27,7 @@ to w_i', z_i = (w_i - w_i') / (K lr). The tracked quantity is n_i z_i: with a_i 
 c_i += sum_j W_ij a_j z_j / a_i - z_i. The sum of the n_i c_i stays 0, so that the peers rest only where sum_i n_i grad f_i = 0; when the crew
 changes, or a peer skips a round, all begin again with c_i = 0.
 
-compression: the peers exchange coded changes of public copies of their models (CHOCO-Gossip, `clusters.public`). The copies begin again in
+compression: the peers exchange coded changes of public copies of their models (CHOCO-Gossip, `protocols.tree.public`). The copies begin again in
 every meeting: at the first weights if all peers name the same digest, otherwise with one uncompressed turn.
 
 Ops: `init`, `train`, `evaluate`, `evaluate_local`, `accumulate`, `mean` as in fedavg;
@@ -50,9 +50,9 @@ from fog_learning.core.method import LOSS, RATING, Method, Role, ledger_of
 from fog_learning.core.op_table import rows
 from fog_learning.job.checks import refuse_idle, refuse_rule
 from fog_learning.job.idle import Idle
+from fog_learning.job.scheme import Scheme
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.gossip.collection import WINDOW
-from fog_learning.methods.gossip.copies import check_copies, public_copies
 from fog_learning.methods.gossip.messages import AskModel, Halted, Here, Model, Plan, Report, Silent, Told
 from fog_learning.methods.gossip.observer import Observer
 from fog_learning.methods.gossip.peer import GossipPeer
@@ -63,6 +63,45 @@ from fog_learning.protocols.evaluator.task import Evaluator
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.tree.messages import Consensus
 from fog_learning.protocols.tree.mixing import Mixing, Share
+from fog_learning.protocols.tree.public import PublicCopies, usual_step
+
+
+def _scheme(job: JobFile) -> Scheme | None:
+    return None if job.compression is None or job.compression.up == "none" else job.compression.up_scheme
+
+
+def public_copies(job: JobFile, plan: Plan, slot: int) -> PublicCopies | None:
+    """Those of a new peer; None without compression."""
+    if (scheme := _scheme(job)) is None:
+        return None
+    step = plan.consensus_step or usual_step(scheme)
+    assert step is not None
+    return PublicCopies(scheme, step, seed=slot << 32)
+
+
+def check_copies(job: JobFile, plan: Plan) -> None:
+    """ConfigError for keys that do not work with public copies, or only with them."""
+    if job.compression is not None:
+        if job.compression.up in ("auto", "sign"):
+            raise ConfigError(f"compression.up: gossip has no root, which {job.compression.up} needs; name a codec, e.g. {{ternary: 0.05}}")
+        refuse_idle(job.compression, "compression", ("down", "step"), "the peers of gossip use `up` for everything that they exchange")
+        refuse_idle(job.compression, "compression", ("feedback",), "gossip always uses error feedback")
+    if (scheme := _scheme(job)) is None:
+        refuse_idle(plan, "method", ("consensus_step",), "only compressed exchanges use it")
+        return
+    if scheme.codec == "tcs":
+        raise ConfigError("compression.up: tcs needs a change that all nodes know, and gossip has none; use {ternary: FRACTION}")
+    if scheme.stochastic and scheme.amount < 4:
+        raise ConfigError(
+            "compression.up: stochastic rounding below 4 bits makes the neighbours' copies of a model drift away from it; set rounding: nearest"
+        )
+    if plan.consensus_step is None and usual_step(scheme) is None:
+        raise ConfigError(
+            f"method.consensus_step is missing: with {scheme.codec} set it to about the fraction of the values that are sent, e.g. 0.05"
+        )
+    refuse_idle(plan, "method", ("tracking",), "the corrections need exact exchanges, but this job has compression")
+    if job.averaging.rule == "clipped":
+        raise ConfigError("aggregation: clipped measures a neighbour's whole model, which compression does not send; remove one of the two")
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:

@@ -49,8 +49,8 @@ MOST_SKETCHES: Final = 128
 the reports of hundreds of rounds come in any order: rounds further ahead stay without their consensus error, and the state stays small."""
 
 NEWER: Final = 16
-"""Rounds by which a rated model may be newer than the round that shows its rating. After an outage the peers are far ahead: older rounds stay
-without a rating, and later ones do not wait for it."""
+"""Rounds by which an evaluated model may be newer than the round that shows its evaluation. After an outage the peers are far ahead: older rounds stay
+without an evaluation, and later ones do not wait for it."""
 
 ERROR: Final = "consensus_error"
 UNUSED_TICKETS: Final = 1 << 20
@@ -82,7 +82,7 @@ class Observer(Machine):
     """(first, last) of rounds whose reports came before earlier ones: after an outage reports come in any order."""
     reports: dict[int, dict[str, Report]] = field(default_factory=dict)
     asked: dict[int, str] = field(default_factory=dict)
-    """Round before the last -> the peer whose model is rated; '' if there was no peer to ask."""
+    """Round before the last -> the peer whose model is evaluated; '' if there was no peer to ask."""
     result: Ref | None = None
     since: float = 0.0
     remote: RemoteEvaluation | None = None
@@ -129,7 +129,7 @@ class Observer(Machine):
                 self.asked.pop(self.ledger.rounds, None)  # an earlier release asked one peer for the result
                 self.evaluations = None
                 asked = [command for number in list(self.asked) for command in self._ask(number)]
-                # ops for rounds before the Save are lost, so these rounds stay without their numbers
+                # ops for rounds before the checkpoint are lost, so these rounds stay without their numbers
                 awaited = {*self.asked, *(request.round for request in (self.remote.requests if self.remote else ()))}
                 lost = [
                     command
@@ -165,7 +165,7 @@ class Observer(Machine):
             case Delivered(sender, Told(number, weights, at)) if self.asked.get(number) == sender:
                 del self.asked[number]
                 if at - number > NEWER or not self.ledger.waits_for(number):
-                    return self._rated(number, {})
+                    return self._evaluated(number, {})
                 self.ledger.note(number, origin.of_one_peer(self.owners[sender].slot, at))  # a label, for which there is no gauge
                 self.ledger.hold(number, weights)
                 return self._evaluate(number, weights, now)
@@ -176,10 +176,10 @@ class Observer(Machine):
             case Ran(("spread", number), _, numbers):
                 return self._measured(int(number), numbers["error"], now)
             case Ran(("rated", number), _, numbers):
-                return self._rated(int(number), rated_numbers(numbers))
+                return self._evaluated(int(number), rated_numbers(numbers))
             case Ran(tag, refs) if tag == (TAG, "mean"):
                 unanswered, self.asked, self.result = self.asked, {}, refs["weights"]
-                given_up = [command for number in unanswered for command in self._rated(number, {})]
+                given_up = [command for number in unanswered for command in self._evaluated(number, {})]
                 return [*given_up, *self._evaluate(self.round, self.result, now)]
             case Ran(tag) | Failed(tag) if tag[0] == TAG and self.collection is not None and not self.collection.closed:
                 return self.ledger.fail(why) if (why := self.collection.ran(event)) else []
@@ -253,7 +253,7 @@ class Observer(Machine):
                 commands += self._measured(self.round, None, now)
             for number in [number for number in self.asked if number < self.round - NEWER]:
                 del self.asked[number]
-                commands += self._rated(number, {})
+                commands += self._evaluated(number, {})
         return commands
 
     def _measured(self, number: int, error: float | None, now: float) -> list[Command]:
@@ -261,7 +261,7 @@ class Observer(Machine):
             return []
         measured: list[Command] = [] if error is None else self.ledger.note(number, {ERROR: error})
         if number < self.ledger.rounds:
-            return [*measured, *(self._ask(number) if self.ledger.rates(number) else self._rated(number, {}))]
+            return [*measured, *(self._ask(number) if self.ledger.rates(number) else self._evaluated(number, {}))]
         if self.collection is None:
             self._collect(now)
         return measured
@@ -293,7 +293,7 @@ class Observer(Machine):
         commands: list[Command] = []
         for number, parts in self.evaluations.ended(now).items() if self.evaluations and not self.ledger.over else ():
             by_slot = {self.owners[name].slot: part for name, part in parts.items()}
-            commands += self._rated(number, federated_numbers(dict(sorted(by_slot.items())), self.ledger.metrics))
+            commands += self._evaluated(number, federated_numbers(dict(sorted(by_slot.items())), self.ledger.metrics))
         if self.ledger.over:
             return commands
         if (collection := self.collection) is not None:
@@ -314,9 +314,9 @@ class Observer(Machine):
                 ticket = (self.instance, number if number < self.ledger.rounds else 0)  # a stopped job's last round may have had another model
                 return self.evaluations.begin(ticket, number, weights, self.peers, now)
             case _:
-                return self._rated(number, {})
+                return self._evaluated(number, {})
 
-    def _rated(self, number: int, numbers: Numbers) -> list[Command]:
+    def _evaluated(self, number: int, numbers: Numbers) -> list[Command]:
         if not numbers and (record := self.ledger.unrated.get(number)) is not None:  # it has evaluated nobody's model
             self.ledger.unrated[number] = replace(record, numbers=without_parts(record.numbers))
         rated = self.ledger.rate(number, numbers)

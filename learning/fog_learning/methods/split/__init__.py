@@ -1,0 +1,1 @@
+"""Split learning on vertically divided data: the descriptor in `method.py`. The protocol is `protocols/vertical`."""

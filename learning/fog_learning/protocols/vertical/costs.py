@@ -79,14 +79,14 @@ def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_exampl
     assert isinstance(plan, JointSettings)
     names = spec.block_names
     if plan.start != AUTO:
-        return (_way(job, plan, spec, slots, test_examples),)
+        return (_demands_at(job, plan, spec, slots, test_examples),)
     last = names.index(plan.stages[0]) if plan.stages and plan.stages[0] in names else len(names)
     if last < 2:
         raise ConfigError(f"method.{plan.start_key}: model {spec.name} has {', '.join(names)}; there is no place to join the sources")
-    return tuple(_way(job, plan.starting(first), spec, slots, test_examples) for first in range(1, last))
+    return tuple(_demands_at(job, plan.starting(first), spec, slots, test_examples) for first in range(1, last))
 
 
-def _way(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int, test_examples: int) -> Demands:
+def _demands_at(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int, test_examples: int) -> Demands:
     bounds = (*cut(plan, spec.block_names), len(spec.block_names))
     first, facts, size, batch = bounds[0], spec.facts(), sizes(job, plan, spec, slots), job.train.batch_size
     branches = _joined(job, plan, spec, slots).branches
@@ -131,7 +131,7 @@ def _way(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int, test_ex
 
 
 def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
-    """Features up and their gradients down, and the parameters after shared steps and rated rounds. The paper counts features and gradients."""
+    """Features up and their gradients down, and the parameters after shared steps and evaluated rounds. The paper counts features and gradients."""
     assert isinstance(plan, JointSettings)
     slots, steps, value = len(job.data.views) or max((record.updates for record in records), default=1), plan.round_steps, value_bytes(job)
     size, bounds = sizes(job, plan, spec, slots), cut(plan, spec.block_names)
@@ -144,11 +144,11 @@ def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[Round
         formula += record.examples * sum(2 * row_bytes(values, plan.wire, value) + target_bytes(spec.classes) for values in between)
         branches = sum(size.branches[slot] for slot in present) * value
         formula += 2 * branches * (steps / plan.averages_every if plan.averages_every else 0.0)
-        if rated(job, record.round):
+        if collects(job, record.round):
             formula += branches + value * sum(size.segments[1:])
     return Count(steps * len(records), formula, paper)
 
 
-def rated(job: JobFile, number: int) -> bool:
+def collects(job: JobFile, number: int) -> bool:
     """Whether the junction needs all parameters after this round."""
     return number >= job.train.rounds or (job.evaluation.where == "central" and number % job.evaluation.every == 0)

@@ -12,10 +12,10 @@ with p sources and B examples, which are the same for all sources:
 Within a round the junction sends Backward first, and computes the gradient of its own weights and their step while the sources work.
 All do one optimiser step: together one step of the whole network, for SGD, momentum and Adam. Every `share_every` steps the sources' branches
 are averaged (Parameters up, MeanBranch down): the mean of parameters, equation (1) of the FPL paper, with optimiser states left as they are.
-After rated rounds and the last step the junction collects all parameters.
+After evaluated rounds and the last step the junction collects all parameters.
 
-Tasks go on together from one label. All save after every `save_every` steps, and a message behind a Save leaves only once that is durable:
-when a step is complete, all have the Save before it (`safe`). If a task has lost steps, or a source is not heard for `wait_s`, the junction goes
+Tasks go on together from one label. All save after every `save_every` steps, and a message behind a checkpoint leaves only once that is durable:
+when a step is complete, all have the checkpoint before it (`safe`). If a task has lost steps, or a source is not heard for `wait_s`, the junction goes
 back to the newest safe label and calls the others there:
 
     junction -> all        Return     stand at this label
@@ -23,7 +23,7 @@ back to the newest safe label and calls the others there:
     junction -> sources    Begin      go on with this step
 
 A source that did not answer is absent from there on: its features count as 0, its branch stays as it was at the label, and its slot is missing
-in the rounds' records. If it returns, it takes part again after the next Save. A round leaves for the history once its label is safe, so the
+in the rounds' records. If it returns, it takes part again after the next checkpoint. A round leaves for the history once its label is safe, so the
 history is that of the steps which made the model.
 
 Columns of the junction layer that belong to a source whose branch begins anew are set to 0, so that its return changes no output. Those of a source
@@ -31,6 +31,8 @@ that was away for `forget_after` steps are removed, which changes none either; i
 """
 
 from __future__ import annotations
+
+from typing import Literal
 
 from msgspec import field
 from msgspec.structs import replace
@@ -48,6 +50,7 @@ from fog_common.runtime.machine import (
     Peer,
     Ran,
     Ref,
+    Rewind,
     Rewound,
     RoundRecord,
     Run,
@@ -62,15 +65,46 @@ from fog_common.runtime.slots import Slots
 from fog_learning.core.evaluation_sums import rated_numbers
 from fog_learning.core.ledger import Ledger
 from fog_learning.core.source_contributions import worth
+from fog_learning.protocols.rounds.alarm import Alarm
 from fog_learning.protocols.rounds.sums import Sums
 from fog_learning.protocols.vertical.member import GRAPH, OPT, WEIGHTS
-from fog_learning.protocols.vertical.messages import AtLabel, Backward, Begin, Forward, MeanBranch, Parameters, StepTrouble
-from fog_learning.protocols.vertical.rollcall import RollCall
+from fog_learning.protocols.vertical.messages import AtLabel, Backward, Begin, Forward, MeanBranch, Parameters, Return, StepTrouble
+from fog_learning.protocols.vertical.pace import Pace
 
 GRADS = Handle("grads")
 
 
-class JunctionTask(RollCall, kw_only=True):
+class JunctionTask(Alarm, kw_only=True):
+    pace: Pace
+    segments: tuple[str, ...]
+    """Tasks of the segments behind this one, from below."""
+    wait_s: float
+    """Seconds for which a step waits for a source."""
+    phase: Literal["starting", "calling", "features", "above", "computing", "parameters", "ending"] = "starting"
+    life: str = ""
+    era: int = 0
+    done: int = 0
+    """Finished steps."""
+    safe: int = 0
+    """Newest label that all tasks have."""
+    sources: dict[int, str] = field(default_factory=dict)
+    """Slot -> task, for all sources so far."""
+    learned: dict[int, int] = field(default_factory=dict)
+    """Slot -> the last step of which its branch has learned."""
+    absent: tuple[int, ...] = ()
+    """Slots of sources that take no part."""
+    back: dict[int, int] = field(default_factory=dict)
+    """Slot of an absent source that waits for the next checkpoint -> the last step of which its branch has learned."""
+    here: dict[str, AtLabel] = field(default_factory=dict)
+    """By task, while the junction calls."""
+    told: dict[int, Ref] = field(default_factory=dict)
+    """Slot -> ids and labels of its examples, until `rows` is known."""
+    rows: Ref | None = None
+    """Ids and labels of the job's examples."""
+    labels: bool = False
+    """The labels are those of this node's data."""
+    since: float = 0.0
+
     ledger: Ledger
     resizes: bool
     """The junction layer can take more or fewer sources."""
@@ -78,7 +112,7 @@ class JunctionTask(RollCall, kw_only=True):
     """Steps after which an absent source loses its columns of the junction layer; 0: never."""
     ids: Ref | None = None
     held: Ref | None = None
-    """Ids and labels of the examples by which the model is rated, if the sources have them; None: this node's test part."""
+    """Ids and labels of the examples by which the model is evaluated, if the sources have them; None: this node's test part."""
     held_ids: Ref | None = None
     same: tuple[int, ...] = ()
     """Slots whose examples are those of the job."""
@@ -97,6 +131,9 @@ class JunctionTask(RollCall, kw_only=True):
     """Rounds whose label is not safe yet."""
     sums: Sums = field(default_factory=Sums)
     loss: float = 0.0
+
+    def times(self) -> tuple[float | None, ...]:
+        return (self.since + self.wait_s if self.phase in ("calling", "features", "parameters") else None,)
 
     def react(self, event: Event, now: float) -> list[Command]:
         if self.ledger.over:
@@ -205,17 +242,115 @@ class JunctionTask(RollCall, kw_only=True):
         segments = sum(name.startswith("segment") for name in self.parameters)
         if self.weights is None or segments < len(self.segments) or len(self.parameters) == segments:
             return self.ledger.fail(f"{why}; there was no model yet")
-        return [*self._unrated(), self._whole(("whole",), {})]
+        return [*self._pending_evaluation(), self._whole(("whole",), {})]
+
+    # -- the roll call: all tasks go on together from one checkpoint ----------------------
+
+    def _meet(self, roster: tuple[Peer, ...]) -> None:
+        self.sources |= {peer.slot: peer.task for peer in roster if peer.role == "source"}
+        me = next((peer for peer in roster if peer.role == "junction"), None)
+        self.life = "" if me is None else f"{me.node}.{me.incarnation}.{me.since}"
+
+    def _active(self) -> list[int]:
+        return sorted(slot for slot in self.sources if slot not in self.absent)
+
+    def _is_from(self, sender: str, place: int) -> bool:
+        return self.sources.get(place) == sender or (0 < place <= len(self.segments) and self.segments[place - 1] == sender)
+
+    def _call(self, now: float) -> list[Command]:
+        """Call all tasks to the label of this one."""
+        self.phase, self.since, self.era = "calling", now, self.era + 1
+        self.here = {}
+        return [*(self._return(task, slot) for slot, task in sorted(self.sources.items())), *(self._return(task) for task in self.segments)]
+
+    def _return(self, task: str, slot: int = -1) -> Send:
+        """The label is one at which the task had learned the same as now."""
+        return Send(task, Return(self.life, self.era, self.pace.label(self.learned.get(slot, 0) if slot in self.absent else self.done)))
+
+    def _joined(self, peer: Peer, now: float) -> list[Command]:
+        """A task is live again, or for the first time."""
+        if peer.role == "source":
+            if self.phase not in ("starting", "calling") and peer.slot not in self.sources:
+                self.absent = tuple(sorted((*self.absent, peer.slot)))
+            self.sources[peer.slot] = peer.task
+            self.back.pop(peer.slot, None)
+        if self.phase in ("starting", "ending"):
+            return []
+        if self.phase == "calling" or peer.slot in self.absent:
+            return [self._return(peer.task, peer.slot)]
+        return self._go_back()
+
+    def _go_back(self, lost: tuple[int, ...] = ()) -> list[Command]:
+        """Continue from the newest label that all have. lost: slots that are absent from there on."""
+        return [Rewind(self.safe, " ".join(map(str, (self.era, *lost))))]
+
+    def _stands(self, sender: str, here: AtLabel, now: float) -> list[Command]:
+        if (here.life, here.era) != (self.life, self.era):
+            return [] if self.phase == "starting" else [self._return(sender, -1 if sender in self.segments else here.place)]
+        if sender not in self.segments and here.place in self.absent:
+            self.back[here.place] = here.learned
+            return [] if self._active() or self.phase != "calling" else self._begin_if_all(now)
+        if self.phase != "calling":
+            return []
+        self.here[sender] = here
+        if here.rows is not None and self.rows is None:
+            self.told[here.place] = here.rows
+        return self._begin_if_all(now)
+
+    def _begin_if_all(self, now: float) -> list[Command]:
+        active = self._active()
+        if not (active or self.back) or any(task not in self.here for task in (*(self.sources[slot] for slot in active), *self.segments)):
+            return []
+        behind = [
+            here for task, here in self.here.items() if here.learned < (self.done if task in self.segments else self.learned.get(here.place, 0))
+        ]
+        reach = self.pace.label(self.done - 2 * self.pace.save_every)
+        if near := [here.label for here in behind if reach <= here.label < self.pace.label(self.done)]:
+            self.safe = min(near)
+            return self._go_back()
+        # the others have lost all checkpoints: sources begin anew, with no say at first; a segment begins anew at this step
+        anew = {
+            here.place: here.learned for here in behind if self.sources.get(here.place) in self.here and self.here[self.sources[here.place]] is here
+        }
+        self.absent, self.back = tuple(sorted({*self.absent, *anew})), self.back | anew
+        if self.rows is None:
+            self.phase = "computing"
+            return [
+                Run(
+                    "align",
+                    {f"rows{slot}": self.told[slot] for slot in active},
+                    ("aligned",),
+                    {"own": int(self.labels), "holdout": self.pace.holdout},
+                )
+            ]
+        return self._begin(now)
+
+    def _silence(self, now: float) -> list[Command]:
+        """Go on without sources that were not heard for wait_s, if others were."""
+        if self.phase not in ("calling", "features", "parameters") or now < self.since + self.wait_s:
+            return []
+        self.since = now
+        heard = {slot for slot in self._active() if self.sources[slot] in self.here} if self.phase == "calling" else self._heard()
+        silent = tuple(slot for slot in self._active() if slot not in heard)
+        if not silent or not (heard or self.back):
+            return []
+        if self.phase != "calling" or self.pace.label(self.done) > self.safe:  # a silent source may lack the checkpoint of this label
+            return self._go_back(silent)
+        self.absent = tuple(sorted({*self.absent, *silent}))
+        return self._begin_if_all(now)
+
+    def _is_now(self, message: Forward | Backward | Parameters | StepTrouble, number: int) -> bool:
+        return (message.life, message.era, message.number) == (self.life, self.era, number)
 
     def _again(self, label: int, why: str, now: float) -> list[Command]:
-        """Go on from a Save. why: of the Rewind of this task: its era, and slots that were not heard."""
+        """Go on from a checkpoint. why: of the Rewind of this task: its era, and slots that were not heard."""
         era, _, lost = why.partition(" ")
         self.era = max(self.era, int(era or 0))
         if why:
             self.safe = label  # as it was known before the Rewind
         self.absent = tuple(sorted({*self.absent, *map(int, lost.split())}))
         self.graph, self.back, self.features = None, {}, {}
-        return [*self._unrated(), *(self._end() if self.done == self.pace.steps else self._call(now))]
+        return [*self._pending_evaluation(), *(self._end() if self.done == self.pace.steps else self._call(now))]
 
     def _heard(self) -> set[int]:
         missing = self._missing()
@@ -237,7 +372,7 @@ class JunctionTask(RollCall, kw_only=True):
         refs, into = {**refs, "weights": self.weights}, {"weights": WEIGHTS, "opt": OPT}
         if op == "segment_forward":
             into = {"graph": GRAPH}
-        elif tag == "stepped" and not self.pace.ends_round(self.done + 1):  # a Save needs the updated weights at once
+        elif tag == "stepped" and not self.pace.ends_round(self.done + 1):  # a checkpoint needs the updated weights at once
             into, more = {"grads": GRADS}, {"defer": 1}
         elif self.opt is not None:
             refs["opt"] = self.opt
@@ -260,7 +395,7 @@ class JunctionTask(RollCall, kw_only=True):
         sent += update
         self.sums.add(self.loss, int(numbers.get("examples", self.batch)), len(features))
         if self.pace.saves(self.done):
-            self.safe = self.pace.label(self.done)  # all sent something behind the Save of that step
+            self.safe = self.pace.label(self.done)  # all sent something behind the checkpoint of that step
         self.done += 1
         self.learned |= dict.fromkeys(features, self.done)
         self.phase, self.since = "parameters", now
@@ -277,7 +412,7 @@ class JunctionTask(RollCall, kw_only=True):
             return []
         self.ledger.round = self.done // self.pace.round_steps
         record, self.sums = self.sums.record(self.ledger.round, now, slots.bits()), Sums()
-        return self._closed(self.ledger.close(record, rate=self.pace.rates(self.done)))
+        return self._closed(self.ledger.close(record, rate=self.pace.evaluates(self.done)))
 
     def _closed(self, commands: list[Command]) -> list[Command]:
         """Hold rounds back until their label is safe."""
@@ -293,7 +428,9 @@ class JunctionTask(RollCall, kw_only=True):
         names = [f"branch{slot}" for slot in self._active()] if self.pace.collects(self.done) or self.pace.shares(self.done) else []
         names += [f"segment{number}" for number in range(1, len(self.segments) + 1)] if self.pace.collects(self.done) else []
         told = {name: message for name, message in self.parameters.items() if self._is_now(message, self.done)}
-        if self.held is not None and self.pace.rates(self.done) and not self._averages():  # the sources rate the branches that they go on with
+        if (
+            self.held is not None and self.pace.evaluates(self.done) and not self._averages()
+        ):  # the sources evaluate the branches that they go on with
             told = {name: message for name, message in told.items() if message.held is not None or name.startswith("segment")}
         return [name for name in names if name not in told]
 
@@ -323,16 +460,16 @@ class JunctionTask(RollCall, kw_only=True):
         parts = {name: told.weights for name, told in sorted(self.parameters.items())}
         return Run("joint_whole", {"segment0": self.weights, **parts}, tag, {}, into)
 
-    def _unrated(self) -> list[Command]:
-        """Rate the round that had no rating yet at the Save of this state; it has none if the sources would have to rate it again."""
+    def _pending_evaluation(self) -> list[Command]:
+        """Evaluate the round that had no evaluation yet at the checkpoint of this state; it has none if the sources would have to evaluate it again."""
         number = self.ledger.round
         if not self.ledger.waits_for(number):
             return []
         rates = self.held is None or any(told.held is not None for told in self.parameters.values())
-        return self._rating(number) if rates else self._closed(self.ledger.rate(number))
+        return self._evaluation(number) if rates else self._closed(self.ledger.rate(number))
 
-    def _rating(self, number: int) -> list[Command]:
-        """Rate the model as it is now, with the sources that took part in this round, whoever has gone or come since."""
+    def _evaluation(self, number: int) -> list[Command]:
+        """Evaluate the model as it is now, with the sources that took part in this round, whoever has gone or come since."""
         record = self.ledger.record(number)
         assert self.weights is not None and record is not None
         away = {f"branch{slot}" for slot in self.sources if not Slots.in_bits(slot, record.slots)}
@@ -341,12 +478,15 @@ class JunctionTask(RollCall, kw_only=True):
         if self.held is not None:
             parts |= {name.replace("branch", "held"): told.held for name, told in self.parameters.items() if name in parts and told.held is not None}
             parts["rows"] = self.held
-        return [*kept, Run("joint_rate", {"segment0": self.weights, **parts}, ("rated", number), {"worth": int(self.pace.weighs(number))})]
+        return [
+            *kept,
+            Run("joint_rate", {"segment0": self.weights, **parts}, ("rated", number), {"worth": int(self.pace.measures_contributions(number))}),
+        ]
 
     # -- the next step ---------------------------------------------------------------------
 
     def _go_on(self, now: float) -> list[Command]:
-        rated = self._rating(self.ledger.round) if self.pace.rates(self.done) else []
+        rated = self._evaluation(self.ledger.round) if self.pace.evaluates(self.done) else []
         if self.done == self.pace.steps:
             return [*rated, *self._end(), Save(self.pace.label(self.done))]
         return [*rated, *(self._save(now) if self.pace.saves(self.done) else self._await_features(now))]
@@ -356,13 +496,13 @@ class JunctionTask(RollCall, kw_only=True):
         return [self._whole(("whole",), {})]
 
     def _save(self, now: float) -> list[Command]:
-        """Save, and begin the next step with all sources, those included that came back."""
+        """checkpoint, and begin the next step with all sources, those included that came back."""
         changed = {f"add{slot}": 1 for slot, learned in sorted(self.back.items()) if self.done and self.learned.get(slot) != learned}
         changed |= {f"drop{slot}": 1 for slot in self._forgotten()}
         if changed and self.resizes:
             return [self._compute("resize_junction", "resized", {}, now, changed)]
         self.absent, self.back = tuple(slot for slot in self.absent if slot not in self.back), {}
-        self.parameters = {name: replace(told, held=None) for name, told in self.parameters.items()}  # a Save needs no features
+        self.parameters = {name: replace(told, held=None) for name, told in self.parameters.items()}  # a checkpoint needs no features
         begin = [Send(self.sources[slot], Begin(*self._at(), None if slot in self.same else self.ids, self.held_ids)) for slot in self._active()]
         return [*self._await_features(now), *begin, Save(self.pace.label(self.done))]
 

@@ -59,14 +59,14 @@ class JointTask(Machine):
         self._wait("the junction", now)
 
     def _first(self, weights: Ref, now: float) -> list[Command]:
-        """The first weights are there. All can go back to this Save, and a task that has lost all others says where it stands."""
+        """The first weights are there. All can go back to this checkpoint, and a task that has lost all others says where it stands."""
         self.weights = weights
         asked, self.asked = self.asked, None
         answer = self._stand(self.junction, asked, now) if asked else [self._here()] if self.junction else []
         return [Save(0), *answer]
 
     def _back(self, roster: tuple[Peer, ...], why: str, now: float) -> list[Command]:
-        """The state is that of a Save. why: of the Rewind of this task; '' after a crash or a move."""
+        """The state is that of a checkpoint. why: of the Rewind of this task; '' after a crash or a move."""
         self.graph, self.begun = None, False
         self._wait("the junction", now)
         if not why:
@@ -98,6 +98,6 @@ class JointTask(Machine):
         assert self.weights is not None
         return Send(self.junction, Parameters(self.life, self.era, self.done, self.place, self.weights, held))
 
-    def _stuck(self, what: str, why: str, now: float) -> list[Command]:
+    def _report_failure(self, what: str, why: str, now: float) -> list[Command]:
         self._wait("the junction", now)
         return [Send(self.junction, StepTrouble(*self._at(), self.place, f"{what} failed: {why}"))]

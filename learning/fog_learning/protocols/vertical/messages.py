@@ -12,7 +12,7 @@ from fog_common.wire.types import AnyFloat, Label, Round, SlotNumber, Text, Whol
 
 
 class Return(Struct, frozen=True, tag="Return"):
-    """Junction -> source or segment: stand at the Save of this label, or at the newest older one, and answer AtLabel."""
+    """Junction -> source or segment: stand at the checkpoint of this label, or at the newest older one, and answer AtLabel."""
 
     life: Word
     era: Whole
@@ -63,7 +63,7 @@ class Backward(Struct, frozen=True, tag="Backward"):
 
 
 class Parameters(Struct, frozen=True, tag="Parameters"):
-    """Source or segment -> junction: its parameters after this step, for a mean, a rating or the result. held: features of a source's held-out
+    """Source or segment -> junction: its parameters after this step, for a mean, an evaluation or the result. held: features of a source's held-out
     examples."""
 
     life: Word

@@ -8,21 +8,21 @@ from fog_learning.job.sections import Evaluation
 
 
 class Pace(Struct, frozen=True):
-    """Steps count from 1. A Save's label is the number of rounds before it."""
+    """Steps count from 1. A checkpoint's label is the number of rounds before it."""
 
     rounds: int
     round_steps: int
     save_every: int
-    """Steps between two Saves, a multiple of round_steps."""
+    """Steps between two checkpoints, a multiple of round_steps."""
     share_every: int
     """Steps between two means of the branches; 0: none."""
     evaluation: Evaluation
     worth_every: int = 10
-    """Rated rounds between two measurements of what each source is worth; the last round always has one."""
+    """Evaluated rounds between two measurements of what each source is worth; the last round always has one."""
 
     @property
     def holdout(self) -> float:
-        """Fraction of the examples by which the model is rated on the sources; 0: it is rated on the junction's own test part."""
+        """Fraction of the examples by which the model is evaluated on the sources; 0: it is evaluated on the junction's own test part."""
         return self.evaluation.holdout if self.evaluation.where == "federated" else 0.0
 
     @property
@@ -38,23 +38,23 @@ class Pace(Struct, frozen=True):
     def shares(self, step: int) -> bool:
         return self.share_every > 0 and step % self.share_every == 0
 
-    def rates(self, step: int) -> bool:
-        """Whether the junction rates the model after this step."""
+    def evaluates(self, step: int) -> bool:
+        """Whether the junction evaluates the model after this step."""
         number, say = step // self.round_steps, self.evaluation
         return self.ends_round(step) and say.where != "none" and (number % say.every == 0 or step == self.steps)
 
-    def weighs(self, number: int) -> bool:
-        """Whether the rating of this round says what each source is worth."""
+    def measures_contributions(self, number: int) -> bool:
+        """Whether the evaluation of this round says what each source is worth."""
         return number == self.rounds or number // self.evaluation.every % self.worth_every == 0
 
     def collects(self, step: int) -> bool:
         """Whether the junction needs the parameters of all segments after this step."""
-        return self.rates(step) or step == self.steps
+        return self.evaluates(step) or step == self.steps
 
     def label(self, step: int) -> int:
-        """Label of the Save after this step."""
+        """Label of the checkpoint after this step."""
         return step // self.round_steps
 
     def step(self, label: int) -> int:
-        """The last step before the Save with this label."""
+        """The last step before the checkpoint with this label."""
         return max(0, label) * self.round_steps

@@ -52,7 +52,7 @@ class SegmentTask(JointTask):
             case Ran(("step", *at), refs) if at == [*self._at()]:
                 return self._finish(refs, self.loss, now)
             case Failed((what, *at), why) if what == "init" or at == [*self._at()]:
-                return self._stuck(str(what), why, now)
+                return self._report_failure(str(what), why, now)
         return []
 
     def _numbers(self) -> dict[str, float | int | str]:

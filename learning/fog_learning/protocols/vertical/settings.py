@@ -157,7 +157,7 @@ def check(job: JobFile, plan: Struct) -> None:
     entry = MODELS.get(str(job.model.get("name")))
     if plan.start == AUTO and entry is None:
         raise ConfigError(f"method.{plan.start_key}: auto needs a built-in model; name the first shared block of your module")
-    if entry is not None:  # a user's own module is cut on a node, by the preflight
+    if entry is not None:  # a custom module is cut on a node, by the preflight
         cut(plan if plan.start != AUTO else plan.starting(1), nominal_spec(job.model).block_names)
     names = [name_of(job, slot) for slot in range(len(job.data.views) or job.nodes.count or 0)]
     if plan.labels not in ("", JUNCTION, *names) and names:

@@ -13,7 +13,7 @@ class ViewSource(JointTask):
     ids: Ref | None = None
     """Of the job's examples; None: this source has the same."""
     held: Ref | None = None
-    """Ids of the examples by which the model is rated; None: the junction has them itself."""
+    """Ids of the examples by which the model is evaluated; None: the junction has them itself."""
     allowed: int = 0
     """The step of the last Begin."""
     paused: bool = False
@@ -57,16 +57,16 @@ class ViewSource(JointTask):
                 self.weights, self.opt, self.done = refs["weights"], refs["opt"], self.done + 1
                 self.learned, self.averaging = self.done, self.pace.shares(self.done)
                 if not self.averaging:
-                    return self._told(now)
+                    return self._send_parameters(now)
                 self._wait("the mean of the branches", now)
                 return [self._share()]
             case Ran(("held", *at), refs) if at == [*self._at()]:
                 return [self._share(refs["features"]), *self._next(now)]
             case Delivered(_, MeanBranch(life, era, number, weights)) if (life, era, number + 1) == self._at() and self.averaging:
                 self.weights, self.averaging = weights, False
-                return self._told(now, averaged=True)
+                return self._send_parameters(now, averaged=True)
             case Failed((what, *at), why) if what == "init" or at == [*self._at()]:
-                return self._stuck(str(what), why, now)
+                return self._report_failure(str(what), why, now)
         return []
 
     def _forward(self, now: float) -> Run:
@@ -76,15 +76,15 @@ class ViewSource(JointTask):
         self._wait("", now)
         return Run("branch_forward", refs, ("forward", *self._at()), {"slot": self.place, "step": self.done + 1}, {"graph": GRAPH})
 
-    def _told(self, now: float, averaged: bool = False) -> list[Command]:
+    def _send_parameters(self, now: float, averaged: bool = False) -> list[Command]:
         """Tell the junction what it needs after this step, and go on. averaged: it has the parameters, which are the mean of all branches."""
-        if self.held is not None and self.pace.rates(self.done):
+        if self.held is not None and self.pace.evaluates(self.done):
             assert self.weights is not None
             return [Run("branch_held", {"weights": self.weights, "ids": self.held}, ("held", *self._at()), {"slot": self.place})]
         return [*([self._share()] if self.pace.collects(self.done) and not averaged else []), *self._next(now)]
 
     def _next(self, now: float) -> list[Command]:
-        """Go on with the next step. After a Save the junction begins it, which then has no features that a Save cannot hold."""
+        """Go on with the next step. After a checkpoint the junction begins it, which then has no features that a checkpoint cannot hold."""
         if not self.pace.saves(self.done):
             return [self._forward(now)]
         self.paused = self.done >= self.allowed

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from fog_common.errors import ConfigError, JobFailed
-from fog_learning.methods.centralized import traffic as centralized_traffic
-from fog_learning.methods.fcddt import traffic as fcddt_traffic
+from fog_learning.methods.centralized import costs as centralized_traffic
+from fog_learning.methods.fcddt import costs as fcddt_traffic
 from fog_learning.methods.fcddt.messages import Plan
 from fog_learning.models import resolve_model
 from fog_learning.protocols.star import traffic as fedavg_traffic

@@ -16,8 +16,8 @@ from fog_common.errors import OpError
 from fog_learning.core.registry import resolve_method
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.centralized import traffic as centralized_traffic
-from fog_learning.methods.fcddt import traffic as fcddt_traffic
+from fog_learning.methods.centralized import costs as centralized_traffic
+from fog_learning.methods.fcddt import costs as fcddt_traffic
 from fog_learning.methods.fcddt.messages import Plan
 from fog_learning.methods.fcddt.ops import packed
 from fog_learning.models import resolve_model

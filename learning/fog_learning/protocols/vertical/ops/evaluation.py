@@ -1,4 +1,4 @@
-"""The op that rates a model over several sources, and tells what each source is worth (rows: fog_learning.ops)."""
+"""The op that evaluates a model over several sources, and tells what each source is worth (rows: fog_learning.core.op_table)."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ def joint_rate(backend: TensorBackend, task: str, inputs: dict[str, Any], number
     segments = [(segment_of(backend, number), inputs[f"segment{number}"]) for number in slots_of(inputs, "segment")]
     with torch.no_grad():
         parts = _sent_parts(backend, inputs, slots) if "rows" in inputs else _seen_parts(backend, inputs, slots)
-        whole = _rated(backend, parts, segments)
+        whole = _evaluated(backend, parts, segments)
         if not numbers.get("worth"):
             return {}, whole
         adds = {}
         for slot in slots if len(slots) > 1 else ():
             without = [{other: z for other, z in features.items() if other != slot} for features in parts.features]
-            adds[f"{ADDS}{slot}"] = _better(backend, whole, _rated(backend, _Parts(without, parts.targets, parts.score), segments))
+            adds[f"{ADDS}{slot}"] = _better(backend, whole, _evaluated(backend, _Parts(without, parts.targets, parts.score), segments))
     norms = {slot: float(columns.norm()) for slot in slots if (columns := inputs["segment0"].get(f"{COLUMNS}{slot}")) is not None}
     total = sum(norms.values())
     return {}, {**whole, **adds, **{f"{SHARE}{slot}": norm / total for slot, norm in norms.items() if total}}
@@ -45,7 +45,7 @@ def joint_rate(backend: TensorBackend, task: str, inputs: dict[str, Any], number
 
 @dataclass(slots=True)
 class _Parts:
-    """Examples by which a model is rated, in batches."""
+    """Examples by which a model is evaluated, in batches."""
 
     features: list[dict[int, Tensor]]
     """slot -> z of the part."""
@@ -76,8 +76,8 @@ def _sent_parts(backend: TensorBackend, inputs: dict[str, Any], slots: list[int]
     )
 
 
-def _rated(backend: TensorBackend, parts: _Parts, segments: list[tuple[nn.Module, Weights]]) -> Numbers:
-    """A part in the sense of `rounds.rating`."""
+def _evaluated(backend: TensorBackend, parts: _Parts, segments: list[tuple[nn.Module, Weights]]) -> Numbers:
+    """A part in the sense of `core.evaluation_sums`."""
     loss, outputs = 0.0, []
     for features, targets in zip(parts.features, parts.targets, strict=True):
         output: Any = features
@@ -90,6 +90,6 @@ def _rated(backend: TensorBackend, parts: _Parts, segments: list[tuple[nn.Module
 
 
 def _better(backend: TensorBackend, one: Numbers, other: Numbers) -> float:
-    """By how much the most important metric of one rating is better."""
+    """By how much the most important metric of one evaluation is better."""
     figure = BY_LOSS[backend.job.loss][0]
     return (rated_numbers(one)[figure.name] - rated_numbers(other)[figure.name]) * (1 if figure.better == "more" else -1)

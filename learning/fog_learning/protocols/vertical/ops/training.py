@@ -1,4 +1,4 @@
-"""Ops of one model over several sources that see the same examples (rows: fog_learning.ops).
+"""Ops of one model over several sources that see the same examples (rows: fog_learning.core.op_table).
 
 The first blocks stand once per source (`branch`), their features are joined, and the other blocks stand once, in one or several segments.
 A step is one step of this network as a whole on the batch of the step: each node does its part of the forward and of the backward pass, and
@@ -177,7 +177,7 @@ def branch_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], nu
 
 
 def branch_held(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """features: z (H, Z) of the examples `ids` (H,), by which the model is rated; 0 for an example that the slot lacks."""
+    """features: z (H, Z) of the examples `ids` (H,), by which the model is evaluated; 0 for an example that the slot lacks."""
     slot, joint, ids = backend.slot_of(task, numbers), joint_of(backend), inputs["ids"]["ids"]
     index, there = backend.rows.find(slot, ids.numpy())
     rows = backend.rows.train(slot)

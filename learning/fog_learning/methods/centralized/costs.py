@@ -1,4 +1,4 @@
-"""Bytes of centralized training by formula. Payload of tensors only, without headers and repairs."""
+"""Traffic and demands of centralized training by formula. A cycle is a step. Bytes are those of tensors only."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from math import prod
 from msgspec import Struct
 
 from fog_common.runtime.machine import RoundRecord
-from fog_learning.core.costs.demands import value_bytes as job_value_bytes
+from fog_learning.core.costs.demands import TRAIN, UPDATE_FLOPS, Demands, Phase, activations, evaluation, value_bytes, worker_bytes
 from fog_learning.core.costs.traffic import Count, Traffic, target_bytes
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.centralized.messages import Plan
@@ -32,4 +32,20 @@ def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[Round
         return None
     steps = plan.round_steps * len(records)
     formula = steps * per_step(spec, int(records[-1].numbers["samples"]), steps, stored, 8 if job.regression else 0).total
-    return Count(steps, formula, float(job_value_bytes(job) * paper(spec, [record.examples for record in records])))
+    return Count(steps, formula, float(value_bytes(job) * paper(spec, [record.examples for record in records])))
+
+
+def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
+    """The only way to run the job. slots: number of sources."""
+    assert isinstance(plan, Plan)
+    batch, parameters = job.train.batch_size * slots, spec.parameters
+    kept = activations(spec) * batch * 2
+    return (
+        Demands(  # a cycle does not count the samples, which go up once
+            title="",
+            cycle=(Phase("center", TRAIN * spec.flops * batch + UPDATE_FLOPS * parameters),),
+            cycles=plan.round_steps,
+            round=evaluation(job, spec, "center", test_examples),
+            memory={"center": worker_bytes(job, parameters, kept, 5)},
+        ),
+    )
