@@ -89,32 +89,42 @@ def asynchronous(method: Method) -> Method:
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     assert isinstance(plan, StarSettings)
-    assert job.rounds is not None
     if peer.role == EVALUATOR:
         return Evaluator()
     if peer.role == SERVER:
-        return BufferServer(
-            job.rounds,
-            ledger_of(job),
-            job.averaging,
-            Strikes(job.averaging.strikes),
-            job.stragglers.deadline_s,
-            RemoteEvaluation.of(job, peer),
-            BufferCoding.of(job),
-            learner=job.learner is not UNSET or UNSET,
-            first_weights=first_weights.FirstWeightsRequest.of(job),
-            sampler=TurnSampler.of(job),
-            evaluations=ServerEvaluations.of(job),
-        )
+        return server(job, plan, peer)
     return BufferTrainer(
         peer.slot, plan.local_steps, plan.prox_mu, TurnCoding.of(job), state=LearnerState.of(job), evaluations=TrainerEvaluations.of(job, peer.slot)
     )
 
 
+def server(job: JobFile, plan: Struct, peer: Peer) -> BufferServer:
+    assert job.rounds is not None
+    return BufferServer(
+        job.rounds,
+        ledger_of(job),
+        job.averaging,
+        Strikes(job.averaging.strikes),
+        job.stragglers.deadline_s,
+        RemoteEvaluation.of(job, peer),
+        BufferCoding.of(job),
+        learner=job.learner is not UNSET or UNSET,
+        first_weights=first_weights.FirstWeightsRequest.of(job),
+        sampler=TurnSampler.of(job),
+        evaluations=ServerEvaluations.of(job),
+    )
+
+
 def check(job: JobFile, plan: Struct) -> None:
     """ConfigError for keys that asynchronous rounds cannot honour."""
-    assert job.rounds is not None
     _refuse_synchronous(job, plan)
+    check_buffer(job, plan)
+
+
+def check_buffer(job: JobFile, plan: Struct) -> None:
+    """The part of `check` that holds for every buffered server, whatever its trainers are."""
+    assert job.rounds is not None
+    _refuse_codecs(job)
     compression.check_compression(job)
     size, rules, nodes = job.rounds.buffer, job.averaging, job.nodes.count or len(job.nodes.select.names)
     if size == 1 and job.rounds.server_lr >= 1:
@@ -142,6 +152,10 @@ def _refuse_synchronous(job: JobFile, plan: Struct) -> None:
             f"participation.by: {job.participation.by} divides each update by its node's chance to be in the round, and {mode} that chance "
             "depends on the nodes' speeds and is unknown; choose random, fair or fast"
         )
+
+
+def _refuse_codecs(job: JobFile) -> None:
+    mode = "with `rounds: {mode: async}`"
     if job.compression is not None:
         for key, scheme in (("up", job.compression.up_scheme), ("down", job.compression.down_scheme)):
             if scheme is None or scheme.codec in ("sign", "tcs"):

@@ -161,7 +161,7 @@ class BufferServer(Machine):
             return self.first_weights.waiting()
         if not self._is_open or self.taken:
             if self.evaluations:
-                return self.evaluations.waiting(self.ledger, self.turns.tasks(self.turns.live))
+                return self.evaluations.waiting(self.ledger, self._evaluators)
             return None if self.remote is None else self.remote.waiting(self.ledger)
         have, training = len(self.buffer) + len(self.unchecked), self.turns.training
         if not have and not training:
@@ -235,6 +235,9 @@ class BufferServer(Machine):
         self.turns.admit(peer)
         if not self.conduct.meet(peer):
             self.turns.lose(peer.slot)
+
+    def _name(self, slot: int) -> str:
+        return f"slot {slot}"
 
     def _takes_part(self, task: str) -> bool:
         return task in self.turns.slots and not self.conduct.is_out(task)
@@ -346,7 +349,7 @@ class BufferServer(Machine):
             return []
         if not self.buffer:
             slot = min(self.turns.troubled)
-            return self.ledger.fail(f"no trainer can continue in round {self.ledger.round}: slot {slot}: {self.turns.troubled[slot]}")
+            return self.ledger.fail(f"no trainer can continue in round {self.ledger.round}: {self._name(slot)}: {self.turns.troubled[slot]}")
         assert self.weights is not None
         self.taken = min(len(self.buffer), self.settings.buffer)
         return [
@@ -396,13 +399,18 @@ class BufferServer(Machine):
         assert self.weights is not None
         return self.coding.reference.held.weights if self.evaluations and self.coding and self.coding.reference else self.weights
 
+    @property
+    def _evaluators(self) -> dict[int, str]:
+        """Slot -> task, of the trainers for which a federated evaluation waits."""
+        return self.turns.tasks(self.turns.live)
+
     def _rating(self, number: int, now: float) -> list[Command]:
         if not self.ledger.waits_for(number):
             return []
         if not self.evaluations:
             return [Run("evaluate", {"weights": self._model}, ("rated", number), {"round": number})]
         model = self.coding.reference.since(self.evaluations.digest) if self.coding and self.coding.reference else Delivery(0, whole=self._model)
-        return self.evaluations.begin(EvaluationCall(self.base, model), self._model, self.turns.tasks(self.turns.live).values(), now)
+        return self.evaluations.begin(EvaluationCall(self.base, model), self._model, self._evaluators.values(), now)
 
     def _ask_again(self, slots: Iterable[int]) -> list[Command]:
         return self.evaluations.ask_again(self.turns.tasks(slots)) if self.evaluations else []
@@ -411,7 +419,7 @@ class BufferServer(Machine):
         """Record the federated evaluations that have ended. After the last round they have the alarm."""
         if not self.evaluations or self.ledger.over or self.stopping:
             return []
-        ended = self.evaluations.ended(self.ledger, self.turns.live, now)
+        ended = self.evaluations.ended(self.ledger, self._evaluators, now)
         commands = [command for number, numbers in ended for command in self._rated(number, numbers)]
         waiting = self.evaluations.waiting(self.ledger, {})
         return [*commands, WakeAt(waiting.until)] if waiting and waiting.until else commands
