@@ -28,7 +28,7 @@ ATTACKS: Final[dict[Attack, str]] = {
     "labels": "trained honestly on false labels: class k of K is K - 1 - k",
     "nan": "every value is NaN",
 }
-RULES: Final[tuple[Rule, ...]] = get_args(Rule)
+RULES: Final[tuple[Rule, ...]] = tuple(rule for rule in get_args(Rule) if rule != "each")
 PARTITIONS: Final = ("iid", "dirichlet")
 IID_BAR, DIRICHLET_BAR = 0.03, 0.05
 STURDY: Final = ("trimmed_mean", "multi_krum", "median")

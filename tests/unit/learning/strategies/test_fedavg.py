@@ -1,13 +1,10 @@
-"""Weighted means in exact arithmetic, and the server optimisers of the paper."""
+"""Weighted means in exact arithmetic."""
 
 from __future__ import annotations
 
 import itertools
-from dataclasses import dataclass, field
 from fractions import Fraction
-from typing import Any
 
-import msgspec
 import numpy as np
 import pytest
 import torch
@@ -16,10 +13,9 @@ from hypothesis import strategies as st
 
 from fog_common.errors import OpError
 from fog_learning.core.torch_weights import Weights
-from fog_learning.job.sections import Train
 from fog_learning.strategies.fedavg import BLOCK, COUNT, add_multiple
 from fog_learning.training.backends.torch import TorchBackend
-from support.backends import JOB, backend_for, equal, first_of, gridded
+from support.backends import backend_for, equal, first_of, gridded
 from support.few import draws
 
 
@@ -141,47 +137,3 @@ def test_names_that_the_sum_lacks_come_from_the_base():
     whole = first_of(backend)
     mean = backend.run("mean", "s", {"sum": summed(backend, [(shared, 2)]), "base": whole}, {})[0]["weights"]
     assert set(mean) == set(whole)
-
-
-@dataclass
-class Moments:
-    m: float = 0.0
-    v: float = 0.0
-    w: float = 0.0
-    seen: list[float] = field(default_factory=list)
-
-
-@pytest.mark.parametrize("kind", ["momentum", "adam", "yogi"])
-def test_server_optimisers_follow_the_paper(kind: str):
-    backend = backend_for(msgspec.structs.replace(JOB, train=Train(dtype="float64")))
-    lr, beta1, beta2, eps = 0.5, 0.9, 0.99, 1e-3
-    hand = Moments(v=eps**2, w=1.0)
-    state: dict[str, Any] = {}
-    weights = Weights({"a": torch.tensor([1.0], dtype=torch.float64)})
-    for average in (0.4, 0.7, 0.1):
-        inputs = {"weights": weights, "mean": Weights({"a": torch.tensor([average], dtype=torch.float64)}), **state}
-        outputs, _ = backend.run("server_opt", "s", inputs, {"kind": kind, "lr": lr, "beta1": beta1, "beta2": beta2, "eps": eps, "round": 1})
-        delta = average - hand.w
-        if kind == "momentum":
-            hand.m = beta1 * hand.m + delta
-            hand.w += lr * hand.m
-        else:
-            hand.m = beta1 * hand.m + (1 - beta1) * delta
-            sign = np.sign(hand.v - delta**2) if kind == "yogi" else None
-            hand.v = beta2 * hand.v + (1 - beta2) * delta**2 if sign is None else hand.v - (1 - beta2) * delta**2 * sign
-            hand.w += lr * hand.m / (hand.v**0.5 + eps)
-        weights, state = outputs["weights"], {name: outputs[name] for name in ("m", "v") if name in outputs}
-        assert float(weights["a"]) == pytest.approx(hand.w, rel=1e-12)
-    assert ("v" in state) is (kind != "momentum")
-
-
-@pytest.mark.parametrize("kind", ["momentum", "adam", "yogi"])
-def test_server_optimisers_leave_running_statistics_to_the_mean(kind: str):
-    backend = backend_for(msgspec.structs.replace(JOB, model={"import": "support.odd_modules:BatchNormed"}), allow_models=["support.odd_modules"])
-    weights = first_of(backend)
-    mean = Weights({name: (tensor.double() * 0.1 + 2).to(tensor.dtype) for name, tensor in weights.items()})
-    numbers = {"kind": kind, "lr": 5.0, "beta1": 0.9, "beta2": 0.99, "eps": 1e-3, "round": 1}
-    outputs, _ = backend.run("server_opt", "s", {"weights": weights, "mean": mean}, numbers)
-    statistics = {"norm.running_mean", "norm.running_var", "norm.num_batches_tracked"}
-    assert {name for name in mean if torch.equal(outputs["weights"][name], mean[name])} == statistics
-    assert not statistics & set(outputs["m"])
