@@ -6,32 +6,37 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Cancel, Command, Event, Handle, Ref, Run, Tag
+from fog_common.runtime.machine import Cancel, Command, Event, Handle, Ref, Run, Started, Tag
 from fog_learning.protocols.star.messages import Update
 from fog_learning.protocols.star.server import Server
 from fog_learning.protocols.star.trainer import Called, Trainer
 
 
 class ConsensusServer(Server, kw_only=True):
+    """Adds up outputs in place of weights, and makes the next consensus by the strategy `ops.consensus.Consensus`."""
+
     rows: int
     """Public rows of a turn; 0: the outputs are per label."""
     temperature: float
     """0: the consensus is the plain mean."""
 
-    def step(self, event: Event, now: float) -> list[Command]:
-        return [self._own(command) if isinstance(command, Run) else command for command in super().step(event, now)]
-
-    def _own(self, run: Run) -> Run:
-        if run.op == "init":
-            return Run("first_consensus", {}, run.tag)
-        if run.op == "mean":
-            assert self.weights is not None
-            return Run("next_consensus", {**run.refs, "before": self.weights}, run.tag, {"rows": self.rows, "temperature": self.temperature})
-        return run
+    def _step(self, event: Event, now: float) -> list[Command]:
+        if not isinstance(event, Started):
+            return super()._step(event, now)
+        self._meet(event.roster)
+        self.since = now
+        return [Run("first_consensus", {}, ("init",))]
 
     def _add(self, update: Update, n: float, index: int) -> Run:
-        run, numbers = super()._add(update, n, index), {"slot": update.slots.members[0], "rows": self.rows}
-        return replace(run, op="add_outputs", refs={name: run.refs[name] for name in ("sum", "add")}, numbers=numbers)
+        assert update.weights is not None
+        self.sum, slot = Handle(f"sum{self.round}"), update.slots.members[0]
+        tag, numbers = ("added", self.round, index, slot), {"slot": slot, "rows": self.rows}
+        return Run("add_outputs", {"sum": self.sum, "add": update.weights}, tag, numbers, {"sum": self.sum})
+
+    def _merging(self) -> list[Command]:
+        assert self.weights is not None
+        refs: dict[str, Ref] = {"before": self.weights, **({} if self.sum is None else {"sum": self.sum})}
+        return [Run("next_consensus", refs, ("weights", self.round), {"rows": self.rows, "temperature": self.temperature})]
 
 
 DIGESTING: Final = "learning from the consensus"
@@ -45,10 +50,14 @@ class Student(Trainer):
 
     def _work(self, call: Called, model: Ref) -> list[Command]:
         """The digested model is not state: a round that is called again digests its own consensus."""
-        number, runs = call.round.number, [run for run in super()._work(call, model) if isinstance(run, Run)]
+        assert self.ops
+        number, self.using = call.round.number, self.own_before(call.round.number)
+        digest = self._digest(model, self.using, (DIGESTING, number))
         digested = Handle(f"digested{number}")
-        first = replace(self._digest(model, self.using, (DIGESTING, number)), into={"own": digested})
-        return [first, *(replace(run, refs={"weights": digested} if run.tag[0] == "scored" else {**run.refs, "model": digested}) for run in runs)]
+        commands: list[Command] = [replace(digest, into={"own": digested})]
+        if call.round.rate or not call.round.train:
+            commands.append(Run(self.ops.rate, {"weights": digested}, ("scored", number), self._numbers))
+        return [*commands, *(self._train(call.round, {**digest.refs, "model": digested}) if call.round.train else ())]
 
     def _digest(self, consensus: Ref, state: Ref | None, tag: Tag) -> Run:
         assert self.ops

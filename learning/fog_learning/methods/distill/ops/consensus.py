@@ -18,6 +18,8 @@ from fog_learning.core.array_backend import ArrayBackend, OutputBackend
 from fog_learning.core.arrays import Array, Arrays, widened
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
+from fog_learning.strategies import base
+from fog_learning.strategies.base import Strategy, Update, Updates
 from fog_learning.strategies.fedavg import COUNT, add_multiple
 
 OUTPUTS: Final = "outputs"
@@ -26,6 +28,20 @@ SLOTS: Final = "slots"
 """uint8: Slots.bits."""
 ROUNDING: Final = 1e-4
 """Largest distance of a distribution's sum from 1."""
+
+
+class Consensus(Strategy):
+    """The mean of the nodes' outputs on the public rows (FedMD), or with a temperature its softmax (DS-FL)."""
+
+    def __init__(self, temperature: float = 0.0) -> None:
+        self.temperature = temperature
+
+    def aggregate(self, weights: base.Arrays, updates: Updates, state: base.Arrays) -> base.Arrays:
+        mean = updates.mean()[OUTPUTS]
+        if self.temperature:
+            mean = np.exp((mean - mean.max(1, keepdims=True)) / self.temperature)
+            mean /= mean.sum(1, keepdims=True)
+        return {OUTPUTS: mean}
 
 
 def first_consensus(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
@@ -59,14 +75,13 @@ def next_consensus(backend: ArrayBackend, task: str, inputs: dict[str, Any], num
     total, temperature = inputs.get("sum"), float(numbers["temperature"])
     if total is None:
         raise OpError("no outputs to average; the method should have kept the round open")
-    turn, dtype = np.array(int(inputs["before"][TURN]) + 1, np.int64), backend.dtype_of(OUTPUTS)
-    if not int(numbers["rows"]):
-        return {"weights": Arrays({TURN: turn, OUTPUTS: total[OUTPUTS].astype(dtype), SLOTS: total[SLOTS].copy()})}, {}
-    mean = total[OUTPUTS] / float(total[COUNT])
-    if temperature:
-        mean = np.exp((mean - mean.max(1, keepdims=True)) / temperature)
-        mean /= mean.sum(1, keepdims=True)
-    return {"weights": Arrays({TURN: turn, OUTPUTS: mean.astype(dtype)})}, {}
+    if int(numbers["rows"]):
+        updates = Updates(mean=Update({OUTPUTS: total[OUTPUTS] / float(total[COUNT])}), count=int(total[COUNT]))
+        made = Consensus(temperature).aggregate(inputs["before"], updates, {})
+    else:  # each node makes its own mean of the sum, by `others_mean`
+        made = {OUTPUTS: total[OUTPUTS], SLOTS: total[SLOTS].copy()}
+    turn = np.array(int(inputs["before"][TURN]) + 1, np.int64)
+    return {"weights": Arrays({TURN: turn, **made, OUTPUTS: made[OUTPUTS].astype(backend.dtype_of(OUTPUTS))})}, {}
 
 
 def checked(outputs: Array | None, shape: tuple[int, int], dtype: np.dtype[Any]) -> Array:
