@@ -1,4 +1,5 @@
-"""The book of a star whose nodes keep their models and exchange outputs per label. The server's ops are the real ones.
+"""The book of a star whose nodes keep their models and exchange outputs: per label, or the predictions of a regression, of which the server takes
+the median. The server's ops are the real ones.
 
 A node's model is its past: (round, name of the consensus that it had digested) for each of its trainings.
 """
@@ -15,6 +16,7 @@ from fog_common.runtime.slots import Slots
 from fog_learning.core.array_backend import run_plain
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
+from fog_learning.core.evaluation_sums import regression_part
 from fog_learning.job.sections import JobFile
 from fog_sim.campaign.oracles import Verdict
 from fog_sim.campaign.vectors import TOLERANCE, VectorBook
@@ -37,6 +39,7 @@ class OutputBook(VectorBook):
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
+        self._regression = job.regression
         self._told: dict[int, ToldOutputs] = {}
         self._sums: dict[int, tuple[ToldOutputs, ...]] = {0: ()}
         self._made: dict[int, tuple[int, tuple[ToldOutputs, ...]]] = {}
@@ -53,10 +56,17 @@ class OutputBook(VectorBook):
             case "revisit":
                 return self._revisit(int(numbers["slot"]), int(numbers["round"]), inputs["model"], names["weights"])
             case "evaluate":
-                return {}, {"accuracy": 1 - 1 / (1 + len(_past(inputs["weights"]))), "loss": 1.0, "examples": 100.0}
+                error = 1 / (1 + len(_past(inputs["weights"])))
+                scores = regression_part([error], [0.0], [1.0]) if self._regression else {"accuracy": 1 - error}
+                return {}, {**scores, "loss": 1.0, "examples": 100.0}
         outputs, gives = run_plain(self, self.method.op(op), task, inputs, numbers)
         if op == "add_outputs":
             self._sums[_name(outputs["sum"])] = (*self._sums[names.get("sum", 0)], self._told[names["add"]])
+        elif op == "next_consensus" and "rule" in numbers:
+            updates = tuple(self._told[name] for key, name in names.items() if key != "before")
+            self._made[_name(outputs["weights"])] = names["before"], updates
+            if not np.allclose(outputs["weights"]["outputs"], np.median([each.outputs for each in updates], axis=0), atol=TOLERANCE):
+                self.violations.append(f"a consensus is not the median of the updates of the slots {[each.slot for each in updates]}")
         elif op == "next_consensus":
             self._made[_name(outputs["weights"])] = names["before"], self._sums[names["sum"]]
             self._check_sum(outputs["weights"], self._sums[names["sum"]])
@@ -69,7 +79,7 @@ class OutputBook(VectorBook):
         if any(before >= number for before, _ in past[:-1]):
             self.violations.append(f"slot {slot} trains in round {number} from a model that has the rounds {[before for before, _ in past[:-1]]}")
         outputs = np.random.default_rng([slot, *np.ravel(past)]).dirichlet(np.ones(CLASSES), CLASSES).astype(self.dtype)
-        outputs[slot % CLASSES] = 0.0
+        outputs[slot % CLASSES] = -1.0 if self._regression else 0.0
         update = Arrays({"outputs": outputs})
         self._told[_name(update)] = ToldOutputs(slot, past, outputs)
         return {"weights": update, "own": Arrays({"past": np.array(past, np.int64)})}, {"examples": float(examples(slot)), "loss": 1.0}

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Cancel, Command, Event, Handle, Ref, Run, Started, Tag
+from fog_common.runtime.machine import Cancel, Command, Event, Handle, OpNumbers, Ref, Run, Started, Tag
 from fog_learning.protocols.star.messages import Update
 from fog_learning.protocols.star.server import Server
 from fog_learning.protocols.star.trainer import Called, Trainer
@@ -19,6 +20,12 @@ class ConsensusServer(Server, kw_only=True):
     """Public rows of a turn; 0: the outputs are per label."""
     temperature: float
     """0: the consensus is the plain mean."""
+    regression: bool | UnsetType = UNSET
+
+    @property
+    def _form(self) -> OpNumbers:
+        """What an update must be like."""
+        return {"rows": self.rows, **({"regression": 1} if self.regression else {})}
 
     def _step(self, event: Event, now: float) -> list[Command]:
         if not isinstance(event, Started):
@@ -29,14 +36,22 @@ class ConsensusServer(Server, kw_only=True):
 
     def _add(self, update: Update, n: float, index: int) -> Run:
         assert update.weights is not None
-        self.sum, slot = Handle(f"sum{self.round}"), update.slots.members[0]
-        tag, numbers = ("added", self.round, index, slot), {"slot": slot, "rows": self.rows}
+        slot = update.slots.members[0]
+        tag, numbers = ("added", self.round, index, slot), {"slot": slot, **self._form}
+        if not self.rules.streams:  # the op only checks the update, which is kept until the round closes
+            return Run("add_outputs", {"add": update.weights}, tag, numbers)
+        self.sum = Handle(f"sum{self.round}")
         return Run("add_outputs", {"sum": self.sum, "add": update.weights}, tag, numbers, {"sum": self.sum})
 
     def _merging(self) -> list[Command]:
         assert self.weights is not None
         refs: dict[str, Ref] = {"before": self.weights, **({} if self.sum is None else {"sum": self.sum})}
-        return [Run("next_consensus", refs, ("weights", self.round), {"rows": self.rows, "temperature": self.temperature})]
+        numbers: OpNumbers = {**self._form, "temperature": self.temperature}
+        if not self.rules.streams:
+            kept = [answer.weights for answer in self._good() if answer.weights is not None]
+            refs |= {f"add{i}": outputs for i, outputs in enumerate(kept)}
+            numbers |= {"rule": self.rules.rule, "byzantine": self.rules.byzantine or 0, "updates": len(kept)}
+        return [Run("next_consensus", refs, ("weights", self.round), numbers)]
 
 
 DIGESTING: Final = "learning from the consensus"

@@ -11,8 +11,8 @@ The protocol is that of `fog_learning.protocols.star`. A call brings a consensus
 | digest               | weights, own?        | slot, rows, digest_steps        | own          |                         |
 | evaluate(_local)     | weights              | slot                            |              | metrics, loss, examples |
 | revisit              | model, weights, own? | slot, round, steps, rows, gamma | weights, own | examples, loss          |
-| add_outputs          | sum?, add            | slot, rows                      | sum          |                         |
-| next_consensus       | sum, before          | rows, temperature               | weights      |                         |
+| add_outputs          | sum?, add            | slot, rows, regression?         | sum          |                         |
+| next_consensus       | before, sum or add0… | rows, temperature, rule? …      | weights      |                         |
 
 A node's model of round r is the one that has digested the consensus of round r. It is rated with the next call, and the last one is its result.
 """
@@ -30,7 +30,7 @@ from fog_common.runtime.machine import Machine, Peer, RoundRecord
 from fog_learning.core.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, role_bytes, value_bytes
 from fog_learning.core.costs.traffic import Count as Traffic
 from fog_learning.core.method import LOSS, RATING, Method, OwnKind, Role
-from fog_learning.core.op import Arguments, Work, counted_steps
+from fog_learning.core.op import Arguments, Work, combined, counted_steps
 from fog_learning.core.op_table import OPS, Op, rows
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.checks import refuse_idle
@@ -47,7 +47,7 @@ from fog_learning.protocols.star.trainer_ops import TrainerOps
 class DistillPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     variant: Literal["fd", "fedmd", "dsfl"] = "fd"
     """With `fd`, the nodes exchange their mean output for each label. With `fedmd`, they exchange their outputs on examples from `data.public`, and
-    learn from the mean. `dsfl` is like `fedmd`, but sharpens the mean with `temperature`."""
+    learn from the mean. `dsfl` is like `fedmd`, but sharpens the mean with `temperature`. A regression needs `fedmd`."""
     local_steps: Count = 10
     """The number of optimiser steps that a node takes on its own data in each round."""
     gamma: NotNegative = 1.0
@@ -103,8 +103,10 @@ def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_exampl
     chosen = None if job.participation is None else job.participation.among(slots)
     updates = chosen or slots
     trainer = Phase("trainer", flops, 2, to="server", bytes=size, steps=steps * (len(spec.facts()) + 1) / STANDARD_BLOCKS, saves=1)
-    server = Phase("server", UPDATE_FLOPS * size / value_bytes(job) * updates, updates + 1, to="trainer", bytes=size, cast=chosen is None, saves=1)
-    memory = {"trainer": role_bytes(job, spec, 6 + UNDONE, trains=True), "server": role_bytes(job, spec, 0, light=True) + 8 * size}
+    kept, values = 0 if job.averaging.streams else updates, size // value_bytes(job)
+    merging = UPDATE_FLOPS * values * updates + (combined(values, kept, job.averaging.rule) if kept else 0.0)
+    server = Phase("server", merging, updates + 1, to="trainer", bytes=size, cast=chosen is None, saves=1)
+    memory = {"trainer": role_bytes(job, spec, 6 + UNDONE, trains=True), "server": role_bytes(job, spec, 0, light=True) + (8 + 3 * kept) * size}
     return (Demands(title="", cycle=(trainer, server), steps=steps, chosen=chosen, waits_for=job.stragglers.quorum, memory=memory),)
 
 
@@ -149,17 +151,26 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     ops = TrainerOps("revisit", "evaluate" if where == "central" else "evaluate_local", numbers, keeps=True)
     fields = asdict(star.build(starred, StarSettings(local_steps=plan.local_steps), peer, ops))
     if peer.role == "server":
-        return ConsensusServer(**fields, rows=turn_rows, temperature=plan.temperature if plan.variant == "dsfl" else 0.0)
+        temperature = plan.temperature if plan.variant == "dsfl" else 0.0
+        return ConsensusServer(**fields, rows=turn_rows, temperature=temperature, regression=job.regression or UNSET)
     return Student(**fields)
 
 
 def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, DistillPlan)
+    if job.regression and plan.variant != "fedmd":
+        needs = "averages outputs for each class" if plan.per_label else "sharpens class probabilities"
+        raise ConfigError(f"method.variant: {plan.variant} {needs}, and a regression (loss: mse) has no classes; set variant: fedmd")
     _check_variant(job, plan)
-    if job.regression:
-        raise ConfigError("loss: distill exchanges class probabilities, but mse is for regression; choose another method")
-    if not job.averaging.streams:
-        raise ConfigError(f"aggregation: distill takes the mean of outputs, each between 0 and 1; {job.averaging.rule} compares models, so use mean")
+    if job.averaging.rule == "clipped":
+        raise ConfigError(
+            "aggregation: clipped limits the distance from the round's weights, and method distill has no common weights; use median or trimmed_mean"
+        )
+    if plan.per_label and not job.averaging.streams:
+        raise ConfigError(
+            f"aggregation: with variant fd each node takes its own outputs out of the sum of all, which {job.averaging.rule} does not form; "
+            "use mean, or variant: fedmd"
+        )
     if job.stragglers.late == "accept":
         raise ConfigError("stragglers.late: outputs belong to their round; set late: drop, and a late node still keeps what it has learned")
     if job.participation is not None and job.participation.rule.weighs:
@@ -194,6 +205,7 @@ def own(plan: Struct) -> OwnKind:
     return "derived"
 
 
+_NO_MODEL: Final = "has no common model that a server could step: each round's consensus replaces the one before"
 METHOD = Method(
     name="distill",
     title="Federated distillation (FD, FedMD, DS-FL)",
@@ -215,4 +227,11 @@ METHOD = Method(
     own=own,
     models_differ=True,
     rates_at_slots=True,
+    refuses={
+        "learner": "needs a model's outputs on public examples and trains it towards other outputs, and a Learner offers neither",
+        "server_optimizer": _NO_MODEL,
+        "strategy": _NO_MODEL,
+        "asynchrony": "averages outputs on the examples of one round, and a stale update holds those on other examples or of an older consensus",
+        "compression": "sends outputs, which are no change of a common model that a codec could encode",
+    },
 )

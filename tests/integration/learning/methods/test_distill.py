@@ -128,6 +128,48 @@ def test_refused_outputs_leave_no_trace_in_the_other_models(variant: str, lie: f
     assert stage.workers["server"].core.host._hosted.tasks["server"].machine.note().startswith("trainer-2 sent an update that was refused")
 
 
+@pytest.mark.parametrize("rule", ["mean", "median"])
+def test_a_regression_learns_from_the_rule_over_the_predictions_on_public_rows(rule: str) -> None:
+    """A linear model, so that numpy can follow it. Slot 2 predicts -50 for every row."""
+    data = {"name": "diabetes", "public": {"rows": PUBLIC}}
+    backend, _, history = played(spec("fedmd", loss="mse", model={"name": "mlp", "hidden": []}, data=data, aggregation=rule), liar=2, lie=-50.0)
+    public = backend.rows.public().scaled(slice(None))[0].numpy()
+
+    def flat(weights: Any) -> Any:
+        return np.concatenate([weights[name].numpy().ravel() for name in sorted(weights, reverse=True)])  # weight, bias
+
+    def with_ones(x: Any) -> Any:
+        return np.c_[x, np.ones(len(x))]
+
+    def step(w: Any, x: Any, y: Any) -> None:
+        w -= LR * 2 * with_ones(x).T @ (with_ones(x) @ w - y.ravel()) / len(x)
+
+    models = [flat(backend.models.first_weights()) for _ in range(NODES)]
+    for number in range(1, ROUNDS + 1):
+        for slot, w in enumerate(models):
+            for at in range((number - 1) * STEPS, number * STEPS):
+                step(w, *(part.numpy() for part in backend.batches.at(slot, at)))
+        x = public[stream("public rows", SEED, number).permutation(PUBLIC)[:PER_ROUND]]
+        target = getattr(np, rule)([with_ones(x) @ models[0], with_ones(x) @ models[1], np.full(PER_ROUND, -50.0)], axis=0)
+        for slot, w in enumerate(models):
+            dice = stream("digest", SEED, slot, number)
+            for rows in np.concatenate([dice.permutation(PER_ROUND), dice.permutation(PER_ROUND)]).reshape(DISTILL_STEPS, BATCH):
+                step(w, x[rows], target[rows])
+    for slot, w in enumerate(models):
+        assert flat(backend.digested[slot]) == pytest.approx(w, rel=1e-8)
+    assert {"rmse", "r2"} <= history[-1].numbers.keys()
+
+
+def test_a_median_of_distributions_is_normalised_and_leaves_out_what_is_none() -> None:
+    each = np.random.default_rng(0).dirichlet(np.ones(10), (3, 4))
+    each[:, 3] = np.eye(10)[:3]  # the nodes disagree so much that every median is 0
+    inputs = {"before": Arrays({"turn": np.array(0)}), **{f"add{i}": Arrays({"outputs": one}) for i, one in enumerate([*each, 9 * each[0]])}}
+    numbers = {"rows": 4, "temperature": 0.0, "rule": "median", "byzantine": 0, "updates": 4}
+    made = PlainBackend(job_from(spec("fedmd")), {}, NODES).run("next_consensus", "server", inputs, numbers)[0]["weights"]["outputs"]
+    median = np.median(each[:, :3], axis=0)
+    assert made == pytest.approx(np.r_[median / median.sum(1, keepdims=True), np.full((1, 10), 0.1)])
+
+
 EVEN = np.full((4, 10), 0.1)
 
 
@@ -179,13 +221,15 @@ def test_a_node_takes_its_update_out_of_the_sum_only_if_it_is_in_it() -> None:
         ("dsfl", {"data": {"local": True, "public": {"rows": 9, "name": "digits"}}}, "digits holds the nodes' own rows"),
         ("fd", {"data": {"local": True}}, "evaluation.where: .* no common test part"),
         ("fd", {"method": {"name": "distill", "temperature": 2}}, "method.temperature: only variant: dsfl"),
-        ("fd", {"loss": "mse", "data": {"name": "diabetes"}}, "loss: distill exchanges"),
-        ("fd", {"aggregation": "median"}, "aggregation: distill takes the mean"),
+        ("fd", {"loss": "mse", "data": {"name": "diabetes"}}, "method.variant: fd averages outputs for each class"),
+        ("dsfl", {"loss": "mse"}, "method.variant: dsfl sharpens class probabilities"),
+        ("dsfl", {"aggregation": "clipped"}, "aggregation: clipped limits the distance"),
+        ("fd", {"aggregation": "median"}, "aggregation: with variant fd each node takes its own outputs out"),
         ("fd", {"stragglers": {"late": "accept"}}, "stragglers.late: outputs belong to their round"),
         ("fd", {"participation": {"count": 2, "by": "importance"}}, "participation.by: importance"),
         ("fd", {"evaluation": {"keep_best": True}}, "evaluation.keep_best: distill has no common model"),
         ("fd", {"evaluation": {"by": "data_node"}}, "evaluation.by: "),
-        ("fd", {"compression": {"up": "sign"}}, "compression: method distill does not read"),
+        ("fd", {"compression": {"up": "sign"}}, "compression: method distill "),
     ],
 )
 def test_jobs_that_cannot_work_are_refused_by_name(variant: str, more: dict[str, Any], text: str) -> None:

@@ -1,6 +1,7 @@
 """The consensus: what a server makes of the nodes' outputs, and what a node reads from it. Plain ops, without torch.
 
 An update is OUTPUTS (rows, classes): a distribution for each public row of the turn, or for each label, with zeros for a label that the node lacks.
+In a regression it holds the scaled predictions for each public row.
 A consensus has TURN, the number of rounds that have gone into it, and from turn 1 on OUTPUTS. Per label these are the sum of the updates, so
 that one cast serves all nodes, and SLOTS says whose updates are in it.
 """
@@ -8,6 +9,7 @@ that one cast serves all nodes, and SLOTS says whose updates are in it.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 import numpy as np
@@ -21,6 +23,7 @@ from fog_learning.core.op import Arguments
 from fog_learning.strategies import base
 from fog_learning.strategies.base import Strategy, Update, Updates
 from fog_learning.strategies.fedavg import COUNT, add_multiple
+from fog_learning.strategies.robust import combine
 
 OUTPUTS: Final = "outputs"
 TURN: Final = "turn"
@@ -52,16 +55,10 @@ def first_consensus(backend: ArrayBackend, task: str, inputs: dict[str, Any], nu
 def add_outputs(backend: OutputBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """sum += add, in place; sum None: a new one. Each node counts once, however many rows it has.
 
-    slot: of the sender. rows: of an update; 0: one for each label. OpError if `add` is not such an update: the sum is unchanged then.
+    slot: of the sender. rows: of an update; 0: one for each label. regression: present if the outputs are any numbers.
+    OpError if `add` is not such an update: the sum is unchanged then.
     """
-    rows, slot, add = int(numbers["rows"]), int(numbers["slot"]), inputs["add"]
-    if set(add) != {OUTPUTS}:
-        raise OpError(f"it holds other tensors than {OUTPUTS!r}")
-    outputs = checked(add[OUTPUTS], (rows or backend.outputs, backend.outputs), backend.dtype_of(OUTPUTS))
-    sums = widened(outputs).sum(1)
-    if not ((abs(sums - 1.0) <= ROUNDING) | ((sums == 0.0) & (not rows))).all():
-        raise OpError("a row of its outputs does not add up to 1")
-    total = inputs.get("sum")
+    slot, outputs, total = int(numbers["slot"]), _outputs_of(backend, inputs["add"], numbers), inputs.get("sum")
     total = Arrays({OUTPUTS: np.zeros(outputs.shape), COUNT: np.zeros(()), SLOTS: np.zeros(0, np.uint8)}) if total is None else total.own()
     add_multiple(total[OUTPUTS], outputs, 1.0)
     total[COUNT] += 1.0
@@ -70,9 +67,24 @@ def add_outputs(backend: OutputBackend, task: str, inputs: dict[str, Any], numbe
     return {"sum": Arrays({**total, SLOTS: slots})}, {}
 
 
-def next_consensus(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """weights: the consensus after `before`, made of `sum`. rows: as of `add_outputs`; temperature: 0 for the plain mean. OpError without a sum."""
-    total, temperature = inputs.get("sum"), float(numbers["temperature"])
+def _outputs_of(backend: OutputBackend, update: Mapping[str, Array], numbers: Arguments) -> Array:
+    rows, regression = int(numbers["rows"]), "regression" in numbers
+    if set(update) != {OUTPUTS}:
+        raise OpError(f"it holds other tensors than {OUTPUTS!r}")
+    outputs = checked(update[OUTPUTS], (rows or backend.outputs, backend.outputs), backend.dtype_of(OUTPUTS), regression)
+    if not regression and not ((abs((sums := widened(outputs).sum(1)) - 1.0) <= ROUNDING) | ((sums == 0.0) & (not rows))).all():
+        raise OpError("a row of its outputs does not add up to 1")
+    return outputs
+
+
+def next_consensus(backend: OutputBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """weights: the consensus after `before`, made of `sum`; or with a `rule` of add0, add1 …, with the numbers of the op `combine`.
+
+    rows, regression: as of `add_outputs`. temperature: 0 for the plain mean. OpError without an update.
+    """
+    total, temperature, gives = inputs.get("sum"), float(numbers["temperature"]), dict[str, float]()
+    if "rule" in numbers:
+        total, gives = _robust(backend, task, inputs, numbers)
     if total is None:
         raise OpError("no outputs to average; the method should have kept the round open")
     if int(numbers["rows"]):
@@ -81,16 +93,30 @@ def next_consensus(backend: ArrayBackend, task: str, inputs: dict[str, Any], num
     else:  # each node makes its own mean of the sum, by `others_mean`
         made = {OUTPUTS: total[OUTPUTS], SLOTS: total[SLOTS].copy()}
     turn = np.array(int(inputs["before"][TURN]) + 1, np.int64)
-    return {"weights": Arrays({TURN: turn, **made, OUTPUTS: made[OUTPUTS].astype(backend.dtype_of(OUTPUTS))})}, {}
+    return {"weights": Arrays({TURN: turn, **made, OUTPUTS: made[OUTPUTS].astype(backend.dtype_of(OUTPUTS))})}, gives
 
 
-def checked(outputs: Array | None, shape: tuple[int, int], dtype: np.dtype[Any]) -> Array:
-    """Another node's outputs. OpError unless they have this form, and are finite and not negative."""
+def _robust(backend: OutputBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> tuple[Arrays, dict[str, float]]:
+    """(the rule's result as a sum of one update, the numbers of `combine`). A median of distributions is none, so its rows are normalised."""
+    valid = {}
+    for name in inputs.keys() - {"before"}:
+        with suppress(OpError):
+            valid[name] = Arrays({OUTPUTS: widened(_outputs_of(backend, inputs[name], numbers))})
+    made, gives = combine(backend, task, {"like": Arrays({OUTPUTS: np.zeros((int(numbers["rows"]), backend.outputs))}), **valid}, numbers)
+    outputs = made["weights"][OUTPUTS]
+    if "regression" not in numbers:
+        outputs = np.where(outputs.any(1, keepdims=True), outputs, 1.0)
+        outputs /= outputs.sum(1, keepdims=True)
+    return Arrays({OUTPUTS: outputs, COUNT: np.ones(())}), {"median": gives["median"]}
+
+
+def checked(outputs: Array | None, shape: tuple[int, int], dtype: np.dtype[Any], regression: bool) -> Array:
+    """Another node's outputs. OpError unless they have this form, and are finite; probabilities must not be negative."""
     if outputs is None or outputs.shape != shape or outputs.dtype != dtype:
         found = "missing" if outputs is None else f"{outputs.dtype} {outputs.shape}"
         raise OpError(f"its outputs are {found[:80]}, those of the job {dtype} {shape}")
-    if not (np.isfinite(outputs) & (outputs >= 0)).all():
-        raise OpError("its outputs hold NaN, infinity or a negative number")
+    if not (np.isfinite(outputs) & (regression | (outputs >= 0))).all():
+        raise OpError(f"its outputs hold {'NaN or infinity' if regression else 'NaN, infinity or a negative number'}")
     return outputs
 
 

@@ -72,9 +72,11 @@ def revisit(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: 
     batches = backend.batches.over(slot, range(first, first + steps), prod(backend.models.spec.input_shape))
     loss = descend(backend, module, ((x, y if targets is None else targets[y]) for x, y in batches), backend.job.train.lr)
     state, examples = backend.models.weights_of(module), backend.rows.train(slot)
-    outputs = (
-        _outputs(module, backend.rows.public(), public_rows(backend, turn + 1, rows), size) if rows else _label_means(module, examples, classes, size)
-    )
+    if rows:
+        chunks = _chunks(module, backend.rows.public(), public_rows(backend, turn + 1, rows), size, backend.job.regression)
+        outputs = torch.cat([part for part, _ in chunks])
+    else:
+        outputs = _label_means(module, examples, classes, size)
     if not bool(outputs.isfinite().all()):
         raise OpError(f"training diverged: the outputs are not finite after {steps} steps; lower train.lr ({backend.job.train.lr:g})")
     update = Weights({OUTPUTS: outputs.to("cpu", backend.dtype)})
@@ -97,23 +99,19 @@ def public_rows(backend: TensorBackend, turn: int, rows: int) -> Tensor:
 
 def _check(backend: TensorBackend, consensus: dict[str, Any], rows: int) -> None:
     try:
-        checked(consensus.get(OUTPUTS), (rows, backend.models.spec.classes), np.dtype(backend.job.train.dtype))
+        checked(consensus.get(OUTPUTS), (rows, backend.models.spec.classes), np.dtype(backend.job.train.dtype), backend.job.regression)
     except OpError as error:
         raise OpError(f"the consensus of turn {int(consensus[TURN])} was refused: {error}") from None
 
 
-def _chunks(module: nn.Module, rows: Examples, chosen: Tensor, size: int) -> Iterator[tuple[Tensor, Tensor]]:
-    """(distributions (B, classes), labels (B,)) of the chosen rows in batches of `size`, in evaluation mode; in host memory."""
+def _chunks(module: nn.Module, rows: Examples, chosen: Tensor, size: int, regression: bool = False) -> Iterator[tuple[Tensor, Tensor]]:
+    """(distributions or predictions (B, outputs), labels (B,)) of the chosen rows in batches of `size`, in evaluation mode; in host memory."""
     module.eval()
     for part in chosen.split(size):
         x, y = rows.take(part)
         with torch.no_grad():
-            outputs = module(x).double().softmax(1)
-        yield outputs.cpu(), y.cpu()
-
-
-def _outputs(module: nn.Module, rows: Examples, chosen: Tensor, size: int) -> Tensor:
-    return torch.cat([outputs for outputs, _ in _chunks(module, rows, chosen, size)])
+            outputs = module(x).double()
+        yield (outputs.reshape(len(x), -1) if regression else outputs.softmax(1)).cpu(), y.cpu()
 
 
 def _label_means(module: nn.Module, rows: Examples, classes: int, size: int) -> Tensor:
