@@ -32,7 +32,7 @@ from fog_common.runtime.peers import groups_on
 from fog_common.wire.consent import RowPolicies, RowPolicy, RowTerms, Sharer, Statistic, request_refusal, row_refusal
 from fog_common.wire.messages import DesiredJob
 from fog_common.wire.modules import pinned_modules
-from fog_common.wire.projects import job_learner_files
+from fog_common.wire.projects import STRATEGY_BARRED, job_projects
 from fog_common.wire.text import printable
 
 Pattern = Annotated[str, Meta(pattern=r"^[a-z0-9*-]{1,32}\Z", description="a job name, in which * matches any characters")]
@@ -103,12 +103,13 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
 
     def _module_refusal(self, node: str, desired: DesiredJob) -> str:
         try:
-            modules, learner = pinned_modules(desired.spec), job_learner_files(desired.spec)
+            modules, projects = pinned_modules(desired.spec), job_projects(desired.spec)
         except ConfigError as error:
             return str(error)
-        project = learner.shipped if learner.needed_by(roles_on(desired, node)) else None
-        if project is not None and (why := self.modules.project_refusal(project, verify=False)):
-            return why
+        for section, code in projects.items():
+            project = code.shipped if code.needed_by(roles_on(desired, node)) else None
+            if project is not None and (why := self.modules.project_refusal(project, verify=False)):
+                return f"{STRATEGY_BARRED}: {why}" if section == "strategy" else why
         needed = (modules[group] for group in groups_on(desired.placement.tasks, node) if group in modules)
         return next((why for module in needed if (why := self.modules.refusal(module, verify=False))), "")
 
@@ -167,11 +168,11 @@ def roles_on(desired: DesiredJob, node: str) -> set[str]:
 
 
 def with_needed_files(desired: DesiredJob, node: str) -> DesiredJob:
-    """Return the job without its Learner's project and weights, unless a task on this node runs the Learner. The policy has accepted the job."""
-    learner = job_learner_files(desired.spec)
-    if learner.needed_by(roles_on(desired, node)):
-        return desired
-    return replace(desired, files=tuple(file for file in desired.files if file not in learner.files))
+    """Return the job without the projects and weights of code that no task on this node runs. The policy has accepted the job."""
+    projects, roles = job_projects(desired.spec).values(), roles_on(desired, node)
+    needed = {file for code in projects if code.needed_by(roles) for file in code.files}  # a Learner and a Strategy may share an archive
+    needless = {file for code in projects for file in code.files} - needed
+    return replace(desired, files=tuple(file for file in desired.files if file not in needless)) if needless else desired
 
 
 def _circles(policy: RowPolicy) -> list[str]:

@@ -1,4 +1,4 @@
-"""Ship the project folder of a Learner: choose its files, check them, and sign and upload their archive (ADR 31). Nothing here runs them."""
+"""Ship the project folder of a Learner or a Strategy: choose its files, check them, and sign and upload their archive (ADR 31). Nothing here runs them."""
 
 from __future__ import annotations
 
@@ -34,50 +34,57 @@ SECRETS: Final = ("*.key", "*.p12", "*.pfx", "fogctl.yaml", ".env")
 """Files that never travel, and neither does any file with a private key in PEM."""
 LARGEST_NAMED: Final = 3
 _PRIVATE_KEY: Final = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY[A-Z ]*-----(\s|\\n)+[A-Za-z0-9]")
-_JOB_KEYS: Final = [re.compile(rb"^%s\s*:" % key, re.MULTILINE) for key in (b"method", b"learner")]
+_JOB_KEYS: Final = [re.compile(rb"^(%s)\s*:" % key, re.MULTILINE) for key in (b"method", b"learner|strategy")]
 
 Note = Callable[[str], None]
 
 
 def ship(client: Client, spec: dict[str, Any], key: Path | None = None, unsigned: bool = False, note: Note = lambda text: None) -> dict[str, Any]:
-    """Upload the project folder of a job, unless the coordinator has these files already.
+    """Upload the project folders of a job, unless the coordinator has these files already.
 
     Args:
         client: Of an operator with the role `submit`.
-        spec: A checked job. One without `learner.project` is returned as it is.
+        spec: A checked job. One without `learner.project` and `strategy.project` is returned as it is.
         key: File of the private key that signs the project; by default that of the client's settings.
         unsigned: Do not sign: the project then runs only on nodes that list its digest.
         note: Is told of each link and key file that is left out.
 
     Returns:
-        The job to submit, with `learner.shipped` in place of the folder.
+        The job to submit, with the key `shipped` in place of each folder.
 
     Raises:
         ConfigError: The folder is too large or has a syntax error, or there is no key. Nothing was sent.
         FogError: The upload failed.
     """
-    learner = spec.get("learner") or {}
-    if not learner.get("project"):
+    sections = {name: spec[name] for name in ("learner", "strategy") if (spec.get(name) or {}).get("project")}
+    if not sections:
         return spec
     if key and unsigned:
         raise ConfigError("--unsigned and --key exclude each other")
-    folder, entry = Path(learner["project"]).expanduser(), entry_point(learner)
-    files = project_files(folder, note)
-    _check_entry(folder, entry, files)
-    archive = pack(files)
-    project = ShippedProject(file=stored_file(archive), entry=entry)
-    if not unsigned:
-        project = signed(project, read_key(key or client.settings.signing_key))
-    upload(client, archive)
-    return {**spec, "learner": {**{name: value for name, value in learner.items() if name != "project"}, "shipped": msgspec.to_builtins(project)}}
+    read: dict[Path, dict[str, bytes]] = {}
+    archives, shipped = {}, {}
+    for name, section in sections.items():
+        folder, entry = Path(section["project"]).expanduser(), entry_point(section, name)
+        if folder not in read:
+            read[folder] = project_files(folder, note, name)
+            archives[folder] = pack(read[folder])
+        _check_entry(folder, entry, read[folder], name)
+        project = ShippedProject(file=stored_file(archives[folder]), entry=entry)
+        if not unsigned:
+            project = signed(project, read_key(key or client.settings.signing_key))
+        shipped[name] = {**{each: value for each, value in section.items() if each != "project"}, "shipped": msgspec.to_builtins(project)}
+    for archive in archives.values():
+        upload(client, archive)
+    return {**spec, **shipped}
 
 
-def project_files(folder: Path, note: Note = lambda text: None) -> dict[str, bytes]:
+def project_files(folder: Path, note: Note = lambda text: None, section: str = "learner") -> dict[str, bytes]:
     """Read the files of a project that travel to the nodes.
 
     Args:
         folder: The project.
         note: Is told of each link and key file that is left out.
+        section: The job's section that names the folder, for errors.
 
     Returns:
         Their contents, by path inside the folder.
@@ -87,10 +94,10 @@ def project_files(folder: Path, note: Note = lambda text: None) -> dict[str, byt
     """
     try:
         folder = folder.resolve()
-        sizes = _sizes(folder, note)
+        sizes = _sizes(folder, note, section)
         files = {name: (folder / name).read_bytes() for name in sizes}
     except OSError as error:
-        raise ConfigError(f"learner.project: cannot read {error.filename or folder}: {error.strerror}") from None
+        raise ConfigError(f"{section}.project: cannot read {error.filename or folder}: {error.strerror}") from None
     for name, content in list(files.items()):
         if _PRIVATE_KEY.search(content):
             if name.endswith(".py"):
@@ -104,7 +111,7 @@ def project_files(folder: Path, note: Note = lambda text: None) -> dict[str, byt
     return files
 
 
-def _sizes(folder: Path, note: Note) -> dict[str, int]:
+def _sizes(folder: Path, note: Note, section: str) -> dict[str, int]:
     """Path -> bytes, without opening any of these files. ConfigError as soon as there are too many."""
     ignore = folder / IGNORE_FILE
     lines = ignore.read_text(encoding="utf-8-sig", errors="replace").splitlines() if ignore.is_file() else []
@@ -114,16 +121,16 @@ def _sizes(folder: Path, note: Note) -> dict[str, int]:
     for name, size in _walk(folder, folder, patterns, note):
         if not is_safe_name(name):
             raise ConfigError(
-                f"learner.project: the path {name!r} is longer than {MAX_NAME_BYTES} B or has unsupported characters; rename it, or {advice}"
+                f"{section}.project: the path {name!r} is longer than {MAX_NAME_BYTES} B or has unsupported characters; rename it, or {advice}"
             )
         sizes[name] = size
         if len(sizes) > MAX_PROJECT_FILES:
             ((top, _),) = Counter("".join(each.partition("/")[:2]) if "/" in each else "./" for each in sizes).most_common(1)
-            raise ConfigError(f"learner.project: {folder} has more than {MAX_PROJECT_FILES} files, most of them in {top}; {advice}")
+            raise ConfigError(f"{section}.project: {folder} has more than {MAX_PROJECT_FILES} files, most of them in {top}; {advice}")
     if (total := sum(sizes.values())) > MAX_PROJECT_BYTES:
         largest = ", ".join(f"{name} ({size / 1e6:.1f} MB)" for name, size in Counter(sizes).most_common(LARGEST_NAMED))
         raise ConfigError(
-            f"learner.project: {folder} has {total / 1e6:.1f} MB, and at most {MAX_PROJECT_BYTES / 1e6:g} MB are shipped. The largest files are "
+            f"{section}.project: {folder} has {total / 1e6:.1f} MB, and at most {MAX_PROJECT_BYTES / 1e6:g} MB are shipped. The largest files are "
             f"{largest}; {advice}. Data belongs on the nodes, and weights in the registry (learner.weights)"
         )
     return sizes
@@ -170,8 +177,8 @@ def _check_syntax(path: Path, source: bytes) -> None:
         raise ConfigError(f"{path} is not Python: {error}") from None
 
 
-def _check_entry(folder: Path, entry: str, files: dict[str, bytes]) -> None:
+def _check_entry(folder: Path, entry: str, files: dict[str, bytes], section: str) -> None:
     module = entry.partition(" ")[2].partition(":")[0].replace(".", "/")
     for name in (f"{module}.py", f"{module}/__init__.py"):
         if name not in files and os.path.lexists(folder / name):
-            raise ConfigError(f"learner: {folder / name} would not be shipped, because it is ignored ({IGNORE_FILE}) or a link out of the folder")
+            raise ConfigError(f"{section}: {folder / name} would not be shipped, because it is ignored ({IGNORE_FILE}) or a link out of the folder")

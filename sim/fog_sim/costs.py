@@ -93,6 +93,18 @@ def torch_backend(
     job: JobFile, slots: dict[str, int], roster_size: int, allow_models: tuple[str, ...] = (), weights: Mapping[str, str] | None = None
 ) -> tuple[Backend, Costs]:
     """The real ops and their costs. allow_models: modules and factories that `model.import` may name. weights: as an agent's `weights:`."""
+    backend, costs = _real_backend(job, slots, roster_size, allow_models, weights)
+    if job.strategy is UNSET:
+        return backend, costs
+    from fog_learning.training.backends.strategy import StrategyProcess, with_strategy
+
+    project = Path(job.strategy.project) if job.strategy.project else None
+    return with_strategy(backend, job, roster_size, StrategyProcess(job, project, allow_models)), costs
+
+
+def _real_backend(
+    job: JobFile, slots: dict[str, int], roster_size: int, allow_models: tuple[str, ...], weights: Mapping[str, str] | None
+) -> tuple[Backend, Costs]:
     if method_of(job).serves:
         return open_backend("onnx", job, slots, roster_size, simulated=True), nominal_costs(job, 0)
     if method_of(job).gives_exports:
@@ -121,7 +133,7 @@ def learner_backend(
     if backend.preflight() or backend.examples is None:
         return backend, nominal_costs(job, 0)
     rows, flops = backend.examples.rows or {0: 1}, {op: seconds * HOST_FLOPS for op, seconds in backend.seconds.items()}
-    flops["train"] /= rows[min(rows)]
+    flops["train"] = flops.get("train", 0.0) / rows[min(rows)]  # a trial that misses a strategy's extras has no time
     return backend, replace(nominal_costs(job, backend.shared.size_bytes // 4), measured=flops, rows=rows)
 
 

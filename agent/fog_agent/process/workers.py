@@ -194,7 +194,7 @@ class Workers:
         sizes = {}
         for job, worker in self._running.items():
             if worker.pid and (size := resident_bytes(worker.pid)):
-                sizes[job] = size + (sum(map(resident_bytes, children(worker.pid))) if worker.has_learner else 0)
+                sizes[job] = size + (sum(map(resident_bytes, children(worker.pid))) if worker.has_children else 0)
         return sizes
 
     def kill_all(self) -> None:
@@ -223,14 +223,14 @@ class _Worker:
         self._nonsense = ""
         self._last_lines: deque[str] = deque(maxlen=LAST_LINES)
         self.pid = 0
-        self.has_learner = False
+        self.has_children = False
 
     def start(self) -> None:
         for name, run in (("life", self._live), ("write", self._write)):
             threading.Thread(target=run, name=f"{name} {self._setup.job}", daemon=True).start()
 
     def assign(self, desired: DesiredJob) -> None:
-        self.has_learner = "learner" in desired.spec
+        self.has_children = "learner" in desired.spec or "strategy" in desired.spec
         self._assignment.append(desired)
         self._orders.put(True)
 

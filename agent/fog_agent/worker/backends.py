@@ -21,7 +21,7 @@ from fog_common.files.project import unpack
 from fog_common.runtime.peers import groups_on
 from fog_common.wire.messages import DesiredJob, TaskState, WorkerState
 from fog_common.wire.modules import pinned_modules
-from fog_common.wire.projects import job_learner_files
+from fog_common.wire.projects import STRATEGY_BARRED, ShippedProject, job_learner_files, job_strategy_files
 from fog_learning.core.backend import Backend, open_backend
 from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
@@ -44,7 +44,7 @@ def first_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Back
             raise Refused(why)
     gc.disable()  # imports make many objects, and all of them stay
     try:
-        return _chosen(setup, job, desired)
+        return _with_strategy(_chosen(setup, job, desired), setup, job, desired)
     finally:
         gc.freeze()
         gc.enable()
@@ -87,16 +87,39 @@ def _learner_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> d
     bases = {local_name(reference): str(files.path(file.digest).absolute()) for reference, file in pinned.weight_files.items()}
     folder = None
     if (project := pinned.shipped) is not None:
-        if why := setup.modules.project_refusal(project):
-            raise Refused(why)
-        folder = Path(setup.state_dir).absolute() / "jobs" / setup.job / "project"
-        unpack(project, files.path(project.file.digest), folder)
+        folder = _unpacked(setup, project, "project")
     elif job.learner is not UNSET and job.learner.project and not is_allowed(job.learner.reference, setup.allow_models):
         raise Refused(
             f"learner {job.learner.reference}: its project folder was not shipped, and a node does not import from paths that a job names; "
             "submit the job with `fogctl submit`"
         )
     return {"weights": setup.weights | bases, "project": folder}
+
+
+def _with_strategy(backend: Backend, setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
+    """Give the root's ops the job's own Strategy. Only a trusted archive becomes its project, never a path in the job."""
+    if job.strategy is UNSET or setup.backend != "torch":
+        return backend
+    from fog_learning.training.backends.strategy import StrategyProcess, with_strategy
+
+    slots = slots_of(desired, setup.node)[1]
+    if method_of(job).root not in roles_on(desired, setup.node):
+        return with_strategy(backend, job, slots, None, on_unfit=lambda: _end("it needs the job's strategy, so a new worker starts with it"))
+    project = job_strategy_files(desired.spec).shipped
+    try:
+        folder = None if project is None else _unpacked(setup, project, "strategy")
+    except Refused as error:
+        raise Refused(f"{STRATEGY_BARRED}: {error}") from None
+    return with_strategy(backend, job, slots, StrategyProcess(job, folder, setup.allow_models), trial=desired.inputs is None)
+
+
+def _unpacked(setup: WorkerSetup, project: ShippedProject, name: str) -> Path:
+    """Unpack a project into the job's folder of that name. Refused unless the node trusts it."""
+    if why := setup.modules.project_refusal(project):
+        raise Refused(why)
+    folder = Path(setup.state_dir).absolute() / "jobs" / setup.job / name
+    unpack(project, FileFolder.under(Path(setup.state_dir)).path(project.file.digest), folder)
+    return folder
 
 
 def with_providers(state: WorkerState, backend: Backend) -> WorkerState:

@@ -1,4 +1,4 @@
-"""The project folder of a Learner as it travels to the nodes: one archive, with a signature (ADR 31)."""
+"""The project folder of a Learner or a Strategy as it travels to the nodes: one archive, with a signature (ADR 31)."""
 
 from __future__ import annotations
 
@@ -18,14 +18,16 @@ MAX_NAME_BYTES: Final = 250
 """Of a file's path inside the project."""
 MAX_ARCHIVE_BYTES: Final = MAX_PROJECT_BYTES + MAX_PROJECT_FILES * (2 * MAX_NAME_BYTES + 100)
 """A zip file has two headers for each file, both with its name."""
+STRATEGY_BARRED: Final = "the job's strategy may not run on this node"
+"""Begins the refusal of a node that does not trust or does not have the code, so that the coordinator can ask another."""
 
 
 class ShippedProject(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The value of `learner.shipped` in a job that was submitted, and in the card of its result."""
+    """The value of `learner.shipped` in a job that was submitted, and in the card of its result; also of `strategy.shipped`."""
 
     file: StoredFile
     """The archive."""
-    entry: Annotated[str, Meta(pattern=r"^(import|flower) [\w.:]+\Z")]
+    entry: Annotated[str, Meta(pattern=r"^(import|flower|strategy) [\w.:]+\Z")]
     """The entry point, as `entry_point` gives it."""
     key: Annotated[str, Meta(pattern=rf"^({PUBLIC_KEY})?\Z")] = ""
     """'': unsigned."""
@@ -57,7 +59,7 @@ class ShippedProject(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class LearnerFiles(Struct, frozen=True):
-    """The keys of a submitted `learner` section that name stored files."""
+    """The keys of a submitted `learner` or `strategy` section that name stored files."""
 
     shipped: ShippedProject | None = None
     weight_files: dict[str, StoredFile] = {}
@@ -73,13 +75,15 @@ class LearnerFiles(Struct, frozen=True):
         return not self.roles or any(role in self.roles for role in roles)
 
 
-def entry_point(section: Mapping[str, Any]) -> str:
-    """Return what a `learner` section runs, such as 'import train:Mine' or 'flower app.client:app'."""
+def entry_point(section: Mapping[str, Any], name: str = "learner") -> str:
+    """Return what the job's section of that name runs, such as 'import train:Mine', 'flower app.client:app' or 'strategy mine:FedAdagrad'."""
+    if name == "strategy":
+        return f"strategy {section.get('import')}"
     return " ".join(f"{key} {section[key]}" for key in ("import", "flower") if section.get(key))
 
 
-def learner_files(section: Mapping[str, Any]) -> LearnerFiles:
-    """Read the stored files of a `learner` section.
+def learner_files(section: Mapping[str, Any], name: str = "learner") -> LearnerFiles:
+    """Read the stored files of the job's section of that name.
 
     Raises:
         ConfigError: They are malformed, or the section runs another entry point than its project was shipped with.
@@ -87,9 +91,9 @@ def learner_files(section: Mapping[str, Any]) -> LearnerFiles:
     try:
         found = msgspec.convert(section, LearnerFiles)
     except msgspec.ValidationError as error:
-        raise ConfigError(f"learner: {error}; submit the job file again") from None
-    if found.shipped is not None and found.shipped.entry != entry_point(section):
-        raise ConfigError(f"learner: project {found.shipped.title} was shipped with another entry point; submit the job file again")
+        raise ConfigError(f"{name}: {error}; submit the job file again") from None
+    if found.shipped is not None and found.shipped.entry != entry_point(section, name):
+        raise ConfigError(f"{name}: project {found.shipped.title} was shipped with another entry point; submit the job file again")
     return found
 
 
@@ -105,3 +109,13 @@ def job_learner_files(spec: Mapping[str, Any]) -> LearnerFiles:
     card = model.get("card") if isinstance(model := spec.get("model"), dict) else None
     section = card.get("learner") if isinstance(card, dict) else None
     return learner_files({**section, "roles": ()}) if isinstance(section, dict) else LearnerFiles()
+
+
+def job_strategy_files(spec: Mapping[str, Any]) -> LearnerFiles:
+    """Read the stored files of the Strategy that a submitted job runs. Raises as `learner_files`."""
+    return learner_files(section, "strategy") if isinstance(section := spec.get("strategy"), dict) else LearnerFiles()
+
+
+def job_projects(spec: Mapping[str, Any]) -> dict[str, LearnerFiles]:
+    """Read the stored files of all the user's code that a submitted job runs, by section. Raises as `learner_files`."""
+    return {"learner": job_learner_files(spec), "strategy": job_strategy_files(spec)}

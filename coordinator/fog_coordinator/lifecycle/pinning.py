@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.modules import ShippedModule, pinned_module
-from fog_common.wire.projects import job_learner_files
+from fog_common.wire.projects import job_projects
 from fog_common.wire.serving import StoredFile
 from fog_coordinator.models.modules import check_model_name, held_module, named_module
 from fog_coordinator.models.registry import ModelRegistry, only_code, only_weights
@@ -31,7 +31,10 @@ def pin(file: JobFile, method: Method, models: ModelRegistry) -> tuple[JobFile, 
     groups = file.models and {name: replace(group, model=_with(group.model, others[name])) for name, group in file.models.items()}
     code = dict.fromkeys(each.file for each in (module, *others.values()) if each is not None)
     file = _pin_learner(replace(file, model=_pin_base(_with(file.model, module), models), models=groups), method, models)
-    return file, tuple(dict.fromkeys((*files, *code, *pinned_base(file.model).values(), *job_learner_files(job_spec(file)).files)))
+    if file.strategy is not UNSET:
+        file = replace(file, strategy=replace(file.strategy, roles=(method.root,) if file.strategy.shipped else ()))
+    projects = (stored for each in job_projects(job_spec(file)).values() for stored in each.files)
+    return file, tuple(dict.fromkeys((*files, *code, *pinned_base(file.model).values(), *projects)))
 
 
 def _pin_base(model: dict[str, Any], models: ModelRegistry) -> dict[str, Any]:
@@ -108,6 +111,8 @@ def unpinned(spec: dict[str, Any]) -> dict[str, Any]:
     if learner := spec.get("learner"):
         named = learner.get("weights", [])
         spec["learner"] = {**learner, "weights": [named] if isinstance(named, str) else list(named), "weight_files": {}, "roles": ()}
+    if strategy := spec.get("strategy"):
+        spec["strategy"] = {**strategy, "roles": ()}
     if spec.get("models"):
         spec = {**spec, "models": {name: unpinned(group) for name, group in spec["models"].items()}}
     model = {key: value for key, value in _as_written(spec["model"]).items() if key != "module"}

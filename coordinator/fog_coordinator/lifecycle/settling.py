@@ -16,6 +16,7 @@ from fog_coordinator.lifecycle.pausing import go_on
 from fog_coordinator.lifecycle.preflight import deserted, missing, preflight
 from fog_coordinator.lifecycle.replan import replan
 from fog_coordinator.lifecycle.vocabulary import encoded_inputs, note_layout
+from fog_coordinator.moves.moves import place_root_elsewhere
 from fog_coordinator.moves.view import settle
 from fog_coordinator.placement.eligible import occupied
 from fog_coordinator.serving.lifecycle import admit_services, begin_service
@@ -90,6 +91,9 @@ class Settling:
             (begin_service if job.serves else go_on)(now, job, docket)
             return True
         pending, problems = preflight(job, self._docket.registry)
+        if problems and (text := place_root_elsewhere(job, docket.registry, occupied(docket.book.jobs, docket.rules, but=job.id))):
+            docket.raise_view(now, job, text)
+            return True
         if problems and not any(item.online for item in pending):
             return self._refuse(now, entry, problems)
         without = missing(now, job, entry.file, pending, docket.rules)

@@ -9,7 +9,7 @@ from msgspec import UNSET
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.projects import LearnerFiles, job_learner_files
+from fog_common.wire.projects import LearnerFiles, job_learner_files, job_projects
 from fog_common.wire.serving import StoredFile
 from fog_coordinator.files.holdings import Holdings
 from fog_coordinator.models.registry import ModelRegistry
@@ -18,18 +18,18 @@ from fog_learning.job.weights import pinned_base
 
 
 def check_files(spec: Mapping[str, Any], files: Holdings) -> None:
-    """Raise ConfigError unless the project and the base weights of a new job are here."""
-    learner = job_learner_files(spec)
-    if learner.shipped is not None and not files.has(learner.shipped.file):
-        raise ConfigError(f"learner: the coordinator does not have project {learner.shipped.title}; submit a job file from the project's folder")
+    """Raise ConfigError unless the projects and the base weights of a new job are here."""
+    for section, code in job_projects(spec).items():
+        if code.shipped is not None and not files.has(code.shipped.file):
+            raise ConfigError(f"{section}: the coordinator does not have project {code.shipped.title}; submit a job file from the project's folder")
     if lost := next((name for name, file in job_bases(spec).items() if not files.has(file)), ""):
         raise ConfigError(f"weights: the coordinator does not have the file of {lost}; push it again")
 
 
 def project_digests(book: JobTable, models: ModelRegistry) -> Iterator[str]:
     """List the archives that stay: those of results, and of jobs until they are removed, so that a second try uploads nothing."""
-    learners = (*(_of_job(job.spec) for job in book.jobs), *map(_of_result, models))
-    return (learner.shipped.file.digest for learner in learners if learner.shipped is not None)
+    projects = (*(code for job in book.jobs for code in _of_job(job.spec).values()), *map(_of_result, models))
+    return (code.shipped.file.digest for code in projects if code.shipped is not None)
 
 
 def job_bases(spec: Mapping[str, Any]) -> dict[str, StoredFile]:
@@ -48,11 +48,11 @@ def result_bases(version: ModelVersion) -> list[str]:
 
 
 def _of_result(version: ModelVersion) -> LearnerFiles:
-    return _of_job({"learner": version.card and version.card.learner})
+    return _of_job({"learner": version.card and version.card.learner}).get("learner", LearnerFiles())
 
 
-def _of_job(spec: Mapping[str, Any]) -> LearnerFiles:
+def _of_job(spec: Mapping[str, Any]) -> dict[str, LearnerFiles]:
     try:
-        return job_learner_files(spec)
+        return job_projects(spec)
     except ConfigError:  # the card of a pushed file, or a job that a node has brought back, may hold anything
-        return LearnerFiles()
+        return {}

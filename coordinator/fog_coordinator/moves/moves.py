@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from fog_common.wire.api.states import OFFLINE, RUNNING
+from fog_common.wire.projects import STRATEGY_BARRED
 from fog_coordinator.lifecycle.consistency import misfit
 from fog_coordinator.moves.live import finishes
 from fog_coordinator.moves.recovery import holders, inherited_at, newest, recovery
@@ -66,6 +67,25 @@ def move(now: float, job: Job, registry: Registry, rules: Rules, busy: Mapping[s
         if seat.fetch and not seat.fetched:
             done += _other_source(now, job, seat, registry, rules)
     return done
+
+
+def place_root_elsewhere(job: Job, registry: Registry, busy: Mapping[str, str]) -> str:
+    """Before a job begins, take its root from a node that may not run its strategy; returns a line for the log, or '' if the root stays.
+
+    Only nodes of the same tier without other tasks of the job are asked, each once.
+    """
+    seat = job.seat(job.root)
+    node = registry.get(seat.node) if seat is not None and seat.movable else None
+    if seat is None or node is None or (why := refused(node, job)) is None or not why.text.startswith(STRATEGY_BARRED):
+        return ""
+    taken = {other.node for other in job.seats if other is not seat}
+    peers = (other for other in registry if other.profile.tier == node.profile.tier and other.node not in taken)
+    target = best(eligible(peers, task_of(job, seat), job, busy), (), "", seat.site)
+    if target is None or node.node in taken:
+        return ""
+    note_refusal(node, job)
+    _place(job, seat, target, "")
+    return f"{seat.task} is placed on {target.node}: {node.node} may not run the job's strategy"
 
 
 def _rehome(job: Job, seat: Seat) -> list[str]:

@@ -38,6 +38,9 @@ def validate(
     if job.learner is not UNSET:
         code = f"in {job.learner.project}" if job.learner.project else "not beside the job file, so the nodes must have it installed"
         line = f"{file}: ok: {job.name}, {job.method['name']} over {job.learner.reference} ({code}), {rounds_of(job)} rounds"
+    if job.strategy is not UNSET:
+        code = f"in {job.strategy.project}" if job.strategy.project else "the node that aggregates must have it installed"
+        line += f", strategy {job.strategy.title} ({code})"
     if "registry" in job.model:
         line = f"{file}: ok: {job.name}, {job.method['name']} {job.model['registry']}; `fogctl plan` also asks the registry and the nodes"
     session.out.result({"file": str(file), "job": job_spec(job), "warnings": warnings}, [line])

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError
-from fog_learning.core.job_checks.learner import check_learner, with_project
+from fog_learning.core.job_checks.learner import check_learner, with_projects
 from fog_learning.core.job_checks.metrics import check_metrics
 from fog_learning.core.job_checks.startable import check_startable
 from fog_learning.core.job_checks.strategy import check_strategy
@@ -42,9 +42,8 @@ def job_in(document: config.Document, fit: bool = False) -> JobFile:
     """As load_job, of a file that is read already."""
     job = _checked(document)
     try:
-        if job.learner is not UNSET:
-            job = with_project(job, Path(document.source).parent if Path(document.source).is_file() else Path())
-        elif lack := shape_unsaid(job):
+        job = with_projects(job, Path(document.source).parent if Path(document.source).is_file() else Path())
+        if job.learner is UNSET and (lack := shape_unsaid(job)):
             raise ConfigError(f"model: {lack}")
         if fit:
             check_startable(job)

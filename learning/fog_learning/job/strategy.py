@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
 from msgspec import Meta, Struct, field
 
@@ -20,9 +20,6 @@ class StrategySection(Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     must have the package, and list its module in `allow_models`."""
     arguments: dict[str, Any] = {}
     """Keyword arguments for the Strategy."""
-    updates: Literal["mean", "all"] = "mean"
-    """What the Strategy reads of a round's updates. With `mean` they are added up as they arrive. With `all` the server keeps each one until the
-    round closes, so that the Strategy can iterate over them."""
     timeout_s: Annotated[float, Meta(gt=0, le=86_400)] = 600.0
     """How many seconds one call of the Strategy may take."""
     project: str = ""

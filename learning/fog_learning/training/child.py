@@ -48,12 +48,11 @@ class _TrialOver(BaseException):
     """Passes the user's `except Exception`."""
 
 
-class Learners:
-    """The instances of one job's Learner, by slot, and one for central evaluation. Each public method answers a request."""
+class Code:
+    """The user's code in this process. Each public method of a subclass answers a request."""
 
     def __init__(self, setup: Mapping[str, Any]) -> None:
         self._setup = setup
-        self._built: dict[tuple[int, bool], Learner] = {}
         self.doing = ""
         """What of the user's code runs, for errors."""
         self.folder: str = setup["project"]
@@ -63,26 +62,51 @@ class Learners:
             sys.path.insert(0, self.folder)
         sys.argv = [setup["reference"]]
 
+    def _imported(self, reference: str) -> Any:
+        module, _, name = reference.partition(":")
+        self.doing = f"importing {module}"
+        if not self.folder and (spec := find_spec(module.partition(".")[0])) is not None and spec.origin:
+            self.folder = str(Path(spec.origin).parent) if spec.submodule_search_locations else spec.origin
+        namespace = import_module(module)
+        if not hasattr(namespace, name):
+            raise Mistake(f"{self._setup['section']}: module {module} ({getattr(namespace, '__file__', 'built in')}) defines no {name}")
+        return getattr(namespace, name)
+
+    def _call(self, name: str, function: Callable[[], _T], seed: int | None = None) -> _T:
+        self.doing = name
+        seed_all(self._setup["seed"] if seed is None else seed)
+        return function()
+
+
+class Learners(Code):
+    """The instances of one job's Learner, by slot, and one for central evaluation."""
+
+    def __init__(self, setup: Mapping[str, Any]) -> None:
+        super().__init__(setup)
+        self._built: dict[tuple[int, bool], Learner] = {}
+
     def describe(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
         """Return, with `count`, the number of examples, and with `first` all that is the same on every node. The Learner must not have trained yet."""
         learner = self._learner(request)
         examples = self._examples(learner) if request["count"] else 0
         if not request["first"]:
             return {"examples": examples}, {}
-        weights = _arrays("initial_weights", self._call("initial_weights", learner.initial_weights))
+        weights = as_arrays("initial_weights", self._call("initial_weights", learner.initial_weights))
         buffers, base = self._call("buffers", lambda: sorted(map(str, learner.buffers()))), self._call("base_digest", learner.base_digest)
         return {"examples": examples, "buffers": buffers, "base": str(base)}, {"weights": weights}
 
     def train(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
         learner, setup = self._learner(request), self._setup
         seed = round_seed(setup["seed"], request["slot"], request["round"])
-        round_ = Round(request["round"], setup["rounds"], dict(setup["config"]), groups["state"], seed=seed, trial=bool(request["trial_s"]))
+        config, trial = {**setup["config"], **request.get("config", {})}, bool(request["trial_s"])
+        round_ = Round(request["round"], setup["rounds"], config, groups["state"], seed=seed, trial=trial, extras=groups.get("extras", {}))
         began = time.perf_counter()
         with _at_most(request["trial_s"]):
             answer = self._call("train", lambda: learner.train(groups["weights"], round_), seed)
             weights, metrics = _pair("train", answer, "(weights, metrics)")
             values = {"numbers": _numbers("train", metrics), "seconds": (time.perf_counter() - began) / _fraction(round_.fraction)}
-            arrays = {"weights": _arrays("train", weights), "state": _arrays("train", round_.state, "round.state")}
+            arrays = {"weights": as_arrays("train", weights), "state": as_arrays("train", round_.state, "round.state")}
+            arrays["extras"] = as_arrays("train", round_.extras, "round.extras")
             return values | ({"examples": self._examples(learner)} if setup["flower"] else {}), arrays
         return {"seconds": time.perf_counter() - began}, {}
 
@@ -105,7 +129,7 @@ class Learners:
     def function(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
         learner, (module, _, name) = self._learner(request), request["function"].partition(":")
         arrays, value = self._call(name, lambda: getattr(import_module(module), name)(learner, groups["arrays"], **request["arguments"]))
-        return {"value": value}, {"arrays": _arrays(name, arrays)}
+        return {"value": value}, {"arrays": as_arrays(name, arrays)}
 
     def _examples(self, learner: Learner) -> int:
         return _count("num_examples", self._call("num_examples", learner.num_examples))
@@ -117,29 +141,18 @@ class Learners:
         return self._built[key]
 
     def _factory(self) -> Callable[..., Any]:
-        module, _, name = self._setup["reference"].partition(":")
-        self.doing = f"importing {module}"
-        if not self.folder and (spec := find_spec(module.partition(".")[0])) is not None and spec.origin:
-            self.folder = str(Path(spec.origin).parent) if spec.submodule_search_locations else spec.origin
-        namespace = import_module(module)
-        if not hasattr(namespace, name):
-            raise Mistake(f"learner: module {module} ({getattr(namespace, '__file__', 'built in')}) defines no {name}")
+        found: Callable[..., Any] = self._imported(self._setup["reference"])
         if not self._setup["flower"]:
-            return getattr(namespace, name)
+            return found
         from fog_learning.training.flower import FlowerLearner
 
-        return lambda context, **arguments: FlowerLearner(context, getattr(namespace, name), arguments, self._setup["config"], self._setup["project"])
+        return lambda context, **arguments: FlowerLearner(context, found, arguments, self._setup["config"], self._setup["project"])
 
     def _build(self, factory: Callable[..., Any], request: Mapping[str, Any]) -> Learner:
         setup = self._setup
         context = Context(request["slot"], request["slots"], setup["seed"], _device(setup["device"]), request["central"], **setup["places"])
         self.doing = setup["reference"]
         return build_learner(factory, context, setup["arguments"])
-
-    def _call(self, name: str, function: Callable[[], _T], seed: int | None = None) -> _T:
-        self.doing = name
-        seed_all(self._setup["seed"] if seed is None else seed)
-        return function()
 
 
 def build_learner(factory: Callable[..., Any], context: Context, arguments: Mapping[str, Any]) -> Learner:
@@ -212,7 +225,7 @@ def _numbers(call: str, metrics: object) -> dict[str, float]:
         raise Mistake(f"{call} returned {error}") from None
 
 
-def _arrays(call: str, value: object, what: str = "weights") -> Arrays:
+def as_arrays(call: str, value: object, what: str = "weights") -> Arrays:
     """Numpy arrays of what may also be torch tensors or plain numbers."""
     if not isinstance(value, Mapping):
         raise Mistake(f"{call} gave a {type(value).__name__} as {what}; expected a dict of numpy arrays by name")
@@ -231,11 +244,11 @@ def _arrays(call: str, value: object, what: str = "weights") -> Arrays:
     return arrays
 
 
-def _report(error: BaseException, learners: Learners) -> str:
+def _report(error: BaseException, code: Code) -> str:
     """One line about the error, with the last line of the user's code on the way to it."""
     if isinstance(error, Mistake):
         return str(error)
-    trace, folder = traceback.TracebackException.from_exception(error), learners.folder
+    trace, folder = traceback.TracebackException.from_exception(error), code.folder
     own = [frame for frame in trace.stack if folder and is_own_file(frame.filename, folder)]
     del trace.stack[: trace.stack.index(own[0]) if own else 0]
     sys.stderr.writelines(trace.format())
@@ -243,11 +256,11 @@ def _report(error: BaseException, learners: Learners) -> str:
     if isinstance(error, ModuleNotFoundError) and error.name:
         return f"Python package {error.name} is not installed{place}; install it for {sys.executable}"
     if isinstance(error, SystemExit):
-        return f"{learners.doing} called exit({error.code!r}){place}"
+        return f"{code.doing} called exit({error.code!r}){place}"
     text = " ".join(str(error).split())[:LONGEST_TEXT]
     if isinstance(error, FogError):
-        return f"{learners.doing}: {text}{place}"
-    return f"{learners.doing} raised {type(error).__name__}{text and ': '}{text}{place}"
+        return f"{code.doing}: {text}{place}"
+    return f"{code.doing} raised {type(error).__name__}{text and ': '}{text}{place}"
 
 
 def is_own_file(file: str, folder: str) -> bool:
@@ -264,6 +277,14 @@ def _usage() -> dict[str, float]:
     return {"cpu_s": own.ru_utime + own.ru_stime + children.ru_utime + children.ru_stime, "peak_bytes": peak}
 
 
+def _code(setup: Mapping[str, Any]) -> Code:
+    if setup["section"] == "learner":
+        return Learners(setup)
+    from fog_learning.training.strategy_child import StrategyCode
+
+    return StrategyCode(setup)
+
+
 def main(parent: int, socket_fd: int, stack_fd: int) -> None:
     """Answer requests until the worker closes the socket. stack_fd gets the stack on a crash, and on SIGUSR1."""
     die_with_parent(parent)
@@ -273,15 +294,15 @@ def main(parent: int, socket_fd: int, stack_fd: int) -> None:
     sock, me = socket.socket(fileno=socket_fd), os.getpid()
     sock.set_inheritable(False)
     with contextlib.suppress(EOFError, ConnectionError):
-        learners = Learners(pipe.receive(sock)[0])
+        code = _code(pipe.receive(sock)[0])
         while True:
             request, groups = pipe.receive(sock)
             try:
-                values, groups = getattr(learners, request["call"])(request, groups)
+                values, groups = getattr(code, request["call"])(request, groups)
             except BaseException as error:
-                values, groups = {"error": _report(error, learners)}, {}
+                values, groups = {"error": _report(error, code)}, {}
             if os.getpid() != me:  # the user's code has forked
                 break
-            pipe.send(sock, {**values, **_usage(), "folder": learners.folder}, groups)
+            pipe.send(sock, {**values, **_usage(), "folder": code.folder}, groups)
             del groups
     os._exit(0)

@@ -1,4 +1,4 @@
-"""The process in which a job's Learner runs, as its worker sees it (ADR 52). The other end is child.py."""
+"""The process in which a job's Learner or Strategy runs, as its worker sees it (ADR 52). The other end is child.py."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from fog_common.errors import OpError, Refused
 from fog_common.program import child as children
@@ -79,13 +79,99 @@ class Output:
 
 BUILT_IN: Final = "foglearn:SupervisedLearner"
 PYTHON: Final = "FOGLEARN_PYTHON"
-"""Variable of the environment that names another interpreter for Learners."""
+"""Variable of the environment that names another interpreter for Learners and Strategies."""
+_NAMED: Final = ("train", "evaluate", "configure", "aggregate")
+"""Requests that are named after the user's method."""
 _THREADS: Final = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
 _QUIET: Final = {"FLWR_TELEMETRY_ENABLED": "0", "HF_HUB_DISABLE_TELEMETRY": "1"}
 
 
-class LearnerProcess:
-    """Starts with the first call, and again after it has crashed or was killed. One call at a time.
+class CodeProcess:
+    """Starts with the first request, and again after it has crashed or was killed. One request at a time.
+
+    section: of the job, whose code it runs. setup: for the class in the child that answers.
+    """
+
+    def __init__(
+        self,
+        section: Literal["learner", "strategy"],
+        setup: Mapping[str, Any],
+        project: Path | None,
+        env: Mapping[str, str],
+        threads: int,
+        timeout_s: float,
+    ) -> None:
+        self._section, self._title = section, f"the {section.capitalize()}"
+        self._folder = _absolute(str(project or ""))
+        """Of the user's code; of installed code the process tells it."""
+        self._setup = {**setup, "section": section, "project": self._folder}
+        self._python, self._threads, self._timeout_s = env.get(PYTHON) or sys.executable, threads, timeout_s
+        self._child: _Child | None = None
+        self.peak_bytes = 0
+        """Memory of the process so far."""
+
+    def request(self, name: str, groups: Mapping[str, Arrays] | None = None, **values: Any) -> pipe.Message:
+        """Run a method of the class in the child. OpError, for a person, whatever the user's code does wrong."""
+        child = self._running()
+        child.output.begin_call()
+        try:
+            pipe.send(child.socket, {"call": name, **values}, groups or {})
+            child.wait_for_answer(self._timeout_s)
+            answer, arrays = pipe.receive(child.socket)
+        except TimeoutError:
+            child.process.send_signal(signal.SIGUSR1)
+            place = self._place(child.stack(wait_s=1.0))
+            self.close()
+            what = name if name in _NAMED else self._title
+            raise OpError(f"{what} did not return within {self._timeout_s:g} s{place}; raise {self._section}.timeout_s if it needs longer") from None
+        except (EOFError, OSError):
+            raise OpError(self._crash(child, name)) from None
+        except BaseException:  # such as Ctrl-C: the answer would be taken for that of the next call
+            self.close()
+            raise
+        children.add_cpu(answer["cpu_s"] - child.cpu_s)
+        child.cpu_s, self.peak_bytes = answer["cpu_s"], max(self.peak_bytes, answer["peak_bytes"])
+        self._folder = answer["folder"]
+        if "error" in answer:
+            raise OpError(answer["error"])
+        return answer, arrays
+
+    def close(self) -> None:
+        """End the process, and all that it has started."""
+        if self._child is not None:
+            self._child.end()
+            self._child = None
+
+    def _running(self) -> _Child:
+        if self._child is None or self._child.process.poll() is not None:
+            self.close()
+            try:
+                self._child = _Child(self._python, self._threads, self._timeout_s)
+            except OSError as error:
+                raise OpError(f"{self._title}'s interpreter {self._python} cannot be started: {error.strerror}; check ${PYTHON}") from None
+            with contextlib.suppress(OSError):  # the call finds out why the process has ended
+                pipe.send(self._child.socket, self._setup, {})
+        return self._child
+
+    def _crash(self, child: _Child, call: str) -> str:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            child.process.wait(1.0)
+        place = self._place(child.stack())
+        self.close()
+        code, when = child.process.returncode, f" in {call}" if call in _NAMED else ""
+        how = f"exited with code {code}" if code >= 0 else f"was ended by signal {-code} ({signal.strsignal(-code)})"
+        hint = ", perhaps for lack of memory" if code == -signal.SIGKILL else ""
+        return f"{self._title}'s process {how}{when}{place}{hint}" + (f"; its last output: {child.output.last}" if child.output.last else "")
+
+    def _place(self, stack: str) -> str:
+        """The innermost line of the user's code in a dump of faulthandler, which lists the main thread last."""
+        frames = re.findall(r'File "(.+)", line (\d+)', stack.rstrip().rpartition("\n\n")[2])
+        own = [frame for frame in frames if self._folder and is_own_file(frame[0], self._folder)] or frames
+        return f" ({Path(own[0][0]).name}:{own[0][1]})" if own else ""
+
+
+class LearnerProcess(CodeProcess):
+    """The process of a job's Learner.
 
     project: the folder of the code, which the caller trusts; without one the Learner must be installed, and among `allow_models`.
     paths, weights: the agent's `datasets:` and `weights:`. Refused if the Learner may not run here.
@@ -117,80 +203,20 @@ class LearnerProcess:
             "weight_files": {name: _absolute(path) for name, path in (weights or {}).items()},
             "data_folder": _absolute(env.get("FOGLEARN_DATA", "")),
         }
-        self._folder = _absolute(str(project or ""))
-        """Of the user's code; of an installed Learner the process tells it."""
-        code = {"reference": section.reference, "flower": bool(section.flower), "project": self._folder, "arguments": section.arguments}
-        self._setup = {**code, "config": section.config, "places": places, "seed": seed, "rounds": rounds, "device": device}
-        self._python, self._threads, self._timeout_s = env.get(PYTHON) or sys.executable, threads, section.timeout_s
-        self._child: _Child | None = None
-        self.peak_bytes = 0
-        """Memory of the process so far."""
+        code = {"reference": section.reference, "flower": bool(section.flower), "arguments": section.arguments, "config": section.config}
+        setup = {**code, "places": places, "seed": seed, "rounds": rounds, "device": device}
+        super().__init__("learner", setup, project, env, threads, section.timeout_s)
 
     def call(
         self, name: str, groups: Mapping[str, Arrays] | None = None, *, slot: int = 0, slots: int = 1, central: bool = False, **values: Any
     ) -> pipe.Message:
         """Run a method of `child.Learners` on the instance of that slot. OpError, for a person, whatever the user's code does wrong."""
-        child = self._running()
-        child.output.begin_call()
-        try:
-            pipe.send(child.socket, {"call": name, "slot": slot, "slots": slots, "central": central, **values}, groups or {})
-            child.wait_for_answer(self._timeout_s)
-            answer, arrays = pipe.receive(child.socket)
-        except TimeoutError:
-            child.process.send_signal(signal.SIGUSR1)
-            place = self._place(child.stack(wait_s=1.0))
-            self.close()
-            what = name if name in ("train", "evaluate") else "the Learner"
-            raise OpError(f"{what} did not return within {self._timeout_s:g} s{place}; raise learner.timeout_s if it needs longer") from None
-        except (EOFError, OSError):
-            raise OpError(self._crash(child, name)) from None
-        except BaseException:  # such as Ctrl-C: the answer would be taken for that of the next call
-            self.close()
-            raise
-        children.add_cpu(answer["cpu_s"] - child.cpu_s)
-        child.cpu_s, self.peak_bytes = answer["cpu_s"], max(self.peak_bytes, answer["peak_bytes"])
-        self._folder = answer["folder"]
-        if "error" in answer:
-            raise OpError(answer["error"])
-        return answer, arrays
+        return self.request(name, groups, slot=slot, slots=slots, central=central, **values)
 
     def call_function(self, function: str, arrays: Arrays, **arguments: Any) -> tuple[Arrays, Any]:
         """Run "pkg.mod:function" as function(learner, arrays, **arguments) on the instance of slot 0; returns its (arrays, JSON value)."""
         answer, groups = self.call("function", {"arrays": arrays}, function=function, arguments=arguments)
         return groups["arrays"], answer["value"]
-
-    def close(self) -> None:
-        """End the process, and all that it has started."""
-        if self._child is not None:
-            self._child.end()
-            self._child = None
-
-    def _running(self) -> _Child:
-        if self._child is None or self._child.process.poll() is not None:
-            self.close()
-            try:
-                self._child = _Child(self._python, self._threads, self._timeout_s)
-            except OSError as error:
-                raise OpError(f"the Learner's interpreter {self._python} cannot be started: {error.strerror}; check ${PYTHON}") from None
-            with contextlib.suppress(OSError):  # the call finds out why the process has ended
-                pipe.send(self._child.socket, self._setup, {})
-        return self._child
-
-    def _crash(self, child: _Child, call: str) -> str:
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            child.process.wait(1.0)
-        place = self._place(child.stack())
-        self.close()
-        code, when = child.process.returncode, f" in {call}" if call in ("train", "evaluate") else ""
-        how = f"exited with code {code}" if code >= 0 else f"was ended by signal {-code} ({signal.strsignal(-code)})"
-        hint = ", perhaps for lack of memory" if code == -signal.SIGKILL else ""
-        return f"the Learner's process {how}{when}{place}{hint}" + (f"; its last output: {child.output.last}" if child.output.last else "")
-
-    def _place(self, stack: str) -> str:
-        """The innermost line of the user's code in a dump of faulthandler, which lists the main thread last."""
-        frames = re.findall(r'File "(.+)", line (\d+)', stack.rstrip().rpartition("\n\n")[2])
-        own = [frame for frame in frames if self._folder and is_own_file(frame[0], self._folder)] or frames
-        return f" ({Path(own[0][0]).name}:{own[0][1]})" if own else ""
 
 
 class _Child:

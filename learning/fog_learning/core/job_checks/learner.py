@@ -1,4 +1,4 @@
-"""What must hold for a job with the section `learner`, and where its code is."""
+"""What must hold for a job with the section `learner`, and where a job's own code is."""
 
 from __future__ import annotations
 
@@ -49,16 +49,20 @@ def _keys(section: Struct, keys: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(key for key in keys if key in section.__struct_fields__)
 
 
-def with_project(job: JobFile, folder: Path) -> JobFile:
-    """The job whose `learner.project` is an absolute path, or '' if the Learner is installed. folder: where the job file is."""
-    if job.learner is UNSET or not isinstance(job.learner.project, str):
-        return job
-    project = (folder / Path(job.learner.project).expanduser()).resolve()
-    module = job.learner.reference.partition(":")[0].partition(".")[0]
-    if job.learner.project and not project.is_dir():
-        raise ConfigError(f"learner.project: {project} is not a folder")
-    if (written := job.learner.reference.partition(":")[0]).endswith(".py") and (project / written).is_file():
-        raise ConfigError(f"learner: name the module without .py, as in {job.learner.reference.replace('.py:', ':')!r}")
-    if not (job.learner.project or (project / f"{module}.py").is_file() or any((project / module).glob("*.py"))):
-        return job
-    return replace(job, learner=replace(job.learner, project=str(project)))
+def with_projects(job: JobFile, folder: Path) -> JobFile:
+    """The job whose `learner.project` and `strategy.project` are absolute paths, or '' for installed code. folder: where the job file is."""
+    if (learner := job.learner) is not UNSET:
+        job = replace(job, learner=replace(learner, project=_project("learner", learner.reference, learner.project, folder)))
+    if (strategy := job.strategy) is not UNSET and strategy.factory:
+        job = replace(job, strategy=replace(strategy, project=_project("strategy", strategy.factory, strategy.project, folder)))
+    return job
+
+
+def _project(section: str, reference: str, named: str, folder: Path) -> str:
+    project = (folder / Path(named).expanduser()).resolve()
+    module = reference.partition(":")[0].partition(".")[0]
+    if named and not project.is_dir():
+        raise ConfigError(f"{section}.project: {project} is not a folder")
+    if (written := reference.partition(":")[0]).endswith(".py") and (project / written).is_file():
+        raise ConfigError(f"{section}: name the module without .py, as in {reference.replace('.py:', ':')!r}")
+    return str(project) if named or (project / f"{module}.py").is_file() or any((project / module).glob("*.py")) else ""

@@ -5,23 +5,18 @@ from __future__ import annotations
 from msgspec import UNSET
 
 from fog_common.errors import ConfigError
-from fog_learning.core.registry import METHODS, plan_of
+from fog_learning.core.registry import METHODS, method_of
 from fog_learning.job.sections import JobFile
 
 
 def check_strategy(job: JobFile) -> None:
-    """ConfigError for a method or a key that does not go with a user's Strategy."""
+    """ConfigError for a wrong section, or a method that takes no Strategy. The method checks its own keys."""
     assert job.strategy is not UNSET
     if bool(job.strategy.factory) == bool(job.strategy.name):
         raise ConfigError('strategy: give exactly one of `import: "module:Strategy"` and `name: ENTRY_POINT`')
     if job.strategy.name and (job.strategy.project or job.strategy.shipped):
         raise ConfigError("strategy.project: strategy.name is that of an installed package, so no folder is sent; remove the key, or use `import`")
-    method, plan = plan_of(job)
+    method = method_of(job)
     if not method.strategies:
         able = ", ".join(name for name in METHODS if METHODS[name].strategies)
-        raise ConfigError(
-            f"strategy: method {method.name} has no step at which a Strategy turns one round's updates into the next model; "
-            f"remove the section, or choose one of {able}"
-        )
-    if getattr(plan, "server_optimizer", "none") != "none":
-        raise ConfigError("method.server_optimizer: it and the section `strategy` each define the server's step; remove one of the two")
+        raise ConfigError(f"strategy: method {method.name} does not run a Strategy; remove the section, or choose one of {able}")
