@@ -39,9 +39,13 @@ class Untrained(frozenset[str]):
 def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """weights, state: what the job's strategy makes of `weights`, `mean`, `state` and the updates add0, add1 …, with the next round's config and extras.
 
-    OpError if the strategy raises, or returns what does not fit.
+    OpError if the strategy raises, or returns what does not fit. repeated: the nodes train several times in a round.
     """
     strategy, sent, number = inputs["strategy"], inputs["weights"], int(numbers["round"])
+    if numbers.get("repeated") and extras_of(sent):
+        raise OpError(
+            "method.period: a strategy's extras go to the nodes and back once, but a cluster would train from their answers; remove the key"
+        )
     weights = _read_only(model_of(sent))
     each = [
         replace(one, weights=_read_only(model_of(one.weights)), extras=_read_only(extras_of(one.weights))) for one in fitting(inputs, numbers, sent)

@@ -79,13 +79,18 @@ OPTIMIZERS: Final[dict[str, type[FedAvgM | FedAdam]]] = {"momentum": FedAvgM, "a
 
 
 def server_opt(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """weights: after a step of the optimiser `kind` towards `mean`. m, v: its moments by tensor, in place; absent before the first round."""
+    """weights: after a step of the optimiser `kind` towards `mean`. m, v: its moments by tensor, in place; absent before the first round.
+
+    Where rounds leave blocks out, only those in `mean` take a step, and `own` has the old values that `weights` lacks.
+    """
+    old = {**inputs.get("own", {}), **inputs["weights"]}
+    weights = Arrays({name: tensor for name, tensor in old.items() if name in inputs["mean"]})
     if (kind := OPTIMIZERS.get(str(numbers["kind"]))) is None:
         raise OpError(f"there is no server optimiser {numbers['kind']!r}; known: {', '.join(OPTIMIZERS)}")
-    require_same(inputs["weights"], inputs["mean"])
+    require_same(weights, inputs["mean"])
     state = {f"{key}/{name}": tensor for key in "mv" if inputs.get(key) is not None for name, tensor in inputs[key].own().items()}
     optimizer = kind(**{each.name: float(numbers[each.name]) for each in fields(kind)})
-    outputs = {"weights": Arrays(optimizer.aggregate(inputs["weights"], Updates(mean=Update(inputs["mean"]), buffers=backend.untrained), state))}
+    outputs = {"weights": Arrays(optimizer.aggregate(weights, Updates(mean=Update(inputs["mean"]), buffers=backend.untrained), state))}
     for key, tensor in state.items():
         outputs.setdefault(key[0], Arrays())[key[2:]] = tensor
     return outputs, {}

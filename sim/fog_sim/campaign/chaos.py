@@ -245,6 +245,7 @@ LEARNERS: Final = (
     replace(LEARNER, name="learner-buffered", job=ANY_TWO, fleet=UNEQUAL),
     replace(LEARNER, name="learner-buffered-coded", job={**ANY_TWO, **SPARSE}, fleet=UNEQUAL),
     replace(UPWARDS, name="learner-tree", job=IN_A_TREE, book=LearnerBook),
+    replace(UPWARDS, name="learner-tree-adam", job={**IN_A_TREE, "method": {**IN_A_TREE["method"], "server_optimizer": "adam"}}, book=LearnerBook),
     replace(UPWARDS, name="learner-blocks", job={**IN_A_TREE, **IN_BLOCKS}, book=LearnerBook),
     replace(
         UPWARDS, name="learner-tree-coded", job={**IN_A_TREE, **SPARSE, "stragglers": {"quorum": 0.5}}, nodes=UPWARDS_CODED.nodes, book=LearnerBook
@@ -277,7 +278,7 @@ SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[..., serving
 }
 """Name -> (the schedule of a seed, its run), of the jobs that serve."""
 FAMILIES: Final = {"learners": LEARNERS, "paused": LOST_PAUSES}
-REPEATABLE: Final = (STAR.name, SAMPLED.name, LEARNER.name, "learner-sampled", "learner-tree", "paused-star")
+REPEATABLE: Final = (STAR.name, SAMPLED.name, LEARNER.name, "learner-sampled", "learner-tree", "learner-tree-adam", "paused-star")
 """Scenarios in which a run that counted every update ends with the weights of the undisturbed run."""
 BATCH: Final = 16
 

@@ -18,6 +18,8 @@ and hand out a model at any time.
 With `evaluation.where: federated` a call may ask the trainers to run `evaluate_local` on its weights first. Each head adds up the results that come
 with the updates (protocols/tree/evaluation.py). An extra round after the last only evaluates, and calls all trainers.
 
+A server optimiser, or the job's `strategy`, runs at the root alone, on the mean of the whole tree.
+
 With `participation` the root chooses among all trainers, and each head calls only the members that have a chosen slot, or have one below them.
 
 With `compression` the clusters that `compressed` names are vertical, and their links carry coded changes (ADR 41). Heads pass the root's changes
@@ -87,6 +89,7 @@ from fog_learning.protocols.tree.messages import (
 from fog_learning.protocols.tree.mixing import Mixing, Share
 from fog_learning.protocols.tree.places import Places
 from fog_learning.protocols.tree.tradeoff import Chooser
+from fog_learning.strategies.commands import ServerStrategy, check_strategy
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
@@ -142,6 +145,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         remote=RemoteEvaluation.of(job, peer),
         coding=codecs.root(job) if codecs else UNSET,
         first_weights=first_weights.FirstWeightsRequest.of(job),
+        strategy=ServerStrategy.of(job, plan),
     )
 
 
@@ -154,6 +158,11 @@ def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, Plan)
     sharing.check_sharing(job)
     check_coding(job, plan)
+    check_strategy(job, plan)
+    if job.strategy is not UNSET:
+        refuse_idle(
+            plan, "method", ("deep",), "a strategy makes the whole next model of the whole mean, but most rounds would have no mean of these blocks"
+        )
     if plan.rows is not None:
         check_movement(job, plan.rows)
         refuse_idle(plan, "method", ("deep", "prox_mu"), "moved examples train the whole model")
@@ -192,6 +201,7 @@ def check(job: JobFile, plan: Struct) -> None:
 
 def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
     assert isinstance(plan, Plan)
+    yield from plan.idle_optimizer_keys()
     star = job.topology.layers == []
     if star:
         asked = {"period": plan.has_blocks, "clusters": plan.clusters < 1.0, "compressed": plan.compressed != "all", "absent_s": True}
@@ -277,6 +287,7 @@ METHOD = Method(
         *rows(
             "init", "train", "evaluate", "evaluate_local", "accumulate", "vet", "mean", "combine", "pair", "mix", "settle", "join", "sketch", "spread"
         ),
+        *rows("server_opt", "aggregate"),
         *compression.OPS,
         *movement.OPS,
         *sharing.OPS,
@@ -292,6 +303,7 @@ METHOD = Method(
     autoencoders=True,
     side_heads=True,
     learners=True,
+    strategies=True,
     variant=variant,
 )
 COMPRESSED = METHOD.holding(compression.CODING_COPIES, "server", "aggregator", "trainer")

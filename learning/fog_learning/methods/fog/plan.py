@@ -6,13 +6,14 @@ from typing import Literal
 
 from msgspec import Struct
 
+from fog_learning.core.round_settings import OptimizerSettings
 from fog_learning.job.sections import MAX_NODES, BlockName, Count, Fraction, NotNegative
 from fog_learning.protocols.offload.movement.descriptor import Movement, RowPlan
 from fog_learning.protocols.tree.messages import Consensus
 from fog_learning.protocols.tree.tradeoff import LinkCosts, Objective
 
 
-class Plan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class Plan(OptimizerSettings, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     mode: Literal["vertical", "d2d", "auto"] = "auto"
     """How a cluster averages. With `vertical`, every member sends its update to the cluster head. With `d2d`, the members average among themselves by
     consensus, and the head fetches one result. `auto` chooses for each cluster and round, using `objective` and `costs`."""

@@ -42,6 +42,7 @@ from fog_learning.protocols.tree.cohort import Cohort
 from fog_learning.protocols.tree.evaluation import Evaluate
 from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.messages import Agreed, Contribution, Lacking, NoContribution, Ready, Settled, Stuck, Unserved
+from fog_learning.strategies.commands import ServerStrategy
 
 
 class Root(Alarm, kw_only=True):
@@ -52,7 +53,7 @@ class Root(Alarm, kw_only=True):
     head: ClusterHead
     sampler: ClientSampler | None = None
     """None: all trainers take part in every round."""
-    phase: Literal["starting", "idle", "running", "coding", "rating", "stopping"] = "starting"
+    phase: Literal["starting", "idle", "running", "stepping", "coding", "rating", "stopping"] = "starting"
     weights: Ref | None = None
     base: Ref | None = None
     """deep: the newest whole model; `weights` after a round that averaged all blocks."""
@@ -60,6 +61,8 @@ class Root(Alarm, kw_only=True):
     remote: RemoteEvaluation | None = None
     coding: RootCoding | UnsetType = UNSET
     first_weights: FirstWeightsRequest | UnsetType = UNSET
+    strategy: ServerStrategy | UnsetType = UNSET
+    """UNSET: the mean of the tree is the next model."""
 
     @property
     def federated(self) -> bool:
@@ -122,6 +125,11 @@ class Root(Alarm, kw_only=True):
                 return [Save(0), *self._open(now)]
             case Ran(("rated", number), _, numbers):
                 return self._rated(int(number), rated_numbers(numbers))
+            case Ran(("stepped",), refs) if self.strategy and (agreed := self.head.agreed) is not None:
+                self.head.agreed = replace(agreed, weights=self.strategy.stepped(refs), each=UNSET)
+                return self._publish(self.head.agreed, now)
+            case Failed(("stepped",), why):
+                return self.ledger.fail(f"round {self.ledger.round}: {why}")
             case Ran(("coded",), refs, numbers) if self.coding and (agreed := self.head.agreed) is not None:
                 return self._close(replace(agreed, weights=self.coding.advanced(agreed.weights, refs, numbers)), now)
             case Failed(("coded" | "bound" | "rebuilt",), why):
@@ -204,10 +212,24 @@ class Root(Alarm, kw_only=True):
             return commands
         if not trains:
             return [*commands, *self._evaluated(), *self.ledger.finish(self.model)]
+        return [*commands, *([self._step(self.strategy, agreed)] if self.strategy else self._publish(agreed, now))]
+
+    def _step(self, strategy: ServerStrategy, agreed: Agreed) -> Run:
+        """Return the op that makes the next weights of the tree's mean. A cluster's update has no slot."""
+        assert self.weights is not None
+        self.phase, each = "stepping", agreed.each or ()
+        models = [(model, float(one.examples)) for model, one in each]
+        run = strategy.step(self.weights, agreed.weights, ("stepped",), self.ledger.round, len(agreed.slots), agreed.examples, models)
+        slots = {f"slot{i}": one.slots.members[0] for i, (_, one) in enumerate(each) if len(one.slots) == 1}
+        refs = run.refs if self.base in (None, self.weights) else {**run.refs, "own": self.base}
+        return replace(run, refs=refs, numbers={**run.numbers, **slots, "repeated": int(self.plan.has_blocks)})
+
+    def _publish(self, agreed: Agreed, now: float) -> list[Command]:
+        """Close the round, once its weights are ready to be sent."""
         if self.coding and (self.federated or not self.ledger.last):
             self.phase = "coding"
-            return [*commands, *self.coding.advance(agreed.weights, self.ledger.round)]
-        return [*commands, *self._close(agreed, now)]
+            return self.coding.advance(agreed.weights, self.ledger.round)
+        return self._close(agreed, now)
 
     def _close(self, agreed: Agreed, now: float) -> list[Command]:
         self.head.agreed = None
@@ -284,7 +306,8 @@ class Root(Alarm, kw_only=True):
         if not self.coding:
             return None
         weights = self.weights if self.phase == "rating" else None
-        return replace(self, weights=weights, head=without_models(self.head), coding=replace(self.coding, reference=None))
+        strategy = self.strategy and self.strategy.for_small_replica()
+        return replace(self, weights=weights, strategy=strategy, head=without_models(self.head), coding=replace(self.coding, reference=None))
 
     def _rebuild(self) -> list[Command]:
         """The op that makes the models which a copy lacks; [] for the root's own Save."""

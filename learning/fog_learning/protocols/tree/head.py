@@ -373,6 +373,9 @@ class ClusterHead(Struct):
         d2d = self.calling.d2d
         counted = [self.answers[name] for name in (self.agreement.members if d2d else sorted(self.answers))]
         self.agreed = Agreed.of(weights, counted, self.agreement.error if d2d else None)
+        if self.intake.rules.rule == "each":
+            each = sorted(((model, self.answers[name]) for name, (model, _) in self.intake.kept.items()), key=lambda pair: pair[1].slots.members)
+            self.agreed = msgspec.structs.replace(self.agreed, each=tuple(each))
         self.phase, self.calling.weights = "idle", None
         self.intake.open()
         self.agreement.clear()

@@ -271,6 +271,8 @@ class Agreed(Struct, frozen=True):
     numbers: Numbers
     counts: dict[int, int] = {}
     """Examples by slot, as far as they are known."""
+    each: tuple[tuple[Ref, Input], ...] | UnsetType = UNSET
+    """With `aggregation: each`: the members' models, in the order of their slots."""
 
     @classmethod
     def of(cls, weights: Ref, inputs: Sequence[Input], error: float | None) -> Agreed:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+import numpy as np
 import pytest
 
 from fog_learning.job.sections import JobFile
@@ -21,7 +22,20 @@ TREE: Final = [
 FEDERATED: Final = {"evaluation": {"where": "federated"}}
 
 
-def history(method: dict[str, Any], **sections: Any) -> list[dict[str, float]]:
+class Spied(TorchBackend):
+    """Keeps the last model that was evaluated centrally."""
+
+    last: Any = None
+
+    def run(self, op: str, task: str, inputs: Any, numbers: Any) -> Any:
+        if op == "evaluate":
+            self.last = np.concatenate([inputs["weights"][name].reshape(-1).numpy() for name in sorted(inputs["weights"])])
+        return super().run(op, task, inputs, numbers)
+
+
+def played(method: dict[str, Any], **sections: Any) -> tuple[list[dict[str, float]], Any]:
+    """(the numbers of each round, the result)"""
+    spies: list[Spied] = []
     job = {
         "name": "like",
         "method": {**method, "local_steps": 2},
@@ -32,10 +46,30 @@ def history(method: dict[str, Any], **sections: Any) -> list[dict[str, float]]:
     }
 
     def backend(file: JobFile, slots: dict[str, int], roster_size: int) -> tuple[TorchBackend, Costs]:
-        made = TorchBackend(file, slots, roster_size, device="cpu", threads=1, evaluates=True)
-        return made, model_costs(file, made.models.spec, 1, roster_size)
+        spies.append(Spied(file, slots, roster_size, device="cpu", threads=1, evaluates=True))
+        return spies[0], model_costs(file, spies[0].models.spec, 1, roster_size)
 
-    return [record.numbers for record in Stage(job, TREE if method["name"] == "fog" else star(job, 4), backend=backend, seed=1).run().history]
+    done = Stage(job, TREE if method["name"] == "fog" else star(job, 4), backend=backend, seed=1).run()
+    return [record.numbers for record in done.history], spies[0].last
+
+
+@pytest.mark.parametrize("optimizer", few(["adam", "momentum", "yogi"], 0, 1))
+def test_a_tree_with_a_server_optimiser_equals_the_star(optimizer: str):
+    keys = {"server_optimizer": optimizer, "server_lr": 0.1}
+    expected, found = played({"name": "fedavg", **keys})[1], played({"name": "fog", "mode": "vertical", **keys})[1]
+    assert found.dtype == np.float64 and np.abs(found - expected).max() < 1e-12
+    assert np.abs(found - played({"name": "fog", "mode": "vertical"})[1]).max() > 1e-3
+
+
+@pytest.mark.slow
+def test_deep_blocks_take_their_step_in_the_rounds_that_average_them():
+    """Without momentum the step is lr times the change, and the deep blocks, first by name, are averaged only in the last round."""
+    deep = {"name": "fog", "mode": "vertical", "deep": ["fc1"], "deep_every": 3}
+    keys = {"server_optimizer": "momentum", "beta1": 0.0}
+    plain, same = played(deep)[1], played({**deep, **keys})[1]
+    assert np.abs(plain - same).max() < 1e-9
+    first, slow = (played({**deep, **keys, "server_lr": lr})[1] for lr in (1e-12, 1e-4))
+    assert 0 < np.abs(slow - first)[: 8 * 65].max() < 1e-3 * np.abs(plain - first).max()
 
 
 @pytest.mark.parametrize(
@@ -51,7 +85,7 @@ def history(method: dict[str, Any], **sections: Any) -> list[dict[str, float]]:
     ),
 )
 def test_a_tree_reports_the_federated_evaluation_of_the_star(method: dict[str, Any], sections: dict[str, Any]):
-    expected, found = history({"name": "fedavg"}, **sections), history({"name": "fog", **method}, **sections)
+    expected, found = played({"name": "fedavg"}, **sections)[0], played({"name": "fog", **method}, **sections)[0]
     assert len(found) == 3 and all("accuracy" in numbers for numbers in expected)
     for one, other in zip(expected, found, strict=True):
         assert {name: other.get(name) for name in one} == pytest.approx(one, abs=1e-6)
