@@ -17,12 +17,13 @@ from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError
+from fog_learning.core.features import FEATURES
 from fog_learning.core.job_checks.learner import check_learner, with_projects
 from fog_learning.core.job_checks.metrics import check_metrics
 from fog_learning.core.job_checks.startable import check_startable
 from fog_learning.core.job_checks.strategy import check_strategy
 from fog_learning.core.method import Method
-from fog_learning.core.registry import resolve_method
+from fog_learning.core.registry import METHODS, method_of, resolve_method
 from fog_learning.data.known import known_shape
 from fog_learning.job.checks import check, refuse_idle
 from fog_learning.job.registered import registered_model
@@ -68,6 +69,7 @@ def job_from(spec: Mapping[str, Any], source: str = "") -> JobFile:
 def _checked(document: config.Document) -> JobFile:
     try:
         job = with_windows(_with_slots(document.to(JobFile)))
+        _check_features(job)
         if job.learner is not UNSET:
             check_learner(job)
         if job.strategy is not UNSET:
@@ -83,6 +85,15 @@ def _checked(document: config.Document) -> JobFile:
     except ConfigError as error:
         raise document.located(error) from None
     return job
+
+
+def _check_features(job: JobFile) -> None:
+    if (name := job.method.get("name")) not in list(METHODS):
+        return
+    for feature, reason in method_of(job).refuses.items():
+        key, asked = FEATURES[feature]
+        if asked(job):
+            raise ConfigError(f"{key}: method {name} {reason}; do without it, or choose a method that has it (see `fogctl docs features`)")
 
 
 def _with_slots(job: JobFile) -> JobFile:
