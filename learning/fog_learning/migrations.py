@@ -33,6 +33,8 @@ from fog_learning.methods.fog.trainer import Leaf
 from fog_learning.methods.gossip.messages import Report
 from fog_learning.methods.gossip.observer import Observer
 from fog_learning.methods.gossip.peer import GossipPeer
+from fog_learning.protocols.buffered.server import BufferServer
+from fog_learning.protocols.buffered.trainer import BufferTrainer
 from fog_learning.protocols.star.server import Server
 from fog_learning.protocols.star.trainer import Trainer
 
@@ -165,7 +167,18 @@ def _stored(value: Struct | None) -> dict[str, Any]:
     return msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=dict[str, Any])
 
 
-_THIRD: Final[dict[type[Machine], Callable[[dict[str, Any], JobFile], None]]] = {}
+def _buffer_server(state: dict[str, Any], job: JobFile) -> None:
+    old = state["coding"]
+    state["coding"] = _server_channel(job, old, receipts=old["receipts"], cast=old["first"], told=old["holds"])
+
+
+def _buffer_trainer(state: dict[str, Any], job: JobFile) -> None:
+    old = state["coding"]
+    channel = _client_channel(job, state["slot"], follower=old["follower"], residual=old["residual"], started=old["drawn"])
+    state |= {"coding": channel, "made": old["made"], "saves": old["saves"]}
+
+
+_THIRD: Final[dict[type[Machine], Callable[[dict[str, Any], JobFile], None]]] = {BufferServer: _buffer_server, BufferTrainer: _buffer_trainer}
 """Machine -> the conversion, in place, of its stored fields of version 2 or 3 if they have a `coding`."""
 
 

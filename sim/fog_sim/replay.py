@@ -12,7 +12,7 @@ from fog_learning.core.registry import plan_of
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.buffered.messages import Base, TurnUpdate
-from fog_learning.protocols.buffered.stepping import SlotUpdate, advance
+from fog_learning.protocols.buffered.server import SlotUpdate, advance
 
 
 def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[int]]]) -> Any:

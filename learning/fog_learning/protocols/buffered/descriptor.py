@@ -2,7 +2,7 @@
 
 The server invites each trainer to one *turn* at a time, with its newest model. The trainer answers with the change that its training made. A round
 takes the first updates of the buffer, and adds server_lr · Σ n (1 + s)^-½ change / Σ n to the model; s counts the rounds that have closed since the
-update's base. The trainers of these updates are invited again behind the round's Save, so a round never holds two updates of one slot.
+update's base. The trainers of these updates are invited again behind the round's checkpoint, so a round never holds two updates of one slot.
 
 An update is named by (slot, turn). It counts if its turn is open and its base is one that the server gave for that turn. Its arrival ends the turn,
 whether it is counted or refused. A new instance of either side leads to the same invitation again.
@@ -16,7 +16,7 @@ A federated evaluation has calls of its own, for which no round waits (`evaluati
 | advance    | weights, add0, add1 …  | rule, byzantine, clip, updates, n0, factor0 … | weights | bytes, median |
 
 The other ops are those of fog_learning.protocols.star.descriptor; `train` gets the turn as its round.
-With compression `code_update` takes the place of `difference`, and `expand_update` that of `vet` (fog_learning.protocols.buffered.coding).
+With compression `code_update` takes the place of `difference`, and `expand_update` that of `vet` (fog_learning.compression.channel).
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
+from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
 from fog_learning.core.method import Method, Role, ledger_of
 from fog_learning.core.op_table import rows
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.checks import refuse_idle
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.buffered import costs
-from fog_learning.protocols.buffered.coding import BufferCoding, TurnCoding
 from fog_learning.protocols.buffered.evaluation import ServerEvaluations, TrainerEvaluations
 from fog_learning.protocols.buffered.messages import (
     SERVER,
@@ -48,7 +48,7 @@ from fog_learning.protocols.buffered.messages import (
 from fog_learning.protocols.buffered.sampling import TurnSampler
 from fog_learning.protocols.buffered.server import BufferServer
 from fog_learning.protocols.buffered.trainer import BufferTrainer
-from fog_learning.protocols.evaluator import descriptor as rater
+from fog_learning.protocols.evaluator import descriptor as evaluator
 from fog_learning.protocols.evaluator.messages import EVALUATOR
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation
 from fog_learning.protocols.evaluator.task import Evaluator
@@ -65,7 +65,7 @@ def asynchronous(method: Method) -> Method:
         roles=(
             Role(SERVER, BufferServer, bound="free", light=True, stateful=True, talks_to=("trainer", EVALUATOR)),
             Role("trainer", BufferTrainer, bound="slot", talks_to=(SERVER,)),
-            rater.role(SERVER),
+            evaluator.role(SERVER),
         ),
         messages=(
             TurnCall,
@@ -73,7 +73,7 @@ def asynchronous(method: Method) -> Method:
             TurnTrouble,
             CodedTurnCall,
             TurnBehind,
-            *rater.MESSAGES,
+            *evaluator.MESSAGES,
             *first_weights.MESSAGES,
             EvaluationCall,
             EvaluationAnswer,
@@ -94,7 +94,12 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     if peer.role == SERVER:
         return server(job, plan, peer)
     return BufferTrainer(
-        peer.slot, plan.local_steps, plan.prox_mu, TurnCoding.of(job), state=LearnerState.of(job), evaluations=TrainerEvaluations.of(job, peer.slot)
+        peer.slot,
+        plan.local_steps,
+        plan.prox_mu,
+        CompressedClientChannel.of(job, peer.slot),
+        state=LearnerState.of(job),
+        evaluations=TrainerEvaluations.of(job, peer.slot),
     )
 
 
@@ -107,7 +112,7 @@ def server(job: JobFile, plan: Struct, peer: Peer) -> BufferServer:
         Strikes(job.averaging.strikes),
         job.stragglers.deadline_s,
         RemoteEvaluation.of(job, peer),
-        BufferCoding.of(job),
+        CompressedServerChannel.of(job),
         learner=job.learner is not UNSET or UNSET,
         first_weights=first_weights.FirstWeightsRequest.of(job),
         sampler=TurnSampler.of(job),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Final
 
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.runtime.machine import Catching, Numbers, Ref
 from fog_common.wire.types import AnyFloat, Round, Text, Whole, Word
@@ -27,12 +27,12 @@ Bases = Annotated[tuple[Base, ...], Meta(min_length=1, max_length=MOST_BASES)]
 class TurnCall(Struct, frozen=True, tag="TurnCall"):
     """Server -> trainer: the update of this turn is wanted. A trainer ignores an older one, and answers one that comes again once more.
 
-    bases: models from which the update may be made, the oldest first; weights: the last of them.
+    bases: models from which the update may be made, the oldest first; model: the last of them.
     """
 
     turn: Round
     bases: Bases
-    weights: Ref
+    model: Ref = field(name="weights")
 
 
 class CodedTurnCall(Catching, frozen=True, tag="CodedTurnCall"):

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final, Self
 
-from msgspec import UNSET, UnsetType, field
+from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
@@ -19,6 +19,7 @@ from fog_common.runtime.machine import (
     Machine,
     Measure,
     Numbers,
+    OpNumbers,
     Peer,
     Ran,
     Ref,
@@ -33,35 +34,147 @@ from fog_common.runtime.machine import (
 )
 from fog_common.runtime.slots import Slots
 from fog_common.wire.text import printable
-from fog_learning.compression.held import first
+from fog_learning.compression.channel import PLAIN_SERVER, SERVER_OPS, CompressedServerChannel, ServerChannel
 from fog_learning.compression.messages import Delivery
 from fog_learning.core.evaluation_sums import rated_numbers
 from fog_learning.core.ledger import Ledger
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.asynchrony import Asynchrony
-from fog_learning.protocols.buffered.coding import BufferCoding
 from fog_learning.protocols.buffered.evaluation import ServerEvaluations
-from fog_learning.protocols.buffered.messages import Base, EvaluationAnswer, EvaluationCall, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
+from fog_learning.protocols.buffered.messages import (
+    MOST_BASES,
+    Base,
+    CodedTurnCall,
+    EvaluationAnswer,
+    EvaluationCall,
+    TurnBehind,
+    TurnCall,
+    TurnTrouble,
+    TurnUpdate,
+)
 from fog_learning.protocols.buffered.sampling import TurnSampler
-from fog_learning.protocols.buffered.stepping import SlotUpdate, advance, record_of
-from fog_learning.protocols.buffered.turns import Turns
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
+from fog_learning.protocols.rounds.closing import stale_weight
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
 from fog_learning.protocols.rounds.strikes import Strikes
-from fog_learning.protocols.rounds.train_metrics import measure_loss
+from fog_learning.protocols.rounds.train_metrics import mean_metrics, measure_loss
 from fog_learning.protocols.star.messages import branch_of
 from fog_learning.strategies.commands import few
 
+
+class Turn(Struct, array_like=True):
+    """The next update of a slot; all earlier ones were counted or refused."""
+
+    task: str
+    number: int = 1
+    bases: tuple[Base, ...] = ()
+    """Models that the trainer was given for it; (): it is not invited yet."""
+
+
+class Turns(Struct):
+    of: dict[int, Turn] = field(default_factory=dict)
+    """By slot, for all trainers so far."""
+    slots: dict[str, int] = field(default_factory=dict)
+    """Task -> slot."""
+    live: dict[int, bool] = field(default_factory=dict)
+    """Slots of live trainers whose nodes are in the job."""
+    training: dict[int, bool] = field(default_factory=dict)
+    """Live slots that are invited and have not answered."""
+    troubled: dict[int, str] = field(default_factory=dict)
+    """Live slot -> reason for which its training failed; it is invited again when a round closes."""
+
+    def admit(self, peer: Peer) -> None:
+        self.of.setdefault(peer.slot, Turn(peer.task))
+        self.slots[peer.task], self.live[peer.slot] = peer.slot, True
+
+    def lose(self, slot: int) -> None:
+        """The slot's trainer is gone, or out of the job. Its turn stays open, since its update may be on its way."""
+        for group in (self.live, self.training, self.troubled):
+            group.pop(slot, None)
+
+    def invite(self, slot: int, base: Base) -> Turn:
+        """A live trainer is asked for the update of its turn, from this model. A training that it has begun for this turn still counts."""
+        turn = self.of[slot]
+        if base not in turn.bases:
+            turn.bases = (*turn.bases[: MOST_BASES - 1], base)
+        self.training[slot] = True
+        self.troubled.pop(slot, None)
+        return turn
+
+    def expects(self, slot: int, update: TurnUpdate) -> bool:
+        turn = self.of[slot]
+        return update.turn == turn.number and update.base in turn.bases
+
+    def end(self, slot: int) -> None:
+        """The update of the slot's turn has come."""
+        turn = self.of[slot]
+        turn.number, turn.bases = turn.number + 1, ()
+        self.training.pop(slot, None)
+        self.troubled.pop(slot, None)
+
+    def excuse(self, slot: int, number: int, why: str) -> bool:
+        """The training of that turn has failed; returns whether the server waited for it."""
+        if number != self.of[slot].number or self.training.pop(slot, None) is None:
+            return False
+        self.troubled[slot] = why
+        return True
+
+    def tasks(self, slots: Iterable[int]) -> dict[int, str]:
+        """Slot -> task, for those of these slots that are live."""
+        return {slot: self.of[slot].task for slot in sorted(slots) if slot in self.live}
+
+    def on_time(self, oldest: int) -> list[int]:
+        """Slots whose running training may still count. oldest: the first version from which an update counts."""
+        return [slot for slot in self.training if self.of[slot].bases[-1].version >= oldest]
+
+
+DAMPING: Final = 0.5
+"""An update that is s rounds stale counts with (1 + s) ** -DAMPING (Nguyen et al. 2022, section 5)."""
+
+
+class SlotUpdate(Struct, frozen=True, array_like=True):
+    """An update that the server has taken, and its slot."""
+
+    slot: int
+    update: TurnUpdate
+
+    def staleness(self, version: int) -> int:
+        """Rounds by which its base is older than this version."""
+        return version - self.update.base.version
+
+
+def advance(rules: Aggregation, server_lr: float, version: int, weights: Ref, arrivals: Sequence[SlotUpdate], coded: str = "") -> Run:
+    """The op that makes the next version, with the tag ("advanced", that version). The order of the arrivals has no effect. coded: their scheme."""
+    refs: dict[str, Ref] = {"weights": weights}
+    numbers: OpNumbers = {"rule": rules.rule, "byzantine": rules.byzantine or 0, "clip": rules.clip or 0.0, "updates": len(arrivals)}
+    numbers |= {"allowed": coded} if coded else {}
+    for index, arrival in enumerate(sorted(arrivals, key=lambda arrival: arrival.slot)):
+        refs[f"add{index}"] = arrival.update.change
+        numbers[f"n{index}"] = arrival.update.examples
+        numbers[f"factor{index}"] = stale_weight(server_lr, arrival.staleness(version), DAMPING)
+    return Run("advance", refs, ("advanced", version + 1), numbers)
+
+
+def record_of(version: int, arrivals: Sequence[SlotUpdate], busy: Slots, now: float, learner: bool = False) -> RoundRecord:
+    """The record of the round after this version. busy: slots whose updates are left for later rounds. learner: the job has one."""
+    stale = [arrival.staleness(version) for arrival in arrivals]
+    means = mean_metrics((arrival.update.examples, arrival.update.numbers) for arrival in arrivals)
+    trained = means if learner else {"loss": means.get("loss", 0.0)}
+    return RoundRecord(
+        version + 1,
+        now,
+        len(arrivals),
+        sum(arrival.update.examples for arrival in arrivals),
+        {**trained, "mean_staleness": sum(stale) / len(stale), "most_staleness": float(max(stale))},
+        Slots.of(*(arrival.slot for arrival in arrivals)).bits(),
+        busy.bits(),
+        order=tuple((arrival.slot, arrival.update.turn, arrival.update.base.version) for arrival in arrivals),
+    )
+
+
 PATIENCE_S: Final = 30.0
 """A round that any trainer could close names them after so long."""
-_OPS: Final = {
-    "init": "creating the initial weights",
-    "advanced": "averaging",
-    "coded": "compressing the model",
-    "bound": "compressing the model",
-    "rebuilt": "rebuilding the model from the checkpoint's replica",
-    "rated": "the evaluation",
-}
+_OPS: Final = {"init": "creating the initial weights", "advanced": "averaging", "rated": "the evaluation", **SERVER_OPS}
 
 
 class BufferServer(Machine):
@@ -71,7 +184,7 @@ class BufferServer(Machine):
     conduct: Strikes
     deadline_s: float | None = None
     remote: RemoteEvaluation | None = None
-    coding: BufferCoding | None = None
+    compressed: CompressedServerChannel | None = field(default=None, name="coding")
     turns: Turns = field(default_factory=Turns)
     weights: Ref | None = None
     base: Base = Base(0, "")
@@ -94,13 +207,17 @@ class BufferServer(Machine):
     sampler: TurnSampler | UnsetType = UNSET
     evaluations: ServerEvaluations | UnsetType = UNSET
 
+    @property
+    def channel(self) -> ServerChannel:
+        return self.compressed or PLAIN_SERVER
+
     @asks_first_weights
     @evaluated_remotely
     def step(self, event: Event, now: float) -> list[Command]:
         if self.ledger.over:
             return []
         commands = [*self._react(event, now), *self._drop_stale(now), *self._sample(now), *self._advance_if_ready(now), *self._pool(now)]
-        if self.coding is not None:  # an op behind the Save would bring the weights into its copy
+        if self.compressed:  # an op behind the checkpoint would bring the weights into its replica
             commands.sort(key=lambda command: not isinstance(command, Run))
         return commands
 
@@ -108,8 +225,8 @@ class BufferServer(Machine):
         match event:
             case Started(roster):
                 self._meet(roster)
-                return [Run("init", {}, ("init",)) if self.coding is None else first(("init",))]
-            case Rewound(label, roster):  # invitations and updates since the Save may be lost
+                return [self.channel.first(("init",))]
+            case Rewound(label, roster):  # invitations and updates since the checkpoint may be lost
                 self._meet(roster)
                 return [
                     *self._restore(label),
@@ -130,10 +247,12 @@ class BufferServer(Machine):
                 return self._hear(SlotUpdate(self.turns.slots[sender], update), now)
             case Delivered(sender, TurnTrouble(turn, why)) if self.turns.excuse(self.turns.slots[sender], turn, printable(why, 300)):
                 return [Measure("updates", 1, "troubled")]
-            case Delivered(sender, TurnBehind()) if self.coding is not None and self.coding.forget(self.turns.slots[sender]):
-                return self._invite([self.turns.slots[sender]])
+            case Delivered(sender, TurnBehind()) if self.compressed:
+                slot, holds = self.turns.slots[sender], self.compressed.holds
+                held, holds[slot] = holds.get(slot, self.compressed.common), 0
+                return self._invite([slot]) if held else []
             case Ran(("init",), refs, numbers):
-                self.weights = refs["weights"] if self.coding is None else self.coding.begin(refs, numbers)
+                self.weights = self.channel.begin(refs, numbers)
                 return [Save(0), *self._open(self.turns.live, now)]
             case Ran(("checked", int(slot), turn)) if self._checks(slot, turn):
                 self.buffer[slot] = self.unchecked.pop(slot)
@@ -142,16 +261,14 @@ class BufferServer(Machine):
                 return self._refuse(slot, why)
             case Ran(("advanced", number), refs, numbers) if self.taken and number == self.ledger.round:
                 self.few = self.ledger.round if numbers.get("median") else self.few
-                return self._closed(refs["weights"], now) if self.coding is None else self.coding.advance(refs["weights"], self.ledger.round)
-            case Ran(("coded", number), refs, numbers) if self.coding is not None and number == self.ledger.round:
-                return self._closed(self.coding.advanced(refs, numbers, self._taken), now)
-            case Ran(("bound",), refs) if self.coding is not None and self.coding.trail is not None:
-                self.coding.trail.bound(refs)
-            case Ran(("rebuilt",)) if self.coding is not None and self.weights is not None:
-                self.coding.rebuilding = False
-                return self.ledger.finish(self._model) if self.stopping else self._invite(self.turns.live)
+                return self.channel.publish(refs["weights"], self.ledger.round) or self._closed(refs["weights"], now)
+            case Ran((what, *_)) if what in SERVER_OPS:
+                if (weights := self.channel.ran(event)) is not None:
+                    return self._closed(weights, now)
+                if what == "rebuilt":
+                    return self.ledger.finish(self._model) if self.stopping else self._invite(self.turns.live)
             case Ran(("rated", number), _, numbers):
-                return self._rated(int(number), rated_numbers(numbers))
+                return self._evaluated(int(number), rated_numbers(numbers))
             case Failed((str(what), *_), why) if what in _OPS:
                 return self.ledger.fail(f"{_OPS[what]} failed in round {self.ledger.round}: {why}")
         return []
@@ -173,32 +290,30 @@ class BufferServer(Machine):
         return Waiting("updates", min(have, need), need, who, self.opened_at, None if self._is_overdue(now) else self._ends_at)
 
     def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
-        """Rounds that wait for their rating close without it, so that the history has the order of all updates in the result."""
+        """Rounds that wait for their evaluation close without it, so that the history has the order of all updates in the result."""
         self.stopping = True
         finish = self._rebuild() or (super().stop(why, roster, now) if self.weights is None else [Finish({"weights": self._model}, self.figures())])
         return [*self.ledger.skip_ratings(), *finish]
 
     def copied(self) -> Self | None:
-        """With compression: without the models, which `coding.trail` rebuilds (ADR 40). The job's last weights stay."""
-        if self.coding is None or not self._is_open:
+        """With compression: without the models, which the channel rebuilds (ADR 40). The job's last weights stay."""
+        if not self.compressed or not self._is_open:
             return None
-        return replace(self, weights=None, coding=replace(self.coding, reference=None), evaluations=self.evaluations and ServerEvaluations())
+        return replace(self, weights=None, compressed=self.compressed.copied(), evaluations=self.evaluations and ServerEvaluations())
 
     def _rebuild(self) -> list[Command]:
-        """The op that makes the weights which a copy lacks; [] for any other Save."""
-        if self.coding is None or self.weights is not None:
-            return []
-        self.weights, run = self.coding.rebuild()
-        return [run]
+        """The op that makes the weights which a replica lacks; [] for any other checkpoint."""
+        self.weights, ops = self.channel.rebuild(self.weights)
+        return ops
 
     def _restore(self, label: int) -> list[Command]:
-        """With compression: the ops that stood before the Save."""
-        if self.coding is None:
+        """With compression: the ops that stood before the checkpoint."""
+        if not self.compressed:
             return []
-        self.taken = 0
-        if self.evaluations and self.weights is None:  # a replica lacks the models of the open evaluations
-            return [*self._rebuild(), *self.ledger.skip_ratings()]
-        return [*self._rebuild(), *(() if self.remote or self.evaluations else self._rating(label, self.opened_at))]
+        self.taken, rebuilding = 0, self._rebuild()
+        if self.evaluations and rebuilding:  # a replica lacks the models of the open evaluations
+            return [*rebuilding, *self.ledger.skip_ratings()]
+        return [*rebuilding, *(() if self.remote or self.evaluations else self._evaluate(label, self.opened_at))]
 
     def note(self) -> str:
         live, size = len(self.turns.live), self.settings.buffer
@@ -207,7 +322,7 @@ class BufferServer(Machine):
             0 < live < size and f"rounds close with {live} of {size} updates, since no more nodes take part",
             self.too_stale and f"updates refused as too stale (rounds.max_staleness: {self.settings.max_staleness}): {self.too_stale}",
             few(self.rules, self.few),
-            self.coding and self.coding.receipts.note(),
+            self.channel.note(),
             self.remote and self.remote.note,
             self.evaluations and self.evaluations.note,
         )
@@ -265,17 +380,19 @@ class BufferServer(Machine):
 
     @property
     def _can_call(self) -> bool:
-        return self._is_open and not self.ledger.over and (self.coding is None or not self.coding.rebuilding)
+        return self._is_open and not self.ledger.over and not self.channel.rebuilding
 
     def _call(self, slots: Iterable[int]) -> list[Command]:
         if self.weights is None or not self._can_call:
             return []
-        calls: list[Command] = []
-        for slot in sorted(slots):
-            turn = self.turns.invite(slot, self.base)
-            call = TurnCall(turn.number, turn.bases, self.weights) if self.coding is None else self.coding.call(slot, turn.number, turn.bases)
-            calls.append(Send(turn.task, call, latest=True))
-        return calls
+        return [Send(self.turns.of[slot].task, self._invitation(slot, self.weights), latest=True) for slot in sorted(slots)]
+
+    def _invitation(self, slot: int, weights: Ref) -> TurnCall | CodedTurnCall:
+        turn = self.turns.invite(slot, self.base)
+        if not self.compressed:
+            return TurnCall(turn.number, turn.bases, weights)
+        receipt = replace(self.compressed.receipts.of(slot), open_from=turn.number)
+        return CodedTurnCall(turn.number, turn.bases, self.compressed.deliver(slot), receipt)
 
     # -- updates ---------------------------------------------------------------------------
 
@@ -286,8 +403,9 @@ class BufferServer(Machine):
         self.turns.end(slot)
         if self.sampler:
             self.sampler.answered(slot, now)
-        if self.coding is not None:
-            self.coding.hear(slot, update)
+        self.channel.hear(slot, update.stamp)
+        if self.compressed:
+            self.compressed.holds[slot] = update.digest
         if why := self.conduct.overstated(self.turns.of[slot].task, update.examples):
             return self._refuse(slot, why)
         if update.base.version < self._oldest:
@@ -298,7 +416,12 @@ class BufferServer(Machine):
     def _check(self, arrival: SlotUpdate) -> Run:
         assert self.weights is not None
         refs, tag = {"add": arrival.update.change, "like": self.weights}, ("checked", arrival.slot, arrival.update.turn)
-        return Run("vet", refs, tag) if self.coding is None else Run("expand_update", refs, tag, {"allowed": str(self.coding.up)})
+        return Run("expand_update", refs, tag, {"allowed": self._codec}) if self._codec else Run("vet", refs, tag)
+
+    @property
+    def _codec(self) -> str:
+        """The scheme by which updates are coded; '' without compression."""
+        return str(self.compressed.up) if self.compressed else ""
 
     def _checks(self, slot: int, turn: int | str) -> bool:
         return slot in self.unchecked and self.unchecked[slot].update.turn == turn
@@ -352,9 +475,7 @@ class BufferServer(Machine):
             return self.ledger.fail(f"no trainer can continue in round {self.ledger.round}: {self._name(slot)}: {self.turns.troubled[slot]}")
         assert self.weights is not None
         self.taken = min(len(self.buffer), self.settings.buffer)
-        return [
-            advance(self.rules, self.settings.server_lr, self.base.version, self.weights, self._taken, str(self.coding.up) if self.coding else "")
-        ]
+        return [advance(self.rules, self.settings.server_lr, self.base.version, self.weights, self._taken, self._codec)]
 
     def _is_ready(self, now: float) -> bool:
         """Whether the open round waits for no further update, and its op has not begun."""
@@ -372,24 +493,26 @@ class BufferServer(Machine):
         """The record of the round that closes with these updates."""
         later = Slots.of(*self.turns.on_time(self._oldest), *list(self.buffer)[self.taken :], *self.unchecked, *self._idle)
         record = record_of(self.base.version, arrivals, later, now, bool(self.learner))
-        return record if self.coding is None else replace(record, numbers=record.numbers | self.coding.receipts.numbers)
+        return replace(record, numbers=record.numbers | self.channel.numbers)
 
     def _closed(self, weights: Ref, now: float) -> list[Command]:
-        """The next model is ready: close the round, save, open the next or finish."""
+        """The next model is ready: close the round, checkpoint, and open the next or finish."""
         arrivals, before, ledger = self._taken, self.base, self.ledger
         record = self._record(arrivals, now)
         for arrival in arrivals:
-            del self.buffer[arrival.slot]
+            update = self.buffer.pop(arrival.slot).update
+            if self.compressed:
+                self.compressed.receipts.count(arrival.slot, update.turn, update.stamp.mark if update.stamp else 0)
         parts = [(arrival.update.turn, (arrival.slot,), arrival.update.base.branch) for arrival in arrivals]
         number = record.round
         self.weights, self.base, self.taken = weights, Base(number, branch_of(before.branch, parts)), 0
         closed = ledger.close(record, rate=ledger.rates(number), weights=self._model)
         measured = [*measure_loss(record.numbers), Measure("staleness_rounds", record.numbers["most_staleness"])]
-        rating = self._rating(number, now)
+        evaluating = self._evaluate(number, now)
         if ledger.last:
             self.buffer, self.unchecked = {}, {}
-            return [*closed, Save(number), *measured, *(rating if ledger.waits_for(number) else ledger.finish(weights))]
-        return [*closed, Save(number), *measured, *self._open([*(arrival.slot for arrival in arrivals), *self.turns.troubled], now), *rating]
+            return [*closed, Save(number), *measured, *(evaluating if ledger.waits_for(number) else ledger.finish(weights))]
+        return [*closed, Save(number), *measured, *self._open([*(arrival.slot for arrival in arrivals), *self.turns.troubled], now), *evaluating]
 
     # -- evaluation ------------------------------------------------------------------------
 
@@ -397,19 +520,19 @@ class BufferServer(Machine):
     def _model(self) -> Ref:
         """The weights that are evaluated, and are the result. With compression the trainers can evaluate only the reference."""
         assert self.weights is not None
-        return self.coding.reference.held.weights if self.evaluations and self.coding and self.coding.reference else self.weights
+        return self.channel.as_received(self.weights) if self.evaluations else self.weights
 
     @property
     def _evaluators(self) -> dict[int, str]:
         """Slot -> task, of the trainers for which a federated evaluation waits."""
         return self.turns.tasks(self.turns.live)
 
-    def _rating(self, number: int, now: float) -> list[Command]:
+    def _evaluate(self, number: int, now: float) -> list[Command]:
         if not self.ledger.waits_for(number):
             return []
         if not self.evaluations:
             return [Run("evaluate", {"weights": self._model}, ("rated", number), {"round": number})]
-        model = self.coding.reference.since(self.evaluations.digest) if self.coding and self.coding.reference else Delivery(0, whole=self._model)
+        model = self.compressed.main.since(self.evaluations.digest) if self.compressed else Delivery(0, whole=self._model)
         return self.evaluations.begin(EvaluationCall(self.base, model), self._model, self._evaluators.values(), now)
 
     def _ask_again(self, slots: Iterable[int]) -> list[Command]:
@@ -420,12 +543,12 @@ class BufferServer(Machine):
         if not self.evaluations or self.ledger.over or self.stopping:
             return []
         ended = self.evaluations.ended(self.ledger, self._evaluators, now)
-        commands = [command for number, numbers in ended for command in self._rated(number, numbers)]
+        commands = [command for number, numbers in ended for command in self._evaluated(number, numbers)]
         waiting = self.evaluations.waiting(self.ledger, {})
         return [*commands, WakeAt(waiting.until)] if waiting and waiting.until else commands
 
-    def _rated(self, number: int, numbers: Numbers) -> list[Command]:
-        rated = self.ledger.rate(number, numbers)
-        if not rated or number < self.ledger.rounds:
-            return rated
-        return [*rated, *self.ledger.finish(self._model)]
+    def _evaluated(self, number: int, numbers: Numbers) -> list[Command]:
+        recorded = self.ledger.rate(number, numbers)
+        if not recorded or number < self.ledger.rounds:
+            return recorded
+        return [*recorded, *self.ledger.finish(self._model)]

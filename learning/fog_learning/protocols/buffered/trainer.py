@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from msgspec import UNSET, UnsetType, field
+from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
     Cancel,
@@ -27,7 +26,8 @@ from fog_common.runtime.machine import (
     Tag,
     Waiting,
 )
-from fog_learning.protocols.buffered.coding import TurnCoding
+from fog_learning.compression.channel import PLAIN_CLIENT, ClientChannel, CompressedClientChannel, Model
+from fog_learning.compression.messages import Delivery
 from fog_learning.protocols.buffered.evaluation import TrainerEvaluations
 from fog_learning.protocols.buffered.messages import SERVER, Base, CodedTurnCall, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
 from fog_learning.protocols.rounds.first_weights import gives_first_weights
@@ -36,12 +36,12 @@ from fog_learning.protocols.rounds.train_metrics import measure_loss, train_metr
 
 
 class BufferTrainer(Machine):
-    """Without compression and a Learner's state it saves nothing: a call is all that it takes to make an update again."""
+    """Without compression and a Learner's state it makes no checkpoint: a call is all that it takes to make an update again."""
 
     slot: int
     steps: int
     prox_mu: float = 0.0
-    coding: TurnCoding | None = None
+    compressed: CompressedClientChannel | None = field(default=None, name="coding")
     server: tuple[str, int, int] = ("", 0, 0)
     """(node, view, incarnation) of the server's instance."""
     newest: tuple[int, int] = (0, 0)
@@ -59,8 +59,16 @@ class BufferTrainer(Machine):
     since: float = 0.0
     state: LearnerState | UnsetType = UNSET
     saves: int | UnsetType = UNSET
-    """Checkpoints that were made for that state alone."""
+    """Checkpoints so far."""
     evaluations: TrainerEvaluations | UnsetType = UNSET
+    wanted: Delivery | UnsetType = UNSET
+    """With compression: names the model of the turn."""
+    made: list[TurnUpdate] | UnsetType = UNSET
+    """With compression: the updates that the residual remembers. A second one for a turn would take its values from the residual twice."""
+
+    @property
+    def channel(self) -> ClientChannel:
+        return self.compressed or PLAIN_CLIENT
 
     @gives_first_weights
     def step(self, event: Event, now: float) -> list[Command]:
@@ -78,12 +86,15 @@ class BufferTrainer(Machine):
             case Delivered(sender, TurnCall() | CodedTurnCall() as call) if sender == SERVER and (call.turn, call.bases[-1].version) >= self.newest:
                 self.newest = (call.turn, call.bases[-1].version)
                 return self._called(call)
-            case Ran(tag, refs, numbers) if tag == self.running:
+            case Ran((what, *_)) if event.tag == self.running:
                 self.running, self.since = (), now
-                return self._ran(str(tag[0]), refs, numbers)
-            case Failed(tag, why) if tag == self.running:
+                if what == "fetched" and self.compressed and self.wanted:
+                    self.compressed.fetched(event)
+                    return [self._fetch(self.wanted)]
+                return [self._trained(event)] if what == "trained" else self._encoded(event, now)
+            case Failed((what, *_), why) if event.tag == self.running:
                 self.running, self.weights, self.since = (), None, now
-                if self.coding is not None and tag[0] == "prepared" and self.coding.gives_up():
+                if what == "fetched" and self.compressed and self.wanted and self.compressed.failed(self.wanted):
                     return [Send(SERVER, TurnBehind(self.turn), latest=True)]
                 return [Send(SERVER, TurnTrouble(self.turn, f"training failed: {why}"), latest=True)]
         return []
@@ -99,9 +110,12 @@ class BufferTrainer(Machine):
             self.server, self.newest = instance, (0, 0)  # a new instance may have fallen back
 
     def _called(self, call: TurnCall | CodedTurnCall) -> list[Command]:
-        same = call.turn == self.turn and self.base in call.bases
-        made = self.coding.hear(call) if self.coding is not None and isinstance(call, CodedTurnCall) else self.update if same else None
-        if same and self.weights is not None and made is None:
+        if self.compressed and isinstance(call, CodedTurnCall):
+            self.compressed.hear(call.model, call.receipt)
+        made = next(
+            (update for update in (*(self.made or ()), self.update) if update and update.turn == call.turn and update.base in call.bases), None
+        )
+        if made is None and self.weights is not None and call.turn == self.turn and self.base in call.bases:
             return []
         obsolete: list[Command] = [Cancel(self.running)] if self.running else []
         if self.state:
@@ -109,58 +123,55 @@ class BufferTrainer(Machine):
         self.turn, self.base, self.update, self.running, self.weights = call.turn, made.base if made else call.bases[-1], made, (), None
         if made is not None:
             return [*obsolete, Send(SERVER, made, latest=True)]
-        if isinstance(call, TurnCall):
-            return [*obsolete, self._train(call.weights)]
-        assert self.coding is not None
-        self.coding.wanted = call.model.digest
-        return [*obsolete, self._prepare(self.coding)]
+        self.wanted = Delivery(call.model.digest) if isinstance(call, CodedTurnCall) else UNSET
+        return [*obsolete, self._fetch(call.model)]
 
-    def _begin(self, what: str) -> Tag:
-        self.running = (what, self.turn, self.base.branch)
-        return self.running
+    def _tag(self, what: str) -> Tag:
+        return what, self.turn, self.base.branch
 
-    def _prepare(self, coding: TurnCoding) -> Command:
-        way = coding.prepare(self._begin("prepared"))
+    def _run(self, run: Run) -> Run:
+        self.running = run.tag
+        return run
+
+    def _fetch(self, model: Model) -> Command:
+        """Take the next step towards the model of the turn, or begin to train from it."""
+        way = self.channel.fetch(model, self._tag("fetched"))
         if way is None:
-            self.running = ()
             return Send(SERVER, TurnBehind(self.turn), latest=True)
         if isinstance(way, Run):
-            return way
-        if not coding.residual.full:
-            return self._train(way.weights)
-        self.weights = way.weights
-        return coding.encode(self.slot, self.turn, way.weights, way.weights, self._begin("changed"))
+            return self._run(way)
+        self.weights = way
+        return self._run(self.channel.skip(self.turn, model, self._tag("encoded")) or self._train(way))
 
     def _train(self, weights: Ref) -> Run:
-        self.weights = weights
         numbers: OpNumbers = {"slot": self.slot, "round": self.turn, "steps": self.steps, "prox_mu": self.prox_mu}
-        return Run("train", {"weights": weights, **(self.state.begin(self.turn) if self.state else {})}, self._begin("trained"), numbers)
+        return Run("train", {"weights": weights, **(self.state.begin(self.turn) if self.state else {})}, self._tag("trained"), numbers)
 
-    def _ran(self, what: str, refs: Mapping[str, Ref], numbers: Numbers) -> list[Command]:
-        if what == "prepared" and self.coding is not None:
-            self.coding.prepared(refs, numbers)
-            return [self._prepare(self.coding)]
+    def _trained(self, event: Ran) -> Run:
+        """Return the op that makes the update: the change of the weights, coded or not."""
         assert self.weights is not None
-        if what == "trained":
-            self.measured = numbers
-            if self.state:
-                self.state.trained(refs)
-            if self.coding is not None:
-                return [self.coding.encode(self.slot, self.turn, refs["weights"], self.weights, self._begin("changed"))]
-            return [Run("difference", {"trained": refs["weights"], "base": self.weights}, self._begin("changed"))]
-        change, examples, metrics = refs["coded" if self.coding else "change"], int(self.measured["examples"]), train_metrics(self.measured)
+        self.measured, trained, tag = event.numbers, event.refs["weights"], self._tag("encoded")
+        if self.state:
+            self.state.trained(event.refs)
+        encoding = self.channel.encode(self.turn, self.wanted or self.weights, trained, tag, int(event.numbers["examples"]), {})
+        return self._run(encoding or Run("difference", {"trained": trained, "base": self.weights}, tag))
+
+    def _encoded(self, event: Ran, now: float) -> list[Command]:
+        change, examples, metrics = event.refs.get("change") or event.refs["coded"], int(self.measured["examples"]), train_metrics(self.measured)
         update = TurnUpdate(self.turn, self.base, change, examples, self.measured.get("loss", UNSET), metrics=metrics or UNSET)
-        self.update, self.weights = update if self.coding is None else self.coding.encoded(update, self.weights, refs, numbers), None
-        return [*self._save(), Send(SERVER, self.update, latest=True), *measure_loss(self.measured)]
+        if self.compressed:
+            sent = self.compressed.encoded(self.turn, event, now)
+            update, stamps = replace(update, digest=sent.base, stamp=sent.stamp), [each.stamp for each in self.compressed.residual.sent]
+            self.made = [each for each in (*(self.made or ()), update) if each.stamp in stamps]
+        self.update, self.weights = update, None
+        return [*self._save(), Send(SERVER, update, latest=True), *measure_loss(self.measured)]
 
     def _save(self) -> list[Command]:
         """The residual and a Learner's state are durable before the update leaves."""
         was_used = bool(self.state and self.state.is_used)
         if self.state:
             self.state.commit()
-        if self.coding is not None:
-            return [Save(self.coding.saves)]
-        if not (was_used or (self.state and self.state.is_used)):
+        if not (self.compressed or was_used or (self.state and self.state.is_used)):
             return []
         self.saves = (self.saves or 0) + 1
         return [Save(self.saves)]

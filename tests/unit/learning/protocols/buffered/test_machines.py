@@ -34,13 +34,14 @@ from fog_common.runtime.machine import (
 )
 from fog_common.runtime.slots import Slots
 from fog_common.runtime.walk import refs_in
+from fog_learning.compression.channel import CompressedClientChannel
 from fog_learning.compression.error_feedback import Residual
+from fog_learning.compression.follower import Follower
 from fog_learning.compression.messages import Delivery, Receipt
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import resolve_method
 from fog_learning.job.participation import lot
 from fog_learning.job.scheme import Scheme
-from fog_learning.protocols.buffered.coding import TurnCoding
 from fog_learning.protocols.buffered.evaluation import MOST_OPEN, TrainerEvaluations
 from fog_learning.protocols.buffered.messages import (
     MOST_BASES,
@@ -92,7 +93,7 @@ class Desk:
                 case Save():
                     self.saved = msgspec.msgpack.encode(self.server)
         runs = [command for command in commands if isinstance(command, Run) and command.op not in self.held]
-        return [*commands, *(later for run in runs for later in self.give(Ran(run.tag, OUTPUTS, {"digest": 7, "bytes": 100})))]
+        return [*commands, *(later for run in runs for later in self.give(Ran(run.tag, OUTPUTS, {"digest": 7, "bytes": 100, "left": 0.0})))]
 
     def update(self, slot: int, **changes: Any) -> Delivered:
         invitation = self.invited[slot]
@@ -231,7 +232,7 @@ def test_a_trainer_that_cannot_follow_the_coded_changes_gets_the_whole_model_onc
     behind = Delivered("trainer-1", TurnBehind(1))
     (answer,) = server.step(behind, 0.0)
     assert isinstance(answer, Send) and answer.message.model.whole == MODEL and server.step(behind, 0.0) == []
-    trainer = BufferTrainer(1, 5, coding=TurnCoding(Scheme("ternary", 0.1), 0, Residual()))
+    trainer = BufferTrainer(1, 5, compressed=CompressedClientChannel(1, Scheme("ternary", 0.1), 0, Follower(), Residual()))
     (drawing,) = trainer.step(Delivered("server", replace(answer.message, model=Delivery(7))), 0.0)
     assert isinstance(drawing, Run)
     assert trainer.step(Ran(drawing.tag, {"reference": MODEL}, {"digest": 8, "bytes": 100}), 0.0) == [Send("server", behind.message, latest=True)]
@@ -241,7 +242,7 @@ def test_a_trainer_that_cannot_follow_the_coded_changes_gets_the_whole_model_onc
 
 
 def test_a_trainer_whose_last_two_updates_were_too_stale_offers_its_residual_without_training():
-    trainer = BufferTrainer(1, 5, coding=TurnCoding(Scheme("ternary", 0.1), 0, Residual()))
+    trainer = BufferTrainer(1, 5, compressed=CompressedClientChannel(1, Scheme("ternary", 0.1), 0, Follower(), Residual()))
     outputs: dict[str, Ref] = {name: Handle(name) for name in ("reference", "weights", "coded", "rest")}
     numbers = {"digest": 7.0, "bytes": 100.0, "examples": 10.0, "loss": 0.5, "left": 1.0}
     trained = []
@@ -362,9 +363,7 @@ def test_the_last_evaluation_is_asked_for_again_and_ends_without_a_silent_node()
 
 def test_a_node_that_cannot_follow_gets_the_evaluated_model_whole_once_and_reports_a_failure():
     desk = Desk(evaluation=FEDERATED, compression={"up": {"ternary": 0.1}})
-    desk.held = {"code_change"}
     desk.answer(0, 1)
-    desk.give(Ran(("coded", 1), OUTPUTS, {"digest": 7, "left": 0.0}))
     assert (lean := desk.server.copied()) is not None and MODEL not in refs_in(lean)
     trainer = BufferTrainer(1, 5, evaluations=TrainerEvaluations(1))
     behind: Any = trainer.step(Delivered("server", replace(desk.asked[1][0], model=Delivery(7))), 0.0)[0]
