@@ -87,38 +87,38 @@ class Core:
         read, self.aside = readable(tables or {})
         """aside: what of the journal cannot be read, for a person."""
         self.audit = Audit(body for _, body in read.get("audit", []))
-        self._docket = FleetState(nonce, read, rules, self.check, secret, nodes, credentials)
-        self.files = Holdings(files or MemoryFiles(), self._docket.desk.files_of, self._docket.out, credentials)
+        self._fleet_state = FleetState(nonce, read, rules, self.check, secret, nodes, credentials)
+        self.files = Holdings(files or MemoryFiles(), self._fleet_state.desk.files_of, self._fleet_state.out, credentials)
         if self.aside:  # the rows that cannot be read may claim any file
             self.files.claims.append(self.files.store.names)
-        self.models, self.broker_users, self.revocations = self._docket.models, self._docket.broker_users, self._docket.revocations
-        self.job_keys = self._docket.desk.keys
-        self.registrar = Registrar(self._docket, self.files, self.audit, self.operators, len(self.book) == len((tables or {}).get("jobs", [])))
+        self.models, self.broker_users, self.revocations = self._fleet_state.models, self._fleet_state.broker_users, self._fleet_state.revocations
+        self.job_keys = self._fleet_state.desk.keys
+        self.registrar = Registrar(self._fleet_state, self.files, self.audit, self.operators, len(self.book) == len((tables or {}).get("jobs", [])))
         self.files.claims.append(lambda: project_digests(self.book, self.models))
-        self._settling = Settling(self._docket)
-        self._watchdog = Watchdog(self._docket)
+        self._settling = Settling(self._fleet_state)
+        self._watchdog = Watchdog(self._fleet_state)
         self.director = self._watchdog.director
-        self._intake = Intake(self._docket, self._watchdog)
+        self._intake = Intake(self._fleet_state, self._watchdog)
         self._strangers = Strangers(rules.resend_s)
-        self.adoption = Adoption(self._docket)
-        self.log_relay = LogRelay(nonce, self._docket.out)
-        self.stats_relay = StatsRelay(self._docket.out)
-        self.ingress = Ingress(self._docket, self.operators)
-        self.enrolments = Enrolments(self._docket, read, self.audit, self.operators, self.admit, self.wall)
+        self.adoption = Adoption(self._fleet_state)
+        self.log_relay = LogRelay(nonce, self._fleet_state.out)
+        self.stats_relay = StatsRelay(self._fleet_state.out)
+        self.ingress = Ingress(self._fleet_state, self.operators)
+        self.enrolments = Enrolments(self._fleet_state, read, self.audit, self.operators, self.admit, self.wall)
         self._story = Story()
         self._measure_at: float | None = None
 
     @property
     def registry(self) -> Registry:
-        return self._docket.registry
+        return self._fleet_state.registry
 
     @property
     def book(self) -> JobTable:
-        return self._docket.book
+        return self._fleet_state.book
 
     @property
     def ending(self) -> Ending:
-        return self._docket.ending
+        return self._fleet_state.ending
 
     # -- events ----------------------------------------------------------------------------
 
@@ -157,7 +157,7 @@ class Core:
         if node.profile.payload_bytes != limit:  # all nodes of its jobs send smaller pieces, or larger ones again
             self._measure_at = self._measure_at or now + len(self.registry) * self.rules.pace_s
         if known is None or (changed and now - node.kept_at >= 1.0):  # else `keep` writes it: a flood must not keep the disk busy
-            self._docket.out.write(node.row())
+            self._fleet_state.out.write(node.row())
         self._strangers.forget(node.node)
         self.adoption.take_ends(now, announce.ended)
         self.adoption.take(now, node, announce.jobs, patient=self.started_at is not None and now < self.started_at + self.rules.silent_s)
@@ -183,16 +183,16 @@ class Core:
             self._story.add(now, "heartbeat", node.node, text=", ".join(workers) or "no worker")
         self.adoption.ask(now, node)
         self.enrolments.renew(now, node)
-        self._docket.tell_changed(now)
+        self._fleet_state.tell_changed(now)
 
     def on_broker_users(self, now: float, payload: bytes) -> None:
         """As BrokerUsers.on_response."""
         self.broker_users.on_response(now, payload)
-        self._docket.heed_bars()
+        self._fleet_state.heed_bars()
 
     def on_unsent(self, now: float, name: str, size_bytes: int, limit_bytes: int) -> str | None:
         """A node's Desired is larger than a message may be. Why, for a person, the first time that its content is; else None."""
-        return self._docket.unsent(now, name, size_bytes, limit_bytes)
+        return self._fleet_state.unsent(now, name, size_bytes, limit_bytes)
 
     def expects(self, job: str, task: str, node: str) -> str | None:
         """As accounts.results.refusal."""
@@ -205,7 +205,7 @@ class Core:
         why = why or unfit(now, entry, result.why, result.numbers, result.history, models)
         if why:
             root = entry.job.seat(result.task)
-            self._docket.end(now, entry.job, FAILED, f"{result.task} on {root.node if root else '?'} delivered an invalid result: {why}")
+            self._fleet_state.end(now, entry.job, FAILED, f"{result.task} on {root.node if root else '?'} delivered an invalid result: {why}")
         return why
 
     def on_result(
@@ -228,16 +228,16 @@ class Core:
         done = entry.job
         self._intake.history(now, entry, history)
         if lost := 0 if done.adopted else entry.history.newest - len(entry.history.rounds):
-            self._docket.log(now, done, f"its history lacks {lost} rounds: {done.root} could not read them")
+            self._fleet_state.log(now, done, f"its history lacks {lost} rounds: {done.root} could not read them")
         done.numbers = {name: value for name, value in numbers.items() if isfinite(value)}
         done.digest, done.kept = digest, dict(kept)
         self.registrar.on_result(now, entry, files)
         running = {name for name in done.participants() if (node := self.registry.get(name)) is not None and node.online and job in node.workers}
         if not why:
             self.ending.add(now, job, running)
-        self._docket.end(now, done, done.ends_as(why), with_nodes(why, done.owners) or done.stop)
-        judge(now, entry, self._docket)
-        self._docket.tell_changed(now)
+        self._fleet_state.end(now, done, done.ends_as(why), with_nodes(why, done.owners) or done.stop)
+        judge(now, entry, self._fleet_state)
+        self._fleet_state.tell_changed(now)
         return True
 
     def on_timer(self, now: float) -> None:
@@ -247,37 +247,37 @@ class Core:
             self._watchdog.sweep(now)
             self.registrar.on_timer(now)
             self.enrolments.sweep(now)
-        for job, nodes in self._docket.due(now):
+        for job, nodes in self._fleet_state.due(now):
             self.adoption.gather(now, self.book[job.id])
             self._watchdog.welcome(now, self.book[job.id])
             self._settling.settle(now, job, nodes)
         if self._measure_at is not None and now >= self._measure_at:
             self._measure_at = None
-            self._docket.desk.measure(self.book.placed)
-        self._docket.write_due(now)
-        if self._docket.admit_at is not None and now >= self._docket.admit_at:
+            self._fleet_state.desk.measure(self.book.placed)
+        self._fleet_state.write_due(now)
+        if self._fleet_state.admit_at is not None and now >= self._fleet_state.admit_at:
             self._settling.admit(now)
         self.ending.overdue(now)
         self.files.on_timer(now)
-        self._docket.tell_changed(now)
+        self._fleet_state.tell_changed(now)
 
     def next_timer(self) -> float | None:
         """None: only another event can change anything."""
-        times = (self._docket.next_timer(), self._watchdog.sweep_at, self.ending.next_timer(), self._measure_at, self.files.next_timer())
+        times = (self._fleet_state.next_timer(), self._watchdog.sweep_at, self.ending.next_timer(), self._measure_at, self.files.next_timer())
         return min((time for time in times if time is not None), default=None)
 
     def take(self) -> list[Effect]:
         """Effects to perform now, in order; each is returned once."""
         self.models.checks.start()
-        return self._docket.out.take()
+        return self._fleet_state.out.take()
 
     def keep(self) -> None:
         """Write all sums down, see Docket.keep."""
-        self._docket.keep()
+        self._fleet_state.keep()
 
     def keep_some(self, now: float) -> None:
         """Call once a second while metrics are served, see Docket.keep_some."""
-        self._docket.keep_some(now)
+        self._fleet_state.keep_some(now)
 
     # -- requests --------------------------------------------------------------------------
 
@@ -287,28 +287,28 @@ class Core:
             self.started_at = now
             self.registry.begin(now)
             for job in self.book.jobs:
-                self._docket.touch(now, job)
-            self._docket.admit_soon(now)
+                self._fleet_state.touch(now, job)
+            self._fleet_state.admit_soon(now)
         if self._watchdog.sweep_at is None:
             self._watchdog.sweep_at = now + self.rules.sweep_s
 
     def answer(self, now: float, user: str, session: str, reply: Reply, result: ShareResult | None = None) -> None:
         """Send a reply. result: the weights that it names."""
-        self._docket.write_waiting()
-        self._docket.tell_changed(now)
+        self._fleet_state.write_waiting()
+        self._fleet_state.tell_changed(now)
         if result is not None:
-            self._docket.out.emit(result)
-        self._docket.out.emit(Answer(user, session, reply))
+            self._fleet_state.out.emit(result)
+        self._fleet_state.out.emit(Answer(user, session, reply))
 
     def add_job(self, now: float, job: Job) -> None:
         self._story.add(now, "submit", job=job.id, text=job.user)
         job.state, job.since, job.why, job.sealed = WAITING, now, "submitted", self.credentials.seals
         self.book.add(job)
-        self._docket.index(now, job)
-        self._docket.log(now, job, f"submitted by {job.user}: {job.method}, {job.spec['model'].get('registry') or f'{job.rounds} rounds'}")
-        self._docket.prune()
+        self._fleet_state.index(now, job)
+        self._fleet_state.log(now, job, f"submitted by {job.user}: {job.method}, {job.spec['model'].get('registry') or f'{job.rounds} rounds'}")
+        self._fleet_state.prune()
         self._settling.admit(now)
-        self._docket.write(job)
+        self._fleet_state.write(job)
 
     def stop(self, now: float, job: Job) -> None:
         """A job that is under way finishes with its present model."""
@@ -321,60 +321,60 @@ class Core:
         if keep and job.under_way and not job.serves:
             job.cancel_by = job.cancel_by or now + self.rules.cancel_s
             self._stop(now, job, BY_USER)
-            self._docket.write(job)
+            self._fleet_state.write(job)
         else:
-            self._docket.end(now, job, CANCELLED, BY_USER)
+            self._fleet_state.end(now, job, CANCELLED, BY_USER)
 
     def pause(self, now: float, job: Job, user: str) -> None:
         self._story.add(now, "pause", job=job.id)
-        pausing.pause(now, job, self._docket, user)
+        pausing.pause(now, job, self._fleet_state, user)
 
     def resume(self, now: float, job: Job, text: str) -> None:
         """text: line for the log."""
         self._story.add(now, "resume", job=job.id)
-        pausing.resume(now, job, self._docket, text)
+        pausing.resume(now, job, self._fleet_state, text)
         self._settling.admit(now)
 
     def remove_job(self, now: float, job: Job) -> None:
         self._story.add(now, "remove", job=job.id)
-        self._docket.remove(job)
+        self._fleet_state.remove(job)
 
     def remove_node(self, now: float, name: str) -> None:
         self._story.add(now, "remove", name)
         for row in self.registry.remove(name):
-            self._docket.out.write(row)
+            self._fleet_state.out.write(row)
 
     def fail(self, now: float, name: str, why: str) -> None:
         """End a job whose handling meets a fault of the coordinator again and again."""
         if (entry := self.book.get(name)) is not None and entry.job.state not in ENDED:
-            self._docket.end(now, entry.job, FAILED, f"internal error in the coordinator: {why}")
+            self._fleet_state.end(now, entry.job, FAILED, f"internal error in the coordinator: {why}")
 
     def drain(self, now: float, node: Node, undo: bool) -> None:
         self._story.add(now, "drain", node.node, text="undo" if undo else "")
         node.drain = not undo
-        self._docket.out.write(node.row())
+        self._fleet_state.out.write(node.row())
         self._leaving(now, node)
 
     def admit(self, now: float, name: str, record: NodeRecord) -> None:
         """An operator's word on a node."""
         self._story.add(now, "record", name, text=f"tier {record.tier}, site {record.site}, rights {', '.join(record.allowed)}")
-        self._docket.record(name, record)
+        self._fleet_state.record(name, record)
         if (node := self.registry.get(name)) is not None:
-            self._docket.out.write(node.row())
+            self._fleet_state.out.write(node.row())
             self._watchdog.node_came(now, node)
 
     def revoke(self, now: float, name: str, operator: str) -> None:
         self._story.add(now, "revoke", name)
-        revoking.revoke(now, name, operator, self._docket, self._watchdog)
+        revoking.revoke(now, name, operator, self._fleet_state, self._watchdog)
 
     def note(self, row: Row | None) -> None:
         """A row of the audit log."""
         if row is not None:
-            self._docket.out.write(row)
+            self._fleet_state.out.write(row)
 
     def placement(self, job: Job) -> Placement:
         """The job's table, as nodes are told."""
-        return self._docket.desk.placement(job)
+        return self._fleet_state.desk.placement(job)
 
     # -- for tests and bug reports -----------------------------------------------------------
 
@@ -385,22 +385,22 @@ class Core:
 
     def validate_state(self) -> list[str]:
         """Broken invariants, one sentence each; [] if the state is sound."""
-        stray = [f"{name} is touched, and not remembered" for name in self._docket.touched if name not in self.book]
+        stray = [f"{name} is touched, and not remembered" for name in self._fleet_state.touched if name not in self.book]
         return [*violations(self.book), *stray]
 
     # -- nodes -----------------------------------------------------------------------------
 
     def _leaving(self, now: float, node: Node) -> None:
         self._watchdog.leaving(now, node)
-        self._docket.tell_changed(now)
+        self._fleet_state.tell_changed(now)
 
     def _identify(self, now: float, name: str, site: str = "") -> None:
         for place in self._strangers.ask(now, name, self.registry, site):
-            self._docket.out.emit(Tell(name, place, Identify()))
+            self._fleet_state.out.emit(Tell(name, place, Identify()))
 
     # -- the life of a job -----------------------------------------------------------------
 
     def _stop(self, now: float, job: Job, why: str) -> None:
-        self._docket.stop(now, job, why)
+        self._fleet_state.stop(now, job, why)
         if job.state == PAUSED:
             self.resume(now, job, "resumed to deliver its model")

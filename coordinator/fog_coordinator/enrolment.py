@@ -34,13 +34,19 @@ OFFER_S: Final = 600.0
 
 class Enrolments:
     def __init__(
-        self, docket: FleetState, tables: Tables, audit: Audit, operators: Operators, admit: Callable[[float, str, NodeRecord], None], wall: WallClock
+        self,
+        fleet_state: FleetState,
+        tables: Tables,
+        audit: Audit,
+        operators: Operators,
+        admit: Callable[[float, str, NodeRecord], None],
+        wall: WallClock,
     ) -> None:
         """admit: as Core.admit."""
-        self._docket, self._audit, self._operators, self._admit = docket, audit, operators, admit
+        self._fleet_state, self._audit, self._operators, self._admit = fleet_state, audit, operators, admit
         self._wall = wall
         self._tickets = {ticket.node: self._aged(ticket) for ticket in (decode_ticket(body) for _, body in tables.get("tickets", []))}
-        if docket.credentials.issuer is None:
+        if fleet_state.credentials.issuer is None:
             self._tickets.clear()
         for ticket in self._tickets.values():
             if not ticket.closed:
@@ -56,7 +62,7 @@ class Enrolments:
 
         operator: the signer of the question, for whom the reply is sealed.
         """
-        if self._docket.credentials.issuer is None:
+        if self._fleet_state.credentials.issuer is None:
             raise Refused("the coordinator cannot sign certificates: its configuration lacks `ca_key:`; `fogctl broker init` makes a CA")
         if operator is None:
             raise Refused(
@@ -79,22 +85,22 @@ class Enrolments:
             )
             for ticket in (self._tickets[name] for name in names)
         )
-        users = self._docket.broker_users
+        users = self._fleet_state.broker_users
         listed = TicketList(tickets=shown, password_port=0, certificate_ends_at=self._end(now))
         if not users.managed:
             return listed
         is_ready = all(users.is_confirmed(self._key(self._tickets[name]).login) for name in names)
         pending = "" if is_ready else "; ".join(users.troubles(now)) or "the broker has not confirmed the one-time users"
-        return replace(listed, password_port=self._docket.credentials.password_port, pending=pending)
+        return replace(listed, password_port=self._fleet_state.credentials.password_port, pending=pending)
 
     def withdraw(self, node: str) -> None:
         """The node's line, if it has one, does not work any more."""
         if (ticket := self._tickets.pop(node, None)) is not None:
-            self._docket.out.write(Row("tickets", (node,), None))
+            self._fleet_state.out.write(Row("tickets", (node,), None))
             self._dismiss(ticket)
 
     def _drafted(self, now: float, user: str, name: str, question: EnrolNodes) -> EnrolTicket:
-        registry = self._docket.registry
+        registry = self._fleet_state.registry
         if name == user:
             raise ConfigError(f"{name!r} is the user of an operator; a node needs a name of its own")
         if why := self._bar(name):
@@ -114,10 +120,10 @@ class Enrolments:
 
     def _bar(self, name: str) -> str:
         """Why no node may have this name; '' if one may."""
-        record = self._docket.registry.records.get(name)
+        record = self._fleet_state.registry.records.get(name)
         if name == COORDINATOR or name in self._operators or (record is not None and record.device):
             return f"{name!r} is the user of an operator, a device or the coordinator; a node needs a name of its own"
-        return self._docket.revocations.refusal(name)
+        return self._fleet_state.revocations.refusal(name)
 
     # -- nodes -------------------------------------------------------------------------------
 
@@ -136,7 +142,7 @@ class Enrolments:
             return
         else:
             answer = self._spend(now, ticket, request.public_key)
-        self._docket.out.emit(Tell(sender, request.site, answer, topics.ENROL))
+        self._fleet_state.out.emit(Tell(sender, request.site, answer, topics.ENROL))
 
     def _refusal(self, now: float, ticket: EnrolTicket, request: EnrolRequest) -> EnrolRefusal | None:
         keys, _ = self._authority
@@ -152,30 +158,32 @@ class Enrolments:
 
     def _spend(self, now: float, ticket: EnrolTicket, public_key: bytes) -> EnrolAnswer:
         """The rows are written before the answer is emitted, so that a crash cannot give the ticket to a second key."""
-        docket, name = self._docket, ticket.node
+        fleet_state, name = self._fleet_state, ticket.node
         certificate = self._issued(now, name, public_key)
         if not ticket.used_by:
             self._put(replace(ticket, used_by=public_key))
-            docket.out.write(docket.registry.enrol(name, public_key))
-            old = docket.registry.records.get(name)
+            fleet_state.out.write(fleet_state.registry.enrol(name, public_key))
+            old = fleet_state.registry.records.get(name)
             self._admit(now, name, NodeRecord(ticket.tier, ticket.site, old.rights if old is not None else None))
             self._note(self._audit.changed(now, name, ticket.token, "node.join", f"{name} key={public_key.hex()[:16]}"))
-            docket.tell_changed(now)
-        answer = EnrolAnswer(public_key, None, certificate, self._authority[1].certificate, ticket.tier, ticket.site, not docket.credentials.seals)
+            fleet_state.tell_changed(now)
+        answer = EnrolAnswer(
+            public_key, None, certificate, self._authority[1].certificate, ticket.tier, ticket.site, not fleet_state.credentials.seals
+        )
         return replace(answer, mark=self._key(ticket).mark(answer.statement))
 
     def renew(self, now: float, node: Node) -> None:
         """Send a new certificate for the same key if less than half of a lifetime is left of the announced one."""
-        docket, holder, lifetime_s = self._docket, node.holder, self._docket.rules.certificate_s
+        fleet_state, holder, lifetime_s = self._fleet_state, node.holder, self._fleet_state.rules.certificate_s
         if holder is None or not 0 < holder.expires_at - self._wall.at(now) < lifetime_s / 2 or now < node.renew_at:
             return
-        if docket.credentials.issuer is not None and not self._bar(node.node) and not docket.registry.records.lack(node.node):
+        if fleet_state.credentials.issuer is not None and not self._bar(node.node) and not fleet_state.registry.records.lack(node.node):
             node.renew_at = now + min(OFFER_S, lifetime_s / 10)
-            docket.out.emit(Tell(node.node, node.announced[1] or node.profile.site, Renewal(self._issued(now, node.node, holder.public_key))))
+            fleet_state.out.emit(Tell(node.node, node.announced[1] or node.profile.site, Renewal(self._issued(now, node.node, holder.public_key))))
 
     def troubles(self, now: float, node: Node) -> list[str]:
         """Faults of the node's certificate, and ways for the broker to bypass it, as sentences for a person."""
-        is_open = node.profile.insecure and node.holder is not None and self._docket.credentials.seals
+        is_open = node.profile.insecure and node.holder is not None and self._fleet_state.credentials.seals
         downgrade = (
             "would accept jobs that are not sealed; remove `insecure: true` from its agent.yaml once its older jobs have ended, and restart it"
         )
@@ -184,13 +192,13 @@ class Enrolments:
     def _certificate_troubles(self, now: float, node: Node) -> list[str]:
         remedy = f"`fogctl enroll {node.node} --replace` makes a line for a new one"
         if node.holder is None:
-            is_foreign = bool(node.profile.certificate) and self._docket.credentials.keys is not None
+            is_foreign = bool(node.profile.certificate) and self._fleet_state.credentials.keys is not None
             why = "its certificate belongs to another fleet, or not to the key that was enrolled last"
             return [f"{why}; restart its agent if it has just joined, otherwise {remedy}"] if is_foreign else []
         if (left_s := node.holder.expires_at - self._wall.at(now)) <= 0:
             today = utc(self._wall.at(now)).partition(" ")[0]
             return [f"its certificate has expired, and can no longer be renewed; {remedy}, unless the coordinator's date, {today}, is wrong"]
-        if left_s < self._docket.rules.certificate_s / 4:
+        if left_s < self._fleet_state.rules.certificate_s / 4:
             return [f"its certificate expires in {left_s / 86400:.1f} days; renewal needs the node online, and `ca_key:` at the coordinator"]
         return []
 
@@ -204,7 +212,7 @@ class Enrolments:
 
     @property
     def _authority(self) -> tuple[Keys, Issuer]:
-        credentials = self._docket.credentials
+        credentials = self._fleet_state.credentials
         assert credentials.keys is not None and credentials.issuer is not None, "there are no tickets without a CA"
         return credentials.keys, credentials.issuer
 
@@ -213,17 +221,17 @@ class Enrolments:
 
     def _end(self, now: float) -> float:
         """Unix time at which a new certificate ends."""
-        return self._wall.at(now) + self._docket.rules.certificate_s
+        return self._wall.at(now) + self._fleet_state.rules.certificate_s
 
     def _issued(self, now: float, name: str, public_key: bytes) -> bytes:
         keys, issuer = self._authority
         certificate = issuer.issue(name, "node", public_key, self._end(now))
-        self._docket.revocations.issued(keys.holder(certificate))
+        self._fleet_state.revocations.issued(keys.holder(certificate))
         return certificate
 
     def _put(self, ticket: EnrolTicket) -> None:
         self._tickets[ticket.node] = ticket
-        self._docket.out.write(ticket.row())
+        self._fleet_state.out.write(ticket.row())
 
     def _close(self, ticket: EnrolTicket) -> None:
         if not ticket.closed:
@@ -231,13 +239,13 @@ class Enrolments:
             self._dismiss(ticket)
 
     def _invite(self, ticket: EnrolTicket) -> None:
-        key, fleet = self._key(ticket), self._docket.credentials.fleet
+        key, fleet = self._key(ticket), self._fleet_state.credentials.fleet
         writes, reads = topics.to_coordinator(fleet, key.user, topics.ENROL), topics.from_coordinator(fleet, CLOUD_SITE, key.user, topics.ENROL)
-        self._docket.broker_users.invite(key.login, BrokerGuest(key.password, writes=(writes,), reads=(reads,)))
+        self._fleet_state.broker_users.invite(key.login, BrokerGuest(key.password, writes=(writes,), reads=(reads,)))
 
     def _dismiss(self, ticket: EnrolTicket) -> None:
-        self._docket.broker_users.dismiss(self._key(ticket).login)
+        self._fleet_state.broker_users.dismiss(self._key(ticket).login)
 
     def _note(self, row: Row | None) -> None:
         if row is not None:
-            self._docket.out.write(row)
+            self._fleet_state.out.write(row)

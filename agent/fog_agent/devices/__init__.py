@@ -1,0 +1,1 @@
+"""Requests of devices that run no agent. Read `door.py` first."""

@@ -1,0 +1,1 @@
+"""The node's keys and certificate: enrolment and renewal. Read `join.py` first."""

@@ -1,0 +1,1 @@
+"""Starting and stopping worker processes. Read `workers.py` first."""

@@ -88,8 +88,8 @@ class WorkerCore:
 
     def __init__(self, setup: WorkerSetup, now: float, joules: Callable[[], Parts] = Parts, read_keys: ReadKeys | None = None) -> None:
         """joules: modelled joules of this process so far. read_keys: None on a node without an identity."""
-        self.setup, self._warrant = setup, TableTrust(setup, read_keys)
-        self._odometer = UsageCounter(joules)
+        self.setup, self._table_trust = setup, TableTrust(setup, read_keys)
+        self._usage_counter = UsageCounter(joules)
         self.phase = "starting"
         self.host: Host | None = None
         self.desired: DesiredJob | None = None
@@ -148,16 +148,16 @@ class WorkerCore:
         deaf = f"the broker refuses {self.setup.broker.login} the subscription {', '.join(self._denied)}; correct its access list"
         lonely = (f"no connection to the broker: {self._unreached}",) if self._unreached and self.phase == "connecting" else ()
         between = self.host.problems if self.host is not None else ()
-        return (*self._warrant.problems, *self._refusals, *disk, *lonely, *((deaf,) if self._denied else ()), *between)
+        return (*self._table_trust.problems, *self._refusals, *disk, *lonely, *((deaf,) if self._denied else ()), *between)
 
     # -- in: the agent ---------------------------------------------------------------------
 
     def on_assign(self, now: float, desired: DesiredJob) -> None:
         """The job as the coordinator wants it here."""
-        if not self._warrant.believes(now, desired):
+        if not self._table_trust.believes(now, desired):
             self.phase, self._urgent = PHASES.get((self.phase, "doubted"), self.phase), True
             return
-        self.desired = desired = self._warrant.opened(desired)
+        self.desired = desired = self._table_trust.opened(desired)
         self.figures.roles |= {peer.task: peer.role for peer in desired.placement.tasks if peer.node == self.setup.node}
         self._live = any(peer.node == self.setup.node and peer.incarnation == self.setup.incarnation for peer in desired.placement.tasks)
         self._named |= self._live
@@ -180,7 +180,7 @@ class WorkerCore:
         assert self.desired is not None
         setup = self.setup
         try:
-            host = hosting.host_of(setup, self.desired, prepared, self._warrant.sealer)
+            host = hosting.host_of(setup, self.desired, prepared, self._table_trust.sealer)
         except FogError as error:
             self.on_refused(now, (str(error),))
             return
@@ -335,7 +335,7 @@ class WorkerCore:
         """Take over the effects of the host."""
         if self.host is None:
             return
-        self._odometer.enter(self.host.round, self.desired.history_seen if self.desired else 0)
+        self._usage_counter.enter(self.host.round, self.desired.history_seen if self.desired else 0)
         for effect in self.host.take():
             match effect:
                 case Listen(casts):
@@ -356,11 +356,11 @@ class WorkerCore:
     def _emit(self, effect: Effect) -> None:
         if isinstance(effect, PublishFrame):
             self.sent[effect.plane] += len(effect.payload)
-            self._odometer.on_sent(len(effect.payload))
+            self._usage_counter.on_sent(len(effect.payload))
             self.figures.sent(effect)
         elif isinstance(effect, Compute):
             self.figures.ops += 1
-            self._odometer.on_op()
+            self._usage_counter.on_op()
         self._effects.append(effect)
 
     def _fault(self, where: str, error: Exception) -> None:
@@ -403,18 +403,18 @@ class WorkerCore:
             sent=Planes(**self.sent),
             received=Planes(**self.received),
             ideal_bytes=host.mail.ideal_bytes if host else 0,
-            usage=self._odometer.report(),
+            usage=self._usage_counter.report(),
             counters=counters,
             gauges=gauges | (prepared.speed if prepared else {}),
             waited_s=waited_s,
             retry_s=retry_s,
             classes=classes,
-            examples=self._warrant.sealed(hosting.disclosed(backend.examples, self.setup, self.desired)) if backend and not self._live else None,
+            examples=self._table_trust.sealed(hosting.disclosed(backend.examples, self.setup, self.desired)) if backend and not self._live else None,
             blocks=backend.blocks if backend else (),
             weights=backend.weights if backend else "",
             layout=backend.layout if backend else "",
             frozen=prepared.frozen if prepared else UNSET,
             advanced=self._advanced or (host is not None and host.offering.settled),
-            challenge=self._warrant.challenge,
+            challenge=self._table_trust.challenge,
         )
         self._effects.append(State(state, urgent))

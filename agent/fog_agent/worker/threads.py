@@ -128,7 +128,7 @@ class Worker:
     """One worker process: performs the core's effects and passes events to it."""
 
     def __init__(self, sock: socket.socket, setup: WorkerSetup) -> None:
-        self._diary = LogLines()
+        self._log_lines = LogLines()
         self.core = WorkerCore(setup, time.monotonic(), self._joules, None if setup.identity is None else partial(_read_keys, setup.identity))
         self._sock = sock
         self._setup = setup
@@ -285,7 +285,7 @@ class Worker:
                         self._prepared.backend.assign(*hosting.slots_of(desired, self._setup.node), desired.inputs)
                     case State():
                         self._send(effect)
-                        for note in self._diary.notes(time.monotonic(), effect.state):
+                        for note in self._log_lines.notes(time.monotonic(), effect.state):
                             _log(note)
                     case Note():
                         _log(effect)

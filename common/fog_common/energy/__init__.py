@@ -1,0 +1,1 @@
+"""Energy, measured by sensors or modelled. Read `meter.py` first."""

@@ -1,0 +1,1 @@
+"""Files that travel between the coordinator and nodes. Read `fetch.py` first."""

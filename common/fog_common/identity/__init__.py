@@ -1,0 +1,1 @@
+"""Certificates, signed requests and the roles of operators. Read `authority.py` first."""

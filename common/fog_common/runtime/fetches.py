@@ -21,7 +21,7 @@ class Fetches:
         self._mail = mail
         self._asked: dict[str, _Asked] = {}  # by task
         self._done: set[tuple[str, int]] = set()  # (task, since) that need not be asked for again
-        self.patience = Timeouts(lambda _, node: mail.received(node))
+        self.timeouts = Timeouts(lambda _, node: mail.received(node))
 
     def source(self, table: Table, peer: Peer) -> str:
         """The node to ask before the task begins here, its buddy if that was asked last; '' if none."""
@@ -41,7 +41,7 @@ class Fetches:
         key = self._mail.to_host(now, address, Fetch(task, after)) if address is not None else None
         others = tuple(node for node in silent if node != source)
         self._asked[task] = _Asked(named, source, key, {source: table.view_of(source), **tried}, others)
-        self.patience.wait(now, task, source)
+        self.timeouts.wait(now, task, source)
 
     def is_answer(self, letter: Letter, task: str) -> bool:
         """Whether the letter answers our Fetch; its view may be older than the newest table."""
@@ -50,7 +50,7 @@ class Fetches:
 
     def came(self, task: str) -> None:
         """An answer is on its way to the disk."""
-        self.patience.end(task)
+        self.timeouts.end(task)
 
     def failed(self, task: str, node: str, silent: bool) -> bool:
         """The node has no Save of the task, or does not answer. False if it is not the one that was asked last."""
@@ -60,7 +60,7 @@ class Fetches:
         others = tuple(other for other in asked.silent if other != node)
         self._asked[task] = structs.replace(asked, silent=(*others, node) if silent else others)
         if asked.source == node:
-            self.patience.end(task)
+            self.timeouts.end(task)
         return asked.source == node
 
     def following(self, task: str, buddy: str) -> str:
@@ -72,7 +72,7 @@ class Fetches:
 
     def end(self, task: str) -> bool:
         """The Save is here, or does not exist. False if the task has no open Fetch."""
-        self.patience.end(task)
+        self.timeouts.end(task)
         return self._asked.pop(task, None) is not None
 
     def done(self, peer: Peer) -> None:

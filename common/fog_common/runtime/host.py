@@ -262,15 +262,15 @@ class Host:
     def on_connected(self, now: float) -> None:
         self._hosted.stimuli.note(now, "connected", "")
         self.endpoint.connected(now)
-        for patience in (self._hosted.copies.patience, self._hosted.fetches.patience):
-            patience.connected(now)
+        for timeouts in (self._hosted.copies.timeouts, self._hosted.fetches.timeouts):
+            timeouts.connected(now)
         self._pump(now)
 
     def on_disconnected(self, now: float) -> None:
         self._hosted.stimuli.note(now, "disconnected", "")
         self.endpoint.disconnected(now)
-        for patience in (self._hosted.copies.patience, self._hosted.fetches.patience):
-            patience.disconnected()
+        for timeouts in (self._hosted.copies.timeouts, self._hosted.fetches.timeouts):
+            timeouts.disconnected()
 
     def on_timer(self, now: float) -> None:
         """Call when `next_timer()` is reached (or at any other time)."""
@@ -288,7 +288,7 @@ class Host:
     def next_timer(self) -> float | None:
         """Host time at which `on_timer` is due; None without a timer."""
         first = self.endpoint.next_timer()
-        owed = min(self._hosted.copies.patience.next_timer(), self._hosted.fetches.patience.next_timer())
+        owed = min(self._hosted.copies.timeouts.next_timer(), self._hosted.fetches.timeouts.next_timer())
         if owed < (math.inf if first is None else first):
             first = owed
         for task in self._hosted.tasks.values():

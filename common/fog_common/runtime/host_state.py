@@ -160,9 +160,9 @@ class HostState:
         "table",
         "tasks",
         "troubles",
+        "undelivered",
         "undone",
         "undone_seen",
-        "unheard",
     )
 
     def __init__(
@@ -191,7 +191,7 @@ class HostState:
         self.sessions = IngressSessions(endpoint, self.mail)
         self.copies = Replication(self.mail, refs.blobs, shelf)
         self.fetches = Fetches(self.mail)
-        self.unheard = Undelivered()
+        self.undelivered = Undelivered()
         self.table = Table(me, incarnation)
         self.tasks: dict[str, OpenTask] = {}
         self.faults: dict[str, Faults] = {}
@@ -322,7 +322,7 @@ class HostState:
         self.refs.forget_task(name)
         self.mail.cancel_task(name)
         self.copies.drop(name)
-        self.unheard.forget_sender(name)
+        self.undelivered.forget_sender(name)
         self.queue = deque(item for item in self.queue if item[0] != name)
 
     def address_of(self, node: str) -> Address | None:

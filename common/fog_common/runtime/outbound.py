@@ -53,8 +53,8 @@ class Outbound:
             return
         if peer is None or not peer.live:
             hosted.count("sends_without_receiver_total")  # a kept one leaves when the receiver is placed
-            if send.to in hosted.unheard and send.keep is None:
-                hosted.unheard.note(name, map_refs(send, lambda ref: hosted.refs.blob(name, ref, send.once)))
+            if send.to in hosted.undelivered and send.keep is None:
+                hosted.undelivered.note(name, map_refs(send, lambda ref: hosted.refs.blob(name, ref, send.once)))
             return
         fixed: Send = map_refs(send, lambda ref: hosted.refs.blob(name, ref, send.once))
         if peer.node == hosted.me.node:
@@ -159,7 +159,7 @@ class Outbound:
 
     def send_unheard(self, now: float, peer: Peer) -> None:
         """Send a silent task that is live again unchanged the messages that it missed."""
-        for name, send in self._hosted.unheard.back(peer):
+        for name, send in self._hosted.undelivered.back(peer):
             if name in self._hosted.tasks:
                 self.perform(now, self._hosted.tasks[name], send)
 

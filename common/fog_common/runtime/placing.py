@@ -87,8 +87,8 @@ class Placer:
         """Forget letters to instances that are gone; their messages wait for the silent ones among them."""
         hosted, peers = self._hosted, self._hosted.table.peers
         for was in gone:
-            hosted.unheard.silent(was, peers.get(was.task), hosted.mail.give_up(was.node, was.task, was.role))
-        hosted.unheard.forget_moved(peers)
+            hosted.undelivered.silent(was, peers.get(was.task), hosted.mail.give_up(was.node, was.task, was.role))
+        hosted.undelivered.forget_moved(peers)
         live = {(peer.node, peer.incarnation) for peer in peers.values() if peer.live}
         for node in sorted({peer.node for peer in gone if (peer.node, peer.incarnation) not in live and peer.node != hosted.me.node}):
             hosted.endpoint.forget_peer(node)
@@ -180,7 +180,7 @@ class Placer:
     def overdue(self, now: float) -> bool:
         """Wait no longer for Saves that do not come. Returns whether a task begins now."""
         begins = False
-        for name, node in self._hosted.fetches.patience.over(now):
+        for name, node in self._hosted.fetches.timeouts.over(now):
             self._hosted.troubles[name] = f"{node} does not send the latest checkpoint of {name}"
             self._hosted.change(urgent=True)
             begins |= self.missing(now, name, node, silent=True)

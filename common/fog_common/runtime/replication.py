@@ -30,7 +30,7 @@ class Replication:
         self._waiting: dict[str, Record] = {}  # by task
         self._leaving: dict[Key, Record] = {}  # by letter
         self._refusers: dict[str, dict[str, int]] = {}  # task -> buddy that keeps no copies -> view in which it said so; 0: it is silent
-        self.patience = Timeouts(self._taken)
+        self.timeouts = Timeouts(self._taken)
 
     def wait(self, record: Record) -> None:
         """Remember a Save whose copy may not have arrived; the next table, or the end of a Fetch, offers it again."""
@@ -53,7 +53,7 @@ class Replication:
             self._cancel(record.task)
         buddy = table.buddy(record.task)
         if not buddy:
-            self.patience.end(record.task)
+            self.timeouts.end(record.task)
             return False
         self._waiting[record.task] = record
         return self._send(now, table, record.task) and buddy not in self.refusers(record.task)
@@ -62,7 +62,7 @@ class Replication:
         """(task, label) if the acknowledged letter was a copy."""
         if (record := self._leaving.pop(key, None)) is None:
             return None
-        self.patience.end(record.task)
+        self.timeouts.end(record.task)
         self._reached[record.task] = node, record
         self._refusers.get(record.task, {}).pop(node, None)
         return record.task, record.label
@@ -85,7 +85,7 @@ class Replication:
 
     def overdue(self, now: float) -> list[tuple[str, str]]:
         """(task, buddy) of copies that are waited for no longer."""
-        over = self.patience.over(now)
+        over = self.timeouts.over(now)
         for task, node in over:
             self._refusers.setdefault(task, {})[node] = 0
         return over
@@ -102,7 +102,7 @@ class Replication:
         """Forget a task that left this node; its new host fetches the newest Save."""
         self._waiting.pop(task, None)
         self._cancel(task)
-        self.patience.end(task)
+        self.timeouts.end(task)
 
     def _send(self, now: float, table: Table, task: str) -> bool:
         """Send the task's copy, or let it wait; False if it cannot be sent at all."""
@@ -111,7 +111,7 @@ class Replication:
             del self._waiting[task]
             return False
         if buddy not in self.refusers(task):
-            self.patience.wait(now, task, buddy)
+            self.timeouts.wait(now, task, buddy)
         address = table.address_of(buddy)
         if address is None or self._is_leaving(task) or self._mail.carries(buddy, record.digests()):
             return True  # without an address the copy waits for the next table
@@ -124,7 +124,7 @@ class Replication:
         if self._blobs.hold(record.blobs):  # otherwise the disk holds a newer Save already
             key = self._mail.to_host(now, address, *letter_of(record, self._kept_by(buddy, task)))
             if key is None:
-                self.patience.end(task)
+                self.timeouts.end(task)
                 return False
             self._leaving[key] = record
         return True

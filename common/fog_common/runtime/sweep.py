@@ -24,7 +24,7 @@ def sweep(hosted: HostState) -> None:
             task.giver,
             [command for _, command in task.held],
         ]
-        parts.append(hosted.unheard.of(name))
+        parts.append(hosted.undelivered.of(name))
         parts += [[compute.refs, compute.into] for compute in task.computing.values()]
         for ref in refs_in(parts):
             if isinstance(ref, Handle):

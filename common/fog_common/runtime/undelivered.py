@@ -11,7 +11,7 @@ from fog_common.runtime.machine import Peer, Send
 
 
 class Undelivered:
-    """`task in unheard`: the task is silent and may return unchanged."""
+    """`task in undelivered`: the task is silent and may return unchanged."""
 
     def __init__(self) -> None:
         self._waiting: dict[str, tuple[Peer, list[tuple[str, Send]]]] = {}  # task -> (its entry when it fell silent, (sender, send) in order)

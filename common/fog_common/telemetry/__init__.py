@@ -1,0 +1,1 @@
+"""Metrics and their pages for Prometheus. Read `metrics.py` first."""

@@ -1,0 +1,1 @@
+"""The messages on the broker and their topics. Read `messages.py` first."""

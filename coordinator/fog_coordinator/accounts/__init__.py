@@ -1,0 +1,1 @@
+"""What heartbeats report: energy, budgets, logs and results. Read `intake.py` first."""

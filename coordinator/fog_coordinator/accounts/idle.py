@@ -98,7 +98,7 @@ def idle_lines(entry: Entry) -> list[str]:
     return [f"{listed(list(group.nodes))} {group.text}" for group in grouped(lacks)]
 
 
-def judge(now: float, entry: Entry, docket: FleetState) -> None:
+def judge(now: float, entry: Entry, fleet_state: FleetState) -> None:
     """Fail a finished job to which more nodes gave nothing in any round than its quorum allows to be missing. Its model stays."""
     job = entry.job
     if job.state != FINISHED:
@@ -106,4 +106,4 @@ def judge(now: float, entry: Entry, docket: FleetState) -> None:
     slots = len(job.roster)
     spare = max(0, slots - needed(entry.file.stragglers.quorum, slots))
     if (job.ends or len(job.faults) > spare) and sum(each.always for each in idle(entry)) > spare:
-        docket.end(now, job, FAILED, "; ".join([*([job.why] if job.why else []), *idle_lines(entry)]))
+        fleet_state.end(now, job, FAILED, "; ".join([*([job.why] if job.why else []), *idle_lines(entry)]))

@@ -35,14 +35,14 @@ HISTORY_LAG: Final = 4
 
 
 class Intake:
-    def __init__(self, docket: FleetState, watchdog: Watchdog) -> None:
-        self._docket, self._watchdog = docket, watchdog
+    def __init__(self, fleet_state: FleetState, watchdog: Watchdog) -> None:
+        self._fleet_state, self._watchdog = fleet_state, watchdog
         self._ration = RateLimit(LINES, 1.0 / LINE_EVERY_S)
 
     def heartbeat(self, now: float, beat: Heartbeat) -> Node | None:
         """Take in a heartbeat and return its node; None for a node that must announce itself first."""
-        docket = self._docket
-        book, registry = docket.book, docket.registry
+        fleet_state = self._fleet_state
+        book, registry = fleet_state.book, fleet_state.registry
         known = registry.get(beat.node)
         was = (known.online, known.held, known.goodbye) if known else (False, True, False)
         counting = known.totals.process if known else ""
@@ -51,7 +51,7 @@ class Intake:
         if node is None:
             return None
         beat = self._without_obsolete(node, beat)
-        docket.desk.note_held(node, beat.held)
+        fleet_state.desk.note_held(node, beat.held)
         before, node.workers = node.workers, {worker.job: worker for worker in beat.workers}
         entries = [entry for name in node.workers if (entry := book.get(name)) is not None and self._has_part(entry, node)]
         placed = [entry for entry in entries if entry.job.state in PLACED]
@@ -59,18 +59,18 @@ class Intake:
         if was[1] or before.keys() != node.workers.keys():
             forget_readings(book.jobs, beat)
         heard = heard or min((entry.job.submitted_at for entry in placed), default=now)  # 0: not since the coordinator's start
-        ending = docket.ending.heard(node)
+        ending = fleet_state.ending.heard(node)
         # the last reports of a job that has failed or was cancelled count as well
         ended = [
             entry
             for entry in entries
-            if entry.job.id in ending or (entry.job.state in ENDED and now < entry.job.since + docket.rules.closing_s(len(entry.job.seats)))
+            if entry.job.id in ending or (entry.job.state in ENDED and now < entry.job.since + fleet_state.rules.closing_s(len(entry.job.seats)))
         ]
         paying = [entry.job for entry in (*placed, *paused, *ended)]
         node.reading = share_energy(now, paying, beat, node.reading, now - heard)
         node.energy_j = dict(beat.energy_j)
         if counting not in ("", node.totals.process):
-            docket.out.write(node.row())
+            fleet_state.out.write(node.row())
         for entry in placed:
             self._worker(now, entry, node, before.get(entry.job.id), node.workers[entry.job.id])
         for entry in paused:
@@ -81,13 +81,13 @@ class Intake:
             self._watchdog.node_changed(now, node)
         if node.goodbye and not was[2]:
             node.leaving_since = now
-            docket.desk.changed(node.node)
+            fleet_state.desk.changed(node.node)
         for name in before.keys() - node.workers.keys():
             if name in book:
-                docket.touch(now, book[name].job, node.node)
+                fleet_state.touch(now, book[name].job, node.node)
                 if book[name].job.state == PAUSED and self._has_part(book[name], node) and self._ration.take(now, name, node.node):
-                    docket.write_soon(now, book[name].job)  # with the last report of its worker
-        docket.tell(now, node)
+                    fleet_state.write_soon(now, book[name].job)  # with the last report of its worker
+        fleet_state.tell(now, node)
         return node
 
     def history(self, now: float, entry: Entry, records: tuple[RoundRecord, ...]) -> None:
@@ -95,22 +95,22 @@ class Intake:
         job = entry.job
         finite, lines = finite_rounds(job, records)
         for text in lines:
-            self._docket.log(now, job, text)
+            self._fleet_state.log(now, job, text)
         rows = entry.history.add(now, finite, most=job.rounds)
         for row in rows:
-            self._docket.out.write(row)
+            self._fleet_state.out.write(row)
         if rows:
             job.adopted_round = 0
-            self._docket.write_soon(now, job)
+            self._fleet_state.write_soon(now, job)
 
     def _without_obsolete(self, node: Node, beat: Heartbeat) -> Heartbeat:
         """The heartbeat without workers of removed jobs. A node that has none and has applied its Desired has deleted their files."""
-        workers = [worker for worker in beat.workers if not self._docket.desk.is_obsolete(node, worker)]
+        workers = [worker for worker in beat.workers if not self._fleet_state.desk.is_obsolete(node, worker)]
         if len(workers) < len(beat.workers):
             return replace(beat, workers=tuple(workers))
         if node.removed and node.told is not None and node.desired_heard == node.number:
             node.removed = {}
-            self._docket.out.write(node.row())
+            self._fleet_state.out.write(node.row())
         return beat
 
     def _of_ended(self, now: float, entry: Entry, node: Node, worker: WorkerState, awaited: bool) -> None:
@@ -119,8 +119,8 @@ class Intake:
         if awaited:
             note_faults(entry, node.node, worker)
             if any(state.fault is not None for state in worker.tasks):
-                judge(now, entry, self._docket)
-        self._docket.write_soon(now, entry.job)
+                judge(now, entry, self._fleet_state)
+        self._fleet_state.write_soon(now, entry.job)
 
     def _of_paused(self, now: float, entry: Entry, node: Node, worker: WorkerState) -> None:
         """The last reports of a paused job's worker: its sums, the Saves with which the job goes on, and the root's rounds."""
@@ -136,28 +136,28 @@ class Intake:
         """Take in the root's rounds. It reports none beyond its checkpoints, so any such round in the history is not in its model."""
         newest, last = entry.history.newest, max([0, *state.labels])
         if state.labels and last < newest:
-            self._docket.out.write(*entry.history.cut(last))
+            self._fleet_state.out.write(*entry.history.cut(last))
             start = f"resumes after round {last}" if last else "restarts from scratch"
             lost = f"round {newest}" if last + 1 == newest else f"rounds {last + 1} to {newest}"
-            self._docket.log(now, entry.job, f"{state.task} {start}: no later checkpoint is available, so it repeats {lost}")
+            self._fleet_state.log(now, entry.job, f"{state.task} {start}: no later checkpoint is available, so it repeats {lost}")
         if state.history:
             self.history(now, entry, state.history)
 
     def _worker(self, now: float, entry: Entry, node: Node, old: WorkerState | None, new: WorkerState) -> None:
-        job, docket = entry.job, self._docket
+        job, fleet_state = entry.job, self._fleet_state
         self._count(now, entry, node.node, new)
-        if docket.desk.lacks_seat(job, node.node):
+        if fleet_state.desk.lacks_seat(job, node.node):
             return
         job.tops[node.node] = max(job.tops.get(node.node, 0), new.incarnation)
         newest = max((seat.last[1] for seat in job.seating.naming(node.node) if seat.last[0] == node.node), default=0)
         if new.incarnation < newest and not job.is_stale(node.node, new.incarnation):
             job.stale[node.node] = new.incarnation
             self._quote(now, job, node.node, "the worker on {} restarts", "a newer one has run on another machine with this id")
-            docket.desk.changed(node.node, renew=True)
+            fleet_state.desk.changed(node.node, renew=True)
         for note in new.classes.notes if new.classes is not None else ():
             if note not in job.warned and self._ration.take(now, job.id, node.node):
                 job.warned.add(note)
-                docket.out.write(entry.quotes.add(now, node.node, "{}", note))
+                fleet_state.out.write(entry.quotes.add(now, node.node, "{}", note))
         for text in note_faults(entry, node.node, new):
             self._quote(now, job, node.node, "{} contributed nothing to this round", text)
         if new.advanced:
@@ -165,7 +165,7 @@ class Intake:
         if new.start_s is not None:
             job.starts[node.node] = new.start_s
         if old is None or (old.phase, old.incarnation, old.problems) != (new.phase, new.incarnation, new.problems):
-            docket.touch(now, job, node.node)
+            fleet_state.touch(now, job, node.node)
             if new.phase == "exited" or new.given_up:
                 self._crashed(now, entry, node, new)
         if new.phase == READY:
@@ -177,27 +177,27 @@ class Intake:
             if seat.fetch and not seat.fetched:
                 seat.fetched = True  # the task runs, so that the source of its Save may leave
                 if not state.labels:
-                    docket.log(
+                    fleet_state.log(
                         now,
                         job,
                         f"{seat.task} restarts from scratch on {node.node}: neither {seat.fetch} nor its replica holder has a checkpoint of it",
                     )
-                docket.index(now, job)
+                fleet_state.index(now, job)
             if state.task == job.root:
                 self._of_root(now, entry, state)
                 if len(state.history) > HISTORY_LAG:
-                    docket.desk.changed(node.node, renew=True)
+                    fleet_state.desk.changed(node.node, renew=True)
             if state.task == job.root and state.finished and not (state.busy or state.why) and job.state == RUNNING and new.view >= job.view:
-                docket.raise_view(now, job, f"an earlier coordinator had the result; {state.task} delivers it again")
+                fleet_state.raise_view(now, job, f"an earlier coordinator had the result; {state.task} delivers it again")
             if state.finished and state.why and job.state == RUNNING and (seat.movable or not self._goes_on(now, entry, seat, state.why)):
-                docket.end(now, job, job.ends_as(state.why), f"{state.task} on {node.node}: {with_nodes(state.why, job.owners)}")
+                fleet_state.end(now, job, job.ends_as(state.why), f"{state.task} on {node.node}: {with_nodes(state.why, job.owners)}")
         if node.leaving:
-            docket.touch(now, job, node.node)
-        spend(now, entry, docket, node.node)
+            fleet_state.touch(now, job, node.node)
+        spend(now, entry, fleet_state, node.node)
 
     def _has_part(self, entry: Entry, node: Node) -> bool:
         """Whether the node runs the job by the table, or did: what any other says of it counts nowhere."""
-        return self._docket.desk.wants(node.node, entry.job.id) or entry.tally.knows(node.node)
+        return self._fleet_state.desk.wants(node.node, entry.job.id) or entry.tally.knows(node.node)
 
     def _count(self, now: float, entry: Entry, node: str, worker: WorkerState) -> None:
         """Take over a worker's sums, if they are possible."""
@@ -213,16 +213,16 @@ class Intake:
         if _failure(seat) not in job.warned:
             job.warned = {*(name for name in job.warned if not name.startswith(f"{seat.task} failed")), _failure(seat)}
             self._quote(now, job, seat.node, f"the {seat.role} on {{}} has failed", with_nodes(why.removeprefix(f"{seat.task} "), job.owners))
-            self._docket.touch(now, job, seat.node)
+            self._fleet_state.touch(now, job, seat.node)
             if job.serves:
                 job.stale[seat.node] = seat.incarnation
-                self._docket.desk.changed(seat.node, renew=True)
+                self._fleet_state.desk.changed(seat.node, renew=True)
         return job.serves or any(_failure(other) not in job.warned for other in job.seats if other.slot >= 0)
 
     def _quote(self, now: float, job: Job, node: str, lead: str, words: str) -> None:
         """A line of the job's log with a node's words, see Quotes.add."""
         if self._ration.take(now, job.id, node):
-            self._docket.out.write(self._docket.book[job.id].quotes.add(now, node, lead, words))
+            self._fleet_state.out.write(self._fleet_state.book[job.id].quotes.add(now, node, lead, words))
 
     def _crashed(self, now: float, entry: Entry, node: Node, worker: WorkerState) -> None:
         job = entry.job
@@ -235,7 +235,7 @@ class Intake:
             job.serving.rollout.crashed(node.node, why, worker.given_up)
         if job.state == PREPARING and not (job.under_way or job.serves) and count >= MAX_CRASHES:
             job.problems = [cut(f"{node.node}: its worker ended {count} times: {why}")]
-            self._docket.end(now, job, FAILED, job.problems[0])
+            self._fleet_state.end(now, job, FAILED, job.problems[0])
 
 
 def _failure(seat: Seat) -> str:

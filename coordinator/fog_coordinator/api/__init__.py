@@ -1,0 +1,1 @@
+"""The answers to operators' requests, both reads and writes, and to Prometheus. Read `verbs.py` first."""

@@ -1,0 +1,1 @@
+"""The files that the coordinator holds and hands out. Read `holdings.py` first."""

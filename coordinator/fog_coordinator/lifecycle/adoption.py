@@ -70,8 +70,8 @@ class _Showing:
 
 
 class Adoption:
-    def __init__(self, docket: FleetState) -> None:
-        self._docket = docket
+    def __init__(self, fleet_state: FleetState) -> None:
+        self._fleet_state = fleet_state
         self._asked: dict[tuple[str, bool], float] = {}
         """(job, whether the node has only a part of its table) -> time of the last question for that; `job/node` if it serves."""
         self._part_since: dict[str, float] = {}
@@ -84,12 +84,12 @@ class Adoption:
 
     def ask(self, now: float, node: Node) -> None:
         """Ask the node for the tables of jobs of which it knows more, one node at a time; of a job that serves, every node."""
-        book, rules = self._docket.book, self._docket.rules
+        book, rules = self._fleet_state.book, self._fleet_state.rules
         for worker in node.workers.values():
             if worker.phase == READY and (entry := book.get(worker.job)) is not None and 0 < worker.view <= entry.job.view:
                 entry.abreast.add(node.node)
-        jobs, claims = [], self._docket.desk.claims(node)
-        for job in self._docket.desk.untouched(node):
+        jobs, claims = [], self._fleet_state.desk.claims(node)
+        for job in self._fleet_state.desk.untouched(node):
             serves = job in self._showings or (job in book and book[job].job.serves)
             question = (f"{job}/{node.node}" if serves else job, claims[job].partial)
             if now - self._asked.get(question, float("-inf")) < rules.resend_s:
@@ -103,29 +103,31 @@ class Adoption:
             elif now - since > SHOW_S:
                 entry.doubted.add(node.node)  # the job does not wait for it any more
         if jobs:
-            self._docket.out.emit(Tell(node.node, node.profile.site, Identify(tuple(jobs))))
+            self._fleet_state.out.emit(Tell(node.node, node.profile.site, Identify(tuple(jobs))))
 
     def take_ends(self, now: float, ends: Iterable[JobEnd]) -> None:
         """Take in the ends that a node keeps. What the journal says of a job stands, unless that came from a node too."""
-        docket = self._docket
+        fleet_state = self._fleet_state
         for end in ends:
-            entry = docket.book.get(end.job)
+            entry = fleet_state.book.get(end.job)
             job = entry.job if entry is not None and entry.job.submitted_at == end.submitted_at else None
-            heeded = (end.job, end.submitted_at) not in docket.desk.ended if job is None else job.adopted and job.state not in ENDED
-            if not heeded or not docket.desk.seal.has_made(end):
+            heeded = (end.job, end.submitted_at) not in fleet_state.desk.ended if job is None else job.adopted and job.state not in ENDED
+            if not heeded or not fleet_state.desk.seal.has_made(end):
                 continue
             if job is None:
-                _note(docket.desk.ended, (end.job, end.submitted_at), None)
+                _note(fleet_state.desk.ended, (end.job, end.submitted_at), None)
             else:
-                docket.end(now, job, CANCELLED, "it had ended before the journal was lost, and was taken over from a node that had missed that")
+                fleet_state.end(now, job, CANCELLED, "it had ended before the journal was lost, and was taken over from a node that had missed that")
 
     def holders(self, name: str) -> list[Node]:
         """Nodes that run or hold a job that is not taken over."""
-        return [] if name in self._docket.book else [node for node in self._docket.registry if name in self._docket.desk.untouched(node)]
+        return (
+            [] if name in self._fleet_state.book else [node for node in self._fleet_state.registry if name in self._fleet_state.desk.untouched(node)]
+        )
 
     def dismiss(self, name: str) -> bool:
         """End a job that nodes have and that is not taken over; False if there is none."""
-        desk, nodes = self._docket.desk, self.holders(name)
+        desk, nodes = self._fleet_state.desk, self.holders(name)
         for node in nodes:
             _note(desk.ended, (name, desk.claims(node)[name].submitted_at), None)
             desk.changed(node.node)
@@ -133,34 +135,34 @@ class Adoption:
 
     def take(self, now: float, node: Node, tables: Iterable[DesiredJob], patient: bool) -> None:
         """Take over tables that this node was asked for. patient: nodes that were not heard of yet may still come."""
-        docket = self._docket
+        fleet_state = self._fleet_state
         for table in tables:
-            entry = docket.book.get(table.job)
-            fits = docket.desk.seal.fits(table)
+            entry = fleet_state.book.get(table.job)
+            fits = fleet_state.desk.seal.fits(table)
             if fits and entry is not None and table.placement.view > entry.job.view:
                 entry.doubted.discard(node.node)
                 self._since.pop((node.node, table.job), None)
-            if table.job not in docket.desk.untouched(node):
+            if table.job not in fleet_state.desk.untouched(node):
                 continue
             if fits and entry is not None and entry.job.state in ENDED:
-                if table.submitted_at <= entry.job.submitted_at or table.job in docket.ending:
+                if table.submitted_at <= entry.job.submitted_at or table.job in fleet_state.ending:
                     continue
-                docket.remove(entry.job)  # this state is older than the removal that freed the name
-                docket.book.forgotten.discard(table.job)
+                fleet_state.remove(entry.job)  # this state is older than the removal that freed the name
+                fleet_state.book.forgotten.discard(table.job)
                 entry = None
             live = (peer.node for peer in table.placement.tasks if peer.live)
             if not fits:
                 why = "its table was not made by this coordinator; the one that made it had another password at the broker, or ran another version"
                 _note(self.strange, table.job, why)
-            elif entry is None and docket.book.is_older(table.submitted_at, docket.rules.keep_jobs):
-                docket.book.forgotten.add(table.job)
-                docket.desk.changed(node.node)
+            elif entry is None and fleet_state.book.is_older(table.submitted_at, fleet_state.rules.keep_jobs):
+                fleet_state.book.forgotten.add(table.job)
+                fleet_state.desk.changed(node.node)
             elif entry is not None and entry.job.submitted_at != table.submitted_at:  # an earlier job of this name: its worker ends
                 entry.job.view = max(entry.job.view, table.placement.view)
-                docket.raise_view(now, entry.job, f"{node.node} still ran an earlier job of this name")
-                if docket.desk.claims(node)[table.job].view > entry.job.view:
+                fleet_state.raise_view(now, entry.job, f"{node.node} still ran an earlier job of this name")
+                if fleet_state.desk.claims(node)[table.job].view > entry.job.view:
                     entry.doubted.add(node.node)
-            elif not (idle := self._is_idle(table)) and (strangers := unadmitted(docket.registry, live)):
+            elif not (idle := self._is_idle(table)) and (strangers := unadmitted(fleet_state.registry, live)):
                 _note(self.strange, table.job, f"it is taken over when an operator has admitted or revoked {listed(strangers)}")
                 self._since.pop((node.node, table.job), None)
             elif table.deployment is not None and not idle:
@@ -179,19 +181,19 @@ class Adoption:
         """
         if table.pause is not UNSET:
             return True
-        entry = self._docket.book.get(table.job)
+        entry = self._fleet_state.book.get(table.job)
         if table.deployment is not None or table.placement.stop or (entry is not None and entry.job.state != PAUSED):
             return False
-        return not any(node.online and not node.held and table.job in node.workers for node in self._docket.registry)
+        return not any(node.online and not node.held and table.job in node.workers for node in self._fleet_state.registry)
 
     def _take_part(self, now: float, node: Node, table: DesiredJob, patient: bool) -> None:
         """A node has shown a part of a newer table: it counts once the whole does not come."""
-        docket, part = self._docket, table.placement
+        fleet_state, part = self._fleet_state, table.placement
         _note(self._part_since, table.job, self._part_since.get(table.job, now))
         if patient or now - self._part_since[table.job] <= SHOW_S:
             return
-        entry = docket.book.get(table.job)
-        if entry is not None and entry.job.seats and (whole := _merged(docket.desk.placement(entry.job), part)) is not None:
+        entry = fleet_state.book.get(table.job)
+        if entry is not None and entry.job.seats and (whole := _merged(fleet_state.desk.placement(entry.job), part)) is not None:
             self._adopt(now, node.node, replace(table, placement=whole))
             return
         keepers = [*(peer.node for peer in part.tasks if peer.task == part.root), *filter(None, [part.buddies.get(part.root)])]
@@ -201,8 +203,8 @@ class Adoption:
 
     def _take_row(self, now: float, node: Node, table: DesiredJob) -> None:
         """A node has shown its part of a serving job."""
-        docket, entry = self._docket, self._docket.book.get(table.job)
-        news = entry is None or table.placement.view > entry.job.view or docket.desk.lacks_seat(entry.job, node.node)
+        fleet_state, entry = self._fleet_state, self._fleet_state.book.get(table.job)
+        news = entry is None or table.placement.view > entry.job.view or fleet_state.desk.lacks_seat(entry.job, node.node)
         if not news or [peer.node for peer in _own_rows(table)] != [node.node]:
             if entry is not None:
                 entry.doubted.add(node.node)
@@ -214,9 +216,9 @@ class Adoption:
         if entry is None or entry.job.state != RUNNING:
             first = min(tables, key=lambda name: _authority(tables[name]))
             self._adopt(now, first, tables.pop(first))
-        if tables and (entry := docket.book.get(table.job)) is not None:
+        if tables and (entry := fleet_state.book.get(table.job)) is not None:
             entry.shown |= tables
-            docket.touch(now, entry.job)
+            fleet_state.touch(now, entry.job)
             if several:  # no Desired may leave in between
                 self.gather(now, entry)
 
@@ -237,8 +239,8 @@ class Adoption:
         return self._showings.pop(table.job).tables
 
     def _may_show(self, name: str, job: str) -> bool:
-        node = self._docket.registry.get(name)
-        return node is None or node.state == UNKNOWN or (node.online and (node.held or job in self._docket.desk.untouched(node)))
+        node = self._fleet_state.registry.get(name)
+        return node is None or node.state == UNKNOWN or (node.online and (node.held or job in self._fleet_state.desk.untouched(node)))
 
     def gather(self, now: float, entry: Entry) -> None:
         """Take over the rows that nodes of a serving job have shown, all at once."""
@@ -246,18 +248,18 @@ class Adoption:
         if shown and entry.job.state == RUNNING:
             for table in sorted(shown.values(), key=_authority):
                 _seat_row(now, entry.job, table, entry.file, entry.method)
-            restore_scales(entry.job.serving, self._docket.models)
-            restore_rooms(entry.job, self._docket.registry)
-            self._docket.log(now, entry.job, f"taken over from {listed(sorted(shown))}")
+            restore_scales(entry.job.serving, self._fleet_state.models)
+            restore_rooms(entry.job, self._fleet_state.registry)
+            self._fleet_state.log(now, entry.job, f"taken over from {listed(sorted(shown))}")
             if any(table.deployment is not None and table.deployment.active.split is not None for table in shown.values()):
                 entry.job.view += 1  # helpers and entries have more rows, which a host reads only under a new view
-            self._docket.desk.forget_tables(entry.job)
-            self._docket.index(now, entry.job)
-            self._docket.write(entry.job)
+            self._fleet_state.desk.forget_tables(entry.job)
+            self._fleet_state.index(now, entry.job)
+            self._fleet_state.write(entry.job)
 
     def unknown(self, node: Node) -> list[str]:
         """Jobs that the coordinator does not know and a node runs or holds, one line each, for a person."""
-        jobs = [job for job in self._docket.desk.untouched(node) if job not in self._docket.book] if node.online else []
+        jobs = [job for job in self._fleet_state.desk.untouched(node) if job not in self._fleet_state.book] if node.online else []
         lines = {job: f"{'runs' if job in node.workers else 'holds'} {job}, which this coordinator does not know" for job in jobs}
         return [
             f"{line}: {self.strange[job]}; `fogctl job cancel {job} --discard` ends it" if job in self.strange else f"{line} yet"
@@ -266,61 +268,61 @@ class Adoption:
 
     def _all_heard(self, table: DesiredJob, idle: bool) -> bool:
         """Whether every node with a live task of the table has said what it runs; of an idle job, every node with a task."""
-        nodes = [self._docket.registry.get(peer.node) for peer in table.placement.tasks if peer.live or idle]
+        nodes = [self._fleet_state.registry.get(peer.node) for peer in table.placement.tasks if peer.live or idle]
         return all(node is not None and node.online and not node.held for node in nodes)
 
     def _adopt(self, now: float, node: str, table: DesiredJob) -> None:
-        docket, name = self._docket, table.job
+        fleet_state, name = self._fleet_state, table.job
         try:
-            file, method = docket.check(table.spec)
+            file, method = fleet_state.check(table.spec)
         except ConfigError as error:
             _note(self.strange, name, f"this version cannot read its job file: {error}")
             return
         try:
-            table = replace(table, inputs=docket.desk.keys.opened(table))
+            table = replace(table, inputs=fleet_state.desk.keys.opened(table))
         except WireError:
             _note(self.strange, name, "its vocabulary was sealed by a coordinator with another key")
             return
         self.strange.pop(name, None)
         self._part_since.pop(name, None)
-        entry, idle = docket.book.get(name), self._is_idle(table)
+        entry, idle = fleet_state.book.get(name), self._is_idle(table)
         if entry is None:
-            entry = docket.book.add(new_job(now, table, file, method))
-            docket.log(now, entry.job, f"taken over from {node}: this coordinator did not know it")
+            entry = fleet_state.book.add(new_job(now, table, file, method))
+            fleet_state.log(now, entry.job, f"taken over from {node}: this coordinator did not know it")
         else:
-            docket.log(now, entry.job, f"placement taken over from {node}: this coordinator had an older one")
+            fleet_state.log(now, entry.job, f"placement taken over from {node}: this coordinator had an older one")
         job = entry.job
         asked = job.stop  # by a person or a budget, while the newer table was not here yet
         seat_tasks(now, job, table, file, method)
-        restore_scales(job.serving, docket.models)
-        restore_rooms(job, docket.registry)
+        restore_scales(job.serving, fleet_state.models)
+        restore_rooms(job, fleet_state.registry)
         job.tops[node] = max(job.tops.get(node, 0), table.floor)
         if idle:
-            _pause(now, job, Pause(age_s=job.age_s(now)) if table.pause is UNSET else table.pause, docket)
+            _pause(now, job, Pause(age_s=job.age_s(now)) if table.pause is UNSET else table.pause, fleet_state)
         entry.index()
-        for other in docket.registry:
+        for other in fleet_state.registry:
             if other.online and name in other.workers:
                 note_saves(entry, other.node, None, other.workers[name])
-        agree(job, docket.registry)
+        agree(job, fleet_state.registry)
         note_layout(entry)
-        docket.desk.forget_tables(job)
-        docket.index(now, job)
-        docket.write(job)
-        docket.touch(now, job)
+        fleet_state.desk.forget_tables(job)
+        fleet_state.index(now, job)
+        fleet_state.write(job)
+        fleet_state.touch(now, job)
         if asked and job.under_way:
-            docket.stop(now, job, asked)
+            fleet_state.stop(now, job, asked)
             if job.state == PAUSED:
-                resume(now, job, docket, "resumed to deliver its model")
-        docket.admit_soon(now)
+                resume(now, job, fleet_state, "resumed to deliver its model")
+        fleet_state.admit_soon(now)
         if job.serving is not None:
             self._end_superseded(now, job.serving.model)
 
     def _end_superseded(self, now: float, model: str) -> None:
         """A model has one serving job at a time, so all but the last had ended when that was submitted."""
-        jobs = [entry.job for entry in self._docket.book.live if entry.job.serves and entry.job.pinned and entry.job.pinned[0] == model]
+        jobs = [entry.job for entry in self._fleet_state.book.live if entry.job.serves and entry.job.pinned and entry.job.pinned[0] == model]
         jobs.sort(key=lambda job: job.submitted_at)
         for job in jobs[:-1]:
-            self._docket.stop(now, job, f"the later job {jobs[-1].id} serves {model}")
+            self._fleet_state.stop(now, job, f"the later job {jobs[-1].id} serves {model}")
 
 
 def _note(known: dict[K, V], key: K, value: V) -> None:
@@ -331,18 +333,18 @@ def _note(known: dict[K, V], key: K, value: V) -> None:
         del known[next(iter(known))]
 
 
-def _pause(now: float, job: Job, pause: Pause, docket: FleetState) -> None:
+def _pause(now: float, job: Job, pause: Pause, fleet_state: FleetState) -> None:
     """Pause a job that has just got its table. The view stays, so that any later table of a node still counts."""
     if job.under_way:
         job.started_at, job.paused_s = now - pause.age_s, 0.0
     job.tops |= {node: max(top, job.tops.get(node, 0)) for node, top in pause.stale.items()}
     for task, places in pause.saves.items():
-        job.saves[task] = {node: labels for node, labels in places.items() if node not in docket.revocations}
+        job.saves[task] = {node: labels for node, labels in places.items() if node not in fleet_state.revocations}
         for node in job.saves[task]:
             job.saved_on.setdefault(node, set()).add(task)
     job.adopted_round = pause.round
     halt(now, job, pause.why or UNATTENDED)
-    docket.log(now, job, job.why)
+    fleet_state.log(now, job, job.why)
 
 
 def _authority(table: DesiredJob) -> tuple[int, bool]:

@@ -23,14 +23,14 @@ PAUSE_VIEWS: Final = 1000
 it misses, and must not catch up with the pause before it has read a node's table."""
 
 
-def pause(now: float, job: Job, docket: FleetState, user: str) -> None:
+def pause(now: float, job: Job, fleet_state: FleetState, user: str) -> None:
     """End the workers of a job that has not ended, free its nodes, and stop its clock."""
     halt(now, job, f"paused by {user}")
     job.view += PAUSE_VIEWS if job.seats else 0
-    docket.log(now, job, job.why)
-    docket.index(now, job)
-    docket.write(job)
-    docket.admit_soon(now)
+    fleet_state.log(now, job, job.why)
+    fleet_state.index(now, job)
+    fleet_state.write(job)
+    fleet_state.admit_soon(now)
 
 
 def halt(now: float, job: Job, why: str) -> None:
@@ -46,28 +46,28 @@ def halt(now: float, job: Job, why: str) -> None:
             seat.fetch, seat.fetched = "", False
 
 
-def resume(now: float, job: Job, docket: FleetState, text: str) -> None:
+def resume(now: float, job: Job, fleet_state: FleetState, text: str) -> None:
     """Put a paused job back into the queue, at its old place. text: line for the log."""
     job.state, job.since, job.why = QUEUED if job.seats else WAITING, now, text
-    docket.log(now, job, text)
-    docket.write(job)
+    fleet_state.log(now, job, text)
+    fleet_state.write(job)
 
 
-def go_on(now: float, job: Job, docket: FleetState) -> None:
+def go_on(now: float, job: Job, fleet_state: FleetState) -> None:
     """Let a resumed job run if it waits for no node. Unlike the first preflight this never fails the job, which has a model to lose."""
     root = job.seat(job.root)
     home = root.node if root is not None else ""
-    if any(_is_awaited(now, job, name, name == home, docket.registry, docket.rules) for name in job.participants()):
+    if any(_is_awaited(now, job, name, name == home, fleet_state.registry, fleet_state.rules) for name in job.participants()):
         return
     job.paused_s, job.paused_at = job.stood_s(now), None
     job.state, job.since, job.why = RUNNING, now, ""
     if job.cancel_by is not None:
-        job.cancel_by = now + docket.rules.cancel_s
+        job.cancel_by = now + fleet_state.rules.cancel_s
     if not job.layout:  # taken over while it was paused, when no worker could tell of the model
-        agree(job, docket.registry)
-        note_layout(docket.book[job.id])
-    docket.log(now, job, "training resumes")
-    docket.write(job)
+        agree(job, fleet_state.registry)
+        note_layout(fleet_state.book[job.id])
+    fleet_state.log(now, job, "training resumes")
+    fleet_state.write(job)
 
 
 def _is_awaited(now: float, job: Job, name: str, needed: bool, registry: Registry, rules: Rules) -> bool:

@@ -20,37 +20,37 @@ LAST_WORD: Final = Desired(0, "", revoked=True)
 ignores any Desired that is still on its way."""
 
 
-def revoke(now: float, name: str, operator: str, docket: FleetState, watchdog: Watchdog) -> None:
+def revoke(now: float, name: str, operator: str, fleet_state: FleetState, watchdog: Watchdog) -> None:
     """The node loses all rights and counts as gone for long. Its jobs have new tables on return, and nothing that it has saved is used."""
-    registry = docket.registry
-    docket.revocations.revoke(name, operator)
+    registry = fleet_state.registry
+    fleet_state.revocations.revoke(name, operator)
     if (record := registry.records.get(name)) is not None:
-        docket.record(name, replace(record, rights=()))
+        fleet_state.record(name, replace(record, rights=()))
     if (node := registry.get(name)) is not None:
         if node.holder is not None:
-            docket.revocations.issued(node.holder)
-        docket.out.emit(Tell(name, node.profile.site, LAST_WORD))
+            fleet_state.revocations.issued(node.holder)
+        fleet_state.out.emit(Tell(name, node.profile.site, LAST_WORD))
         registry.shut_out(now, node)
-        docket.out.write(node.row())
+        fleet_state.out.write(node.row())
         watchdog.node_changed(now, node)
-    for entry in list(docket.book.live):
+    for entry in list(fleet_state.book.live):
         job = entry.job
         involved, view = job.involves(name), job.view
         if involved:
-            docket.log(now, job, f"{name} was revoked by {operator}")
-        _forget_saves(now, job, name, docket)
+            fleet_state.log(now, job, f"{name} was revoked by {operator}")
+        _forget_saves(now, job, name, fleet_state)
         if involved and job.serves:
-            review(now, entry, registry.besides(job.roster), docket)
+            review(now, entry, registry.besides(job.roster), fleet_state)
         if involved:
             entry.unsettled = None
-            Settling(docket).settle(now, job, [name])
+            Settling(fleet_state).settle(now, job, [name])
         if involved and job.state in PLACED and job.view == view > 0:
-            docket.raise_view(now, job, f"the other nodes refuse {name} from now on")
-        docket.write(job)
-    docket.tell_changed(now)
+            fleet_state.raise_view(now, job, f"the other nodes refuse {name} from now on")
+        fleet_state.write(job)
+    fleet_state.tell_changed(now)
 
 
-def _forget_saves(now: float, job: Job, name: str, docket: FleetState) -> None:
+def _forget_saves(now: float, job: Job, name: str, fleet_state: FleetState) -> None:
     """A task that fetches its Save from the node asks the node with the newest other one, or begins anew."""
     for places in job.saves.values():
         places.pop(name, None)
@@ -63,7 +63,7 @@ def _forget_saves(now: float, job: Job, name: str, docket: FleetState) -> None:
             copies = [(labels[-1], node) for node, labels in job.saves.get(seat.task, {}).items() if labels]
             source = max(copies, default=(0, ""))[1]
             seat.fetch, seat.last = source if source != seat.node else "", ("", seat.last[1])  # a new instance: the host asks again
-            docket.log(
+            fleet_state.log(
                 now, job, f"{seat.task} {f'is restored from {source}' if source else 'restarts from scratch'}: its latest checkpoint is on {name}"
             )
         seat.fetched = False

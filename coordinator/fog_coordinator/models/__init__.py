@@ -1,0 +1,1 @@
+"""The model registry. Read `registry.py` first."""

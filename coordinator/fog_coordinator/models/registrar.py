@@ -46,9 +46,9 @@ DATA_KEYS: Final = (
 
 
 class Registrar:
-    def __init__(self, docket: FleetState, files: Holdings, audit: Audit, operators: Operators, complete: bool) -> None:
+    def __init__(self, fleet_state: FleetState, files: Holdings, audit: Audit, operators: Operators, complete: bool) -> None:
         """complete: all jobs of the journal could be read; otherwise any version may be in use."""
-        self._docket, self._models, self._files, self._audit, self._operators = docket, docket.models, files, audit, operators
+        self._fleet_state, self._models, self._files, self._audit, self._operators = fleet_state, fleet_state.models, files, audit, operators
         self._complete = complete
         self._spared = {version.ref for version in self._models}
         self._spared_until: float | None = None
@@ -56,7 +56,7 @@ class Registrar:
 
     def add(self, now: float, version: ModelVersion) -> ModelVersion:
         """Give a version its number, and remove those that it pushes out."""
-        served = [number for job in self._docket.book.jobs for name, number in job.model_versions() if name == version.name]
+        served = [number for job in self._fleet_state.book.jobs for name, number in job.model_versions() if name == version.name]
         version = self._models.add(replace(version, created_at=now), after=max(served, default=0))
         if self._complete:
             self._prune(now, version)
@@ -68,10 +68,10 @@ class Registrar:
         if files.model is not None:
             version = self.add(now, _version_of(entry, files.model))
             job.registered_as = version.number
-            self._docket.log(now, job, f"its model is {version.ref} in the registry")
+            self._fleet_state.log(now, job, f"its model is {version.ref} in the registry")
         job.own = files.own
         if job.own_digests:
-            self._docket.log(now, job, f"its result has the personalised models of {len(job.own_digests)} of {len(job.own)} nodes")
+            self._fleet_state.log(now, job, f"its result has the personalised models of {len(job.own_digests)} of {len(job.own)} nodes")
         for export in files.exports:
             job.digest = ""  # the list of exports is not a model
             if job.pinned is not None and (exported := self._models.get(*job.pinned)) is not None:
@@ -89,10 +89,10 @@ class Registrar:
             self._on_pushed(now, outcome)
         elif (version := self._models.get(check.name, check.number)) is not None:
             self._models.set_export(version, check.precision, outcome.export or outcome.why)
-            self._docket.admit_soon(now)
-            for entry in self._docket.book.placed:
+            self._fleet_state.admit_soon(now)
+            for entry in self._fleet_state.book.placed:
                 if entry.job.serves:
-                    self._docket.touch(now, entry.job)
+                    self._fleet_state.touch(now, entry.job)
 
     def on_timer(self, now: float) -> None:
         self._models.checks.on_timer(now)
@@ -121,27 +121,27 @@ class Registrar:
             )
             self.add(now, version)
         elif (row := self._audit.refused(now, check.user, PushModel.verb, check.name, outcome.why)) is not None:
-            self._docket.out.write(row)
+            self._fleet_state.out.write(row)
 
     def _prune(self, now: float, newest: ModelVersion) -> None:
         """Each operator's versions count apart, or one could delete those of another by pushing."""
-        keep, used = self._docket.rules.keep, model_uses(self._docket.book, self._docket.registry, self._models)
+        keep, used = self._fleet_state.rules.keep, model_uses(self._fleet_state.book, self._fleet_state.registry, self._models)
         own = [version for version in self._models.versions(newest.name) if version.user == newest.user]
         for version in own[:-keep]:
             if not (version.tags or version.ref in used or version.ref in self._spared):
                 self._models.remove(version.name, version.number)
                 if (row := self._audit.changed(now, COORDINATOR, "", RemoveModel.verb, f"{version.ref} keep={keep}")) is not None:
-                    self._docket.out.write(row)
+                    self._fleet_state.out.write(row)
 
     def _digests(self) -> Iterator[str]:
         """Of the files that must stay. A record that cannot be read may name any file."""
         if self._models.unreadable:
             yield from self._files.store.names()
         yield from (file.digest for version in self._models for file in version.files)
-        for job in (entry.job for entry in self._docket.book.live):  # the version's export may have been replaced since
+        for job in (entry.job for entry in self._fleet_state.book.live):  # the version's export may have been replaced since
             served = (file for held in job.serving.held for file in files_of(held.export)) if job.serving is not None else ()
             yield from (file.digest for file in (*job.files, *served))
-        yield from (digest for job in self._docket.book.jobs for digest in job.own_digests)
+        yield from (digest for job in self._fleet_state.book.jobs for digest in job.own_digests)
         for check in self._models.checks:
             yield from (file.digest for file in (check.source, *(files_of(check.claimed) if check.claimed else ())))
 

@@ -1,0 +1,1 @@
+"""Which node runs which task (docs/design/placement.md). Read `choice.py` first."""

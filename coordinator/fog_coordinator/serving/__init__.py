@@ -1,0 +1,1 @@
+"""Jobs that serve a model, and their rollouts. Read `lifecycle.py` first."""

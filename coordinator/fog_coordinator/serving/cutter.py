@@ -60,28 +60,28 @@ class _Memory:
 
 
 class Cutter:
-    def __init__(self, docket: FleetState) -> None:
-        self._docket = docket
+    def __init__(self, fleet_state: FleetState) -> None:
+        self._fleet_state = fleet_state
         self._jobs: dict[str, _Memory] = {}
 
     def sweep(self, now: float) -> None:
         """Call at every sweep while the bus is connected."""
-        known, self._jobs, docket = self._jobs, {}, self._docket
-        for entry in docket.book.placed:
+        known, self._jobs, fleet_state = self._jobs, {}, self._fleet_state
+        for entry in fleet_state.book.placed:
             job = entry.job
             if job.serving is None or (cutting := job.serving.cutting) is None or not cutting.plan.is_cut:
                 continue
             memory = self._jobs[job.id] = known.get(job.id) or _Memory(self._pool(entry), now)
-            if now - memory.pool_at >= len(docket.registry) / NODES_PER_S:
+            if now - memory.pool_at >= len(fleet_state.registry) / NODES_PER_S:
                 memory.pool, memory.pool_at = self._pool(entry), now
-            if job.view and not docket.desk.is_behind(job):
+            if job.view and not fleet_state.desk.is_behind(job):
                 self._step(now, entry, cutting, memory)
 
     def _pool(self, entry: Entry) -> HelperPool:
-        return HelperPool(entry.job, entry.file, entry.method, self._docket.registry)
+        return HelperPool(entry.job, entry.file, entry.method, self._fleet_state.registry)
 
     def _step(self, now: float, entry: Entry, cutting: Cutting, memory: _Memory) -> None:
-        job, docket = entry.job, self._docket
+        job, fleet_state = entry.job, self._fleet_state
         gone = self._let_go(now, job, cutting, memory)
         self._note_news(job, cutting, memory)
         for key in [key for key, failure in cutting.failures.items() if failure.until <= now]:
@@ -95,39 +95,39 @@ class Cutter:
                 continue
             helpers, own = list(cutting.entries[task].helpers) if task in cutting.entries else [], memory.loads.get(task, {})
             busy = {helper: max(0.0, memory.busy.get(helper, 0.0) - own.get(helper, 0.0)) for helper in helpers}
-            chooser = CutChooser(now, job, seat, registry=docket.registry, pool=memory.pool, rules=entry.file.placement or Placing(), busy=busy)
+            chooser = CutChooser(now, job, seat, registry=fleet_state.registry, pool=memory.pool, rules=entry.file.placement or Placing(), busy=busy)
             if chooser.look():
                 changed, lines = True, lines + chooser.lines
                 regrouped |= helpers != cutting.entries[task].helpers
             self._note_load(now, job, seat, memory, chooser.compute_s)
         for line in [*lines[:LINES], *([f"and {len(lines) - LINES} more cuts"] if lines[LINES:] else [])]:
-            docket.log(now, job, line)
+            fleet_state.log(now, job, line)
         if changed:
             cutting.changed()
         came = [seat.node for seat in job.seating.free if seat.task not in segments]
         if regrouped or came or gone:
             news = [f"{listed(nodes)} {verb}" for nodes, verb in ((came, "may compute segments"), (gone, "left the job")) if nodes]
-            docket.raise_view(now, job, "; ".join(news) or "entries have other helpers")
-            docket.touch(now, job)
+            fleet_state.raise_view(now, job, "; ".join(news) or "entries have other helpers")
+            fleet_state.touch(now, job)
         elif changed:
-            docket.index(now, job)
-            docket.write(job)
+            fleet_state.index(now, job)
+            fleet_state.write(job)
 
     def _is_known(self, job: Job, seat: Seat, cutting: Cutting) -> bool:
         """Whether the entry is there, and it and its helpers have been heard since the coordinator's start."""
         helpers = map(job.seat, cutting.entries[seat.task].helpers if seat.task in cutting.entries else ())
-        nodes = [self._docket.registry.get(each.node) for each in (seat, *helpers) if each is not None]
+        nodes = [self._fleet_state.registry.get(each.node) for each in (seat, *helpers) if each is not None]
         return is_there(nodes[0]) and not any(node is None or node.state == UNKNOWN or (node.online and node.held) for node in nodes)
 
     def _let_go(self, now: float, job: Job, cutting: Cutting, memory: _Memory) -> list[str]:
         """Drop the segments that no entry has needed for long, or whose nodes go; returns these nodes."""
-        rules, gone = self._docket.rules, []
+        rules, gone = self._fleet_state.rules, []
         for seat in job.seating.free:
-            node, used = self._docket.registry.get(seat.node), seat.task in cutting.index.partners
+            node, used = self._fleet_state.registry.get(seat.node), seat.task in cutting.index.partners
             used_at = memory.used_at[seat.task] = now if used else memory.used_at.get(seat.task, now)
             drained = node is not None and node.leaving and (not used or now >= node.leaving_since + rules.finish_s)
             unneeded = not used and (now - used_at >= rules.orphan_after_s or seat.node in memory.pool.entries)
-            unheard = job.adopted and now < self._docket.registry.listening_since + rules.silent_s  # its record was lost with the journal
+            unheard = job.adopted and now < self._fleet_state.registry.listening_since + rules.silent_s  # its record was lost with the journal
             if (not unheard if node is None else node.shut) or drained or unneeded:
                 memory.urgent |= dict.fromkeys(sorted(task for task in cutting.index.partners.get(seat.task, ()) if task in cutting.entries))
                 gone.append(seat.node)
@@ -139,7 +139,7 @@ class Cutter:
     def _note_news(self, job: Job, cutting: Cutting, memory: _Memory) -> None:
         assert job.serving is not None
         rollout, before = job.serving.rollout, memory.fit
-        memory.fit = {seat.task: seat.incarnation > 0 and is_there(self._docket.registry.get(seat.node)) for seat in job.seating.free}
+        memory.fit = {seat.task: seat.incarnation > 0 and is_there(self._fleet_state.registry.get(seat.node)) for seat in job.seating.free}
         for task in (task for task, fit in memory.fit.items() if fit != before.get(task)):
             memory.urgent |= dict.fromkeys(sorted(other for other in cutting.index.partners.get(task, ()) if other in cutting.entries))
         if (seen := (job.view, None if rollout is None else (rollout.phase, rollout.attempt, len(rollout.trials)))) != memory.seen:
@@ -155,7 +155,7 @@ class Cutter:
         return seat.task not in cutting.entries or not cutting.entries[seat.task].versions.keys() >= set(job.serving.versions_of(seat.node))
 
     def _note_load(self, now: float, job: Job, seat: Seat, memory: _Memory, compute_s: dict[str, float]) -> None:
-        state = serving_state(job, self._docket.registry.get(seat.node))
+        state = serving_state(job, self._fleet_state.registry.get(seat.node))
         rows = state.split.rows if state is not None and state.split is not None else 0
         at, before, rate = memory.rows.setdefault(seat.task, (now, rows, 0.0))
         if now - at >= RATE_S:

@@ -33,22 +33,22 @@ SILENT_S: Final = 30.0
 
 
 class Director:
-    def __init__(self, docket: FleetState) -> None:
-        self._docket = docket
+    def __init__(self, fleet_state: FleetState) -> None:
+        self._fleet_state = fleet_state
         self._last: dict[str, tuple[float, dict[str, float]]] = {}
         """Job -> (time of its last step, node -> its requests then)."""
 
     def sweep(self, now: float) -> None:
         """Call at every sweep while the bus is connected."""
-        last, self._last, docket = self._last, {}, self._docket
-        for job in docket.book.jobs:
+        last, self._last, fleet_state = self._last, {}, self._fleet_state
+        for job in fleet_state.book.jobs:
             rollout = job.serving.rollout if job.serving is not None and job.state == RUNNING else None
-            if rollout is None or (rollout.settled and not rollout.behind) or docket.desk.is_behind(job):
+            if rollout is None or (rollout.settled and not rollout.behind) or fleet_state.desk.is_behind(job):
                 continue
             at, requests = self._last[job.id] = last.get(job.id, (now, {}))
             pause_s = len(job.roster) / NODES_PER_S
             if job.id not in last or now - at >= pause_s:  # the time for which the coordinator stood still does not count
-                self._step(now, job, min(now - at, pause_s + 2 * docket.rules.sweep_s), requests)
+                self._step(now, job, min(now - at, pause_s + 2 * fleet_state.rules.sweep_s), requests)
 
     def start(self, now: float, job: Job, rollout: Rollout, user: str) -> None:
         """Begin a rollout in a job whose last one has ended."""
@@ -56,13 +56,13 @@ class Director:
         if (last := job.serving.rollout) is not None:
             rollout.attempt, rollout.behind, rollout.previous = last.attempt + 1, last.behind, last.way_back
         job.serving.rollout = rollout
-        self._docket.raise_view(now, job, f"{user} rolls out {job.serving.model}:{rollout.new}")
+        self._fleet_state.raise_view(now, job, f"{user} rolls out {job.serving.model}:{rollout.new}")
         self._step(now, job, 0.0, {})
 
     @contextmanager
     def changing(self, now: float, job: Job, line: str = "") -> Iterator[Rollout]:
         """The job's rollout; what the block changes is journalled, logged and told. line: for the log, if a person has asked."""
-        (serving, rollout), docket = _of(job), self._docket
+        (serving, rollout), fleet_state = _of(job), self._fleet_state
         stage, stable = (rollout.phase, rollout.attempt), rollout.stable
         trials, behind = set(rollout.trials), {node: trial.why for node, trial in rollout.behind.items()}
         yield rollout
@@ -74,34 +74,36 @@ class Director:
         if stage[0] == rollout.phase == "canary" and trials != rollout.trials.keys():
             lines.append(f"canaries of {serving.model}:{rollout.new}: {listed(sorted(rollout.trials)) or 'none'}")
         for text in lines:
-            docket.log(now, job, text)
+            fleet_state.log(now, job, text)
         serving.follow()
         if rollout.stable != stable:  # every node's table gets the new view, by which an older journal is found out
-            docket.desk.forget_tables(job)
+            fleet_state.desk.forget_tables(job)
         if (rollout.phase, rollout.attempt) != stage:
-            docket.raise_view(now, job, rollout_line(serving.model, rollout))
+            fleet_state.raise_view(now, job, rollout_line(serving.model, rollout))
         elif lines or moved:
-            docket.write(job)
+            fleet_state.write(job)
             for node in moved:
-                docket.desk.changed(node)
+                fleet_state.desk.changed(node)
 
     def _step(self, now: float, job: Job, elapsed_s: float, requests: dict[str, float]) -> None:
-        docket = self._docket
+        fleet_state = self._fleet_state
         with self.changing(now, job) as rollout:
             if rollout.phase == "exporting":
                 self._take_export(job)
             nodes = filter(job.seating.on, rollout.behind) if rollout.settled else job.roster
-            reports = {name: node_report(job, docket.registry.get(name), requests.get(name), docket.registry.listening_since) for name in nodes}
+            reports = {
+                name: node_report(job, fleet_state.registry.get(name), requests.get(name), fleet_state.registry.listening_since) for name in nodes
+            }
             self._last[job.id] = now, {name: report.requests for name, report in reports.items()}
             for name in rollout.step(now, elapsed_s, reports):
-                if (worker := worker_of(job, docket.registry.get(name))) is not None:
+                if (worker := worker_of(job, fleet_state.registry.get(name))) is not None:
                     job.stale[name] = worker.incarnation
-                    docket.desk.changed(name, renew=True)
+                    fleet_state.desk.changed(name, renew=True)
 
     def _take_export(self, job: Job) -> None:
-        (serving, rollout), models = _of(job), self._docket.models
+        (serving, rollout), models = _of(job), self._fleet_state.models
         try:
-            served = checked_candidate(job, models.resolve(f"{serving.model}:{rollout.new}"), rollout.policy, models, self._docket.registry)
+            served = checked_candidate(job, models.resolve(f"{serving.model}:{rollout.new}"), rollout.policy, models, self._fleet_state.registry)
         except FogError as error:
             rollout.go_back(cut(str(error)))
             return

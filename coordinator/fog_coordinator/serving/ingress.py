@@ -27,10 +27,10 @@ TARGETS: Final = 32
 
 
 class Ingress:
-    def __init__(self, docket: FleetState, operators: Operators) -> None:
+    def __init__(self, fleet_state: FleetState, operators: Operators) -> None:
         """Users that are no operators any more leave the tables with the next view."""
-        self._docket, self._operators = docket, operators
-        for entry in docket.book.live:
+        self._fleet_state, self._operators = fleet_state, operators
+        for entry in fleet_state.book.live:
             entry.job.ingress = self._allowed(entry.job)
 
     def open(self, now: float, user: str, question: OpenInference, holder: Holder | None = None) -> InferenceRoute:
@@ -39,13 +39,13 @@ class Ingress:
         ConfigError if no job serves it (on that node), Refused if all are paused, or one is sealed and there is no holder.
         """
         model, _ = split_reference(question.model)
-        number = self._docket.models.resolve(question.model).number if ":" in question.model else 0
+        number = self._fleet_state.models.resolve(question.model).number if ":" in question.model else 0
         jobs = self._jobs(model, number, question.node)
         if SESSION_MARK in user or len(user) > 64 or any(job.seat(user) for job in jobs):
             raise Refused(f"user {printable(user, 80)!r} cannot send requests to nodes; use a name of a-z, 0-9 and '-' that no task has")
         if holder is None and (sealed := next((job for job in jobs if job.sealed), None)) is not None:
             raise Refused(f"job {sealed.id} is sealed, and a request needs the operator's certificate: {REMEDY.format(user=printable(user))}")
-        keys = self._docket.desk.keys
+        keys = self._fleet_state.desk.keys
         for job in jobs:
             if job.under_way and job.seats and user not in job.ingress_told:
                 self._admit(now, job, user)
@@ -61,11 +61,13 @@ class Ingress:
 
     def _jobs(self, model: str, number: int, node: str) -> list[Job]:
         """number: 0 = any version. node: '' = any."""
-        serving, wanted = [entry.job for entry in self._docket.book.live if entry.job.serves], f"{model}:{number}" if number else model
+        serving, wanted = [entry.job for entry in self._fleet_state.book.live if entry.job.serves], f"{model}:{number}" if number else model
         jobs = [job for job in serving if any(name == model and number in (0, version) for name, version in _running(job))]
         if not jobs:
             served = ", ".join(sorted({f"{name}:{version}" for job in serving for name, version in _running(job)}))
-            advice = f"`fogctl rollout {wanted}` changes the version" if self._docket.book.serving(model) else f"`fogctl serve {wanted}` starts one"
+            advice = (
+                f"`fogctl rollout {wanted}` changes the version" if self._fleet_state.book.serving(model) else f"`fogctl serve {wanted}` starts one"
+            )
             raise ConfigError(f"no job serves {wanted}{f', only {served}' if served else ''}; {advice}")
         if not (running := [job for job in jobs if job.state != PAUSED]):
             raise Refused(f"{jobs[0].id}, which serves {wanted}, is paused; see `fogctl job resume`")
@@ -77,14 +79,14 @@ class Ingress:
         return {user: roles for user, roles in job.ingress.items() if not self._operators.refusal(user, OpenInference.verb, OpenInference.needs)}
 
     def _admit(self, now: float, job: Job, user: str) -> None:
-        roles = tuple(role.name for role in self._docket.book[job.id].method.roles if role.bound == "slot")
+        roles = tuple(role.name for role in self._fleet_state.book[job.id].method.roles if role.bound == "slot")
         job.ingress = dict([*self._allowed(job).items(), (user, roles)][-USERS:])
         job.ingress_told, job.ingress_view = dict(job.ingress), job.view + 1
-        self._docket.raise_view(now, job, f"operator {printable(user)} may send requests")
+        self._fleet_state.raise_view(now, job, f"operator {printable(user)} may send requests")
 
     def _targets(self, job: Job, number: int, only: str) -> Iterator[InferenceTarget]:
         for seat in job.seating.on(only) if only else job.seats:
-            node = self._docket.registry.get(seat.node)
+            node = self._fleet_state.registry.get(seat.node)
             state = serving_state(job, node)
             if seat.slot < 0 or node is None or state is None or node.workers[job.id].view < job.ingress_view:
                 continue
@@ -98,7 +100,7 @@ class Ingress:
                     tier=facts.tier,
                     incarnation=seat.incarnation,
                     payload_bytes=facts.payload_bytes,
-                    key=self._docket.desk.keys.name_of(job),
+                    key=self._fleet_state.desk.keys.name_of(job),
                 )
 
 

@@ -44,39 +44,39 @@ def check_service(file: JobFile, book: JobTable, models: ModelRegistry, registry
     return _serving(file, models, start=False)
 
 
-def admit_services(now: float, docket: FleetState) -> Iterator[tuple[Job, str]]:
+def admit_services(now: float, fleet_state: FleetState) -> Iterator[tuple[Job, str]]:
     """Start the serving jobs that can start. Yields as lifecycle.admission.admit does."""
     for entry in sorted(
-        (entry for entry in docket.book if entry.job.serves and entry.job.state in (WAITING, QUEUED)), key=lambda each: each.job.order
+        (entry for entry in fleet_state.book if entry.job.serves and entry.job.state in (WAITING, QUEUED)), key=lambda each: each.job.order
     ):
         job = entry.job
         try:
-            job.serving = job.serving or _serving(entry.file, docket.models, start=True)
+            job.serving = job.serving or _serving(entry.file, fleet_state.models, start=True)
         except FogError as error:
-            docket.end(now, job, FAILED, str(error))
+            fleet_state.end(now, job, FAILED, str(error))
             continue
         if job.serving is None:
             state, why = QUEUED, f"{entry.file.model['registry']} is being exported"
         else:
-            why = cut(first_seats(job, entry.file, entry.method, docket.registry, [other.job for other in docket.book.placed]))
+            why = cut(first_seats(job, entry.file, entry.method, fleet_state.registry, [other.job for other in fleet_state.book.placed]))
             state = WAITING if why else PREPARING
         if (state, why) != (job.state, job.why):
             job.state, job.why, job.since = state, why, job.since if state == job.state else now
             if job.seats:
                 job.view += 1
-                docket.index(now, job)
+                fleet_state.index(now, job)
             yield job, f"{state.replace('_', ' ')}: {why or listed(job.roster)}"
 
 
-def begin_service(now: float, job: Job, docket: FleetState) -> None:
+def begin_service(now: float, job: Job, fleet_state: FleetState) -> None:
     """Let a job that is prepared run as soon as one of its workers is ready."""
-    if not any(node is not None and is_there(node) and lacking(job, node) is None for node in map(docket.registry.get, job.roster)):
+    if not any(node is not None and is_there(node) and lacking(job, node) is None for node in map(fleet_state.registry.get, job.roster)):
         return
-    docket.log(now, job, "serving resumes" if job.under_way else "serving begins")
+    fleet_state.log(now, job, "serving resumes" if job.under_way else "serving begins")
     job.paused_s, job.paused_at = job.stood_s(now), None
     job.state, job.since, job.why = RUNNING, now, ""
     job.started_at = now if job.started_at is None else job.started_at
-    docket.write(job)
+    fleet_state.write(job)
 
 
 def _serving(file: JobFile, models: ModelRegistry, start: bool) -> Serving | None:

@@ -43,17 +43,17 @@ def first_seats(job: Job, file: JobFile, method: Method, registry: Registry, job
     return "" if job.seats else "; ".join(reasons) or f"no node is known that is {simple.described(file.nodes)}"
 
 
-def review(now: float, entry: Entry, nodes: Iterable[Node], docket: FleetState) -> None:
+def review(now: float, entry: Entry, nodes: Iterable[Node], fleet_state: FleetState) -> None:
     """Seat those of these nodes that may join, and let go those that the job may not use any more; all in one view."""
-    job, file, registry = entry.job, entry.file, docket.registry
+    job, file, registry = entry.job, entry.file, fleet_state.registry
     members = [node for node in simple.matching(file.nodes, filter(None, map(registry.get, job.roster))) if not node.shut]
     gone = set(job.roster) - {node.node for node in members}
     if job.adopted:  # a node may run the job already, and keeps its task then
-        nodes = [node for node in nodes if not node.held and job.id not in docket.desk.untouched(node)]
-    jobs = [other.job for other in docket.book.placed]
+        nodes = [node for node in nodes if not node.held and job.id not in fleet_state.desk.untouched(node)]
+    jobs = [other.job for other in fleet_state.book.placed]
     coming = [node for node, reasons in applicants(job, file, entry.method, nodes, jobs) if not reasons]
     if (count := file.nodes.count) is not None:
-        lapsed = [node for node in members if _has_lapsed(now, job, node, docket)]
+        lapsed = [node for node in members if _has_lapsed(now, job, node, fleet_state)]
         coming = coming[: max(0, count - len(members) + len(lapsed))]
         for node in lapsed[: max(0, len(members) + len(coming) - count)]:
             note_refusal(node, job)
@@ -65,8 +65,8 @@ def review(now: float, entry: Entry, nodes: Iterable[Node], docket: FleetState) 
     for node in coming:
         add_seat(job, _new_seat(node, entry.method))
     changes = (("joined", [node.node for node in coming]), ("left", sorted(gone)))
-    docket.raise_view(now, job, "; ".join(f"{listed(names)} {verb} the job" for verb, names in changes if names))
-    docket.touch(now, job)
+    fleet_state.raise_view(now, job, "; ".join(f"{listed(names)} {verb} the job" for verb, names in changes if names))
+    fleet_state.touch(now, job)
 
 
 def add_seat(job: Job, seat: Seat) -> None:
@@ -94,7 +94,7 @@ def drop_seats(job: Job, nodes: Collection[str]) -> None:
     job.seats, job.roster = [*seats, *(seat for seat in job.seating.free if seat.node not in nodes)], [seat.node for seat in seats]
 
 
-def _has_lapsed(now: float, job: Job, node: Node, docket: FleetState) -> bool:
+def _has_lapsed(now: float, job: Job, node: Node, fleet_state: FleetState) -> bool:
     if node.state == OFFLINE:
-        return now - node.since >= docket.rules.orphan_after_s
+        return now - node.since >= fleet_state.rules.orphan_after_s
     return node.leaving or refused(node, job) is not None

@@ -1,0 +1,1 @@
+"""The commands of fogctl, in groups. Read `validate.py` first."""

@@ -1,0 +1,1 @@
+"""A simulated radio cell. Read `modes.py` first."""

@@ -1,0 +1,1 @@
+"""Results of simulated runs, stored for reuse. Read `store.py` first."""

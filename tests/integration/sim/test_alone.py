@@ -57,13 +57,13 @@ def test_it_serves_after_a_power_cut_and_a_killed_worker_and_has_no_gap_when_the
     passes(world, 8.0)
     worker = world.nodes[NODE].workers["s"]
     assert version(world) == 1
-    assert not sealed or not worker.core._warrant.sealer.has_key  # a stored table may be older than the last change of the key
+    assert not sealed or not worker.core._table_trust.sealer.has_key  # a stored table may be older than the last change of the key
     world.coordinator.boot()
     while world.kernel.now < 90.0:
         assert version(world) == 1
         passes(world, 0.2)
     assert world.nodes[NODE].workers["s"] is worker and world.servers()[NODE].state == "answering"
-    assert not sealed or worker.core._warrant.sealer.has_key
+    assert not sealed or worker.core._table_trust.sealer.has_key
 
 
 def test_an_orderly_shutdown_keeps_the_deployment():

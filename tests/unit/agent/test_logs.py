@@ -90,8 +90,8 @@ def test_other_files_and_longer_pieces_do_not_pass_the_decoder(message: LogQuery
 
 
 def test_a_worker_logs_its_tasks_and_problems_sparingly():
-    diary = LogLines()
+    log_lines = LogLines()
     reports = [(TaskState("server", 1, round=now, finished=now > 12),) for now in range(15)] + [()]
     states = [WorkerState("digits", 1, "ready", tasks=tasks, problems=("disk full",)) for tasks in reports]
-    texts = [note.text for now, state in enumerate(states) for note in diary.notes(now, state)]
+    texts = [note.text for now, state in enumerate(states) for note in log_lines.notes(now, state)]
     assert texts == ["server starts", "disk full", "server is in round 10", "server has finished", "server no longer runs here"]

@@ -260,7 +260,7 @@ def test_names_of_jobs_that_a_node_makes_up_take_no_memory(monkeypatch: pytest.M
         liar.say(replace(said, uptime_s=float(number), workers=workers))
         told = next(iter(world.nodes["pi-1"].jobs.values()))
         liar.say(Announce("nd", "n", Profile("edge", "home"), tuple(replace(told, job=worker.job) for worker in workers)))
-    known = [world.core.adoption._asked, world.core.adoption.strange, world.core._docket.desk._ahead]
+    known = [world.core.adoption._asked, world.core.adoption.strange, world.core._fleet_state.desk._ahead]
     assert max(map(len, known)) <= 50
 
 

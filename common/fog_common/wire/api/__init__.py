@@ -1,0 +1,1 @@
+"""The requests of operators and their replies. Read `verbs.py` first."""

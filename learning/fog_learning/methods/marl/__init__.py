@@ -1,0 +1,1 @@
+"""Multi-agent deep Q-learning. Read `method.py` first, then `mixer.py`."""

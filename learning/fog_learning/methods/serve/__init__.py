@@ -1,0 +1,1 @@
+"""Serving a model of the registry. Read `method.py` first, then `entry.py`."""

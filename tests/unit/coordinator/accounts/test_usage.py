@@ -20,13 +20,13 @@ STEPS = st.lists(st.tuples(st.integers(1, 6), st.integers(1, 1000), st.sampled_f
 
 
 def heartbeats(steps: list[tuple[int, int, str]]) -> list[WorkerState]:
-    odometer, held, sent, states = UsageCounter(Parts), Usage(), 0, []
+    usage_counter, held, sent, states = UsageCounter(Parts), Usage(), 0, []
     for round_, size, then in [*steps, (7, 0, "heartbeat")]:
-        odometer.enter(round_)
-        odometer.on_sent(size)
+        usage_counter.enter(round_)
+        usage_counter.on_sent(size)
         sent += size
         if then:
-            held = odometer.report().after(held)
+            held = usage_counter.report().after(held)
         if then == "heartbeat":
             states.append(WorkerState("j", 1, "ready", sent=Planes(up=sent), usage=held))
             held = held.newest(1)
@@ -66,12 +66,12 @@ def test_a_node_that_is_offline_for_long_keeps_a_bounded_number_of_marks():
 
 def test_receiving_counts_for_the_round_that_computes_with_it():
     joules = Parts(compute=7.0)
-    odometer = UsageCounter(lambda: joules)
-    odometer.enter(1)
+    usage_counter = UsageCounter(lambda: joules)
+    usage_counter.enter(1)
     joules.compute, joules.receive = 8.0, 2.0
-    odometer.enter(2)
-    odometer.on_op()
-    assert odometer.report() == Usage((Mark(1, 0, 1.0), Mark(2, 0, 3.0)), preparing_j=7.0, training_j=3.0)
+    usage_counter.enter(2)
+    usage_counter.on_op()
+    assert usage_counter.report() == Usage((Mark(1, 0, 1.0), Mark(2, 0, 3.0)), preparing_j=7.0, training_j=3.0)
 
 
 def test_made_up_marks_fill_no_memory_and_leave_the_journal_readable():

@@ -124,7 +124,7 @@ def test_no_single_node_decides_what_is_served_after_the_journal_is_lost(claim: 
     job, liar = world.core.book["s"].job, world.nodes["pi-1"]
     table, second = liar.jobs["s"], standin_version(b"second").exports["float32"]
     job.serving = Serving("m", ServedVersion(2, second))
-    world.core._docket.raise_view(world.now, job, "as after a rollout")
+    world.core._fleet_state.raise_view(world.now, job, "as after a rollout")
     world.run(2.0)
     liar.jobs["s"] = {"forged": replace(liar.jobs["s"], deployment=table.deployment), "earlier": table, "another's": world.nodes["pi-2"].jobs["s"]}[
         claim

@@ -1,1 +1,1 @@
-"""Deep Q-learning of a team: its settings, and the ops of agents, mixer and world."""
+"""Deep Q-learning of a team: the ops of agents, mixer and world. Read `q_network.py` first."""

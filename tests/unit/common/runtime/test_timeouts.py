@@ -102,12 +102,12 @@ def test_who_asks_again_and_again_for_a_save_has_one_answer_on_its_way():
 
 def test_who_gets_on_too_slowly_is_waited_for_no_longer():
     taken = 0
-    patience = Timeouts(lambda task, node: taken)
-    patience.wait(0.0, "root", "m")
+    timeouts = Timeouts(lambda task, node: taken)
+    timeouts.wait(0.0, "root", "m")
     for at in range(1, 4):
         taken += LEAST_BYTES
-        assert patience.over(at * PATIENCE_S) == []
+        assert timeouts.over(at * PATIENCE_S) == []
     taken += LEAST_BYTES - 1
-    assert patience.next_timer() == 4 * PATIENCE_S
-    assert patience.over(4 * PATIENCE_S) == [("root", "m")]
-    assert patience.over(9 * PATIENCE_S) == []
+    assert timeouts.next_timer() == 4 * PATIENCE_S
+    assert timeouts.over(4 * PATIENCE_S) == [("root", "m")]
+    assert timeouts.over(9 * PATIENCE_S) == []

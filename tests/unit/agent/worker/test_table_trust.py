@@ -36,7 +36,7 @@ def granted(table: DesiredJob = TABLE, by: Keyring = COORDINATOR, to: Keyring = 
     return msgspec.msgpack.decode(msgspec.msgpack.encode(replace(table, grant=grant)), type=DesiredJob)
 
 
-def warrant(keys: Keyring | None = PI, insecure: bool = False) -> TableTrust:
+def table_trust(keys: Keyring | None = PI, insecure: bool = False) -> TableTrust:
     return TableTrust(WorkerSetup("pi", "home", "edge", "main", BrokerConfig(insecure=insecure), "", "j", 1), keys and (lambda: keys))
 
 
@@ -61,14 +61,14 @@ FORGERIES: dict[str, DesiredJob] = {
 
 @pytest.mark.parametrize("name", FORGERIES)
 def test_a_forged_table_is_refused_with_a_sentence_and_changes_nothing(name: str) -> None:
-    worker = warrant()
+    worker = table_trust()
     assert not worker.believes(0.0, FORGERIES[name]) and worker.sealer is None and len(worker.problems) == 1
     assert worker.believes(0.0, GOOD) and not worker.problems
     assert not worker.believes(0.0, FORGERIES[name]) and worker.problems
 
 
 def test_the_agents_marks_and_a_newer_versions_defaults_do_not_count() -> None:
-    assert warrant().believes(0.0, replace(GOOD, deployment=Deployment("m", RELEASE.marked(lambda file: True))))
+    assert table_trust().believes(0.0, replace(GOOD, deployment=Deployment("m", RELEASE.marked(lambda file: True))))
     newer: Any = msgspec.defstruct("Newer", [("further", int, 0)], bases=(Placement,), frozen=True)
     digests = [digest_of(terms_of(replace(TABLE, placement=newer("j", 2, "t", (ROW,), further=value)))) for value in (0, 1)]
     assert digests[0] == digest_of(terms_of(TABLE)) != digests[1]
@@ -78,7 +78,7 @@ def test_a_replayed_table_does_not_bring_its_key_back() -> None:
     def key_name(worker: TableTrust) -> bytes:
         return worker.sealer.seal("fog/v1/main/d2d/home/other/pi/bulk~j", b"", 0)[2:6]
 
-    worker = warrant()
+    worker = table_trust()
     assert worker.believes(0.0, GOOD) and worker.believes(0.0, granted(challenge=worker.challenge))
     assert worker.believes(0.0, granted(replace(TABLE, placement=replace(TABLE.placement, view=3)), secret=b"n" * 32))
     newest = key_name(worker)
@@ -86,16 +86,16 @@ def test_a_replayed_table_does_not_bring_its_key_back() -> None:
 
 
 def test_a_new_worker_takes_no_key_of_a_table_for_an_earlier_one() -> None:
-    earlier, worker = warrant(), warrant()
+    earlier, worker = table_trust(), table_trust()
     assert earlier.believes(0.0, GOOD) and earlier.believes(0.0, table := granted(challenge=earlier.challenge)) and earlier.sealer.has_key
     assert worker.believes(0.0, table) and not worker.sealer.has_key
     assert not worker.believes(0.0, replace(table, grant=replace(table.grant, challenge=worker.challenge))) and not worker.sealer.has_key
 
 
 def test_only_an_insecure_node_takes_a_job_that_is_not_sealed_and_it_stays_so() -> None:
-    strict, lenient, bare = warrant(), warrant(insecure=True), warrant(None)
+    strict, lenient, bare = table_trust(), table_trust(insecure=True), table_trust(None)
     assert not strict.believes(0.0, TABLE) and "`broker.insecure: true`" in strict.problems[0]
     assert lenient.believes(0.0, TABLE) and not lenient.believes(0.0, GOOD)
     assert not bare.believes(0.0, GOOD) and "`fogctl enroll pi`" in bare.problems[0] and bare.believes(0.0, TABLE)
-    lenient = warrant(insecure=True)
+    lenient = table_trust(insecure=True)
     assert lenient.believes(0.0, GOOD) and not lenient.believes(0.0, TABLE)
