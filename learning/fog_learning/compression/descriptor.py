@@ -56,7 +56,7 @@ def check_compression(job: JobFile) -> None:
         raise ConfigError(
             f"compression.{'up' if up is None else 'down'}: this method cannot choose a codec for each link; name a codec, e.g. {{ternary: 0.01}}"
         )
-    if not up.dense and rule not in ("mean", "clipped"):
+    if not up.dense and rule not in ("mean", "each", "clipped"):
         raise ConfigError(
             f"compression.up: {rule} compares updates value by value, which {up.codec} does not preserve; use none, float16 or quantize"
         )

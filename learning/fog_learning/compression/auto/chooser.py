@@ -98,7 +98,7 @@ class SchemeChooser(Struct, omit_defaults=True):
             return None
         placing = job.placement or Placing()
         prices = Prices(*(OBJECTIVES[placing.objective].price(unit, placing.weights) for unit in UNITS))
-        ladder = [scheme for scheme in ROUNDS if scheme.dense or job.averaging.rule in ("mean", "clipped")]
+        ladder = [scheme for scheme in ROUNDS if scheme.dense or job.averaging.rule in ("mean", "each", "clipped")]
         return cls(ladder, prices, job.train.rounds, STEP_S * local_steps, job.compression.down_scheme, value_bytes(job), job.participation)
 
     def meet(self, peer: Peer) -> None:

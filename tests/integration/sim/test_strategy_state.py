@@ -1,0 +1,53 @@
+"""A user's Strategy on simulated hosts: its state, config and extras make every trip exactly once, whatever happens to the server."""
+
+from __future__ import annotations
+
+import pytest
+
+from fog_learning.core.job_reader import job_from
+from fog_sim.campaign import chaos
+from fog_sim.costs import torch_backend
+from fog_sim.faults import Fault, Schedule
+from fog_sim.local import run_local
+from fog_sim.world import Simulation
+from support.learner_jobs import PROJECT, learner_spec
+
+TOP = {"compression": {"up": {"topk": 0.5}, "down": {"quantize": 8}}}
+slow = pytest.mark.slow
+
+
+def spec_of(**keys):
+    return learner_spec("tallying:Adder", strategy={"import": "tallying:Tally", "project": str(PROJECT)}, **{"train": {"rounds": 6}, **keys})
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        TOP,
+        pytest.param({"aggregation": "median", "evaluation": {"where": "federated"}}, marks=slow),
+        pytest.param({"aggregation": "each", **TOP}, marks=slow),
+        pytest.param({"evaluation": {"where": "none"}}, marks=slow),
+    ],
+    ids="-".join,
+)
+def test_the_result_is_the_model_alone(keys):
+    weights = run_local(job_from(spec_of(**keys)), 3).weights
+    assert set(weights) == {"w", "tally"}
+    assert weights["tally"].tolist() == [21, 6, 3]
+
+
+@slow
+@pytest.mark.parametrize("kind", ["kill_worker", "power_loss", "lose_disk"])
+@pytest.mark.parametrize("keys", [{}, TOP], ids=["plain", "compressed"])
+def test_the_state_outlives_the_server_and_its_node(kind, keys):
+    world, faults = Simulation(3, chaos.SLOW, torch_backend, seed=1), [Fault(0.0, kind, "cloud-1", 10_000.0 if kind == "power_loss" else 1.0)]
+    name = world.submit(spec_of(**keys))
+
+    def look() -> None:
+        if faults and world.status(name)["round"] >= 3:
+            world.inject(Schedule([faults.pop()]))
+
+    status = world.run(name, 2000.0, look)
+    assert (status["state"], faults) == ("finished", []), status["line"]
+    assert (next(task["node"] for task in status["tasks"] if task["task"] == "server") == "cloud-1") == (kind != "power_loss")
+    assert (status["history"][-1]["sum"], status["history"][-1]["calls"]) == (21, 6)
