@@ -33,6 +33,8 @@ class RowBook(SharesBackend):
         """Without those that were discarded."""
         self.processed: set[str] = set()
         self.violations: list[str] = []
+        self.trainings: set[tuple[int, int]] = set()
+        """(slot, round) of every training that ran."""
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
         outputs, gives = getattr(self, f"_{op}")(inputs, numbers)
@@ -60,6 +62,7 @@ class RowBook(SharesBackend):
 
     def _train_interval(self, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> tuple[dict[str, Any], Numbers]:
         now, first = int(numbers["interval"]), int(numbers["first"])
+        self.trainings.add((int(numbers["slot"]), (now - 1) // self.intervals + 1))
         rows = [row for row in inputs["kept"] if first <= _interval(row) <= now]
         for name in (name.removeprefix("from") for name in inputs if name.startswith("from")):
             since, last = int(numbers[f"since{name}"]), min(int(numbers[f"last{name}"]), now - 1)

@@ -16,7 +16,8 @@ def unlike_the_draw(job: JobFile, slots: int, trainings: Collection[tuple[int, i
     for record in rounds:
         number = record["round"]
         lots = sorted((lot(job.seed, number, slot), slot) for slot in range(slots))
-        drawn = sorted(slot for _, slot in lots[: job.participation.among(slots)])
+        everyone = job.data.arrive is not None and number == job.train.rounds  # rows must not be left waiting
+        drawn = sorted(slot for _, slot in lots[: slots if everyone else job.participation.among(slots)])
         if (trained := [slot for slot in range(slots) if (slot, number) in trainings]) != drawn:
             violations.append(f"round {number}: slots {trained} trained, the seed chooses {drawn}")
         if record["absent"]:

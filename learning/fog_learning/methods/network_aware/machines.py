@@ -32,6 +32,11 @@ class OffloadingServer(Server, kw_only=True):
         if self.trainers.lose(slot):
             self.given_up.give_up(slot, self.round)
 
+    def _open(self, now: float) -> list[Command]:
+        if self.round + 1 >= self.ledger.rounds:  # the last round calls all, so that no row is left waiting for its node's turn
+            self.trainers.sampler = None
+        return super()._open(now)
+
     def _call(self) -> RoundCall:
         return replace(super()._call(), lost=self.given_up.lost)
 

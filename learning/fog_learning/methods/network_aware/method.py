@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
+from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.method import LOSS, RATING, Method, Role
 from fog_learning.core.round_settings import StarSettings
@@ -61,6 +62,16 @@ def check(job: JobFile, plan: Struct) -> None:
     star.check(job, plan)
     refuse_idle(plan, "method", ("layers", "prox_mu"), "moved examples train the whole model")
     check_movement(job, plan.rows)
+    if job.participation is not None and job.participation.rule.weighs:
+        raise ConfigError(
+            f"participation.by: {job.participation.by} scales an update up for the rounds that its node skips, but in method network_aware the "
+            "examples of those rounds wait and are in the update already; choose another rule"
+        )
+    if job.participation is not None and job.participation.grants:
+        raise ConfigError(
+            "participation.grants: method network_aware processes each example once, so an update that the link garbles would lose its examples; "
+            "remove the key, or simulate a cell without a scheduler"
+        )
 
 
 def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
@@ -84,7 +95,7 @@ METHOD = Method(
     ops=(*star.OPS, *OPS),
     root="server",
     build=build,
-    sections=("data", "train", "stragglers", "aggregation", "evaluation"),
+    sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation"),
     rows=("arrive",),
     headline=(RATING, LOSS, COST),
     check=check,

@@ -30,7 +30,8 @@ class LostTrainers(Struct):
             self.used.get(slot, {}).pop(number, None)
         portions = sorted(portion for each in self.used.get(slot, {}).values() for portion in each)
         before = self.lost.get(slot)
-        self.lost[slot] = Lost(before.era + 1 if before else 1, max(0, number - MEMORY + 1), tuple(portions))
+        known_from = min(self.used[slot], default=number) if slot in self.used else 0  # parcels may have waited long for the slot's turn
+        self.lost[slot] = Lost(before.era + 1 if before else 1, max(0, min(known_from, number - MEMORY + 1)), tuple(portions))
         self.given_up[slot] = number
 
     def hear(self, slot: int, number: int, used: Portions) -> None:

@@ -2,6 +2,7 @@
 
 A round has `intervals` intervals. At its beginning the rows that arrive in it are shared out by the newest plan (op `receive_rows`); what leaves is on
 disk before it is sent. Then each interval is an op `train_interval`, and the last of them ends the training.
+A trainer that was away or not chosen finds the rows of the rounds between, its own and those sent to it, and takes them in its first interval.
 
 Each row is processed once, or discarded once, in the history that counts:
 
@@ -161,7 +162,7 @@ class RowQueue(Struct):
             case Delivered(sender, RowParcel() | Used() | Flows() as message):
                 return self.hear(sender, message)
             case Ran(("received", turn), refs, numbers) if turn == self.turn:
-                self.arriving = numbers["arrived"] / self.intervals, numbers["row_bytes"]
+                self.arriving = numbers["arrived"] / max(self.intervals, self.number * self.intervals - self.arrived), numbers["row_bytes"]
                 self.known = numbers["known"]
                 self._count(numbers)
                 return self._shared_out(refs, numbers, label)
@@ -267,11 +268,11 @@ class RowQueue(Struct):
         self.busy_s = 0.0
         self.number, self.weights, self.opt = number, weights, None
         self.interval = (number - 1) * self.intervals
+        self.begun |= {other: replace(each, since=None) for other, each in self.begun.items() if other > number}
         if (begun := self.begun.get(number)) is not None:
             if begun.since is not None:
                 self.since = {key: begun.since.get(key, held.first) for key, held in self.held.items()}
-            later = {other: replace(each, since=None) for other, each in self.begun.items() if other > number}
-            self.begun |= {number: replace(begun, since=dict(self.since)), **later}
+            self.begun[number] = replace(begun, since=dict(self.since))
             return [self._next()]
         flows = {} if self.flows is None or number >= self.rounds else {"flows": self.flows}
         tried = int(number - self.timed > IDLE)
@@ -360,7 +361,8 @@ class RowQueue(Struct):
             row_s = self.busy_s / examples
             recent = self.timed > 0 and self.number - self.timed <= 1
             self.row_s, self.timed = (self.row_s + row_s) / 2 if recent else row_s, self.number
-        if not (self.planner and self.row_s) or self.number % self.window or self.number >= self.rounds:
+        before = min(self.number - 1, (self.begun[self.number].first - 1) // self.intervals)  # the round of the training before this one
+        if not (self.planner and self.row_s) or self.number // self.window == before // self.window or self.number >= self.rounds:
             return []
         arrived, row_bytes = self.arriving
         report = RowReport(self.slot, self.number, arrived, self.row_s, row_bytes, max(0, self.number - self.timed))

@@ -9,8 +9,9 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Delivered, Event, Joined, Left
 from fog_learning.job.arrivals import Arrivals
+from fog_learning.job.participation import Participation
 from fog_learning.job.sections import Data, Evaluation, JobFile, Privacy, Stragglers, Train
-from fog_sim.campaign.moving_rows import RowBook
+from fog_sim.campaign.moving_rows import RATE, RowBook
 from support.few import few
 from support.inline import Inline
 
@@ -75,8 +76,8 @@ class Wandering(Inline):
             self.turn()
 
 
-def storm_of(random: Random) -> Wandering:
-    storm = Wandering(replace(JOB, seed=random.randrange(1000)), RowBook(JOB, {}, SLOTS), SLOTS)
+def storm_of(random: Random, job: JobFile = JOB) -> Wandering:
+    storm = Wandering(replace(job, seed=random.randrange(1000)), RowBook(job, {}, SLOTS), SLOTS)
     storm.order = random
     return storm
 
@@ -96,9 +97,23 @@ def test_without_faults_each_row_is_in_the_model_once(seed: int):
     assert all(int(row.split(".")[1]) > (ROUNDS - 2) * INTERVALS for row in late), late
 
 
-@pytest.mark.parametrize("seed", few(range(400), 6, 20))
-def test_no_row_is_twice_in_the_model(seed: int):
+@pytest.mark.parametrize(("by", "window"), [("random", 1), ("fair", 2)])
+def test_the_rows_of_an_unchosen_node_wait_and_are_all_in_the_model_once(by: str, window: int):
+    job = replace(JOB, method={**JOB.method, "movement": {"window": window}}, participation=Participation(count=2, by=by))
+    storm = Wandering(job, book := RowBook(job, {}, SLOTS), SLOTS)
+    storm.run()
+    assert [record.updates for record in storm.closed.values()] == [2] * (ROUNDS - 1) + [SLOTS]
+    assert sorted(storm.weights()) == sorted(book.arrived)
+    total = {name: sum(record.numbers[name] for record in storm.closed.values()) for name in ("rows_sent", "rows_discarded")}
+    assert total["rows_sent"] > 0 and len(book.arrived) + total["rows_discarded"] == SLOTS * ROUNDS * INTERVALS * RATE
+    assert {report.arrived for report in storm.machines["planner"].reports.values()} == {RATE}  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize(
+    ("seed", "sampled"), [*few(((seed, False) for seed in range(400)), 6, 20), *few(((seed, True) for seed in range(200)), 1, 3)]
+)
+def test_no_row_is_twice_in_the_model(seed: int, sampled: bool):
     random = Random(seed)
-    storm = storm_of(random)
+    storm = storm_of(random, replace(JOB, participation=Participation(count=2) if sampled else None))
     storm.drive(random, random.choice((1, 2, 6, 12, 24)))
     assert twice(storm) == []

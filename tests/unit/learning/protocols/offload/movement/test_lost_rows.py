@@ -26,3 +26,10 @@ def test_what_a_lost_trainer_had_is_told_until_all_others_know():
     eras.hear(1, 30, ())
     eras.close(30, (1, 2, 3))
     assert not eras.lost[2].used
+
+
+def test_a_parcel_that_waited_long_for_the_turn_of_a_lost_trainer_goes_back():
+    lost, used = LostTrainers(), Portion(1, 2, 0)
+    lost.hear(2, 3, (used,))
+    lost.give_up(2, 30)
+    assert lost.lost[2].has(used) and not lost.lost[2].has(Portion(1, 4, 0))
