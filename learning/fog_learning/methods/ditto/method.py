@@ -94,4 +94,6 @@ METHOD = replace(
     demands=demands,
     own=own,
     summed=TRAIN.name,
+    strategies=True,
+    refuses={"learner": "adds a pull towards the shared model to each gradient of a second model, and a Learner does not show its gradients"},
 )

@@ -54,4 +54,6 @@ METHOD = replace(
     shared=star.shared,
     own=star.own,
     summed="train",
+    strategies=True,
+    refuses={"learner": "divides a model by its blocks, whereas a Learner does that itself under fedavg, by keeping its head in round.state"},
 )

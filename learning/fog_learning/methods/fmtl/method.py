@@ -35,7 +35,7 @@ from fog_learning.job.checks import refuse_idle
 from fog_learning.job.sections import Evaluation, JobFile
 from fog_learning.methods.fmtl.machines import MultiTaskServer, OwnCalls, SubproblemSolver
 from fog_learning.methods.fmtl.plan import MultiTaskPlan
-from fog_learning.models import ModelSpec, is_own
+from fog_learning.models import ModelSpec
 from fog_learning.protocols.rounds.closing import Closing
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.strikes import Strikes
@@ -107,8 +107,6 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
 
 def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, MultiTaskPlan)
-    if is_own(job.model):
-        raise ConfigError("model: method fmtl learns the last layer of a model of `fogctl models`; a linear one is {name: mlp, hidden: []}")
     if job.evaluation.where == "central":
         raise ConfigError("evaluation.where: method fmtl gives each node a personalised model; use federated or none")
     if (nodes := job.nodes.count or len(job.nodes.select.names)) > MOST_PAIRED:
@@ -128,6 +126,7 @@ def held(plan: Struct) -> OwnKind:
     return "held"
 
 
+_NO_MEAN: Final = "has no common model and no mean of updates: each node's model follows from the duals of all"
 METHOD = Method(
     name="fmtl",
     title="Federated multi-task learning (MOCHA)",
@@ -157,4 +156,12 @@ METHOD = Method(
     gives_model=False,
     own=held,
     pairs="nodes that are alike (correlations of Ω⁻¹)",
+    refuses={
+        "learner": "keeps a dual variable for each example, and a Learner does not show its examples",
+        "custom_module": "solves a convex problem in a model's last linear layer, and a custom module does not say that its output is such a layer",
+        "server_optimizer": _NO_MEAN,
+        "strategy": _NO_MEAN,
+        "asynchrony": "bounds the nodes' joint step only if all begin at the same duals (method.work_s lets a slow node take fewer steps)",
+        "compression": "makes the models from the exact sums of the nodes' duals, and a rounded sum belongs to no feasible duals",
+    },
 )

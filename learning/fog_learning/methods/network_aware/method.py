@@ -101,4 +101,9 @@ METHOD = Method(
     check=check,
     idle=idle,
     side_heads=True,
+    strategies=True,
+    refuses={
+        "learner": "moves single examples between nodes, and a Learner does not show its examples",
+        "asynchrony": "plans which node processes an example in which interval, so all nodes must count the same intervals",
+    },
 )

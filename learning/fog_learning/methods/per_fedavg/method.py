@@ -95,4 +95,6 @@ METHOD = replace(
     demands=demands,
     own=own,
     summed=TRAIN.name,
+    strategies=True,
+    refuses={"learner": "takes each gradient at weights that another gradient has moved, and a Learner does not show its gradients"},
 )

@@ -22,7 +22,7 @@ from support.learner_jobs import learner_spec
         ({"method": {"name": "fedavg", "layers": ["head"]}}, "method.layers: this key belongs"),
         ({"method": {"name": "fog", "deep": ["a"]}}, "method.deep: this key belongs"),
         ({"method": {"name": "gossip", "tracking": True}}, "method.tracking: this key belongs"),
-        ({"method": {"name": "ditto"}}, "ditto depends on the built-in training loop.*fedavg, fog, gossip"),
+        ({"method": {"name": "ditto"}}, "learner: method ditto adds a pull .* a Learner does not show its gradients"),
         ({"evaluation": {"where": "federated", "holdout": 0.5}}, "evaluation.holdout: the Learner evaluates"),
         ({"adaptation": {"steps": [1]}}, "adaptation: it belongs"),
         ({"learner": {"flower": "app:app"}}, "exactly one of"),
