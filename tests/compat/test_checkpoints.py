@@ -15,6 +15,7 @@ from fog_agent.worker.hosting import current, program_of
 from fog_common.runtime import checkpoints as saves
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import method_of
+from fog_learning.protocols.star.server import Server, Tally
 
 NAMES = sorted(f"{path.parent.name}/{path.stem}" for path in CHECKPOINTS.glob("v*/*.xz"))
 BY_LENGTH = {"fedavg-auto"}
@@ -22,6 +23,9 @@ BY_LENGTH = {"fedavg-auto"}
 REMOVED = {"server: machine.eras", "server: lean.eras", "trainer: machine.stock", "trainer: lean.stock"}
 """Fields that only some methods still have. The others may drop them, provided that they held None."""
 REMEDY = "keep the name, or raise FORMAT and convert the checkpoint"
+
+TALLY = {f"server: {part}.{name} is dropped" for part in ("machine", "lean") for name in Tally.__struct_fields__}
+"""A star's server once stored these beside its other fields. It clears them when it opens a round."""
 
 
 @cache
@@ -78,6 +82,7 @@ def test_every_stored_field_is_read_and_every_awaited_op_exists(name):
             lean = codebook.machine(replace(record, machine=record.lean))
             problems.update(losses(decode(record.lean), decode(encode(lean)), f"{record.role}: lean"))
         problems.update(f"{record.role} waits for the op {run.op!r}, which is gone" for run in rest if hasattr(run, "op") and run.op not in ops)
+    problems -= TALLY if any(issubclass(role.machine, Server) for role in method_of(job).roles) else set()
     assert not problems, f"{name}: {'; '.join(sorted(problems)[:10])}; {REMEDY}"
 
 

@@ -146,10 +146,10 @@ class CodedSchedule(Schedule):
         root: Any = self.seats[self.root]
         counted, gaps = self.value(root, root.machine.weights)["books"], {}
         for name, seat in self.seats.items():
-            coding = getattr(seat.machine, "coding", None)
+            coding = getattr(seat.machine, "compressed", None)
             if name == self.root or coding is None or coding.residual.rest is None:
                 continue
-            coding.residual.settle(root.machine.coding.receipts.of(seat.peer.slot))
+            coding.residual.settle(root.machine.compressed.receipts.of(seat.peer.slot))
             rest = self.value(seat, coding.residual.rest)
             ((disk, computed),) = rest["books"].items()
             total = arrays_of(rest)["rest"] + np.array(counted.get(disk, 0.0))

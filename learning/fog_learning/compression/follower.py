@@ -43,6 +43,10 @@ class Follower(Struct):
     def holds(self, digest: int) -> HeldModel | None:
         return next((model for model in self.models if model.digest == digest), None)
 
+    def reaches(self, digest: int) -> bool:
+        """Whether `follow` can make this model."""
+        return self.follow(digest, ()) is not None
+
     def follow(self, digest: int, tag: Tag) -> Run | None:
         """Makes the model with this digest; `followed` or `failed` comes next. None: the sender must be asked."""
         for model in [*([self.whole] if self.whole else []), *self.models]:

@@ -21,8 +21,7 @@ from fog_learning.core.registry import METHODS, resolve_method
 from fog_learning.data import idx, images, npz, tables
 from fog_learning.job.objectives import OBJECTIVES
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.star.trainer import Trainer
-from fog_learning.protocols.star.trainer_ops import TrainerOps
+from fog_learning.protocols.star.trainer import Trainer, TrainerOps
 from foglearn.fleet.mosquitto import access_list
 from support.extension import offer
 from support.source import product

@@ -40,8 +40,7 @@ from fog_learning.methods.distill.machines import ConsensusServer, Student
 from fog_learning.models import ModelSpec
 from fog_learning.protocols.star import descriptor as star
 from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update
-from fog_learning.protocols.star.own_state import UNDONE
-from fog_learning.protocols.star.trainer_ops import TrainerOps
+from fog_learning.protocols.star.trainer import UNDONE, TrainerOps
 
 
 class DistillPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -25,7 +25,7 @@ from fog_learning.models import ModelSpec
 from fog_learning.protocols.star import descriptor as star
 from fog_learning.protocols.star import personal
 from fog_learning.protocols.star.demands import demands as star_demands
-from fog_learning.protocols.star.trainer_ops import TrainerOps
+from fog_learning.protocols.star.trainer import TrainerOps
 
 
 class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):

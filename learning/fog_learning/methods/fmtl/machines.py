@@ -120,6 +120,8 @@ class MultiTaskServer(Server, kw_only=True):
     def _add(self, update: Update, n: float, index: int) -> Run:
         assert self.weights is not None
         assert update.weights is not None
+        if index >= 0:
+            self.tally.answers[index].weights = update.weights
         return Run("vet_sum", {"add": update.weights, "like": self.weights}, ("added", self.round, index, update.slots.members[0]), {"n": n})
 
     def _merging(self) -> list[Command]:

@@ -40,7 +40,7 @@ from fog_learning.protocols.rounds.closing import Closing
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update
-from fog_learning.protocols.star.trainer_ops import TrainerOps
+from fog_learning.protocols.star.trainer import TrainerOps
 
 SERVER_COPIES: Final = 10
 """Last layers that the server holds for each node: sums, updates, calls, and products in float64."""
@@ -100,7 +100,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         closing=Closing(job.stragglers),
         rules=replace(rules, rule="clipped"),  # This rule keeps the updates until the round closes.
         clips=rules.rule == "clipped",
-        conduct=Strikes(rules.strikes),
+        strikes=Strikes(rules.strikes),
         trainers=OwnCalls(ClientSampler.of(job)),
     )
 

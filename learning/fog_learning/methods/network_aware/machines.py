@@ -13,10 +13,8 @@ from fog_learning.core.evaluation_sums import credible
 from fog_learning.protocols.offload.movement.costs import FLOW, flows_of, largest
 from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
 from fog_learning.protocols.offload.movement.row_queue import RowQueue
-from fog_learning.protocols.star.coded_messages import CodedCall
-from fog_learning.protocols.star.counted import Counted
-from fog_learning.protocols.star.messages import RoundCall, Update
-from fog_learning.protocols.star.server import Server
+from fog_learning.protocols.star.messages import CodedCall, RoundCall, Update
+from fog_learning.protocols.star.server import Counted, Server
 from fog_learning.protocols.star.trainer import Trainer
 
 SUMS: Final = 12

@@ -45,7 +45,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         return plan.rows.planner(plan.local_steps)
     machine = star.build(job, plan, peer)
     if isinstance(machine, Server):
-        machine.conduct.may_have = may_have(job)
+        machine.strikes.may_have = may_have(job)
         return OffloadingServer(**asdict(machine), given_up=LostTrainers())
     if isinstance(machine, Trainer):
         return OffloadingTrainer(**asdict(machine), queue=plan.rows.stock(peer.slot, plan.local_steps, job.train.rounds))

@@ -24,7 +24,7 @@ from fog_learning.models import ModelSpec
 from fog_learning.protocols.star import descriptor as star
 from fog_learning.protocols.star import personal
 from fog_learning.protocols.star.demands import demands as star_demands
-from fog_learning.protocols.star.trainer_ops import TrainerOps
+from fog_learning.protocols.star.trainer import TrainerOps
 
 GRADIENTS: Final = {"first_order": 2, "hessian_free": 4}
 """Of one step, by form."""

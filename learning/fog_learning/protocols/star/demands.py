@@ -16,8 +16,8 @@ from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 from fog_learning.models.layers import Flatten, Linear, Relu
 from fog_learning.protocols.evaluator.messages import EVALUATOR
-from fog_learning.protocols.star.own_state import UNDONE
 from fog_learning.protocols.star.traffic import shared_values
+from fog_learning.protocols.star.trainer import UNDONE
 
 WITHOUT_GRAPH: Final = 0.4
 """Overhead of a block that trains without autograd (fog_learning.training.backends.dense), in that of one with it; measured: 0.31 to 0.41."""

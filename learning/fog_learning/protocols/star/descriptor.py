@@ -43,6 +43,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
+from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
 from fog_learning.core.job_checks.train_options import idle_in_one_step
 from fog_learning.core.method import ModelFacts, OwnKind, Role, ledger_of
 from fog_learning.core.op_table import rows
@@ -57,13 +58,9 @@ from fog_learning.protocols.rounds.closing import Closing
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.strikes import Strikes
-from fog_learning.protocols.star.coded_messages import Behind, CatchUp, CodedCall, CodedUpdate
-from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update
+from fog_learning.protocols.star.messages import Behind, CatchUp, CodedCall, CodedUpdate, NoUpdate, RoundCall, Update
 from fog_learning.protocols.star.server import Server
-from fog_learning.protocols.star.server_coding import ServerCoding
-from fog_learning.protocols.star.trainer import Trainer
-from fog_learning.protocols.star.trainer_coding import TrainerCoding
-from fog_learning.protocols.star.trainer_ops import TrainerOps
+from fog_learning.protocols.star.trainer import Trainer, TrainerOps
 from fog_learning.protocols.star.trainers import Newcomers, Trainers
 from fog_learning.strategies.commands import check_strategy
 
@@ -100,10 +97,10 @@ def build(job: JobFile, plan: Struct, peer: Peer, ops: TrainerOps | UnsetType = 
             ledger=ledger_of(job),
             closing=Closing(job.stragglers),
             rules=rules,
-            conduct=Strikes(rules.strikes),
+            strikes=Strikes(rules.strikes),
             trainers=trainers,
             remote=RemoteEvaluation.of(job, peer),
-            coding=ServerCoding.of(job, plan.local_steps),
+            compressed=CompressedServerChannel.of(job, plan.local_steps),
             adaptation=job.adaptation or UNSET,
             learner=job.learner is not UNSET or UNSET,
             first_weights=FirstWeightsRequest.of(job),
@@ -114,7 +111,7 @@ def build(job: JobFile, plan: Struct, peer: Peer, ops: TrainerOps | UnsetType = 
         slot=peer.slot,
         late=job.stragglers.late,
         late_rounds=job.stragglers.late_rounds,
-        coding=TrainerCoding.of(job, peer.slot),
+        compressed=CompressedClientChannel.of(job, peer.slot),
         ops=ops,
         adaptation=job.adaptation or UNSET,
     )

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Final, Literal, Self
 
-from msgspec import UNSET, UnsetType, field
+from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
     Cancel,
+    Cast,
     Close,
     Command,
     Delivered,
@@ -34,12 +35,15 @@ from fog_common.runtime.machine import (
     Woke,
 )
 from fog_common.runtime.slots import Slots
-from fog_learning.compression.held import first
+from fog_learning.compression.channel import PLAIN_SERVER, SERVER_OPS, CompressedServerChannel, ServerChannel
+from fog_learning.compression.held import HeldModel
+from fog_learning.compression.messages import Delivery, Stamp
 from fog_learning.core.evaluation_sums import federated_numbers, rated_numbers, weighted_mean
 from fog_learning.core.ledger import Ledger
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.adaptation import Adaptation
 from fog_learning.job.aggregation import Aggregation
+from fog_learning.job.scheme import Scheme
 from fog_learning.job.sections import Stragglers
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
 from fog_learning.protocols.rounds.adapting import adapted_numbers
@@ -47,16 +51,61 @@ from fog_learning.protocols.rounds.closing import Closing, stale_weight
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.rounds.train_metrics import mean_metrics, measure_loss
-from fog_learning.protocols.star.coded_messages import Behind, CodedUpdate
-from fog_learning.protocols.star.counted import Counted
-from fog_learning.protocols.star.messages import Branch, NoUpdate, Part, RoundCall, Update, branch_of
-from fog_learning.protocols.star.server_coding import ServerCoding
+from fog_learning.protocols.star.messages import (
+    Behind,
+    Branch,
+    CatchUp,
+    CodedCall,
+    CodedUpdate,
+    NoUpdate,
+    Part,
+    RoundCall,
+    Update,
+    branch_at,
+    branch_of,
+)
 from fog_learning.protocols.star.trainers import Trainers
 from fog_learning.strategies.batching import UpdateBatches
-from fog_learning.strategies.commands import ServerStrategy, few, merge, take
+from fog_learning.strategies.commands import ServerStrategy, few
+
+
+class Counted(Struct):
+    """One update of the open round, without its weights."""
+
+    slots: Slots
+    examples: int
+    numbers: Numbers
+    rating: Numbers = {}
+    why: str = ""
+    """Reason for which the update was refused; '' if it counts."""
+    weights: Ref | None = None
+    """Until the round closes, if its updates are not added up as they come."""
+
 
 AHEAD: Final = 8
 """Rounds beyond the open one whose updates are kept."""
+
+
+class Tally(Struct, omit_defaults=True):
+    """What the open round has collected. A checkpoint is made between two rounds, so a server never goes on from a stored one."""
+
+    answers: list[Counted] = field(default_factory=list)
+    sum: Handle | None = None
+    batches: UpdateBatches = field(default_factory=UpdateBatches)
+    troubled: dict[int, str] = field(default_factory=dict)
+    """slot -> reason for which it has no update in this round."""
+    refused: list[int] = field(default_factory=list)
+    """Slots whose update was refused."""
+    mixed: list[Part] = field(default_factory=list)
+    """Late updates in the sum."""
+    stale: int = 0
+    """Rounds by which the oldest of them is late."""
+    stamps: dict[tuple[int, int], Stamp] = field(default_factory=dict)
+    """(slot, round) -> stamp, of the updates that were taken."""
+
+    @property
+    def first_trouble(self) -> str:
+        return next((f"slot {slot}: {self.troubled[slot]}" for slot in sorted(self.troubled)), "")
 
 
 class Server(Machine):
@@ -64,7 +113,7 @@ class Server(Machine):
     ledger: Ledger
     closing: Closing
     rules: Aggregation
-    conduct: Strikes
+    strikes: Strikes = field(name="conduct")
     trainers: Trainers
     phase: Literal["starting", "idle", "open", "averaging", "rating", "stopping"] = "starting"
     weights: Ref | None = None
@@ -72,29 +121,18 @@ class Server(Machine):
     """Branch of the weights."""
     moments: dict[str, Ref] = field(default_factory=dict)
     """The state of `strategy`."""
-    sum: Handle | None = None
-    batches: UpdateBatches = field(default_factory=UpdateBatches)
-    answers: list[Counted] = field(default_factory=list)
+    tally: Tally = field(default_factory=Tally)
     heard: dict[int, dict[int, bool]] = field(default_factory=dict)
     """round -> slots whose update came, for the open round and the few before it."""
-    troubled: dict[int, str] = field(default_factory=dict)
-    """slot -> reason for which it has no update in this round."""
-    refused: list[int] = field(default_factory=list)
-    """Slots whose update of this round was refused."""
     few: int = 0
     """The last round that had too few updates for the job's rule."""
     late: list[Update | CodedUpdate] = field(default_factory=list)
     """Late updates that wait to be added to the open or the next round."""
-    mixed: list[Part] = field(default_factory=list)
-    """Late updates in the open round's sum."""
     ahead: list[Update] = field(default_factory=list)
     """Updates of rounds that a lost server had opened; they count if the same weights are made again."""
-    stale: int = 0
-    """Rounds by which the oldest update in the open round's sum is late."""
     since: float = 0.0
     remote: RemoteEvaluation | None = None
-    coding: ServerCoding | None = None
-    """With `compression`; `weights` are the true ones then, and the trainers hold a reference."""
+    compressed: CompressedServerChannel | None = field(default=None, name="coding")
     adaptation: Adaptation | UnsetType = UNSET
     learner: bool | UnsetType = UNSET
     """The job has a Learner, which chooses the metrics of its training."""
@@ -109,6 +147,10 @@ class Server(Machine):
         return None if self.plan.server_optimizer == "none" else ServerStrategy(self.plan, self.moments)
 
     @property
+    def channel(self) -> ServerChannel:
+        return self.compressed or PLAIN_SERVER
+
+    @property
     def round(self) -> int:
         return self.ledger.round
 
@@ -118,9 +160,9 @@ class Server(Machine):
 
     @property
     def model(self) -> Ref:
-        """The weights that are rated, and are the result. Trainers can rate only their reference."""
+        """The weights that are evaluated, and are the result. Trainers can evaluate only what they have received."""
         assert self.weights is not None
-        return self.coding.main.held.weights if self.coding is not None and self.ledger.evaluation.where == "federated" else self.weights
+        return self.channel.as_received(self.weights) if self.ledger.evaluation.where == "federated" else self.weights
 
     # -- events ------------------------------------------------------------------------
 
@@ -130,18 +172,14 @@ class Server(Machine):
         if self.ledger.over:
             return []
         commands = self._step(event, now)
-        if self.coding is None:
-            return commands
-        again = event.peer.task if isinstance(event, Joined) else event.sender if isinstance(event, Delivered) else ""
-        return self.coding.coded(commands, self.trainers.live, again)
+        return commands if self.compressed is None else self._with_coded_calls(self.compressed, commands, event)
 
     def _step(self, event: Event, now: float) -> list[Command]:
         match event:
             case Started(roster):
                 self._meet(roster)
                 self.since = now
-                layers = ",".join(self.plan.layers)
-                return [Run("init", {}, ("init",), {"layers": layers}) if self.coding is None else first(("init",), layers)]
+                return [self.channel.first(("init",), ",".join(self.plan.layers))]
             case Rewound(label, roster):  # the commands behind the Save were performed again, including the Cast
                 before = set(self.trainers.live)
                 self._meet(roster)
@@ -154,7 +192,7 @@ class Server(Machine):
                 if self.phase == "idle":
                     return self._open(now)
                 if self.phase == "open" and peer.task in self.trainers.called and peer.slot not in self.heard[self.round]:
-                    self.troubled.pop(peer.slot, None)
+                    self.tally.troubled.pop(peer.slot, None)
                     return [Send(peer.task, self.trainers.call_for(peer.slot, self._call()), latest=True)]
                 return [] if peer.task in self.trainers.called else self._close_if_ready(now)  # the round may need a substitute
             case Left(peer, False) if peer.role == "trainer":  # in order: Joined comes with its new instance
@@ -162,20 +200,19 @@ class Server(Machine):
                 return self._close_if_ready(now)
             case Delivered(sender, Update() | NoUpdate() as said) if not self._owns(sender, said.slots):
                 return [Measure("updates", 1, "bad")]
-            case Delivered(_, CodedUpdate()) if self.coding is None:
+            case Delivered(_, CodedUpdate()) if self.compressed is None:
                 return [Measure("updates", 1, "bad")]
             case Delivered(_, Update() as update):
                 return self._hear(update, now)
             case Delivered(_, NoUpdate(number, slots, why)) if self.phase == "open" and number == self.round:
-                self.troubled |= {slot: why for slot in slots if slot not in self.heard[number] and self.trainers.is_chosen(slot, number)}
+                self.tally.troubled |= {slot: why for slot in slots if slot not in self.heard[number] and self.trainers.is_chosen(slot, number)}
                 return [Measure("updates", 1, "troubled"), *self._close_if_ready(now)]
-            case Delivered(sender, Behind() as behind) if self.coding is not None and sender in self.trainers.live:
-                slot = self.trainers.live[sender]
-                return [*self.coding.answer(sender, slot, behind), *([] if self.coding.is_newest(slot, behind.wants) else self._recall(sender))]
+            case Delivered(sender, Behind() as behind) if self.compressed is not None and sender in self.trainers.live:
+                return self._catch_up(self.compressed, sender, behind)
             case Woke():
                 return [*self._take_ahead(now), *self._close_if_ready(now)]
             case Ran(("init",), refs, numbers):
-                self.weights = refs["weights"] if self.coding is None else self.coding.begin(refs, numbers)
+                self.weights = self.channel.begin(refs, numbers)
                 return [Save(0), *self._open(now)]
             case Ran(("granted", number), _, numbers) if self.phase == "open" and number == self.round and self.trainers.asking:
                 return [*self.trainers.granted(self._call(), numbers), *self._close_if_ready(now)]
@@ -186,37 +223,28 @@ class Server(Machine):
             case Ran(("weights", number), refs, numbers) if self.phase == "averaging" and number == self.round:
                 self.few = int(number) if numbers.get("median") else self.few
                 return self._averaged(refs, now)
-            case Ran(("coded", _, name), refs, numbers) if self.coding is not None and self.coding.advanced(str(name), refs, numbers):
-                return self._closed(now)
-            case Ran(("bound", _), refs) if self.coding is not None and self.coding.trail is not None:
-                self.coding.trail.bound(refs)
-            case Ran(("rebuilt",)) if self.coding is not None:
-                self.coding.rebuilding = False
+            case Ran((what, *_)) if what in SERVER_OPS:
+                if (weights := self.channel.ran(event)) is not None:
+                    self.weights = weights
+                    return self._closed(now)
                 return self.ledger.finish(self.model) if self.phase == "stopping" else []
             case Ran(("rated", number), _, numbers):
-                return self._rated(int(number), rated_numbers(numbers))
-            case Ran(("added", _, index, *_)) if self.batches.ended(int(index)):
+                return self._evaluated(int(number), rated_numbers(numbers))
+            case Ran(("added", _, index, *_)) if self.tally.batches.ended(int(index)):
                 return self._close_if_ready(now)
             case Failed(("added", _, index)):
-                return self.batches.singly(int(index))
+                return self.tally.batches.singly(int(index))
             case Failed(("added", number, index, slot), why):
-                self.batches.ended(int(index))
+                self.tally.batches.ended(int(index))
                 return self._not_added(int(number), int(index), int(slot), why, now)
-            case Failed(("mean" | "weights", number)) if number == self.round and not self.mixed and not self._good():
-                self.phase, self.sum = "open", None  # every update of the round was refused
+            case Failed(("mean" | "weights", number)) if number == self.round and not self.tally.mixed and not self._good():
+                self.phase, self.tally.sum = "open", None  # every update of the round was refused
                 return [Cancel(("weights", number)), *self._close_if_ready(now)]
             case Failed(("weights", _), why) if self.custom_strategy:
                 return self.ledger.fail(f"round {self.round}: {why}")
             case Failed((what, *_), why):
-                return self.ledger.fail(f"{_OPS.get(str(what), str(what))} failed in round {self.round}: {self._first_trouble() or why}")
+                return self.ledger.fail(f"{_OPS.get(str(what), str(what))} failed in round {self.round}: {self.tally.first_trouble or why}")
         return []
-
-    def _recall(self, task: str) -> list[Command]:
-        """With `up: auto`: call a trainer that has no call, or one with another reference than its own, such as one that a copy lacks."""
-        slot = self.trainers.called.get(task)
-        if self.coding is None or self.coding.chooser is None or self.phase != "open" or slot is None or self._answered(slot):
-            return []
-        return [Send(task, self.trainers.call_for(slot, self._call()), latest=True)]
 
     def waiting(self, now: float) -> Waiting | None:
         if self.first_weights:
@@ -230,48 +258,42 @@ class Server(Machine):
         who = tuple(task for task, slot in self.trainers.called.items() if not self._answered(slot))
         have = len(self.heard[self.round])
         if not have and not who:
-            return Waiting("updates that fit the model", 0, 1, tuple(self.trainers.owners[slot] for slot in self.refused), self.closing.opened_at)
+            return Waiting(
+                "updates that fit the model", 0, 1, tuple(self.trainers.owners[slot] for slot in self.tally.refused), self.closing.opened_at
+            )
         until = self.closing.until(have, len(self.trainers.called))
         return Waiting("updates", have, have + len(who), who, self.closing.opened_at, until)
 
     def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         skipped = self.ledger.skip_ratings() if self.remote else []
-        if self.coding is None:
+        if self.compressed is None:
             return [*skipped, *super().stop(why, roster, now)]
         self.phase, self.ledger.over = "stopping", False
         return [*skipped, *(self._rebuild() or self.ledger.finish(self.model))]
 
     def copied(self) -> Self | None:
-        """With compression: without models, which `coding.trail` rebuilds. Only the job's last weights stay."""
-        if self.coding is None:
+        """The replica has no models if the channel can rebuild them. Only the job's last weights stay."""
+        if self.compressed is None:
             return None
         weights = self.model if self.ledger.record(self.ledger.rounds) else None
-        return replace(self, weights=weights, moments=self.moments if self.custom_strategy else {}, coding=replace(self.coding, references={}))
+        return replace(self, weights=weights, moments=self.moments if self.custom_strategy else {}, compressed=self.compressed.copied())
 
     def _rebuild(self) -> list[Command]:
-        """The op that makes the models which a copy lacks; [] for the server's own Save."""
-        if self.coding is None or self.coding.references:
-            return []
-        run = self.coding.rebuild(",".join(self.plan.layers), lost=self.weights is None)
-        self.weights = self.weights or self.coding.main.held.weights
-        return [run]
+        self.weights, rebuilding = self.channel.rebuild(self.weights, ",".join(self.plan.layers))
+        return rebuilding
+
+    @property
+    def _evaluates_before_saving(self) -> bool:
+        """Behind the Save, the op would bring the weights into a replica that has none. A restart must then run it anew."""
+        return self.compressed is not None and self.remote is None
 
     def _restore(self, label: int) -> list[Command]:
-        """With compression: the ops that stood before the Save."""
-        rates = self.coding is not None and self.remote is None and self.ledger.rates_here(label) and self.ledger.waits_for(label)
-        return [*self._rebuild(), *([self._rating(label)] if rates else [])]
+        evaluates = self._evaluates_before_saving and self.ledger.rates_here(label) and self.ledger.waits_for(label)
+        return [*self._rebuild(), *([self._evaluation(label)] if evaluates else [])]
 
     def note(self) -> str:
-        return "; ".join(
-            part
-            for part in (
-                self.conduct.note(),
-                self.coding and self.coding.note(self.trainers.live.values()),
-                few(self.rules, self.few),
-                self.remote and self.remote.note,
-            )
-            if part
-        )
+        parts = (self.strikes.note(), self.channel.note(self.trainers.live.values()), few(self.rules, self.few), self.remote and self.remote.note)
+        return "; ".join(part for part in parts if part)
 
     def progress(self) -> int:
         return self.ledger.shown
@@ -295,23 +317,22 @@ class Server(Machine):
     def _admit(self, peer: Peer) -> bool:
         """Let a trainer take part, unless its node is out of the job."""
         self.trainers.owners[peer.slot] = peer.task
-        if admitted := self.conduct.meet(peer):
+        if admitted := self.strikes.meet(peer):
             self.trainers.admit(peer, self.round)
-            if self.coding is not None and self.coding.chooser is not None:
-                self.coding.chooser.meet(peer)
+            self.channel.meet(peer)
         else:
             self.trainers.lose(peer.slot)
         return admitted
 
     def _open(self, now: float) -> list[Command]:
-        """Open the next round (the one after the last only rates the result), or wait for trainers."""
+        """Open the next round (the one after the last only evaluates the result), or wait for trainers."""
         self.since = now
         if not self.trainers.live:
             self.phase = "idle"
             return []
         self.phase = "open"
         self.ledger.open()
-        self.answers, self.troubled, self.refused, self.mixed, self.stale = [], {}, [], [], 0
+        self.tally = Tally()
         self.heard[self.round] = {}
         kept = self.stragglers.late_rounds if self.stragglers.late == "accept" else 1
         self.heard = {number: slots for number, slots in self.heard.items() if number >= self.round - kept}
@@ -332,12 +353,11 @@ class Server(Machine):
 
     def _owns(self, sender: str, slots: Slots) -> bool:
         """Whether the sender speaks for its own slot, and takes part. The last message of a trainer that has just left is accepted."""
-        return len(slots) == 1 and self.trainers.owners.get(slots.members[0]) == sender and not self.conduct.is_out(sender)
+        return len(slots) == 1 and self.trainers.owners.get(slots.members[0]) == sender and not self.strikes.is_out(sender)
 
     def _hear(self, update: Update, now: float) -> list[Command]:
         number = update.round
-        if self.coding is not None:
-            self.coding.hear(update)
+        self.channel.hear(update.slots.members[0], _stamp_of(update))
         if number > self.round:
             return self._keep_ahead(update)
         if number not in self.heard or not self.trainers.is_chosen(update.slots.members[0], number):  # too old, or called by a lost server
@@ -349,13 +369,13 @@ class Server(Machine):
             return [Measure("updates", 1, "repeated")]
         if self.trainers.garbles(slot, number, self.round):
             if number == self.round:
-                self.troubled[slot] = "its update was garbled on the link"
+                self.tally.troubled[slot] = "its update was garbled on the link"
             return [Measure("updates", 1, "troubled"), *self._close_if_ready(now)]
         if self._is_void(update):
             return [Measure("updates", 1, "late")]
         trains = self._trains(update)
         if trains and (
-            why := "it has no weights" if update.weights is None else self.conduct.overstated(self.trainers.owners[slot], update.examples)
+            why := "it has no weights" if update.weights is None else self.strikes.overstated(self.trainers.owners[slot], update.examples)
         ):
             return [Measure("updates", 1, "bad"), *self._refuse(slot, why, number, now)]
         heard[slot] = True
@@ -366,14 +386,14 @@ class Server(Machine):
             return [Measure("updates", 1, "late")]
         self.closing.arrived(now)
         self._arrived(update, now - self.closing.opened_at)
-        if self.coding is not None:
-            self.coding.arrived(update, now - self.closing.opened_at)
-        self.troubled.pop(slot, None)
-        kept = None if self.rules.streams else update.weights if self.coding is None else self._expanded(len(self.answers))
-        self.answers.append(Counted(update.slots, update.examples, update.numbers, update.rating, weights=kept))
+        self.tally.troubled.pop(slot, None)
+        self.tally.answers.append(Counted(update.slots, update.examples, update.numbers, update.rating))
         adding: list[Command] = []
         if update.weights is not None and trains:
-            adding = [*self._add_late(), *self.batches.add(self._add(update, update.examples, len(self.answers) - 1), len(self.trainers.called))]
+            adding = [
+                *self._add_late(),
+                *self.tally.batches.add(self._add(update, update.examples, len(self.tally.answers) - 1), len(self.trainers.called)),
+            ]
         return [*adding, *self._close_if_ready(now)]
 
     def _is_void(self, update: Update) -> bool:
@@ -387,18 +407,15 @@ class Server(Machine):
     def _arrived(self, update: Update, seconds: float) -> None:
         """An update counts in the open round, so long after its opening."""
         self.trainers.arrived(update, seconds)
+        self.channel.arrived(update.slots.members[0], seconds, update.weights, update.numbers)
 
     def _is_current(self, update: Update) -> bool:
         """Whether an update of this round was made from its weights. While the round closes, any coded one is late."""
-        return update.branch == self.branch if self.coding is None else self.phase != "open" or self.coding.base_of(update) is not None
-
-    def _expanded(self, index: int) -> Handle:
-        """The model that a coded update stands for, for a rule that compares models."""
-        return Handle(f"update{self.round}-{index}")
+        return update.branch == self.branch if self.compressed is None else self.phase != "open" or self._base_of(update) is not None
 
     def _keep_ahead(self, update: Update) -> list[Command]:
         others = [other for other in self.ahead if (other.round, other.slots) != (update.round, update.slots)]
-        if update.round > self.round + AHEAD or self.coding is not None:  # a coded one comes again when it is called
+        if update.round > self.round + AHEAD or self.compressed is not None:  # a coded one comes again when it is called
             return [Measure("updates", 1, "late")]
         self.ahead = [*others, update]
         return []
@@ -415,60 +432,63 @@ class Server(Machine):
         """index: of the answer; -s for an update that is s rounds late."""
         assert self.weights is not None
         assert update.weights is not None
-        self.sum = Handle(f"sum{self.round}")
-        tag, streams = ("added", self.round, index, update.slots.members[0]), self.rules.streams
-        if self.coding is not None:
-            return self.coding.take(update, n, self.weights, self.sum if streams else self._expanded(index), streams, tag)
-        return take(self.rules, (update.weights, n), self.weights, self.sum, tag)
+        self.tally.sum = Handle(f"sum{self.round}")
+        slot, into = update.slots.members[0], self.tally.sum if self.rules.streams else Handle(f"update{self.round}-{index}")
+        if (stamp := _stamp_of(update)) is not None:
+            self.tally.stamps[slot, update.round] = stamp
+        run, model = self.channel.take(self.rules, (update.weights, n), self.weights, into, ("added", self.round, index, slot), self._base_of(update))
+        if index >= 0:
+            self.tally.answers[index].weights = model
+        return run
 
     def _add_late(self) -> list[Command]:
         """Add late updates after the round's first own update: until then `sum` must be empty, for the Save."""
         late, self.late = [update for update in self.late if self.round - update.round <= self.stragglers.late_rounds], []
-        self.stale = max([self.stale, *(self.round - update.round for update in late)])
-        self.mixed += [(update.round, update.slots.members, update.branch) for update in late]
+        self.tally.stale = max([self.tally.stale, *(self.round - update.round for update in late)])
+        self.tally.mixed += [(update.round, update.slots.members, update.branch) for update in late]
         ages = [self.round - update.round for update in late]
         return [self._add(each, stale_weight(each.examples, age, self.stragglers.staleness), -age) for each, age in zip(late, ages, strict=True)]
 
     def _not_added(self, number: int, index: int, slot: int, why: str, now: float) -> list[Command]:
         if number == self.round and index < 0:
-            self.mixed = [part for part in self.mixed if part[:2] != (number + index, (slot,))]
+            self.tally.mixed = [part for part in self.tally.mixed if part[:2] != (number + index, (slot,))]
         elif number == self.round:
-            self.answers[index].why, self.answers[index].weights = why, None
+            self.tally.answers[index].why, self.tally.answers[index].weights = why, None
             self.heard[number].pop(slot, None)
         return [Measure("updates", 1, "bad"), *self._refuse(slot, why, number if index >= 0 else number + index, now)]
 
     def _refuse(self, slot: int, why: str, number: int, now: float) -> list[Command]:
         """Count a refused update of round `number`; after too many of them the round waits no more for this node, nor does any later one."""
-        if self.conduct.refuse(self.trainers.owners[slot], why):
+        if self.strikes.refuse(self.trainers.owners[slot], why):
             self.trainers.lose(slot)
         if number == self.round:
-            self.troubled[slot] = f"its update was refused: {why}"
-            self.refused.append(slot)
+            self.tally.troubled[slot] = f"its update was refused: {why}"
+            self.tally.refused.append(slot)
         return self._close_if_ready(now)
 
     # -- a round closes ----------------------------------------------------------------
 
     def _answered(self, slot: int) -> bool:
-        return slot in self.heard[self.round] or slot in self.troubled
+        return slot in self.heard[self.round] or slot in self.tally.troubled
 
     def _close_if_ready(self, now: float) -> list[Command]:
         if self.phase != "open" or self.trainers.asking:
             return []
         have, live = len(self.heard[self.round]), len(self.trainers.called)
-        complete = have + len(self.troubled) >= live and all(self._answered(slot) for slot in self.trainers.called.values())
-        stuck = complete and not have and any(slot not in self.refused for slot in self.trainers.called.values())
+        complete = have + len(self.tally.troubled) >= live and all(self._answered(slot) for slot in self.trainers.called.values())
+        stuck = complete and not have and any(slot not in self.tally.refused for slot in self.trainers.called.values())
         if self.closing.offer(now, have, live, complete) != "open" or (complete and self.trainers.in_vain(stuck)):
-            return self.batches.flush() if self.batches.busy else self._close(now)
+            return self.tally.batches.flush() if self.tally.batches.busy else self._close(now)
         if complete and not have and (calls := self.trainers.widen(self._call())):
             return [*calls, *self._alarm()]
         if stuck:
-            return self.ledger.fail(f"no trainer can continue in round {self.round}: {self._first_trouble()}")
+            return self.ledger.fail(f"no trainer can continue in round {self.round}: {self.tally.first_trouble}")
         return self._alarm()
 
     def _close(self, now: float) -> list[Command]:
         self.closing.close()
         if self.round > self.ledger.rounds:
-            return self._rated(self.ledger.rounds, self._federated())
+            return self._evaluated(self.ledger.rounds, self._federated())
         self.phase = "averaging"
         assert self.weights is not None
         if self._is_empty():
@@ -477,7 +497,7 @@ class Server(Machine):
 
     def _is_empty(self) -> bool:
         """Whether the round closes with the weights that it began with."""
-        return not self._good() and not self.mixed and self.trainers.in_vain(stuck=False)
+        return not self._good() and not self.tally.mixed and self.trainers.in_vain(stuck=False)
 
     def _merging(self) -> list[Command]:
         """The ops that make the next weights; the last has the tag ("weights", round)."""
@@ -485,62 +505,50 @@ class Server(Machine):
 
     def _mean_and_step(self, examples: float | None = None) -> list[Command]:
         assert self.weights is not None
-        good, tag = self._good(), ("weights", self.round)
-        if self.coding is not None and self.rules.streams:
-            mean = self.coding.mean(self.weights, self.sum, self.round, tag, {})
-        else:
-            mean = merge(
-                self.rules, [(answer.weights, answer.examples) for answer in good if answer.weights is not None], self.weights, self.sum, tag
-            )
+        good = self._good()
+        models = [(answer.weights, answer.examples) for answer in good if answer.weights is not None]
+        mean = self.channel.merge(self.rules, models, self.weights, self.tally.sum, ("weights", self.round), self.round)
         if self.strategy is None:
             return [mean]
-        slots = [*(answer.slots.members[0] for answer in good), *(slot for _, (slot,), _ in self.mixed)]
+        slots = [*(answer.slots.members[0] for answer in good), *(slot for _, (slot,), _ in self.tally.mixed)]
         return [*self.strategy.after(mean, self.weights, self.round, slots, examples or sum(answer.examples for answer in good))]
 
     def _good(self) -> list[Counted]:
         """The answers that count, by slot: no result depends on the order in which they came."""
-        return sorted((answer for answer in self.answers if not answer.why), key=lambda answer: answer.slots.members)
+        return sorted((answer for answer in self.tally.answers if not answer.why), key=lambda answer: answer.slots.members)
 
     def _averaged(self, refs: dict[str, Ref], now: float) -> list[Command]:
         self.weights = refs["weights"]
         self.moments = {name: ref for name, ref in refs.items() if name != "weights"} if self.strategy else {}
-        if self.coding is None:
-            return self._closed(now)
-        measures: list[Measure] = []
-        if self.coding.chooser is not None:
-            live = self.trainers.live.values()
-            self.coding.choose(self.round, self._loss(), live, [slot for slot in self.trainers.called.values() if not self._answered(slot)])
-            measures = self.coding.chooser.measures(live)
-        return [*self.coding.advance(self.weights, self.round), *measures]
+        missed = [slot for slot in self.trainers.called.values() if not self._answered(slot)]
+        measures = self.channel.adapt(self.round, self._loss(), self.trainers.live.values(), missed)
+        return [*(self.channel.publish(self.weights, self.round) or self._closed(now)), *measures]
 
     def _loss(self) -> float:
         return weighted_mean([(answer.examples, answer.numbers.get("loss")) for answer in self._good()])
 
     def _closed(self, now: float) -> list[Command]:
         """The new weights are ready: close the round, save, open the next or finish."""
-        if self.coding is not None and self.coding.main.exact:
-            self.weights = self.coding.main.held.weights
-        self.sum, good = None, self._good()
+        self.tally.sum, good = None, self._good()
         self.trainers.note(answer.slots.members[0] for answer in good)
         for answer in good:
             answer.weights = None
-        parts = [*self.mixed, *((self.round, answer.slots.members, self.branch) for answer in good)]
+        parts = [*self.tally.mixed, *((self.round, answer.slots.members, self.branch) for answer in good)]
         self.branch = branch_of(self.branch, parts)
-        if self.coding is not None:
-            self.coding.close(self.round, parts)
-        slots = Slots.of(*(slot for answer in good for slot in answer.slots), *(slot for _, late, _ in self.mixed for slot in late))
+        self.channel.close(self.round, ((slot, made, self.tally.stamps.get((slot, made))) for made, (slot,), _ in parts))
+        slots = Slots.of(*(slot for answer in good for slot in answer.slots), *(slot for _, late, _ in self.tally.mixed for slot in late))
         trained = mean_metrics((answer.examples, answer.numbers) for answer in good) if self.learner else {"loss": self._loss()}
-        numbers = {**trained, **(self.coding.receipts.numbers if self.coding else {})}
+        numbers = {**trained, **self.channel.numbers}
         if not good and self.trainers.in_vain(stuck=False):
             numbers.pop("loss", None)
         record = RoundRecord(
             self.round, now, len(good), sum(answer.examples for answer in good), numbers, slots.bits(), self.trainers.unchosen(slots)
         )
         number, last, ledger = self.round, self.ledger.last, self.ledger
-        # federated: the trainers of this round rated the weights of the one before
+        # federated: the trainers of this round evaluated the weights of the one before
         before = [] if self.remote else [command for command in ledger.rate(number - 1, self._federated()) if isinstance(command, Close)]
         closed = [*before, *ledger.close(self._recorded(record), rate=ledger.rates(number), weights=self.model)]
-        measured = [*measure_loss(numbers), Measure("staleness_rounds", float(self.stale))]
+        measured = [*measure_loss(numbers), Measure("staleness_rounds", float(self.tally.stale))]
         saved: list[Command] = [*closed, Save(number), *measured]
         if not ledger.waits_for(number):
             return [*saved, *(ledger.finish(self.model) if last else self._open(now))]
@@ -549,19 +557,17 @@ class Server(Machine):
         if last:
             self.phase = "rating"
         commands = saved if last else [*saved, *self._open(now)]  # the evaluation overlaps the next round
-        if self.coding is None or self.remote:
-            return [*commands, self._rating(number)]
-        return [self._rating(number), *commands]  # behind the Save it would bring the weights into the copy
+        return [self._evaluation(number), *commands] if self._evaluates_before_saving else [*commands, self._evaluation(number)]
 
     def _recorded(self, record: RoundRecord) -> RoundRecord:
         """The record of the round that closes, to which a method may add."""
         return record
 
-    def _rating(self, number: int) -> Run:
+    def _evaluation(self, number: int) -> Run:
         return Run("evaluate", {"weights": self.model}, ("rated", number), {"round": number})
 
     def _federated(self) -> Numbers:
-        """The rating of all held-out rows, from those of the trainers' own."""
+        """The evaluation of all held-out rows, from those of the trainers' own."""
         ratings = {answer.slots.members[0]: answer.rating for answer in self._good()}
         return (
             federated_numbers(ratings, self.ledger.metrics)
@@ -569,14 +575,69 @@ class Server(Machine):
             else adapted_numbers(self.adaptation, ratings)
         )
 
-    def _rated(self, number: int, numbers: Numbers) -> list[Command]:
+    def _evaluated(self, number: int, numbers: Numbers) -> list[Command]:
         rated = self.ledger.rate(number, numbers)
         if not rated or number < self.ledger.rounds:
             return rated
         return [*rated, *self.ledger.finish(self.model)]
 
-    def _first_trouble(self) -> str:
-        return next((f"slot {slot}: {self.troubled[slot]}" for slot in sorted(self.troubled)), "")
+    # -- the messages of a compressed channel ------------------------------------------
+
+    def _with_coded_calls(self, channel: CompressedServerChannel, commands: list[Command], event: Event) -> list[Command]:
+        """The commands with a CodedCall for each RoundCall."""
+        channel.place()
+        live = self.trainers.live
+        again = event.peer.task if isinstance(event, Joined) else event.sender if isinstance(event, Delivered) else ""
+        coded: list[Command] = []
+        for command in commands:
+            match command:
+                case Send(task, RoundCall() as call):
+                    coded.append(Send(task, _call_one(channel, call, live[task], task == again), latest=True))
+                case Cast(role, RoundCall() as call) if (model := channel.broadcast(live.values())) is not None:
+                    up = channel.up_of(next(iter(live.values()), -1))
+                    coded.append(Cast(role, replace(_coded(call, model, up), receipts=channel.receipts.newest), latest=True))
+                case Cast(_, RoundCall() as call):
+                    coded += [Send(task, _call_one(channel, call, slot), latest=True) for task, slot in live.items()]
+                case _:
+                    coded.append(command)
+        return coded
+
+    def _catch_up(self, channel: CompressedServerChannel, task: str, behind: Behind) -> list[Command]:
+        if not channel.references:
+            return self._recall(task)
+        model = channel.deliver(slot := self.trainers.live[task], behind.holds)
+        channel.holds[slot] = model.digest
+        channel.calling([slot], None)
+        answer = Send(task, CatchUp(behind.calls, model, channel.receipts.of(slot)), latest=True)
+        return [answer, *([] if model.digest == behind.wants else self._recall(task))]
+
+    def _recall(self, task: str) -> list[Command]:
+        """With `up: auto`: call a trainer that has no call, or one with another reference than its own, such as one that a replica lacks."""
+        slot = self.trainers.called.get(task)
+        if self.compressed is None or self.compressed.chooser is None or self.phase != "open" or slot is None or self._answered(slot):
+            return []
+        return [Send(task, self.trainers.call_for(slot, self._call()), latest=True)]
+
+    def _base_of(self, update: Update) -> HeldModel | None:
+        """The reference model of the open round from which the update was made, if any."""
+        references = () if self.compressed is None else self.compressed.references.values()
+        return next((each.held for each in references if branch_at(each.held.digest) == update.branch), None)
+
+
+def _coded(call: RoundCall, model: Delivery, up: Scheme | None) -> CodedCall:
+    return CodedCall(call.number, model, train=call.train, rate=call.rate, gain=call.gain, up=up)
+
+
+def _call_one(channel: CompressedServerChannel, call: RoundCall, slot: int, again: bool = False) -> CodedCall:
+    """again: the trainer has joined, and holds what the server cannot know. It gets the last change, and asks if that is not enough."""
+    model = channel.deliver(slot, channel.reference(slot).before if again else None)
+    channel.holds[slot] = model.digest
+    channel.calling([slot], None if again else model)
+    return replace(_coded(call, model, channel.up_of(slot)), receipt=channel.receipts.of(slot), again=again)
+
+
+def _stamp_of(update: Update) -> Stamp | None:
+    return update.stamp if isinstance(update, CodedUpdate) else None
 
 
 _OPS = {
@@ -584,8 +645,6 @@ _OPS = {
     "granted": "asking the link",
     "weights": "averaging",
     "mean": "averaging",
-    "coded": "compressing the model",
-    "bound": "compressing the model",
-    "rebuilt": "rebuilding the model from the checkpoint's replica",
+    **SERVER_OPS,
     "rated": "the evaluation",
 }

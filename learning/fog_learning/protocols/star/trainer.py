@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Final, Literal
 
 from msgspec import UNSET, Struct, UnsetType, field
 
 from fog_common.runtime.machine import (
+    WHOLE,
     Cancel,
     Command,
     Delivered,
     Event,
     Failed,
     Joined,
+    Machine,
     Measure,
     Numbers,
     OpNumbers,
@@ -27,7 +29,10 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_common.runtime.slots import Slots
-from fog_learning.compression.held import HeldModel, first
+from fog_learning.compression.channel import PLAIN_CLIENT, ClientChannel, CompressedClientChannel
+from fog_learning.compression.error_feedback import SentUpdate
+from fog_learning.compression.held import first
+from fog_learning.compression.messages import CHANGES
 from fog_learning.core.evaluation_sums import first_metric
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.adaptation import Adaptation
@@ -36,11 +41,35 @@ from fog_learning.protocols.rounds.adapting import adapted_name
 from fog_learning.protocols.rounds.first_weights import gives_first_weights
 from fog_learning.protocols.rounds.sampling import gained, reported
 from fog_learning.protocols.rounds.train_metrics import measure_loss
-from fog_learning.protocols.star.coded_messages import CatchUp, CodedCall
-from fog_learning.protocols.star.messages import Branch, NoUpdate, RoundCall, Update
-from fog_learning.protocols.star.own_state import OwnState
-from fog_learning.protocols.star.trainer_coding import TrainerCoding
-from fog_learning.protocols.star.trainer_ops import AVERAGING, TrainerOps
+from fog_learning.protocols.star.messages import Behind, Branch, CatchUp, CodedCall, CodedUpdate, NoUpdate, RoundCall, Update, branch_at
+
+
+class TrainerOps(Struct, frozen=True):
+    """Both ops take the inputs and numbers of their defaults, and give their outputs (fog_learning.protocols.star.descriptor)."""
+
+    train: str = "train"
+    rate: str = "evaluate_local"
+    numbers: OpNumbers = {}
+    """Further numbers of both ops."""
+    keeps: bool = False
+    """The training op gives `own`, a state that stays on its node, even without `layers`."""
+    derive: str = ""
+    """The op that makes a node's own model of the job's result, with the numbers of the others; '': the trainer's state is that model."""
+
+
+AVERAGING: Final = TrainerOps()
+
+
+UNDONE: Final = WHOLE
+"""Newest trainings that a trainer can undo; as many updates stay in its spool."""
+
+
+class OwnRound(Struct, frozen=True, array_like=True):
+    """A training that has changed the state."""
+
+    round: int
+    branch: Branch
+    before: Ref | None
 
 
 class Called(Struct, frozen=True):
@@ -50,7 +79,13 @@ class Called(Struct, frozen=True):
     round: RoundCall | CodedCall
 
 
-class Trainer(OwnState):
+class Trainer(Machine):
+    """A trainer may keep a state that it never sends: blocks that are not averaged, a personalised model, or a Learner's `round.state`.
+
+    A round that is called again begins with the same state as the first time, so the state takes each round once (ADR 9). None stands for an empty
+    state. A server that falls back by more than UNDONE trainings gets the oldest one.
+    """
+
     plan: StarSettings
     slot: int
     late: Literal["drop", "accept"] = "drop"
@@ -68,20 +103,33 @@ class Trainer(OwnState):
     since: float = 0.0
     sharer: SampleSharer | None = None
     """Rows that nodes share; None: each trains on its own."""
-    coding: TrainerCoding | None = None
-    """With `compression`."""
+    compressed: CompressedClientChannel | None = field(default=None, name="coding")
     ops: TrainerOps | UnsetType = UNSET
     """UNSET: those of federated averaging."""
     adaptation: Adaptation | UnsetType = UNSET
+    own: Ref | None = None
+    """The state before round `at`."""
+    grown: Ref | None = None
+    """The state after round `at`."""
+    at: int = 0
+    """The newest round trained."""
+    using: Ref | None = None
+    """The state with which the running round began."""
+    undo: list[OwnRound] | UnsetType = UNSET
+    """The newest trainings, up to that of round `at`."""
+
+    @property
+    def channel(self) -> ClientChannel:
+        return self.compressed or PLAIN_CLIENT
 
     @property
     def held_out(self) -> bool:
-        """Whether the trainer only adapts and rates the result."""
+        """Whether the trainer only adapts and evaluates the result."""
         return self.adaptation is not UNSET and self.slot < self.adaptation.held_out
 
     @property
     def keeps(self) -> bool:
-        """Whether the method gives the trainer a model or blocks of its own."""
+        """Whether the method gives the trainer a personalised model or blocks of one."""
         return bool(self.plan.layers) or (self.ops or AVERAGING).keeps
 
     @gives_first_weights
@@ -89,7 +137,7 @@ class Trainer(OwnState):
         if self.held_out and isinstance(event, Delivered) and isinstance(event.message, RoundCall | CodedCall) and event.message.train:
             return []
         shared = [] if self.sharer is None else self.sharer.step(event)
-        return [*shared, *self._step(event, now), *([] if self.coding is None else self._step_coded(self.coding, event, now))]
+        return [*shared, *self._step(event, now), *([] if self.compressed is None else self._follow(self.compressed, event, now))]
 
     def _step(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -99,7 +147,7 @@ class Trainer(OwnState):
                 self.since, self.renewed = now, True  # the server may have fallen back together with us
             case Joined(peer) if peer.role == "server":
                 self.renewed = True
-            case Delivered(sender, RoundCall() as call) if self.coding is None:
+            case Delivered(sender, RoundCall() as call) if self.compressed is None:
                 return self._called(Called(sender, call))
             case Ran(("adapted", number, steps), _, numbers) if self._does(number) and (metric := first_metric(numbers)) is not None:
                 self.scores = {**self.scores, adapted_name(int(steps)): metric}
@@ -112,12 +160,12 @@ class Trainer(OwnState):
         return []
 
     def waiting(self, now: float) -> Waiting | None:
-        if self.coding is not None and self.coding.blocked:
+        if self.compressed is not None and self.compressed.blocked:
             return Waiting("the model", since=self.since)
         return None if self.doing else Waiting("the end of the training" if self.held_out else "the next round", since=self.since)
 
     def note(self) -> str:
-        return "" if self.coding is None else self.coding.residual.note()
+        return self.channel.note()
 
     def progress(self) -> int:
         return self.newest
@@ -127,6 +175,21 @@ class Trainer(OwnState):
         if op and shared is not None:
             return Run(op, {"weights": shared}, (), self._numbers)
         return self.grown if self.keeps else None  # a Learner's state is no model
+
+    def own_before(self, number: int) -> Ref | None:
+        """The state with which that round begins."""
+        if number > self.at:
+            return self.grown
+        return next((each.before for each in self.undo or () if each.round >= number), self.own)
+
+    def _grow(self, number: int, branch: Branch, state: Ref | None) -> None:
+        """A training has made `state` of `using`. The same training again leaves the later ones, whose updates may still count."""
+        done = self.undo or []
+        if any((each.round, each.branch) == (number, branch) for each in done):
+            return
+        self.own, self.grown, self.at = self.using, state, number
+        if state is not None or done:
+            self.undo = [*(each for each in done if each.round < number), OwnRound(number, branch, self.using)][-UNDONE:]
 
     def _does(self, number: str | int) -> bool:
         return self.doing is not None and self.doing.round.number == number
@@ -148,7 +211,7 @@ class Trainer(OwnState):
 
     def _begin(self, call: Called) -> list[Command]:
         self.doing, self.newest, self.branch, self.renewed, self.scores = call, call.round.number, call.round.branch, False, {}
-        return self._work(call, call.round.weights) if isinstance(call.round, RoundCall) else self._prepare()
+        return self._work(call, call.round.weights) if isinstance(call.round, RoundCall) else self._fetch()
 
     def _work(self, call: Called, model: Ref) -> list[Command]:
         number, ops = call.round.number, self.ops or AVERAGING
@@ -160,10 +223,8 @@ class Trainer(OwnState):
         if call.round.rate or not call.round.train:
             commands.append(Run(ops.rate, weights, ("scored", number), self._numbers))
         if call.round.train:
-            if self.coding is not None and isinstance(call.round, CodedCall) and self.coding.residual.full:
-                last = self.coding.residual.sent[-1]
-                return [*commands, self.coding.encode(call.round, model, last.examples, last.numbers)]
-            commands += self._train(call.round, weights)
+            skipping = self.channel.skip(number, call.round.model, ("encoded", number), call.round.up)
+            commands += [skipping] if skipping else self._train(call.round, weights)
         return commands
 
     def _train(self, call: RoundCall | CodedCall, inputs: dict[str, Ref]) -> list[Command]:
@@ -201,9 +262,9 @@ class Trainer(OwnState):
         assert self.doing is not None
         number, sender, branch = self.doing.round.number, self.doing.sender, self.doing.round.branch
         self._grow(number, branch, refs.get("own"))
-        examples = int(numbers["examples"])
-        if self.coding is not None and isinstance(self.doing.round, CodedCall):
-            return [self.coding.encode(self.doing.round, refs["weights"], examples, reported(numbers))]
+        call, examples = self.doing.round, int(numbers["examples"])
+        if encoding := self.channel.encode(number, call.model, refs["weights"], ("encoded", number), examples, reported(numbers), call.up):
+            return [encoding]
         weights = refs["weights"] if examples else None
         update, told = self._completed(Update(number, weights, examples, Slots.of(self.slot), reported(numbers), branch, self.scores))
         after = self._go_on(now)
@@ -231,76 +292,85 @@ class Trainer(OwnState):
         number, sender = self.doing.round.number, self.doing.sender
         trouble = Send(sender, NoUpdate(number, Slots.of(self.slot), f"{_OPS.get(what, what)} failed: {why}"), latest=True)
         self.newest = number - 1  # another call of this round tries again
-        return [Cancel(("trained", number)), *([Cancel(("encoded", number))] if self.coding else []), trouble, *self._go_on(now)]
+        return [Cancel(("trained", number)), *([Cancel(("encoded", number))] if self.compressed else []), trouble, *self._go_on(now)]
 
     def _go_on(self, now: float) -> list[Command]:
         """Begin the next round, if one waits."""
         call, self.doing, self.next, self.since = self.next, None, None, now
         return [] if call is None else self._begin(call)
 
-    # -- with compression --------------------------------------------------------------
+    # -- the messages of a compressed channel ------------------------------------------
 
-    def _step_coded(self, coding: TrainerCoding, event: Event, now: float) -> list[Command]:
+    def _follow(self, channel: CompressedClientChannel, event: Event, now: float) -> list[Command]:
         match event:
             case Started():
                 return [first(("first",), ",".join(self.plan.layers))]
-            case Ran(("first",)) | Failed(("first",)):  # without the first model the trainer asks for a whole one
-                if isinstance(event, Ran):
-                    coding.follower.begin(event.refs, event.numbers)
-                coding.started = True
-                return self._prepare() if coding.blocked else []
+            case Ran(("first" | "followed" as what, *_)):
+                channel.fetched(event)
+                return self._fetch() if what == "followed" or channel.blocked else []
+            case Failed(("first",)):  # the trainer asks for a whole model instead
+                channel.started = True
+                return self._fetch() if channel.blocked else []
+            case Failed(("followed", _), why) if self.doing is not None:
+                return self._fetch() if channel.failed(self.doing.round.model) else self._failed("followed", why, now)
             case Rewound() | Joined(Peer(role="server")):  # a question or its answer may be lost
-                coding.asked = 0
-                return self._prepare() if coding.blocked else []
+                channel.asked = 0
+                return self._fetch() if channel.blocked else []
             case Delivered(sender, CodedCall() as call):
-                coding.hear(call, now)
-                if coding.blocked and (call.number >= self.newest or self.renewed):
+                channel.hear(call.model, call.receipt or call.receipts, now)
+                channel.calls += 1
+                if call.again or not channel.asked < call.number <= channel.asked + CHANGES:
+                    channel.asked = 0
+                if channel.blocked and (call.number >= self.newest or self.renewed):
                     return self._begin(Called(sender, call))
                 return self._called(Called(sender, call))
             case Delivered(_, CatchUp() as answer):
-                coding.hear(answer, now)
-                return self._caught_up(coding, answer, now) if coding.blocked else []
-            case Ran(("followed", _), refs, numbers):
-                coding.follower.followed(refs, numbers)
-                return self._prepare()
-            case Failed(("followed", _), why):
-                whole_failed = not coding.follower.models
-                coding.follower.failed()
-                return self._failed("followed", why, now) if whole_failed else self._prepare()
-            case Ran(("encoded", number), refs, numbers):
-                return self._encoded(coding, int(number), refs, numbers, now)
+                channel.hear(answer.model, answer.receipt)
+                channel.asked = 0
+                return self._caught_up(channel, answer, now) if channel.blocked else []
+            case Ran(("encoded", number)):
+                return self._encoded(channel.encoded(int(number), event, now), now)
         return []
 
-    def _prepare(self) -> list[Command]:
-        """Go on with a coded call: answer it as before, or make its model, or train."""
-        doing, coding = self.doing, self.coding
+    def _fetch(self) -> list[Command]:
+        """Go on with a coded call: answer it as before, or work on its model, or make that, or ask for it and for the last update's receipt."""
+        doing, channel = self.doing, self.compressed
         assert doing is not None
-        assert coding is not None
+        assert channel is not None
         assert isinstance(doing.round, CodedCall)
-        if sent := coding.residual.find(doing.round.number, doing.round.model.digest):
-            coding.blocked = False
-            return [Send(doing.sender, coding.message(sent)), *self._go_on(self.since)]
-        ready = coding.prepare(doing.round, doing.sender)
-        if isinstance(ready, HeldModel):
-            return self._work(doing, ready.weights)
-        return [*ready, *self._go_on(self.since)] if coding.blocked and self.next is not None else ready
+        call, channel.blocked = doing.round, False
+        if sent := channel.repeat(call.number, call.model):
+            return [Send(doing.sender, self._message(sent)), *self._go_on(self.since)]
+        ready = channel.started and (channel.residual.informed or not call.train)
+        if ready and (way := channel.fetch(call.model, ("followed", call.number))) is not None:
+            return [way] if isinstance(way, Run) else self._work(doing, way)
+        channel.blocked, digest = True, call.model.digest
+        question: list[Command] = []
+        if channel.started and not channel.asked:
+            channel.asked, holds = call.number, digest if channel.follower.reaches(digest) else channel.follower.digest
+            question = [Send(doing.sender, Behind(holds, channel.calls, digest), latest=True)]
+        return question if self.next is None else [*question, *self._go_on(self.since)]
 
-    def _caught_up(self, coding: TrainerCoding, answer: CatchUp, now: float) -> list[Command]:
+    def _caught_up(self, channel: CompressedClientChannel, answer: CatchUp, now: float) -> list[Command]:
         assert self.doing is not None
         assert isinstance(self.doing.round, CodedCall)
         digest = self.doing.round.model.digest
-        if answer.calls != coding.calls or answer.model.digest == digest or coding.reaches(digest):
-            return self._prepare()
-        coding.blocked, self.newest = False, self.newest - 1  # the server has left the model of this call
+        if answer.calls != channel.calls or answer.model.digest == digest or channel.follower.reaches(digest):
+            return self._fetch()
+        channel.blocked, self.newest = False, self.newest - 1  # the server has left the model of this call
         return self._go_on(now)
 
-    def _encoded(self, coding: TrainerCoding, number: int, refs: dict[str, Ref], numbers: Numbers, now: float) -> list[Command]:
+    def _encoded(self, sent: SentUpdate, now: float) -> list[Command]:
         """The residual is durable before its update leaves. An update that can count no more only returns to the residual."""
         assert self.doing is not None
-        sent, server = coding.encoded(number, refs, numbers, self.scores, now), self.doing.sender
-        told = Measure("updates", 1, "late") if sent.verdict == "returned" and self.next is not None else Send(server, coding.message(sent))
+        sent.rating, late = self.scores, sent.verdict == "returned" and self.next is not None
+        told = Measure("updates", 1, "late") if late else Send(self.doing.sender, self._message(sent))
         after = self._go_on(now)
-        return [Save(number), told, *measure_loss(sent.numbers), *after]
+        return [Save(sent.round), told, *measure_loss(sent.numbers), *after]
+
+    def _message(self, sent: SentUpdate) -> CodedUpdate:
+        slots, branch = Slots.of(self.slot), branch_at(sent.base)
+        return CodedUpdate(sent.round, sent.coded, sent.examples, slots, sent.numbers, branch, sent.rating, stamp=sent.stamp)
 
 
 _OPS = {

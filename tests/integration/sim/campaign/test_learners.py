@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from fog_learning.methods.fog import coding
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest
 from fog_learning.protocols.rounds.learner_state import LearnerState
-from fog_learning.protocols.star.own_state import OwnState
+from fog_learning.protocols.star.trainer import Trainer
 from fog_sim.campaign import chaos
 from fog_sim.faults import Fault, Schedule
 from support.few import few
@@ -46,7 +46,7 @@ def test_the_weights_are_the_same_whenever_a_worker_is_killed_at_the_start():
 
 
 def test_a_state_that_takes_a_round_twice_is_found(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(OwnState, "own_before", lambda self, number: self.grown)
+    monkeypatch.setattr(Trainer, "own_before", lambda self, number: self.grown)
     assert "with a state that has the rounds" in violations("learner", Fault(8.0, "kill_worker", "cloud-1"))
 
 

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from fog_learning.protocols.star.own_state import OwnState
 from fog_learning.protocols.star.trainer import Trainer
 from fog_learning.protocols.star.trainers import Trainers
 from fog_sim.campaign import chaos
@@ -22,13 +21,13 @@ def violations(scenario: chaos.Scenario, *faults: Fault) -> str:
 def test_a_state_that_takes_a_round_twice_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     crash = Fault(8.0, "kill_worker", "cloud-1")
     assert not violations(MODELS, crash)
-    monkeypatch.setattr(OwnState, "own_before", lambda self, number: self.grown)
+    monkeypatch.setattr(Trainer, "own_before", lambda self, number: self.grown)
     assert "with a state that has the rounds" in violations(MODELS, crash)
 
 
 def test_a_state_that_forgets_a_counted_round_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    grow: Any = OwnState._grow
-    monkeypatch.setattr(OwnState, "_grow", lambda self, number, *rest: number == 5 or grow(self, number, *rest))
+    grow: Any = Trainer._grow
+    monkeypatch.setattr(Trainer, "_grow", lambda self, number, *rest: number == 5 or grow(self, number, *rest))
     assert "lacks the trainings that count in the rounds [5]" in violations(MODELS)
 
 

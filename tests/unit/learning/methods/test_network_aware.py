@@ -6,7 +6,7 @@ from fog_common.runtime.machine import Numbers
 from fog_common.runtime.slots import Slots
 from fog_learning.methods.network_aware.machines import summed
 from fog_learning.protocols.offload.movement.costs import MOST
-from fog_learning.protocols.star.counted import Counted
+from fog_learning.protocols.star.server import Counted
 
 
 def of(slot: int, numbers: Numbers) -> Counted:

@@ -34,7 +34,7 @@ def test_the_mean_waits_for_all_batches_and_a_bad_update_costs_only_itself():
     (rest,) = runs(server, *(Failed(run.tag, "NaN") if run is singles[5] else Ran(run.tag) for run in singles))
     assert [run.numbers["updates"] for run in (first, second, rest)] == [32, 32, 6]
     assert [run.op for run in runs(server, Ran(rest.tag))] == ["mean"]
-    assert server.troubled == {5: "its update was refused: NaN"} and len(server.heard[1]) == 69
+    assert server.tally.troubled == {5: "its update was refused: NaN"} and len(server.heard[1]) == 69
 
 
 @pytest.mark.parametrize("good", [True, False])

@@ -20,7 +20,7 @@ from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import resolve_method
 from fog_learning.job.scheme import Scheme
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.star.coded_messages import CodedUpdate
+from fog_learning.protocols.star.messages import CodedUpdate
 from fog_learning.protocols.star.server import Server
 from support.backends import backend_for, equal
 from support.coded_schedules import BACKEND, FORM, REAL, CodedSchedule, Value, arrays_of, job, trained, value_of
@@ -188,12 +188,12 @@ def test_a_server_that_is_stopped_at_a_copy_ends_with_the_model_that_the_trainer
     _, schedule = finished(job({"up": {"ternary": 0.25}}, 3))
     whole, copy = (schedule.codebook.machine(record) for record in (schedule.saved[2], copy_of(schedule.saved[2])))
     assert isinstance(whole, Server)
-    assert whole.coding is not None
+    assert whole.compressed is not None
     (run,) = copy.stop("stopped", (), 9.0)
     assert isinstance(run, Run)
     inputs = {name: schedule.contents[ref.digest] for name, ref in run.refs.items() if isinstance(ref, Blob)}
     outputs, numbers = REAL[run.op]("server", inputs, run.numbers)
-    assert numbers["digest"] == whole.coding.main.held.digest
+    assert numbers["digest"] == whole.compressed.main.held.digest
     (finish,) = copy.step(Ran(run.tag, {name: run.into[name] for name in outputs}, numbers), 9.0)
     assert isinstance(finish, Finish)
     assert finish.refs == {"weights": run.into["reference"]}

@@ -71,7 +71,7 @@ def test_a_rule_that_compares_updates_gets_all_of_them_by_slot_in_any_order() ->
         assert kinds(last) == ["vet", "combine"]
         runs.append(last[1])
         closed(server, 1)
-        assert not any(answer.weights for answer in server.answers), "a Save holds no update of a closed round"
+        assert not any(answer.weights for answer in server.tally.answers), "a Save holds no update of a closed round"
     assert runs[0] == runs[1]
     assert isinstance(runs[0], Run) and runs[0].numbers["updates"] == 3
 

@@ -125,7 +125,7 @@ def test_a_trainer_speaks_for_its_own_slot_only() -> None:
     server = opened(ADA, BOB)
     for said in (update(1), Update(1, Blob("~x", 4), 99, Slots.of(0, 1)), Update(1, Blob("x", 4), 99, Slots()), NoUpdate(1, Slots.of(1), "no disk")):
         assert server.step(Delivered("ada", said), 1.0) == [Measure("updates", 1, "bad")]
-    assert server.answers == []
+    assert server.tally.answers == []
     assert kinds(server.step(Delivered("bob", update(1)), 2.0)) == ["accumulate"], "bob's own is counted"
 
 

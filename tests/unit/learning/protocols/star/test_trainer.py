@@ -16,8 +16,7 @@ from fog_learning.job.sections import JobFile, Stragglers
 from fog_learning.protocols.offload.sharing.sharer import SampleSharer
 from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update
 from fog_learning.protocols.star.server import Server
-from fog_learning.protocols.star.trainer import Trainer
-from fog_learning.protocols.star.trainer_ops import TrainerOps
+from fog_learning.protocols.star.trainer import Trainer, TrainerOps
 from support.fedavg_steps import ADA, BOB, BRANCH, CYD, SERVER, job, kinds, opened, update
 
 # -- the trainer, step by step ---------------------------------------------------------------
