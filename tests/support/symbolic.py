@@ -97,7 +97,22 @@ def ops(own: bool = False, frozen: bool = False) -> dict[str, Op]:
             assert numbers[f"examples{part['slot']}"] == len(part["taken"]) * (10 + part["slot"])
         return {"local": {"at": max(part["taken"][-1] for part in parts)}}, {}
 
+    def front_evaluate(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
+        """Slot k has k + 1 batches. The accuracy tells after how many steps the trunk was evaluated."""
+        slot, batch, seen = numbers["slot"], numbers["batch"], inputs.get("outputs", [])
+        if batch:
+            assert inputs["features"]["rows"] == [slot, batch - 1, inputs["local"]["at"]], "the outputs belong to other rows"
+            seen = [*seen, inputs["features"]["steps"]]
+        assert len(seen) == batch
+        if batch <= slot:
+            return {"rows": [slot, batch, inputs["local"]["at"]], "outputs": seen}, {}
+        (steps,) = set(seen)
+        assert own or frozen or steps == inputs["local"]["at"], "front and trunk are of different steps"
+        return {}, {"accuracy": steps / 100, "loss": 0.5, "examples": float(batch)}
+
     return {
+        "front_evaluate": front_evaluate,
+        "trunk_evaluate": lambda task, inputs, numbers: ({"features": {"rows": inputs["rows"], "steps": len(inputs["trunk"]["log"])}}, {}),
         "split_init": lambda task, inputs, numbers: ({"local": {"at": 0}, "trunk": {"log": []}}, {}),
         "front_forward": forward,
         "trunk_step": trunk_step,

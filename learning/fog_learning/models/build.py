@@ -19,11 +19,14 @@ from fog_learning.models.spec import ModelSpec
 from fog_learning.models.user_code import NOT_SUBMITTED, run_module
 
 
-def build(spec: ModelSpec, first: int = 0, last: int | None = None, seed: int = 0, dtype: torch.dtype = torch.float32) -> nn.Module:
+def build(
+    spec: ModelSpec, first: int = 0, last: int | None = None, seed: int = 0, dtype: torch.dtype = torch.float32, training: bool = True
+) -> nn.Module:
     """Blocks first..last-1 of a model (last None: to the end), on the CPU, with their first weights.
 
     Parameter names are `{block}.{layer}.weight` for any range. torch's global generator is neither read nor moved. ConfigError for an
     impossible range, or a user's own module that cannot be imported, built or cut. Refused: a shipped module that was not admitted.
+    training: the mode in which a custom module is cut, and which its parts keep.
     """
     if spec.factory:
         module = _imported(spec, seed).to(dtype)
@@ -31,7 +34,7 @@ def build(spec: ModelSpec, first: int = 0, last: int | None = None, seed: int = 
             return module
         from fog_learning.models.module_cuts import segment
 
-        return segment(module, spec.input_shape, first, last)
+        return segment(module, spec.input_shape, first, last, training)
     shape, blocks = spec.shape_before(first), OrderedDict[str, nn.Module]()
     # modules draw weights that are overwritten below; the meta device would avoid this, but imports sympy (1.5 s, 35 MB)
     with torch.random.fork_rng(devices=[]):

@@ -56,8 +56,8 @@ def block_names(module: nn.Module, input_shape: Shape) -> tuple[str, ...]:
     return tuple(used)
 
 
-def segment(module: nn.Module, input_shape: Shape, first: int, last: int | None) -> nn.Module:
-    """Blocks first..last-1 of `module` (last None: to the end), with copies of its weights, ready for training.
+def segment(module: nn.Module, input_shape: Shape, first: int, last: int | None, training: bool = True) -> nn.Module:
+    """Blocks first..last-1 of `module` (last None: to the end), with copies of its weights. training: the mode, which a part keeps for good.
 
     ConfigError names the reason if the module cannot be cut there.
     """
@@ -68,15 +68,15 @@ def segment(module: nn.Module, input_shape: Shape, first: int, last: int | None)
     borders = [border for border in (first, end) if 0 < border < len(names)]
     if not borders:
         return copy.deepcopy(module)
-    stages = split(module, input_shape, [names[border] for border in borders])
+    stages = split(module, input_shape, [names[border] for border in borders], training)
     return stages[0 if first == 0 else 1]
 
 
-def split(module: nn.Module, input_shape: Shape, before: list[str]) -> list[nn.Module]:
+def split(module: nn.Module, input_shape: Shape, before: list[str], training: bool = True) -> list[nn.Module]:
     """The module in len(before) + 1 tried parts, each but the first beginning with a block of `before`. ConfigError as of segment()."""
     make, point = _splitter()
     _check_batches(module, input_shape)
-    whole = copy.deepcopy(module).train()
+    whole = copy.deepcopy(module).train(training)
     where = " and ".join(before)
     try:
         with quiet_export(), torch.random.fork_rng(devices=[]):

@@ -5,17 +5,19 @@ B rows, Z values at the cut (an example's shape there).
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from math import isfinite, prod
-from typing import Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
+from torch.func import functional_call
 
 from fog_common.errors import OpError
 from fog_learning.compression.codecs.activations import decode_rows, encode_rows, scaled_rows
 from fog_learning.core.costs.cut_codecs import CutCodec, coded_row_bytes, cut_name
 from fog_learning.core.torch_weights import Weights
+from fog_learning.models.build import build
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.optimizers import STEPS, state_of, update
 
@@ -97,6 +99,23 @@ def keep_untrained(backend: TensorBackend, module: nn.Module | None) -> None:
     for name, tensor in (*module.named_parameters(), *module.named_buffers()) if module is not None and names else ():
         if name in names:
             tensor.data.copy_(backend.models.first_weights()[name])
+
+
+def evaluation_segment(backend: TensorBackend, first: int, last: int | None) -> nn.Module:
+    """Blocks first..last-1 for `evaluated`. A custom module is cut anew for it, since its parts keep the mode in which they were cut."""
+    if not backend.models.spec.factory:
+        return backend.models.module(first, last)
+    module = build(backend.models.spec, first, last, backend.job.seed, backend.dtype, training=False).to(backend.device)
+    keep_untrained(backend, module)
+    return module
+
+
+def evaluated(module: nn.Module, weights: Mapping[str, Tensor], value: Any) -> Tensor:
+    """Output of the module in evaluation mode with these weights."""
+    module.eval()
+    output: Tensor = functional_call(module, dict(weights), (value,))
+    module.train()
+    return output
 
 
 def stepped(backend: TensorBackend, weights: Weights, gradients: Weights, opt: Weights | None, counts: bool = True) -> tuple[Weights, Weights]:

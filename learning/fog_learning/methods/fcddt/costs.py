@@ -48,7 +48,10 @@ def paper(spec: ModelSpec, first: int, batches: Sequence[float]) -> float:
 
 
 def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
+    """None with federated evaluation, because the history does not tell how many rows the fronts hold out."""
     assert isinstance(plan, Plan)
+    if job.evaluation.where == "federated":
+        return None
     first, _ = cut_at(plan, spec.block_names)
     size, steps = value_bytes(job), plan.round_steps
     formula, paper_bytes = 0.0, 0.0

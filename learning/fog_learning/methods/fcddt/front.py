@@ -18,7 +18,8 @@ from fog_common.runtime.machine import (
     Started,
     Waiting,
 )
-from fog_learning.methods.fcddt.messages import Cut, Features, FrontRows, Go, Heads, Local, NoStep, Plan, Step
+from fog_learning.methods.fcddt.evaluation import TAG, FrontEvaluation
+from fog_learning.methods.fcddt.messages import Cut, Evaluate, Features, FrontRows, Go, Heads, HeldOutputs, Local, NoStep, Plan, Step
 
 LOCAL, OPT, GRAPH, TAIL = (Handle(name) for name in ("local", "opt", "graph", "tail"))
 
@@ -51,11 +52,19 @@ class Front(Machine):
     """The op whose end is awaited; '' for a front_step, which is never cancelled."""
     waits: str = "step"
     since: float = 0.0
+    evaluation: FrontEvaluation | None = None
+    """The newest federated evaluation."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
             case Started() | Rewound():
                 self.since = now
+            case Delivered(sender, Evaluate() as call):
+                return self._evaluate(sender, call)
+            case Delivered(_, HeldOutputs()):
+                return self.evaluation.step(event) if self.evaluation else []
+            case Ran(tag) | Failed(tag) if tag[0] == TAG:
+                return self.evaluation.step(event) if self.evaluation else []
             case Delivered(sender, Step() as call):
                 return self._given(sender, call, now)
             case Delivered(_, Go(life, number, attempt, until)):
@@ -118,6 +127,12 @@ class Front(Machine):
         if life != self.life:
             self.life, self.given, self.at, self.until, self.begun = life, (0, 0), (0, 0), 0, 0
             self.local = self.opt = self.graph = self.tail = None
+
+    def _evaluate(self, sender: str, call: Evaluate) -> list[Command]:
+        if self.evaluation and self.evaluation.call.life == call.life and self.evaluation.call.attempt >= call.attempt:
+            return []  # a repeated or overtaken message
+        self.evaluation = FrontEvaluation(sender, call, self.slot)
+        return [self.evaluation.run({})]
 
     def _given(self, sender: str, call: Step, now: float) -> list[Command]:
         self._meet(call.life)

@@ -8,7 +8,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import Ref
+from fog_common.runtime.machine import Numbers, Ref
 from fog_common.wire.types import AnyFloat, Round, Text, Whole, Word
 from fog_learning.core.costs.cut_codecs import CutCodec
 from fog_learning.job.sections import Count
@@ -174,3 +174,41 @@ class NoStep(Struct, frozen=True, tag="Trouble"):
     attempt: Whole
     slot: Whole
     why: Text
+
+
+# -- federated evaluation (fog_learning.methods.fcddt.evaluation) --------------------------
+
+
+class Evaluate(Struct, frozen=True, tag="Evaluate"):
+    """Trunk -> fronts: evaluate the model on the held-out rows, with these weights on the node."""
+
+    life: Word
+    attempt: Whole
+    local: Ref
+
+
+class HeldRows(Struct, frozen=True, tag="HeldRows"):
+    """Front -> trunk: activations at the cut of one batch of held-out rows. batch: its number, from 0."""
+
+    life: Word
+    attempt: Whole
+    batch: Whole
+    rows: Ref
+
+
+class HeldOutputs(Struct, frozen=True, tag="HeldOutputs"):
+    """Trunk -> front: the trunk's outputs for that batch."""
+
+    life: Word
+    attempt: Whole
+    batch: Whole
+    features: Ref
+
+
+class Evaluated(Struct, frozen=True, tag="Evaluated"):
+    """Front -> trunk. part: as in `core.evaluation_sums`; why: the reason if the evaluation failed."""
+
+    life: Word
+    attempt: Whole
+    part: Numbers = {}
+    why: Text = ""

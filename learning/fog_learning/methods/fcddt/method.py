@@ -27,7 +27,8 @@ goes on with the first ceil((1 - a) p) fronts; N counts their rows only.
 
 The nodes with data are trusted: false rows of one, or values that are not finite, spoil the model or end the job. Each speaks for its own slot only.
 
-A round is `round_steps` steps; at its end the trunk saves (label = round) and evaluates. Inputs and outputs below are refs.
+A round is `round_steps` steps; at its end the trunk saves (label = round) and evaluates, or has the fronts do so (`evaluation`).
+Inputs and outputs below are refs.
 
 | op             | runs on | inputs                                  | numbers in                    | outputs                      | numbers out    |
 |----------------|---------|-----------------------------------------|-------------------------------|------------------------------|----------------|
@@ -45,6 +46,8 @@ A round is `round_steps` steps; at its end the trunk saves (label = round) and e
 | split_mean     | trunk   | local{slot} ...                         | examples{slot} ...            | local                        |                |
 | split_join     | trunk   | local, trunk                            | copy                          | weights (the whole model)    |                |
 | evaluate       | trunk   | weights                                 | round                         |                              | metrics, loss, examples |
+| front_evaluate | front   | local, features?, outputs?              | slot, batch                   | rows and outputs, or at last none | at last metrics, loss, examples |
+| trunk_evaluate | trunk   | trunk, rows                             |                               | features                     |                |
 
 Ops read the job (model, cut, wire, optimiser). own = 1: gradients are scaled to each node's own mean. `loss` of front_head is the
 sum over its rows divided by total. metrics: those of the job's loss, e.g. accuracy. graph, grads and tail live in one process between two ops; no checkpoint holds them.
@@ -61,14 +64,45 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.costs.cut_codecs import check_cut_codec
 from fog_learning.core.method import AUTO, LOSS, RATING, Method, ModelFacts, Role, Segments, ledger_of
-from fog_learning.core.op_table import rows
+from fog_learning.core.op_table import Op, rows
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fcddt.costs import demands, traffic
 from fog_learning.methods.fcddt.front import Front
-from fog_learning.methods.fcddt.messages import Cut, Features, FrontRows, Go, Heads, Local, NoStep, Plan, Step, cut_at
+from fog_learning.methods.fcddt.messages import (
+    Cut,
+    Evaluate,
+    Evaluated,
+    Features,
+    FrontRows,
+    Go,
+    Heads,
+    HeldOutputs,
+    HeldRows,
+    Local,
+    NoStep,
+    Plan,
+    Step,
+    cut_at,
+)
 from fog_learning.methods.fcddt.trunk import Trunk
 from fog_learning.models import MODELS, nominal_spec
+
+EVALUATION_OPS = (
+    Op(
+        name="front_evaluate",
+        function="fog_learning.methods.fcddt.ops:front_evaluate",
+        family="evaluate",
+        tells="rating",
+        flops=lambda work, numbers: work.segment(0) + work.segment(2),
+    ),
+    Op(
+        name="trunk_evaluate",
+        function="fog_learning.methods.fcddt.ops:trunk_evaluate",
+        family="evaluate",
+        flops=lambda work, numbers: work.segment(1),
+    ),
+)
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
@@ -87,8 +121,6 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError("method.sync_every: a frozen front has nothing to sync; remove the key")
     if plan.frozen and plan.u_shaped:
         raise ConfigError("method.u_shaped: the last blocks learn on the nodes, which frozen_front does not allow; set backward: cut_gradient")
-    if job.evaluation.where == "federated":
-        raise ConfigError("evaluation.where: no node of fcddt has the whole model; use central or none, got federated")
     entry = MODELS.get(str(job.model.get("name")))
     if plan.cut == AUTO and entry is None:
         raise ConfigError("method.cut: auto needs a built-in model; name the last block of your module that runs on the nodes (`fogctl models show`)")
@@ -125,22 +157,25 @@ METHOD = Method(
         Role("front", Front, bound="slot", talks_to=("trunk",)),
         Role("trunk", Trunk, bound="free", stateful=True, insight=True, talks_to=("front",), casts_to=("front",)),
     ),
-    messages=(Step, Go, FrontRows, Features, Heads, Cut, Local, NoStep),
-    ops=rows(
-        "split_init",
-        "front_forward",
-        "front_head",
-        "front_backward",
-        "front_step",
-        "trunk_step",
-        "trunk_forward",
-        "trunk_backward",
-        "trunk_gradients",
-        "trunk_update",
-        "split_apply",
-        "split_mean",
-        "split_join",
-        "evaluate",
+    messages=(Step, Go, FrontRows, Features, Heads, Cut, Local, NoStep, Evaluate, HeldRows, HeldOutputs, Evaluated),
+    ops=(
+        *EVALUATION_OPS,
+        *rows(
+            "split_init",
+            "front_forward",
+            "front_head",
+            "front_backward",
+            "front_step",
+            "trunk_step",
+            "trunk_forward",
+            "trunk_backward",
+            "trunk_gradients",
+            "trunk_update",
+            "split_apply",
+            "split_mean",
+            "split_join",
+            "evaluate",
+        ),
     ),
     root="trunk",
     build=build,

@@ -8,7 +8,7 @@ B rows of a front, N of all, Z values at the cut (an example's shape there).
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol, cast
 from weakref import WeakKeyDictionary
 
@@ -18,13 +18,16 @@ from torch import Tensor, nn
 from fog_common.errors import OpError
 from fog_learning.core.backend import OpResult
 from fog_learning.core.costs.cut_codecs import CutCodec
+from fog_learning.core.evaluation_sums import EXAMPLES
 from fog_learning.core.op import Arguments
 from fog_learning.core.registry import resolve_method
 from fog_learning.core.torch_weights import Weights
 from fog_learning.training.backends.row_sources import as_sent
 from fog_learning.training.backends.tensors import TensorBackend
+from fog_learning.training.batch_size import evaluation_batch
 from fog_learning.training.passes import Graph, WeightGradients, backward, forward
-from fog_learning.training.segments import finite, keep_untrained, leaves, packed, stepped, trained, unpacked
+from fog_learning.training.segments import evaluated, evaluation_segment, finite, keep_untrained, leaves, packed, stepped, trained, unpacked
+from fog_learning.training.supervised import scores_of
 
 
 class CutPlan(Protocol):
@@ -59,6 +62,10 @@ class Split:
     tail: nn.Module | None
     local_names: set[str]
     """Of the trained parameters on the nodes. What is not trained stays in the modules of every node as it was first."""
+    ranges: dict[str, tuple[int, int | None]]
+    """Blocks of the front, the trunk and the tail."""
+    evaluating: dict[str, nn.Module] = field(default_factory=dict)
+    """Those of them that were needed for an evaluation."""
 
 
 _splits: WeakKeyDictionary[TensorBackend, Split] = WeakKeyDictionary()
@@ -79,7 +86,8 @@ def split_of(backend: TensorBackend) -> Split:
         local = {name for part in (front, tail) if part is not None for name in trained(backend, part)}
         for part in (front, trunk, tail):
             keep_untrained(backend, part)
-        split = _splits[backend] = Split(plan.wire, plan.frozen, plan.u_shaped, front.train(), trunk.train(), tail, local)
+        ranges = {"front": (0, first), "trunk": (first, end if plan.u_shaped else None), "tail": (end, None)}
+        split = _splits[backend] = Split(plan.wire, plan.frozen, plan.u_shaped, front.train(), trunk.train(), tail, local, ranges)
     return split
 
 
@@ -249,6 +257,47 @@ def split_join(backend: TensorBackend, task: str, inputs: dict[str, Any], number
     parts = {**inputs["local"], **inputs["trunk"]}
     whole = {name: parts[name] for name in backend.models.first_weights()}
     return {"weights": Weights({name: part.clone() for name, part in whole.items()} if numbers.get("copy") else whole)}, {}
+
+
+# -- federated evaluation --------------------------------------------------------------------
+
+
+def front_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """Add the trunk's `features` of the last batch of held-out rows to `outputs`, in place, and give rows: z (B, Z) of batch number `batch`.
+
+    After the last batch it gives no refs, but the part of all held-out rows (`core.evaluation_sums`).
+    """
+    rows, size, batch = backend.rows.held(backend.slot_of(task, numbers)), evaluation_batch(backend), int(numbers["batch"])
+    outputs = inputs["outputs"] if batch else Weights()
+    if batch:
+        _, y = rows.take(slice((batch - 1) * size, batch * size))
+        output = unpacked("z", inputs["features"], backend, "float32")
+        if len(output) != len(y):
+            raise OpError(f"outputs of {len(output)} rows came back for a batch of {len(y)}")
+        output = _evaluated(backend, "tail", inputs["local"], output) if split_of(backend).u_shaped else output
+        outputs[f"output{batch}"], outputs[f"loss{batch}"] = output.cpu(), backend.loss.total(output, y).cpu()
+    if batch * size < len(rows):
+        x, _ = rows.take(slice(batch * size, (batch + 1) * size))
+        return {"rows": Weights({"z": _evaluated(backend, "front", inputs["local"], x)}), "outputs": outputs}, {}
+    if not len(rows):
+        return {}, {EXAMPLES: 0.0}
+    whole = torch.cat([outputs[f"output{each}"] for each in range(1, batch + 1)])
+    loss = sum(float(outputs[f"loss{each}"]) for each in range(1, batch + 1))
+    return {}, {**scores_of(backend, *rows.in_own_unit(whole)), "loss": loss / len(rows), EXAMPLES: float(len(rows))}
+
+
+def trunk_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """features: the trunk's outputs for a front's held-out `rows`."""
+    return {"features": Weights({"z": _evaluated(backend, "trunk", inputs["trunk"], unpacked("z", inputs["rows"], backend, "float32"))})}, {}
+
+
+def _evaluated(backend: TensorBackend, part: str, weights: Weights, value: Tensor) -> Tensor:
+    split = split_of(backend)
+    if part not in split.evaluating:
+        split.evaluating[part] = evaluation_segment(backend, *split.ranges[part])
+    module = split.evaluating[part]
+    with torch.no_grad():
+        return evaluated(module, leaves(backend, module, weights, grad=False), value)
 
 
 # -- pieces ----------------------------------------------------------------------------------

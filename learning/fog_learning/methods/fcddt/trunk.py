@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Literal
 
-from msgspec import field
+from msgspec import UNSET, UnsetType, field
 
 from fog_common.runtime.machine import (
     Blob,
@@ -34,9 +34,10 @@ from fog_common.runtime.machine import (
     Tag,
     Waiting,
 )
-from fog_learning.core.evaluation_sums import rated_numbers
+from fog_learning.core.evaluation_sums import federated_numbers, rated_numbers
 from fog_learning.core.ledger import Ledger
-from fog_learning.methods.fcddt.messages import MICRO_BATCHES, Cut, Features, FrontRows, Go, Heads, Local, NoStep, Plan, Step
+from fog_learning.methods.fcddt.evaluation import TrunkEvaluation
+from fog_learning.methods.fcddt.messages import MICRO_BATCHES, Cut, Evaluate, Features, FrontRows, Go, Heads, Local, NoStep, Plan, Step
 from fog_learning.protocols.rounds.sums import Sums
 
 LOCAL, TRUNK, OPT, GRAPH = (Handle(name) for name in ("local", "trunk", "opt", "graph"))
@@ -47,7 +48,7 @@ GRADS = tuple(Handle(f"grads{index}") for index in range(MICRO_BATCHES))
 class Trunk(Machine):
     plan: Plan
     ledger: Ledger
-    phase: Literal["starting", "idle", "rows", "computing", "heads", "locals", "applying", "ending"] = "starting"
+    phase: Literal["starting", "idle", "rows", "computing", "heads", "locals", "applying", "evaluating", "ending"] = "starting"
     life: str = ""
     number: int = 1
     """The running step, from 1."""
@@ -77,16 +78,27 @@ class Trunk(Machine):
     loss: float = 0.0
     weights: Ref | None = None
     since: float = 0.0
+    evaluation: TrunkEvaluation | UnsetType = UNSET
+    """The federated evaluation of the round that has just ended, in the phase `evaluating`."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         if self.ledger.over:
             return []
+        commands = self._react(event, now)
+        if self.evaluation is UNSET or self.trunk is None or self.ledger.over:
+            return commands
+        commands += self.evaluation.step(event, self.trunk)
+        return [*commands, *self._evaluated(self.evaluation, now)] if self.evaluation.is_over(self.plan) else commands
+
+    def _react(self, event: Event, now: float) -> list[Command]:
         match event:
             case Started(roster):
                 self._meet(roster)
                 return [Run("split_init", {}, ("init",))]
             case Rewound(_, roster):
                 self._meet(roster)
+                if self.phase == "evaluating":
+                    return self._ask_fronts(now)
                 return self._end() if self.phase == "ending" else [*self._begin(now), *self._evaluation()]
             case Joined(peer) if peer.role == "front":
                 self.fronts[peer.task] = peer.slot
@@ -130,6 +142,8 @@ class Trunk(Machine):
         return []
 
     def waiting(self, now: float) -> Waiting | None:
+        if self.evaluation is not UNSET:
+            return self.evaluation.waiting(self.plan)
         who: list[int] = []
         match self.phase:
             case "idle":
@@ -157,6 +171,7 @@ class Trunk(Machine):
         """Join front and trunk of the newest checkpoint."""
         if self.local is None or self.trunk is None:
             return [Finish(why=f"{why}; there was no model yet")]
+        self.evaluation = UNSET
         return [self._whole(("joined",), {})]
 
     # -- the fronts --------------------------------------------------------------------
@@ -406,7 +421,9 @@ class Trunk(Machine):
         number = (self.number - 1) // self.plan.round_steps
         record, self.sums = self.sums.record(number, now), Sums()
         self.ledger.round = number
-        closed = self.ledger.close(record, rate=self.ledger.rates_here(number))
+        closed = self.ledger.close(record, rate=self.ledger.rates(number))
+        if self.ledger.waits_for(number) and self.ledger.evaluation.where == "federated":
+            return [*self._ask_fronts(now), Save(number)]
         if self.ledger.last:
             self.rows = {}
             self._clear(now)
@@ -414,6 +431,29 @@ class Trunk(Machine):
             return [*self._end(), *closed, Save(number)]
         # fronts keep no state, so the next step is cast before the checkpoint and does not wait for the disk
         return [*self._next(now), *self._evaluation(), *closed, Save(number)]
+
+    def _ask_fronts(self, now: float) -> list[Command]:
+        """Begin the federated evaluation of this round. No front is active until it ends, so rows of an earlier step count as late."""
+        assert self.local is not None
+        self.rows, self.active = {}, {}
+        self._clear(now)
+        self.phase, self.attempt = "evaluating", self.attempt + 1
+        self.evaluation = TrunkEvaluation(Evaluate(self.life, self.attempt, self.local), dict(self.fronts), now)
+        return [Cast("front", self.evaluation.call, latest=True)]
+
+    def _evaluated(self, evaluation: TrunkEvaluation, now: float) -> list[Command]:
+        """Record the federated evaluation, and go on with the next round or the result."""
+        self.evaluation, number = UNSET, self.ledger.round
+        if evaluation.failures and not evaluation.parts:
+            slot = min(evaluation.failures)
+            return self.ledger.fail(f"no front can evaluate round {number}: slot {slot}: {evaluation.failures[slot]}")
+        whole = Handle(f"whole{number}") if self.ledger.keeps and not self.ledger.last else None
+        recorded = self.ledger.rate(number, federated_numbers(dict(sorted(evaluation.parts.items())), self.ledger.metrics), whole)
+        if self.ledger.last:
+            self.phase = "ending"
+            return [*recorded, *self._end()]
+        kept = [self._whole(("whole", number), {"weights": whole})] if whole and number in self.ledger.kept else []
+        return [*kept, *recorded, *self._begin(now)]
 
     def _whole(self, tag: Tag, into: dict[str, Handle]) -> Run:
         assert self.local is not None

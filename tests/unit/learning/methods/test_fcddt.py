@@ -282,7 +282,6 @@ CNN = ("c1", "c2", "f1", "head")
         ({"sync_every": 2, "backward": "frozen_front"}, "method.sync_every"),
         ({"u_shaped": True, "backward": "frozen_front"}, "method.u_shaped"),
         ({"wire": "int4"}, "method.wire"),
-        ({"evaluation": Evaluation(where="federated")}, "evaluation.where"),
     ],
 )
 def test_a_bad_plan_is_named(section: dict[str, Any], text: str) -> None:

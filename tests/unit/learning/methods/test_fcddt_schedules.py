@@ -34,11 +34,11 @@ class Watch:
             assert not any(isinstance(command, Save) for command in commands)
         if not isinstance(trunk, Trunk):
             return
-        if trunk.phase in ("idle", "rows", "heads", "locals"):
+        if trunk.phase in ("idle", "rows", "heads", "locals", "evaluating"):
             assert trunk.waiting(0.0) is not None, f"in phase {trunk.phase} it waits and does not say for what"
         assert len(trunk.rows) <= 2
         if any(isinstance(command, Save) for command in commands):
-            assert trunk.phase in ("rows", "idle", "ending")
+            assert trunk.phase in ("rows", "idle", "evaluating", "ending")
             assert not any(trunk.rows.values()), "activations in a Save: they are sent once and never stored"
 
 
@@ -95,6 +95,39 @@ def test_any_schedule_takes_every_step_once(kind: str, faults: str, seeds: range
 def test_so_it_does_in_micro_batches(kind: str, faults: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fog_learning.methods.fcddt.messages.MICRO_BATCH_BYTES", 1)
     test_any_schedule_takes_every_step_once(kind, faults, range(4))
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("faults", few(FAULTS, 2))
+@pytest.mark.parametrize("kind", few([kind for kind in KINDS if kind != "unrated"], 1, 3))
+def test_a_federated_evaluation_is_of_its_own_rounds_weights_in_any_schedule(kind: str, faults: str) -> None:
+    method = KINDS[kind]
+    table = ops(own=method.get("sync_every", 1) > 1, frozen="backward" in method)
+    for seed in range(4):
+        schedule = Schedule(job(evaluation=Evaluation("federated", keep_best=True), **method), 4, table, seed, FAULTS[faults], Watch())
+        finish = schedule.run()
+        assert finish.why == "", f"seed {seed}: {finish.why}"
+        assert isinstance(result := finish.refs["weights"], Blob)
+        assert [step for step, _ in schedule.contents[result.digest]["log"]] == list(range(1, 13)), f"seed {seed}"
+        history = schedule.seats["trunk"].history
+        assert [record.numbers.get("accuracy") for record in history] == pytest.approx([0.04, 0.08, 0.12]), f"seed {seed}"
+        if faults in ("calm", "noisy"):
+            answers = {sum(name.startswith("own/") for name in record.numbers) for record in history}
+            assert answers == {2 if "stragglers" in kind else 4}
+
+
+@pytest.mark.parametrize("op", ["front_evaluate", "trunk_evaluate"])
+def test_a_failed_evaluation_costs_a_fronts_part_and_ends_the_job_only_if_it_costs_all(op: str) -> None:
+    def run(failing: range) -> Any:
+        def flawed(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
+            if (numbers["slot"] if op == "front_evaluate" else inputs["rows"][0]) in failing:
+                raise OpError("out of memory")
+            return ops()[op](task, inputs, numbers)
+
+        return Schedule(job(1, Evaluation("federated")), 2, {**ops(), op: flawed}, 0, FAULTS["calm"]).run()
+
+    assert [name for name in run(range(1)).numbers if name.startswith("own/")] == ["own/1"]
+    assert run(range(2)).why == "no front can evaluate round 1: slot 0: out of memory"
 
 
 @pytest.mark.thorough

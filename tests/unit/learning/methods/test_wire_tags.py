@@ -17,7 +17,7 @@ TAGS = {
     "distill": "Round Update Trouble",
     "network_aware": "Round Update Trouble RateModel ModelRated Parcel Used Report Flows",
     "gossip": "Here Silent Model Share Report Trouble Ask Told RateModel ModelRated",
-    "fcddt": "Step Go Rows Features Heads Cut Local Trouble",
+    "fcddt": "Step Go Rows Features Heads Cut Local Trouble Evaluate HeldRows HeldOutputs Evaluated",
     "centralized": "Ask Samples Trouble",
     "fpl": "Return Here Begin Forward Backward Parameters MeanBranch Trouble",
     "split": "Return Here Begin Forward Backward Parameters MeanBranch Trouble",

@@ -17,10 +17,10 @@ from fog_learning.core.method import BY_LOSS
 from fog_learning.core.op import Arguments
 from fog_learning.core.source_contributions import ADDS, SHARE
 from fog_learning.core.torch_weights import Weights
-from fog_learning.protocols.vertical.ops.training import COLUMNS, evaluated, joint_of, segment_of, slots_of
+from fog_learning.protocols.vertical.ops.training import COLUMNS, joint_of, segment_of, slots_of
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.batch_size import evaluation_batch
-from fog_learning.training.segments import unpacked
+from fog_learning.training.segments import evaluated, unpacked
 from fog_learning.training.supervised import scores_of
 
 

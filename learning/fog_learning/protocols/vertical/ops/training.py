@@ -18,7 +18,6 @@ from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
-from torch.func import functional_call
 
 from fog_common.errors import OpError
 from fog_learning.core.backend import OpResult
@@ -37,7 +36,7 @@ from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.batch_size import evaluation_batch
 from fog_learning.training.optimizers import state_of
 from fog_learning.training.passes import Graph, backward, forward
-from fog_learning.training.segments import finite, leaves, packed, stepped, unpacked
+from fog_learning.training.segments import evaluated, finite, leaves, packed, stepped, unpacked
 
 COLUMNS: Final = "junction.columns."
 """Prefix of the junction layer's columns of a slot."""
@@ -325,14 +324,6 @@ def joint_whole(backend: TensorBackend, task: str, inputs: dict[str, Any], numbe
     zeros = partial(torch.zeros, dtype=backend.dtype)
     shapes = joint_of(backend).spec.parameter_shapes()
     return {"weights": Weights({name: there[name].clone() if name in there else zeros(shape) for name, shape in shapes.items()})}, {}
-
-
-def evaluated(module: nn.Module, weights: Weights, value: Any) -> Tensor:
-    """Output of the module in evaluation mode with these weights."""
-    module.eval()
-    output: Tensor = functional_call(module, dict(weights), (value,))
-    module.train()
-    return output
 
 
 def _first(backend: TensorBackend, module: nn.Module) -> Weights:

@@ -1,0 +1,124 @@
+"""fcddt and gossip with `evaluation.where: federated`: the metrics are those of the result on the nodes' held-out rows together."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from msgspec.structs import replace
+
+from fog_common.runtime.machine import Numbers
+from fog_learning.core.job_reader import job_from
+from fog_learning.job.sections import JobFile
+from fog_learning.models.build import build
+from fog_learning.training.backends.torch import TorchBackend
+from support import uncut
+from support.inline import Inline
+
+NODES = 3
+pytestmark = pytest.mark.thorough
+
+
+def job_of(method: dict[str, Any], **sections: Any) -> JobFile:
+    return job_from(
+        {
+            "name": "held-out",
+            "method": method,
+            "model": {"name": "mlp", "hidden": [12, 8], "input_shape": [1, 12, 12], "classes": 4},
+            "data": {"name": "toy", "partition": {"kind": "dirichlet", "alpha": 1.0}},
+            "train": {"rounds": 2, "batch_size": 8, "lr": 0.02, "dtype": "float64"},
+            "evaluation": {"where": "federated", "holdout": 0.3, "batch_size": 5},
+            **sections,
+        }
+    )
+
+
+def finished(job: JobFile, path: Path) -> tuple[Numbers, Inline, TorchBackend]:
+    role = "front" if job.method["name"] == "fcddt" else "peer"
+    slots = {f"{role}-{slot}": slot for slot in range(NODES)}
+    backend = TorchBackend(job, slots, NODES, {"toy": str(path)}, env={}, allow_models=["support.modules"])
+    inline = Inline(job, backend, NODES)
+    return inline.run().numbers, inline, backend
+
+
+def outputs_of(weights: Any, x: torch.Tensor) -> Any:
+    """Of the perceptron, by numpy."""
+    value = x.flatten(1).numpy()
+    for block in ("fc1", "fc2", "head"):
+        value = value @ np.asarray(weights[f"{block}.linear.weight"]).T + np.asarray(weights[f"{block}.linear.bias"])
+        value = value if block == "head" else np.maximum(value, 0)
+    return value
+
+
+def check_classifier(numbers: Numbers, backend: TorchBackend, predict: Any) -> None:
+    held = [backend.rows.held(slot).take(slice(None)) for slot in range(NODES)]
+    assert len({len(y) for _, y in held}) > 1, "equal parts would hide a mean that ignores their sizes"
+    outputs, y = np.concatenate([predict(x) for x, _ in held]), np.concatenate([y for _, y in held])
+    assert numbers["accuracy"] == pytest.approx(np.mean(outputs.argmax(1) == y), abs=1e-12)
+    assert numbers["rated_loss"] == pytest.approx(np.mean(np.log(np.exp(outputs).sum(1)) - outputs[np.arange(len(y)), y]), abs=1e-12)
+    for slot, (x, labels) in enumerate(held):
+        assert numbers[f"own/{slot}"] == pytest.approx(np.mean(predict(x).argmax(1) == labels.numpy()), abs=1e-12)
+
+
+@pytest.mark.parametrize("keys", [{}, {"u_shaped": True}, {"wire": "int8", "sync_every": 2}, {"backward": "frozen_front"}], ids=str)
+def test_the_fronts_find_the_metrics_of_the_joined_model(tmp_path: Path, keys: dict[str, Any]) -> None:
+    numbers, inline, backend = finished(job_of({"name": "fcddt", "round_steps": 2, **keys}), uncut.toy(tmp_path))
+    check_classifier(numbers, backend, lambda x: outputs_of(inline.weights(), x))
+    assert all("accuracy" in inline.closed[number].numbers for number in (1, 2))
+
+
+def test_no_label_leaves_a_u_shaped_front_and_no_weight_of_the_trunk_reaches_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    sent: dict[str, set[str]] = {}
+    post = Inline._post
+
+    def noted(inline: Inline, name: str, targets: list[str], message: Any) -> None:
+        for key in ("local", "rows", "features"):
+            if hasattr(message, key):
+                sent.setdefault(type(message).__name__, set()).update(inline._value(name, getattr(message, key)))
+        post(inline, name, targets, message)
+
+    monkeypatch.setattr(Inline, "_post", noted)
+    finished(job_of({"name": "fcddt", "round_steps": 1, "u_shaped": True}), uncut.toy(tmp_path))
+    assert sent["HeldRows"] == sent["HeldOutputs"] == {"z"}
+    assert {name.partition(".")[0] for name in sent["Evaluate"]} == {"fc1", "head"}
+
+
+def test_the_best_round_is_kept_with_the_weights_that_were_evaluated(tmp_path: Path) -> None:
+    job = job_of({"name": "fcddt", "round_steps": 2})
+    _, inline, backend = finished(replace(job, evaluation=replace(job.evaluation, keep_every=1)), uncut.toy(tmp_path))
+    kept = inline._value("trunk", inline.machines["trunk"].ledger.kept[1])  # type: ignore[attr-defined]
+    check_classifier(inline.closed[1].numbers, backend, lambda x: outputs_of(kept, x))
+
+
+def test_the_fronts_evaluate_a_regression_in_the_unit_of_its_targets(tmp_path: Path) -> None:
+    x = np.random.RandomState(0).normal(size=(70, 4))
+    y = 50 + 20 * x[:, :1]
+    np.savez(tmp_path / "toy.npz", x_train=x[:61], y_train=y[:61], x_test=x[61:], y_test=y[61:])
+    model = {"name": "mlp", "hidden": [12, 8], "input_shape": [4], "classes": 1}
+    job = job_of({"name": "fcddt", "round_steps": 2}, loss="mse", model=model, data={"name": "toy"})
+    numbers, inline, backend = finished(job, tmp_path / "toy.npz")
+    errors = []
+    for rows in map(backend.rows.held, range(NODES)):
+        assert rows.targets is not None
+        outputs = outputs_of(inline.weights(), rows.take(slice(None))[0]) * float(rows.targets[1]) + float(rows.targets[0])
+        errors += list(outputs.flatten() - rows.y.numpy().flatten())
+    assert numbers["rmse"] == pytest.approx(np.sqrt(np.mean(np.square(errors))), rel=1e-9)
+
+
+@pytest.mark.slow
+def test_a_custom_module_is_evaluated_without_its_dropout(tmp_path: Path) -> None:
+    model = {"import": "support.modules:Dropping", "input_shape": [1, 12, 12], "classes": 4}
+    numbers, inline, backend = finished(job_of({"name": "fcddt", "round_steps": 2}, model=model), uncut.toy(tmp_path))
+    module = build(backend.models.spec, dtype=torch.float64).eval().requires_grad_(False)
+    module.load_state_dict(inline.weights())
+    check_classifier(numbers, backend, lambda x: module(x).numpy())
+
+
+@pytest.mark.parametrize("sections", [{}, {"compression": {"up": {"topk": 0.2}}}], ids=str)
+def test_the_peers_of_gossip_find_the_metrics_of_the_result(tmp_path: Path, sections: dict[str, Any]) -> None:
+    numbers, inline, backend = finished(job_of({"name": "gossip", "local_steps": 2}, **sections), uncut.toy(tmp_path))
+    check_classifier(numbers, backend, lambda x: outputs_of(inline.weights(), x))
+    assert "accuracy" in inline.closed[1].numbers
