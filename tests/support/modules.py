@@ -110,3 +110,16 @@ class Dropping(_Flat):
 
     def forward(self, x: Tensor) -> Tensor:
         return self.third(self.drop(F.relu(self.second(F.relu(self.first(x.flatten(1)))))))
+
+
+class Pretrained(_Flat):
+    """A frozen first block, and buffers on both sides of it, which only the seed determines."""
+
+    def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
+        super().__init__(input_shape, classes)
+        self.first.requires_grad_(False)
+        self.register_buffer("order", torch.randperm(self.first.in_features))
+        self.register_buffer("shift", torch.rand(classes))
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.third(F.relu(self.second(F.relu(self.first(x.flatten(1)[:, self.order]))))) + self.shift

@@ -15,7 +15,7 @@ import msgspec
 from blake3 import blake3
 from msgspec.structs import replace
 
-from fog_common.errors import ConfigError, WireError
+from fog_common.errors import ConfigError, Refused, WireError
 from fog_common.formats import FORMAT, check_format
 from fog_common.sealing.vocabulary import with_words
 from fog_common.wire import tensors
@@ -30,7 +30,7 @@ from fog_learning.job.sections import JobFile
 from fog_learning.job.views import View
 from fog_learning.models import resolve_model
 from fog_learning.models.layers import Shape
-from fog_learning.models.sources import JointSpec, branch, check_ours
+from fog_learning.models.sources import JointSpec, Outline, branch, check_ours
 from fog_learning.models.spec import ModelSpec
 
 ON_NODES: Final = (
@@ -204,18 +204,27 @@ def anomaly_threshold(path: str, card: ModelCard, spec: ModelSpec) -> float | No
     return card.threshold.score
 
 
-def joint_spec(path: str, card: ModelCard, sources: Mapping[str, Inputs], weights: Mapping[str, Any]) -> JointSpec:
-    """The model over several sources. Blocks whose tensors have their usual names are shared. ConfigError unless the weights fit."""
+def joint_spec(path: str, card: ModelCard, sources: Mapping[str, Inputs], weights: Mapping[str, Any], outline: Outline | None = None) -> JointSpec:
+    """The model over several sources. Blocks whose tensors have their usual names are shared. ConfigError unless the weights fit.
+
+    A custom module needs `outline`, and the caller checks its weights.
+    """
     model = {key: value for key, value in card.model.items() if key != "input_shape"}
     plain = next((name for name, source in card.sources.items() if not (source.data or source.model)), "")
     if not plain:
         raise ConfigError(f"{path}: each of its sources has a separate model, so the shared blocks are unknown")
     whole = resolve_model(model, sources[plain].shape, card.outputs)
     check_ours(whole)
+    if whole.factory:
+        if outline is None:
+            raise Refused(f"model {whole.factory} is a custom module, which only a node with torch can export")
+        whole = outline(whole)
     there = {name.partition(".")[0] for name in weights}
-    first = max(1, next((at for at, name in enumerate(whole.block_names) if name in there), 0))
+    first = max(1, next((at for at, block in enumerate(whole.block_names) if any(name.startswith(f"{block}.") for name in weights)), 0))
     branches = (branch(View(model=source.model), model, whole, sources[name].shape, first) for name, source in card.sources.items())
     spec = JointSpec(tuple(branches), whole, first, junction="junction" in there)
+    if whole.factory and outline is not None:
+        return spec.outlined(outline)
     check_shapes(path, whole, spec.parameter_shapes(), weights)
     return spec
 

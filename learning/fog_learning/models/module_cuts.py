@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
+from itertools import pairwise
 from math import prod
 from typing import Any, Final
 
@@ -54,6 +55,21 @@ def block_names(module: nn.Module, input_shape: Shape) -> tuple[str, ...]:
     if twice := next((name for name in used if used.count(name) > 1), None):
         raise ConfigError(f"the module cannot be cut: forward uses its block {twice} {used.count(twice)} times")
     return tuple(used)
+
+
+def outline(module: nn.Module, input_shape: Shape) -> tuple[BlockFacts, ...]:
+    """Names and shapes of the blocks, without their costs: far quicker than `facts`, which tries each cut. ConfigError as of block_names()."""
+    names, shapes = block_names(module, input_shape), list[Shape]()
+
+    def note(block: nn.Module, inputs: tuple[Any, ...]) -> None:
+        shapes.append(tuple(inputs[0].shape[1:]) if inputs and isinstance(inputs[0], Tensor) else ())
+
+    hooks = [module.get_submodule(name).register_forward_pre_hook(note) for name in names]
+    with torch.no_grad(), torch.random.fork_rng(devices=[]):
+        note(module, (module(trial_examples(module, input_shape, SIZES[0])),))
+    for hook in hooks:
+        hook.remove()
+    return tuple(BlockFacts(name, before, after, 0, 0, 0, 0) for name, (before, after) in zip(names, pairwise(shapes), strict=True))
 
 
 def segment(module: nn.Module, input_shape: Shape, first: int, last: int | None, training: bool = True) -> nn.Module:

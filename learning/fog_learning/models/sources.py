@@ -5,6 +5,7 @@ Torch-free; models/joint.py makes modules.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import prod
 from typing import Any
 
@@ -19,11 +20,12 @@ from fog_learning.models import resolve_model
 from fog_learning.models.layers import Shape
 from fog_learning.models.spec import ModelSpec
 
+Outline = Callable[[ModelSpec], ModelSpec]
+"""The spec of a custom module -> the same with its blocks in `told`, which only torch can find."""
+
 
 def check_ours(spec: ModelSpec) -> None:
-    """ConfigError for a module of the user's own."""
-    if spec.factory:
-        raise ConfigError(f"model {spec.factory} is a custom module, which cannot be trained over several sources; choose a built-in model")
+    """ConfigError for a model with side heads."""
     if spec.exits:
         raise ConfigError(f"model {spec.name} has side heads, which cannot be trained over several sources; remove model.exits")
 
@@ -44,11 +46,16 @@ def branch(view: View, model: dict[str, Any], spec: ModelSpec, shape: Shape, fir
     """The blocks that stand on a source, for examples as it sees them.
 
     model: the job's section, of which `spec` is made; its blocks before `first` stand on the sources. A source with a model of its own
-    (`View.model`) has all but the last block of that. ConfigError if a model does not fit the shape.
+    (`View.model`) has all but the last block of that. A custom module is made for the source's shape, and its `told` stays that of `spec`
+    until JointSpec.outlined. ConfigError if a model does not fit the shape.
     """
+    if spec.factory and not view.model:
+        return replace(spec, input_shape=shape, told=spec.told[:first])
     own = view.model or model
     if own is not model or shape != spec.input_shape:
         spec = resolve_model({key: value for key, value in own.items() if key not in ("input_shape", "classes")}, shape, spec.classes)
+    if spec.factory:
+        raise ConfigError(f"model {spec.factory} is a custom module, which only the job's section `model` can name")
     check_ours(spec)
     blocks = spec.blocks[: -1 if view.model else first]
     if not blocks:
@@ -57,7 +64,7 @@ def branch(view: View, model: dict[str, Any], spec: ModelSpec, shape: Shape, fir
 
 
 class JointSpec(Struct, frozen=True):
-    """A model of ours over the sources of a roster. A slot is a place in `branches`."""
+    """A model over the sources of a roster. A slot is a place in `branches`."""
 
     branches: tuple[ModelSpec, ...]
     """The blocks of each source, on its examples."""
@@ -67,10 +74,22 @@ class JointSpec(Struct, frozen=True):
     junction: bool
     """A junction layer joins the features; False: they stand side by side."""
 
+    def outlined(self, outline: Outline) -> JointSpec:
+        """The same with the true blocks of the branches that are a custom module's. ConfigError if they are others for a source's shape."""
+        shapes = dict.fromkeys(each.input_shape for each in self.branches if each.factory)
+        known = {shape: self.whole if shape == self.whole.input_shape else outline(replace(self.whole, input_shape=shape)) for shape in shapes}
+        if other := next((each for each in known.values() if each.block_names != self.whole.block_names), None):
+            raise ConfigError(
+                f"model {other.name} has the blocks {', '.join(other.block_names)} for examples of shape {other.input_shape}, and "
+                f"{', '.join(self.whole.block_names)} for {self.whole.input_shape}; it needs the same blocks for all sources"
+            )
+        branches = (replace(each, told=known[each.input_shape].told[: self.first]) if each.factory else each for each in self.branches)
+        return replace(self, branches=tuple(branches))
+
     @property
     def features(self) -> tuple[Shape, ...]:
         """Shape of a row of each source's features."""
-        return tuple(spec.shape_before(len(spec.blocks)) for spec in self.branches)
+        return tuple(spec.shape_before(len(spec.block_names)) for spec in self.branches)
 
     @property
     def shared(self) -> ModelSpec:
@@ -81,7 +100,11 @@ class JointSpec(Struct, frozen=True):
                 told = " and ".join(dict.fromkeys(map(str, features)))
                 raise ConfigError(f"the sources have features of shape {told}, which cannot be concatenated; join them after the last convolution")
             shape = (sum(each[0] for each in features), *shape[1:])
-        return replace(self.whole, input_shape=shape, blocks=self.whole.blocks[self.first :])
+        told = self.whole.told[self.first :]
+        if told and not self.junction:  # an estimate, as if the block were only the layer that is widened
+            factor = shape[0] / self.whole.shape_before(self.first)[0]
+            told = (replace(told[0], parameters=round(told[0].parameters * factor), flops=round(told[0].flops * factor)), *told[1:])
+        return replace(self.whole, input_shape=shape, blocks=self.whole.blocks[self.first :], told=told)
 
     def check(self, init: str) -> None:
         """ConfigError if the features cannot be joined. init: how the junction layer gets its first weights; '' without one."""
@@ -92,7 +115,7 @@ class JointSpec(Struct, frozen=True):
             )
 
     def parameter_shapes(self) -> dict[str, Shape]:
-        """Names and shapes of the parameters, as the job's result has them. ConfigError for an impossible `first`."""
+        """Names and shapes of the parameters, as the job's result has them. ConfigError for an impossible `first`, or a custom module."""
         shapes = {f"branches.{slot}.{name}": shape for slot, spec in enumerate(self.branches) for name, shape in spec.parameter_shapes().items()}
         shared = self.shared
         if self.junction:

@@ -97,7 +97,7 @@ def keep_untrained(backend: TensorBackend, module: nn.Module | None) -> None:
     """Put the first values into buffers and frozen parameters, which a file of weights may have brought."""
     names = backend.models.untrained
     for name, tensor in (*module.named_parameters(), *module.named_buffers()) if module is not None and names else ():
-        if name in names:
+        if name in names and tensor.shape == backend.models.first_weights()[name].shape:  # a source's blocks may be made for other examples
             tensor.data.copy_(backend.models.first_weights()[name])
 
 

@@ -20,7 +20,7 @@ from fog_learning.data.known import DATASETS, known_shape
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.objectives import DEFAULT_OBJECTIVE
 from fog_learning.job.sections import GivenScale, JobFile
-from fog_learning.models import ModelSpec, is_own, model_name, nominal_spec, resolve_model
+from fog_learning.models import ModelSpec, is_own, nominal_spec, resolve_model
 from fog_learning.models.groups import job_of
 
 MOST_MODEL_BYTES: Final = TensorLimits().max_bytes
@@ -68,11 +68,6 @@ def _slots(job: JobFile) -> int:
 
 
 def _check_sources(job: JobFile, method: Method) -> None:
-    if is_own(job.model):
-        raise ConfigError(
-            f"model: {model_name(job.model)} is a custom module, which method {method.name} cannot train over several sources; "
-            "choose a built-in model (`fogctl models`)"
-        )
     if not (job.data.views or job.data.local) and _slots(job) > 1:
         raise ConfigError(f"data: the sources of method {method.name} need the same examples, and a partition gives each others; set data.views")
 

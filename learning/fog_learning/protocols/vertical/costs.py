@@ -5,7 +5,6 @@ p sources, B examples in a step, Z_i values of an example's features from source
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from itertools import pairwise
 from math import prod
@@ -44,18 +43,15 @@ class Sizes(Struct, frozen=True):
 
 
 def sizes(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) -> Sizes:
-    """spec: the job's model."""
-    names = spec.block_names
-    bounds, joint = (*cut(plan, names), len(names)), _joined(job, plan, spec, slots)
-    parts: Counter[str] = Counter()  # branches.SLOT, junction, or a block
-    for name, shape in joint.parameter_shapes().items():
-        part, inner, *_ = name.split(".")
-        parts[f"{part}.{inner}" if part == "branches" else part] += prod(shape)
+    """spec: the job's model. The blocks of a custom module count as they were measured, on one source of the job's shape."""
+    bounds, joint = (*cut(plan, spec.block_names), len(spec.block_names)), _joined(job, plan, spec, slots)
+    features, shared = tuple(map(prod, joint.features)), joint.shared
+    blocks = [block.parameters for block in shared.facts()]
     return Sizes(
-        features=tuple(map(prod, joint.features)),
-        branches=tuple(parts[f"branches.{slot}"] for slot in range(slots)),
-        junction=parts["junction"],
-        segments=tuple(sum(parts[name] for name in names[first:last]) for first, last in pairwise(bounds)),
+        features=features,
+        branches=tuple(each.parameters for each in joint.branches),
+        junction=(sum(features) + 1) * prod(shared.input_shape) if joint.junction else 0,
+        segments=tuple(sum(blocks[first - joint.first : last - joint.first]) for first, last in pairwise(bounds)),
     )
 
 

@@ -5,17 +5,18 @@ The module is exported once, with the inputs of its blocks as further outputs; t
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from itertools import pairwise
 from typing import Any
 
 import torch
-from onnx import ModelProto, compose
+from onnx import ModelProto, ValueInfoProto, compose
 from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.inputs import Inputs
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.torch_weights import decode
 from fog_learning.models import module_cuts
@@ -24,7 +25,7 @@ from fog_learning.serving.export.graph import INPUT, OPSET, GraphWriter, anonymo
 from fog_learning.serving.export.result import SUBJECT
 from fog_learning.serving.export.tracing import exported
 from fog_learning.serving.export.trial import TOLERANCE, TRIAL_ROWS, TrialSession, largest_difference
-from fog_learning.serving.results.loaded import built_module, with_base
+from fog_learning.serving.results.loaded import built_module, joint_module, with_base
 
 
 class _Tapped(nn.Module):  # type: ignore[misc]
@@ -48,6 +49,18 @@ class _Tapped(nn.Module):  # type: ignore[misc]
                 hook.remove()
 
 
+class _BySlot(nn.Module):  # type: ignore[misc]
+    """The rows of each source -> (B, outputs)."""
+
+    def __init__(self, module: nn.Module, outputs: int) -> None:
+        super().__init__()
+        self.module, self.outputs = module, outputs
+
+    def forward(self, rows: list[Tensor]) -> Tensor:
+        output: Tensor = self.module(dict(enumerate(rows)))
+        return output.reshape(-1, self.outputs)
+
+
 def write_module(
     card: ModelCard, allow_models: Collection[str], files: Mapping[str, str], writer: GraphWriter, value: str, spec: ModelSpec, content: Buffer
 ) -> tuple[str, int]:
@@ -65,12 +78,8 @@ def write_module(
     except ConfigError:
         names = ("all",)
     proto = _exported(_Tapped(module, spec.classes, names[1:]).eval(), spec)
-    _compare(module, proto, spec)
-    graph = compose.add_prefix_graph(proto.graph, "module/")
-    writer.node("Identity", [value], graph.input[0].name)
-    writer.graph.node.extend(graph.node)
-    writer.graph.initializer.extend(graph.initializer)
-    output, *taps = graph.output
+    _compare(lambda rows: module(*rows), proto, spec, lambda size: [module_cuts.trial_examples(module, spec.input_shape, size)])
+    output, *taps = _insert(writer, proto, [value])
     for name, info in zip(names, taps, strict=False):
         tensor = info.type.tensor_type
         shape = tuple(dim.dim_value for dim in tensor.shape.dim)
@@ -78,6 +87,38 @@ def write_module(
             writer.borders[name] = rows_info(info.name, tensor.elem_type, shape[1:])
     writer.block_flops = _block_flops(module, names, spec)
     return writer.border(names[-1], output.name, (spec.classes,)), module_cuts.whole(module, spec.input_shape).flops
+
+
+def write_sources(
+    card: ModelCard, allow_models: Collection[str], writer: GraphWriter, values: list[str], sources: Mapping[str, Inputs], content: Buffer
+) -> tuple[str, int, ModelSpec]:
+    """A JointWriter, whose model is one block. Arguments and errors as of `write_module`."""
+    weights = decode(bytearray(content))
+    joint, network = joint_module(SUBJECT, card, sources, weights, torch.float32, allow_models)
+    network.load_state_dict(weights)
+    spec, module = joint.whole, _BySlot(network, joint.whole.classes).eval()
+
+    def examples(size: int) -> list[Tensor]:
+        """Within 0 and 1, since the module may take whole numbers."""
+        draws = torch.Generator().manual_seed(size)
+        return [torch.rand(size, *each.shape, generator=draws) for each in sources.values()]
+
+    names, free = [f"{INPUT}_{slot}" for slot in range(len(values))], [{0: torch.export.Dim.DYNAMIC} for _ in values]
+    proto = anonymous(exported(module, (examples(2),), (free,), f"model {spec.name}", OPSET, names))  # type: ignore[arg-type]
+    _compare(module, proto, spec, examples)
+    with torch.no_grad(), FlopCounterMode(display=False) as counter:
+        module(examples(2))
+    return writer.border("all", _insert(writer, proto, values)[0].name, (spec.classes,)), counter.get_total_flops() // 2, spec
+
+
+def _insert(writer: GraphWriter, proto: ModelProto, values: list[str]) -> list[ValueInfoProto]:
+    """Add an exported module behind these values, and return its outputs."""
+    graph = compose.add_prefix_graph(proto.graph, "module/")
+    for value, taken in zip(values, graph.input, strict=True):
+        writer.node("Identity", [value], taken.name)
+    writer.graph.node.extend(graph.node)
+    writer.graph.initializer.extend(graph.initializer)
+    return list(graph.output)
 
 
 def _block_flops(module: nn.Module, names: tuple[str, ...], spec: ModelSpec) -> dict[str, float]:
@@ -96,11 +137,11 @@ def _exported(tapped: _Tapped, spec: ModelSpec) -> ModelProto:
     return anonymous(exported(tapped, (example,), ({0: torch.export.Dim.DYNAMIC},), f"model {spec.name}", OPSET, [INPUT]))
 
 
-def _compare(module: nn.Module, proto: ModelProto, spec: ModelSpec) -> None:
+def _compare(module: Callable[[list[Tensor]], Tensor], proto: ModelProto, spec: ModelSpec, examples: Callable[[int], list[Tensor]]) -> None:
     session = TrialSession(proto.SerializeToString())
     for size in TRIAL_ROWS:
-        rows = module_cuts.trial_examples(module, spec.input_shape, size)
-        made = session.run({INPUT: rows.numpy()})[0]
+        rows = examples(size)
+        made = session.run({taken.name: each.numpy() for taken, each in zip(proto.graph.input, rows, strict=True)})[0]
         with torch.no_grad():
             expected = module(rows).reshape(-1, spec.classes).numpy()
         difference = largest_difference(made, expected)

@@ -80,9 +80,10 @@ def hand_in_files(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
 def _float32(backend: ExportBackend, source: bytes) -> BlockModel:
     if not is_own(backend.card.model):
         return result_model(source, backend.card)
-    from fog_learning.serving.export.module import write_module
+    from fog_learning.serving.export.module import write_module, write_sources
 
-    return result_model(source, backend.card, partial(write_module, backend.card, backend.allow_models, backend.weight_files))
+    card, allowed = backend.card, backend.allow_models
+    return result_model(source, card, partial(write_module, card, allowed, backend.weight_files), partial(write_sources, card, allowed))
 
 
 def _exit_table(backend: ExportBackend, files: ExportFiles, node: str) -> ExitTable | None:

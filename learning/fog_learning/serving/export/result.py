@@ -20,7 +20,7 @@ from fog_common.wire.types import FEW, MANY
 from fog_learning.core.arrays import Array, Arrays, widened
 from fog_learning.core.model_card import anomaly_threshold, check_shapes, check_whole, class_names, joint_spec, node_inputs, read_card, source_inputs
 from fog_learning.job.registered import card_learner
-from fog_learning.models import resolve_model
+from fog_learning.models import is_own, resolve_model
 from fog_learning.models.layers import Shape
 from fog_learning.models.spec import ModelSpec
 from fog_learning.serving.export.graph import INPUT, BlockModel, GraphWriter, rows_info
@@ -51,11 +51,16 @@ SUBJECT: Final = "the file"
 ModuleWriter = Callable[[GraphWriter, str, ModelSpec, Buffer], tuple[str, int]]
 """(writer, name of the scaled rows, spec, result) -> (name of the output, FLOPs of a row): adds the blocks of a user's own module."""
 
+JointWriter = Callable[[GraphWriter, list[str], Mapping[str, Inputs], Buffer], tuple[str, int, ModelSpec]]
+"""The same over several sources: (writer, their scaled rows, their inputs, result) -> (name of the output, FLOPs of a row, the job's model)."""
 
-def result_model(content: Buffer, card: ModelCard | None = None, write_module: ModuleWriter | None = None) -> BlockModel:
+
+def result_model(
+    content: Buffer, card: ModelCard | None = None, write_module: ModuleWriter | None = None, write_sources: JointWriter | None = None
+) -> BlockModel:
     """The model of a result. card: replaces that of the file.
 
-    ConfigError: not a result, blocks are missing, card and weights do not fit. Refused: a user's own module without `write_module`, or a Learner.
+    ConfigError: not a result, blocks are missing, card and weights do not fit. Refused: a user's own module without its writer, or a Learner.
     """
     card, inputs = read_card(SUBJECT, content, card)
     if (learner := card_learner(card)) is not None:
@@ -64,9 +69,12 @@ def result_model(content: Buffer, card: ModelCard | None = None, write_module: M
         raise ConfigError(f"{SUBJECT} may have {FEW} sources, with names of lower-case letters, digits and -")
     writer, arrays, heads = GraphWriter(), Arrays.decode(content), {}
     if sources := source_inputs(SUBJECT, card, inputs, ""):
-        joint = joint_spec(SUBJECT, card, sources, arrays)
-        spec, flops, features = joint.whole, joint_flops(joint), next(iter(sources.values())).features
-        value = write_joint(writer, [write_input(writer, name, [each]) for name, each in sources.items()], joint, _float32(arrays))
+        values, features = [write_input(writer, name, [each]) for name, each in sources.items()], next(iter(sources.values())).features
+        if is_own(card.model) and write_sources is not None:
+            value, flops, spec = write_sources(writer, values, sources, content)
+        else:
+            joint = joint_spec(SUBJECT, card, sources, arrays)
+            value, flops, spec = write_joint(writer, values, joint, _float32(arrays)), joint_flops(joint), joint.whole
     else:
         value = scaled = write_input(writer, INPUT, _scales(card, inputs), card.scale == "per_node")
         spec, features = resolve_model(card.model, inputs.shape, card.outputs), inputs.features

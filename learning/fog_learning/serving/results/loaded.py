@@ -37,8 +37,9 @@ from fog_learning.models import is_allowed, resolve_model
 from fog_learning.models.anomalies import anomaly_scores
 from fog_learning.models.build import build
 from fog_learning.models.frozen import frozen_names, trained_names
-from fog_learning.models.joint import network
+from fog_learning.models.joint import network, outlined
 from fog_learning.models.layers import Shape
+from fog_learning.models.sources import JointSpec
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.user_code import admit_module, is_admitted
 from fog_learning.serving.results.result_file import Supplied, check_replaceable, file_card
@@ -194,7 +195,7 @@ def load(
     dtype = _dtype(weights)
     sources, threshold = source_inputs(path, card, inputs, node), None
     if sources:
-        module = network(joint_spec(path, card, sources, weights), dtype)
+        module = joint_module(path, card, sources, weights, dtype, allow_models)[1]
     else:
         spec = resolve_model(card.model, inputs.shape, card.outputs)
         check_whole(path, card, spec, weights)
@@ -271,6 +272,17 @@ def built_module(path: str, spec: ModelSpec, weights: Weights, dtype: torch.dtyp
     if spec.factory:
         check_shapes(path, spec, {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}, weights)
     return module
+
+
+def joint_module(
+    path: str, card: ModelCard, sources: Mapping[str, Inputs], weights: Weights, dtype: torch.dtype, allow_models: Collection[str]
+) -> tuple[JointSpec, nn.Module]:
+    """The same for a model over several sources, with its spec. sources: as `source_inputs` gives them."""
+    spec = joint_spec(path, card, sources, weights, lambda each: outlined(each, _built(path, each, dtype, allow_models)))
+    module = network(spec, dtype)
+    if spec.whole.factory:
+        check_shapes(path, spec.whole, {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}, weights)
+    return spec, module
 
 
 def _built(path: str, spec: ModelSpec, dtype: torch.dtype, allow_models: Collection[str], seed: int = 0) -> nn.Module:

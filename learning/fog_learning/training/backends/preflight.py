@@ -203,7 +203,10 @@ def _model(backend: TensorBackend, found: Findings, alone: bool, idle: bool) -> 
 def _layout(backend: TensorBackend, tensors: Mapping[str, tuple[str, Iterable[int]]]) -> str:
     """tensors: name -> (type, shape) of the whole model, of which the job's result may have some blocks only, or other tensors."""
     if result := next((op.result for op in method_of(backend.job).ops if op.result), ""):
-        return layout((name, NAMES[backend.dtype], shape) for name, shape in function_of(result)(backend).items())
+        usual = NAMES[backend.dtype]
+        others = {f".{name}": kind for name, (kind, _) in tensors.items() if kind != usual}  # buffers, whose copies have their names after a prefix
+        shapes = function_of(result)(backend)
+        return layout((name, next((kind for end, kind in others.items() if f".{name}".endswith(end)), usual), shapes[name]) for name in shapes)
     return shared_layout(backend.job, tensors)
 
 

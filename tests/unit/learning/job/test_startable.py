@@ -16,8 +16,6 @@ WIDE = "model.hidden=[20000, 20000]"
 @pytest.mark.parametrize(
     ("method", "sets", "problem"),
     [
-        ("fpl", (VIEWS, OWN), "model: own:Net is a custom module, which method fpl cannot train"),
-        ("split", (VIEWS, "model={module: 'net:1'}"), "model: net:1 is a custom module"),
         ("fedavg", ("model.hidden=[30000, 30000]",), r"model: its 902280010 parameters take 3.36 GiB in float32, but .* at most 2 GiB"),
         ("fedavg", (WIDE, "train.dtype=float64"), "2.99 GiB in float64"),
         ("fcddt", ("model.hidden=[1000000000, 1000000000]",), "at most 2 GiB"),

@@ -76,7 +76,6 @@ def test_each_source_has_the_scale_of_its_node(tmp_path: Path):
         ({"without": "junction"}, "do not fit model mlp here"),
         ({"without": "head"}, "lacks blocks of model mlp: head"),
         ({"without": ("fc2", "head")}, "lacks blocks of model mlp: fc2, head"),
-        ({"model": {"import": "nowhere.at_all:Net"}}, "a custom module, which cannot be trained over several sources"),
         ({"inputs": Inputs((3,), (1.0, 2.0), (1.0,))}, r"its scale or its columns are not those of examples of shape \(3,\)"),
     ],
 )

@@ -17,7 +17,7 @@ from fog_learning.core.method import BY_LOSS
 from fog_learning.core.op import Arguments
 from fog_learning.core.source_contributions import ADDS, SHARE
 from fog_learning.core.torch_weights import Weights
-from fog_learning.protocols.vertical.ops.training import COLUMNS, joint_of, segment_of, slots_of
+from fog_learning.protocols.vertical.ops.training import COLUMNS, branch_of, joint_of, segment_of, slots_of
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.batch_size import evaluation_batch
 from fog_learning.training.segments import evaluated, unpacked
@@ -28,7 +28,7 @@ def joint_rate(backend: TensorBackend, task: str, inputs: dict[str, Any], number
     """Scores and mean loss over `examples` rows, with the sources whose branch{slot} came: on the test part in their views, or on the examples of
     `rows`, whose features held{slot} came. worth = 1: what each source is worth, too (fog_learning.core.source_contributions)."""
     slots = slots_of(inputs, "branch")
-    segments = [(segment_of(backend, number), inputs[f"segment{number}"]) for number in slots_of(inputs, "segment")]
+    segments = [(segment_of(backend, number, training=False), inputs[f"segment{number}"]) for number in slots_of(inputs, "segment")]
     with torch.no_grad():
         parts = _sent_parts(backend, inputs, slots) if "rows" in inputs else _seen_parts(backend, inputs, slots)
         whole = _evaluated(backend, parts, segments)
@@ -56,7 +56,7 @@ class _Parts:
 
 def _seen_parts(backend: TensorBackend, inputs: dict[str, Any], slots: list[int]) -> _Parts:
     """The test part as the sources see it."""
-    branches, rows = joint_of(backend).branches, {slot: backend.rows.held(slot) for slot in slots}
+    branches, rows = {slot: branch_of(backend, slot, training=False) for slot in slots}, {slot: backend.rows.held(slot) for slot in slots}
     some, size = rows[slots[0]], evaluation_batch(backend)
     parts = [slice(first, first + size) for first in range(0, len(some), size)]
     features = [{slot: evaluated(branches[slot], inputs[f"branch{slot}"], rows[slot].take(part)[0]) for slot in slots} for part in parts]

@@ -9,6 +9,7 @@ B rows of a batch, Z values of a row at a cut.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -27,16 +28,16 @@ from fog_learning.core.registry import resolve_method
 from fog_learning.core.torch_weights import Weights
 from fog_learning.data.streams import stream
 from fog_learning.models.build import build
-from fog_learning.models.joint import Junction, joined
+from fog_learning.models.joint import Junction, branch_module, joined, outlined
 from fog_learning.models.layers import Shape
 from fog_learning.models.sources import JointSpec, check_ours
-from fog_learning.models.spec import Block
+from fog_learning.models.spec import Block, ModelSpec
 from fog_learning.training.backends.row_sources import as_sent
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.batch_size import evaluation_batch
 from fog_learning.training.optimizers import state_of
-from fog_learning.training.passes import Graph, backward, forward
-from fog_learning.training.segments import evaluated, finite, leaves, packed, stepped, unpacked
+from fog_learning.training.passes import Graph, WeightGradients, backward, forward
+from fog_learning.training.segments import evaluated, finite, keep_untrained, leaves, packed, stepped, trained, unpacked
 
 COLUMNS: Final = "junction.columns."
 """Prefix of the junction layer's columns of a slot."""
@@ -64,9 +65,10 @@ class Joint:
     init: str
     """First weights of the junction layer; see JointPlan."""
     spec: JointSpec
-    branches: dict[int, nn.Module]
-    """slot -> its blocks; slots with the same blocks on examples of one shape have one module."""
-    segments: dict[int, nn.Module] = field(default_factory=dict)
+    branches: dict[tuple[Shape, tuple[Block, ...], bool], nn.Module] = field(default_factory=dict)
+    """By (shape of the examples, blocks, whether it is cut for training), so that slots with the same blocks have one module."""
+    segments: dict[tuple[int, bool], nn.Module] = field(default_factory=dict)
+    """By (number, whether it is cut for training)."""
 
 
 _joints: WeakKeyDictionary[TensorBackend, Joint] = WeakKeyDictionary()
@@ -74,50 +76,76 @@ _joints: WeakKeyDictionary[TensorBackend, Joint] = WeakKeyDictionary()
 
 def joint_of(backend: TensorBackend) -> Joint:
     """ConfigError if the model cannot be divided there."""
-    joint = _joints.get(backend)
-    if joint is None:
-        plan, bounds, spec = _divided(backend)
-        modules: dict[tuple[Shape, tuple[Block, ...]], nn.Module] = {}
-        for each in spec.branches:
-            if (each.input_shape, each.blocks) not in modules:
-                modules[each.input_shape, each.blocks] = build(each, seed=backend.job.seed, dtype=backend.dtype).to(backend.device).train()
-        joint = Joint(plan.wire, bounds, plan.init, spec, {slot: modules[each.input_shape, each.blocks] for slot, each in enumerate(spec.branches)})
-        _joints[backend] = joint
-    return joint
+    if backend not in _joints:
+        _joints[backend] = _divided(backend)
+    return _joints[backend]
 
 
-def _divided(backend: TensorBackend) -> tuple[JointPlan, tuple[int, ...], JointSpec]:
-    """(settings of the method, Joint.bounds, Joint.spec)"""
+def _divided(backend: TensorBackend) -> Joint:
     method, settings = resolve_method(backend.job)
     if method.segments is None:
         raise OpError(f"method {method.name} does not cut the model")
     spec = backend.models.spec
     check_ours(spec)
-    plan, bounds = cast(JointPlan, settings), (*method.segments.cut(settings, spec.block_names), len(spec.blocks))
+    spec = _outlined(spec) if spec.factory else spec
+    plan, bounds = cast(JointPlan, settings), (*method.segments.cut(settings, spec.block_names), len(spec.block_names))
     branches = tuple(backend.models.branch(slot, bounds[0]) for slot in range(backend.roster_size))
-    joint = JointSpec(branches, spec, bounds[0], junction=bool(plan.init))
+    joint = JointSpec(branches, spec, bounds[0], junction=bool(plan.init)).outlined(_outlined)
     joint.check(plan.init)
-    return plan, bounds, joint
+    return Joint(plan.wire, bounds, plan.init, joint)
+
+
+def _outlined(spec: ModelSpec) -> ModelSpec:
+    return outlined(spec, build(spec))
 
 
 def result_shapes(backend: TensorBackend) -> dict[str, Shape]:
     """Names and shapes of the tensors that `joint_whole` gives."""
-    return _divided(backend)[2].parameter_shapes()
+    joint = _divided(backend)  # not kept: the preflight may have fewer columns or slots than the job
+    if not joint.spec.whole.factory:
+        return joint.spec.parameter_shapes()
+    return {name: tuple(tensor.shape) for name, tensor in _custom_tensors(backend, joint).items()}
 
 
-def segment_of(backend: TensorBackend, number: int) -> nn.Module:
-    """A segment behind the branches, from 0. The first one takes the features of all sources, and joins them."""
-    joint = joint_of(backend)
-    if number not in joint.segments:
+def _custom_tensors(backend: TensorBackend, joint: Joint) -> dict[str, Tensor]:
+    """All tensors of the model, buffers included, by their names in the result. Only those that are not trained have their true values."""
+    parts = [(f"branches.{slot}.", _branch(backend, joint, slot, False)) for slot in range(len(joint.spec.branches))]
+    parts += [("", _segment(backend, joint, number, False)) for number in range(len(joint.bounds) - 1)]
+    return {prefix + name: tensor for prefix, module in parts for name, tensor in module.state_dict().items()}
+
+
+def branch_of(backend: TensorBackend, slot: int, training: bool = True) -> nn.Module:
+    """The blocks of a source. training False: for `evaluated`."""
+    return _branch(backend, joint_of(backend), slot, training)
+
+
+def segment_of(backend: TensorBackend, number: int, training: bool = True) -> nn.Module:
+    """A segment behind the branches, from 0. The first one takes the features of all sources, and joins them. training: as of `branch_of`."""
+    return _segment(backend, joint_of(backend), number, training)
+
+
+def _branch(backend: TensorBackend, joint: Joint, slot: int, training: bool) -> nn.Module:
+    spec = joint.spec.branches[slot]
+    key = (spec.input_shape, spec.blocks, training or not spec.factory)
+    if key not in joint.branches:
+        joint.branches[key] = branch_module(spec, backend.job.seed, backend.dtype, training).to(backend.device).train()
+        keep_untrained(backend, joint.branches[key])
+    return joint.branches[key]
+
+
+def _segment(backend: TensorBackend, joint: Joint, number: int, training: bool) -> nn.Module:
+    key = (number, training or not joint.spec.whole.factory)
+    if key not in joint.segments:
         first, last = joint.bounds[number : number + 2]
         if number:
-            module = backend.models.module(first, last)
+            module = build(joint.spec.whole, first, last, backend.job.seed, backend.dtype, training)
         else:
-            module = joined(joint.spec, last - first, backend.job.seed, backend.dtype)
+            module = joined(joint.spec, last - first, backend.job.seed, backend.dtype, training)
             if joint.init:
                 _set_columns(module.get_submodule("junction"), joint.init, backend.job.seed)
-        joint.segments[number] = module.to(backend.device).train()
-    return joint.segments[number]
+        joint.segments[key] = module.to(backend.device).train()
+        keep_untrained(backend, module)
+    return joint.segments[key]
 
 
 def _set_columns(junction: nn.Module, init: str, seed: int) -> None:
@@ -142,7 +170,7 @@ def branch_init(backend: TensorBackend, task: str, inputs: dict[str, Any], numbe
     """weights: the first ones of the branch. rows: ids (R,) of the slot's examples, ascending, and with labels = 1 their labels (R,)."""
     slot = backend.slot_of(task, numbers)
     rows = _rows(backend, slot) if numbers.get("labels", 1) else Weights({"ids": backend.rows.ids(slot)})
-    return {"weights": _first(backend, joint_of(backend).branches[slot]), "rows": rows}, {}
+    return {"weights": _first(backend, branch_of(backend, slot)), "rows": rows}, {}
 
 
 def _rows(backend: TensorBackend, slot: int) -> Weights:
@@ -155,7 +183,7 @@ def _rows(backend: TensorBackend, slot: int) -> Weights:
 def try_branch(backend: TensorBackend, slot: int) -> None:
     """Forward and backward of the branch, with a gradient of zeros."""
     joint = joint_of(backend)
-    weights = _first(backend, joint.branches[slot])
+    weights = _first(backend, branch_of(backend, slot))
     outputs = branch_forward(backend, "", {"weights": weights}, {"slot": slot, "step": 1})[0]
     backend.encode(outputs["features"])
     gradient = Weights(packed("z", torch.zeros_like(outputs["graph"].output), joint.wire))
@@ -168,8 +196,9 @@ def branch_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], nu
     joint, slot, step = joint_of(backend), backend.slot_of(task, numbers), int(numbers["step"])
     ids = inputs.get("ids")
     x, _, there = backend.batches.shared(slot, step - 1, ids and ids["ids"])
-    parameters = leaves(backend, joint.branches[slot], inputs["weights"])
-    z = forward(backend, joint.branches[slot], parameters, x).output
+    backend.models.seed_draws("branch", slot, step)
+    parameters = leaves(backend, branch_of(backend, slot), inputs["weights"])
+    z = forward(backend, branch_of(backend, slot), parameters, x).output
     if not bool(there.all()):
         z = z * there.reshape(-1, *(1,) * (z.dim() - 1))
     return {"features": Weights(packed("z", z, joint.wire)), "graph": Graph(z, parameters)}, {}
@@ -185,7 +214,7 @@ def branch_held(backend: TensorBackend, task: str, inputs: dict[str, Any], numbe
     with torch.no_grad():
         for part in (slice(first, first + size) for first in range(0, len(index), size)):
             x, _ = rows.take(torch.from_numpy(index[part]))
-            z[places[part]] = evaluated(joint.branches[slot], inputs["weights"], x)
+            z[places[part]] = evaluated(branch_of(backend, slot, training=False), inputs["weights"], x)
     return {"features": Weights(packed("z", z, joint.wire))}, {}
 
 
@@ -288,6 +317,7 @@ def _forward(backend: TensorBackend, inputs: dict[str, Any], numbers: Arguments)
         raise OpError(f"the sources sent batches of {sorted({len(part) for part in z.values()})} rows for one step")
     dropped = [name for name, _ in module.named_parameters() if name.startswith(COLUMNS) and name not in inputs["weights"]]
     parameters = leaves(backend, module, inputs["weights"], without=dropped)
+    backend.models.seed_draws("segment", number, int(numbers["step"]))
     graph = forward(backend, module, parameters, z if number == 0 else z[0])
     graph.inlets = z
     return graph
@@ -298,7 +328,7 @@ def _step(
 ) -> dict[str, Any]:
     """Columns of absent sources have a gradient of 0, as if their features had been 0."""
     defer, wire = bool(numbers.get("defer")), joint_of(backend).wire
-    gradients, grads = backward(graph, output, gradient, halve=defer)
+    gradients, grads = backward(graph, output, gradient, halve=defer) if output.requires_grad else ({}, WeightGradients())  # a frozen branch
     cuts = {f"gradient{slot}": Weights(packed("z", part, wire)) for slot, part in gradients.items()}
     return {**cuts, **({"grads": grads} if defer else segment_update(backend, "", {**inputs, "grads": grads}, {})[0])}
 
@@ -322,13 +352,19 @@ def joint_whole(backend: TensorBackend, task: str, inputs: dict[str, Any], numbe
     for number in slots_of(inputs, "segment"):
         there |= inputs[f"segment{number}"]
     zeros = partial(torch.zeros, dtype=backend.dtype)
-    shapes = joint_of(backend).spec.parameter_shapes()
+    joint = joint_of(backend)
+    if joint.spec.whole.factory:  # what is not trained never travels
+        tensors, untrained = _custom_tensors(backend, joint), backend.models.untrained
+        there |= {name: tensor.cpu() for name, tensor in tensors.items() if re.sub(r"^branches\.\d+\.", "", name) in untrained}
+        shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
+    else:
+        shapes = joint.spec.parameter_shapes()
     return {"weights": Weights({name: there[name].clone() if name in there else zeros(shape) for name, shape in shapes.items()})}, {}
 
 
 def _first(backend: TensorBackend, module: nn.Module) -> Weights:
-    """First weights of a module: those of the job's model, where it has them in this shape."""
-    given, own = backend.models.first_weights(), dict(module.named_parameters())
+    """First values of a module's trained parameters: those of the job's model, where it has them in this shape."""
+    given, own = backend.models.first_weights(), trained(backend, module)
     fits = {name for name, tensor in own.items() if name in given and given[name].shape == tensor.shape}
     return Weights({name: (given[name] if name in fits else tensor).detach().to("cpu", copy=True) for name, tensor in own.items()})
 
