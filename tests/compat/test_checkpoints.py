@@ -15,7 +15,7 @@ from fog_agent.worker.hosting import current, program_of
 from fog_common.runtime import checkpoints as saves
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import method_of
-from fog_learning.protocols.star.server import Server, Tally
+from support.recordings import still_used
 
 NAMES = sorted(f"{path.parent.name}/{path.stem}" for path in CHECKPOINTS.glob("v*/*.xz"))
 BY_LENGTH = {"fedavg-auto"}
@@ -23,9 +23,6 @@ BY_LENGTH = {"fedavg-auto"}
 REMOVED = {"server: machine.eras", "server: lean.eras", "trainer: machine.stock", "trainer: lean.stock"}
 """Fields that only some methods still have. The others may drop them, provided that they held None."""
 REMEDY = "keep the name, or raise FORMAT and convert the checkpoint"
-
-TALLY = {f"server: {part}.{name} is dropped" for part in ("machine", "lean") for name in Tally.__struct_fields__}
-"""A star's server once stored these beside its other fields. It clears them when it opens a round."""
 
 
 @cache
@@ -77,12 +74,11 @@ def test_every_stored_field_is_read_and_every_awaited_op_exists(name):
         record = current(job, codebook, saves.read(content, name))
         rest = codebook.rest(record)
         for part, read in {"machine": codebook.machine(record), "rest": rest, "kept": codebook.kept(record)}.items():
-            problems.update(losses(decode(getattr(record, part)), decode(encode(read)), f"{record.role}: {part}"))
+            problems.update(losses(still_used(decode(getattr(record, part)), read), decode(encode(read)), f"{record.role}: {part}"))
         if record.lean:
             lean = codebook.machine(replace(record, machine=record.lean))
-            problems.update(losses(decode(record.lean), decode(encode(lean)), f"{record.role}: lean"))
+            problems.update(losses(still_used(decode(record.lean), lean), decode(encode(lean)), f"{record.role}: lean"))
         problems.update(f"{record.role} waits for the op {run.op!r}, which is gone" for run in rest if hasattr(run, "op") and run.op not in ops)
-    problems -= TALLY if any(issubclass(role.machine, Server) for role in method_of(job).roles) else set()
     assert not problems, f"{name}: {'; '.join(sorted(problems)[:10])}; {REMEDY}"
 
 

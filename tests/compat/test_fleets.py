@@ -30,7 +30,7 @@ from fogctl import app
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.following import until_answering, whole_status
 from support.broker import needs
-from support.recordings import ENDED, KILLED, Recording, distance, lost, models_of
+from support.recordings import ENDED, KILLED, Recording, distance, lost, models_of, still_used
 
 ALL = [(version, name) for version, jobs in JOBS.items() for name in jobs]
 LIVE = [(1, "fedavg"), (2, "sealed")]
@@ -83,7 +83,7 @@ def test_the_checkpoints_open_whole(recording):
         record = current(job, codebook, stored)
         assert record.digests() <= stored.digests()
         for part, typed in ((record.machine, codebook.machine), (record.rest, codebook.rest), (record.kept, codebook.kept)):
-            assert lost(decode(part), decode(encode(typed(record))), f"{record.task} {path.name}") == []
+            assert lost(still_used(decode(part), typed(record)), decode(encode(typed(record))), f"{record.task} {path.name}") == []
         if recording.version == 1:
             history = decode(stored.machine).get("history", [])
             closed = [*ClosedRounds(MemoryBlobs(), record.rounds).whole(), *(codebook.machine(record).ledger.rated.values() if history else ())]

@@ -6,6 +6,7 @@ import json
 import tarfile
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -21,6 +22,8 @@ from fog_common.wire import tensors
 from fog_coordinator.shell.journal import Journal
 from fog_coordinator.state.effects import Tables
 from fog_coordinator.state.jobs import Job, decode_job
+from fog_learning.protocols.star.server import Server, Tally
+from fog_learning.protocols.star.trainer import Trainer
 from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import torch_backend
 from fog_sim.links import fleet
@@ -111,3 +114,13 @@ def lost(stored, opened, where=""):
     if isinstance(stored, list | tuple) and isinstance(opened, list | tuple) and len(stored) == len(opened):
         return [place for at, pair in enumerate(zip(stored, opened, strict=True)) for place in lost(*pair, f"{where}[{at}]")]
     return [] if stored == opened else [f"{where}: {stored!r:.60} became {opened!r:.60}"]
+
+
+def still_used(stored: Any, read: object) -> Any:
+    """Leave out the fields that a star's machines may drop: `eras` and `stock` of jobs whose rows stay, and those that became the server's Tally.
+
+    A checkpoint lies between two rounds, so a stored tally is never used.
+    """
+    if not isinstance(read, Server | Trainer):
+        return stored
+    return {name: value for name, value in stored.items() if name not in Tally.__struct_fields__ and (name not in ("eras", "stock") or value)}
