@@ -20,8 +20,7 @@ from fog_learning.compression.follower import Follower
 from fog_learning.compression.held import HeldModel, first
 from fog_learning.compression.messages import Delivery, Receipt, RoundReceipt, Stamp
 from fog_learning.compression.receipts import Receipts
-from fog_learning.compression.reference import ReferenceModel
-from fog_learning.compression.trail import ChangeTrail
+from fog_learning.compression.reference import ChangeTrail, ReferenceModel
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.scheme import Scheme
 from fog_learning.job.sections import JobFile

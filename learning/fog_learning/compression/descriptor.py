@@ -1,4 +1,4 @@
-"""Parts of the descriptor of a method that compresses: the ops, and the checks of the section `compression`.
+"""Parts of the descriptor of a method that compresses: the ops, the estimated bytes, and the checks of the section `compression`.
 
 | op               | inputs                                           | numbers in                          | outputs                   | numbers out         |
 |------------------|--------------------------------------------------|-------------------------------------|---------------------------|---------------------|
@@ -14,17 +14,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
+from fog_learning.core.costs.codec_sizes import LOCAL_SHARE, payload_bytes
+from fog_learning.core.costs.demands import value_bytes
 from fog_learning.core.op_table import rows
+from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.checks import refuse_idle
 from fog_learning.job.scheme import Scheme
 from fog_learning.job.sections import JobFile
-from fog_learning.models import is_own
+from fog_learning.models import ModelSpec, is_own
 
 OPS: Final = rows("first_reference", "code_change", "follow_changes", "bind_changes", "code_update", "accumulate_coded", "apply_sum", "expand_update")
 CODING_COPIES: Final = 8
@@ -44,6 +48,38 @@ def is_drawn(job: JobFile) -> bool:
 def seed_of(job_seed: int, slot: int, number: int) -> int:
     """For a codec: another for each sender and round. slot: -1 for the root."""
     return ((job_seed * 1_000_003 + number) * 10_007 + slot + 1) % (1 << 53)
+
+
+def link_bytes(job: JobFile, spec: ModelSpec, updates: int, layers: Sequence[str] = ()) -> tuple[float, float] | None:
+    """(up, down) of one node in a round of so many updates; None if the job names no codecs. layers: blocks that travel; empty: all.
+
+    A union counts the positions that each sender chooses as independent, which overstates it.
+    """
+    up, down = (None, None) if job.compression is None else (job.compression.up_scheme, job.compression.down_scheme)
+    if up is None or down is None:
+        return None
+    shared = shared_blocks(layers, tensors := spec.parameter_shapes())
+    shapes = [shape for name, shape in tensors.items() if name.split(".")[0] in shared]
+    if down.codec == "union":
+        own = up.amount * (LOCAL_SHARE if up.codec == "tcs" else 1.0)
+        down = Scheme("union", 1 - (1 - up.amount + own) * (1 - own) ** max(1, updates))
+    return float(payload_bytes(up, shapes, value_bytes(job))), float(payload_bytes(down, shapes, value_bytes(job)))
+
+
+def checked_auto(job: JobFile) -> JobFile:
+    """The job with the first rung in place of `auto`, for the checks of any other codec. ConfigError names the key at fault."""
+    section = job.compression
+    if section is None or "auto" not in (section.up, section.down):
+        return job
+    if section.up != "auto":
+        raise ConfigError("compression.down: auto follows the choice for the updates; set up: auto, or name a codec")
+    if section.down in ("union", "sign"):
+        raise ConfigError(f"compression.down: {section.down} fits only one kind of update, and up: auto chooses several; remove the key")
+    if not section.feedback:
+        raise ConfigError("compression.feedback: up: auto chooses codecs that need error feedback; remove the key")
+    if section.down_scheme is None and job.evaluation.where == "federated":
+        raise ConfigError("evaluation.where: with up: auto nodes hold different models; use central, or name a codec for compression.down")
+    return replace(job, compression=replace(section, up="none", down=None if section.down == "auto" else section.down))
 
 
 def check_compression(job: JobFile) -> None:

@@ -8,14 +8,14 @@ from msgspec import Struct, field
 
 from fog_common.runtime.machine import Blob, Numbers, Ref, Run, Tag
 from fog_learning.compression.held import ChangeLog, CodedChange, HeldModel
-from fog_learning.compression.messages import CHANGES, Delivery
+from fog_learning.compression.messages import Delivery
 
 
 class Follower(Struct):
     remembers: bool = False
     """As of ReferenceModel."""
     relays: bool = False
-    """Changes stay after they are added, for `since`."""
+    """Changes stay after they are added, for the members below."""
     models: list[HeldModel] = field(default_factory=list)
     """The newest model and the one before, from which a sender goes on that has fallen back by a round."""
     whole: HeldModel | None = None
@@ -66,8 +66,3 @@ class Follower(Struct):
     def failed(self) -> None:
         """The changes did not lead to the digest, so that only a whole model helps."""
         self.models, self.whole, self.log.changes = [], None, {}
-
-    def since(self, digest: int, model: HeldModel) -> Delivery:
-        """The way to a model of a follower that relays, for a receiver that holds `digest`."""
-        way = self.log.way(digest, model.digest)
-        return model.whole if way is None or len(way.steps) > CHANGES else way

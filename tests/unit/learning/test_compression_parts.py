@@ -16,8 +16,7 @@ from fog_learning.compression.follower import Follower
 from fog_learning.compression.held import HeldModel
 from fog_learning.compression.messages import CHANGES, Delivery, Stamp
 from fog_learning.compression.receipts import Receipts
-from fog_learning.compression.reference import ReferenceModel
-from fog_learning.compression.trail import MODELS, ChangeTrail
+from fog_learning.compression.reference import MODELS, ChangeTrail, ReferenceModel
 from fog_learning.job.scheme import Scheme
 
 FIRST = ({"reference": Handle("w1")}, {"digest": 1.0, "bytes": 1000.0})

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from statistics import median
+from math import isfinite, log
+from statistics import fmean, median, median_low
 from typing import Final
 
 from msgspec import Struct, field
 
 from fog_common.energy.hardware import board_of
+from fog_common.facts import NodeLink
 from fog_common.runtime.machine import Measure, Peer
 from fog_common.telemetry.metrics import CodecReason, codec_gauge
 from fog_learning.compression.auto.ladder import ROUNDS, NodeCosts, Pricing, Rung
-from fog_learning.compression.auto.link_estimate import LinkGauge
-from fog_learning.compression.auto.trend import LossTrend
 from fog_learning.core.costs.codec_sizes import payload_bytes
 from fog_learning.core.costs.demands import value_bytes
 from fog_learning.job.objectives import OBJECTIVES, Cost, Prices
@@ -22,6 +22,125 @@ from fog_learning.job.participation import Participation
 from fog_learning.job.place import USUAL_BYTE_J
 from fog_learning.job.scheme import Scheme
 from fog_learning.job.sections import JobFile, Placing
+
+UNKNOWN_BYTES_S: Final = 125_000.0
+"""Of a link that announces no rate. A low guess costs a part of one round's progress, a high one may cost minutes."""
+HANDLING_S: Final = 0.02
+"""The first guess of the base, beside the round trip."""
+MOST_HANDLING_S: Final = 0.15
+"""The largest such part, as long as the base is not measured."""
+FASTEST_BYTE_S: Final = 1e-10
+NOISE: Final = 0.1
+"""Of an answer's whole time, but at least NOISE_S."""
+NOISE_S: Final = 0.02
+BOLDNESS: Final = 8.0
+"""A link whose bytes take no measurable time counts as so many times faster than can be told from the noise, or as announced."""
+HOPE: Final = 1.5
+"""Such a rate grows by this factor with each answer, until a richer scheme measures it."""
+UNLIKE: Final = 1.5
+"""Sizes that differ by this factor count as two."""
+RECENT: Final = 3
+"""Answers whose median counts, so that a single delay changes nothing."""
+
+
+class LinkGauge(Struct, array_like=True):
+    """A node's time from call to answer as a function of the round's bytes, learned from its answers.
+
+    The time is computing + a base (round trip, checkpoints, handling) + bytes x seconds a byte. Answers of one size cannot tell the base from the
+    rate, so the base explains as much as it may, and the rate changes only if it must. Answers of two sizes measure both.
+    """
+
+    byte_s: float
+    base_s: float
+    most_base_s: float
+    announced_s: float
+    """The first `byte_s`."""
+    guessed: bool
+    """The rate is neither announced nor measured."""
+    busy: list[float] = field(default_factory=list)
+    """Seconds of the last computations."""
+    size_bytes: float = 0.0
+    """Up and down, of the last answer."""
+    trips: list[float] = field(default_factory=list)
+    """Seconds beside the computation, of the last answers of about that size."""
+
+    @classmethod
+    def of(cls, link: NodeLink) -> LinkGauge:
+        """From the figures that a node announces."""
+        byte_s, rtt_s = 1 / max(1.0, link.bandwidth_bytes_s or UNKNOWN_BYTES_S), link.rtt_s or 0.0
+        return cls(byte_s, rtt_s + HANDLING_S, rtt_s + MOST_HANDLING_S, byte_s, not link.bandwidth_bytes_s)
+
+    def fixed_s(self, busy_s: float) -> float:
+        """Seconds of an answer without bytes. busy_s: of the computation, as long as none is measured."""
+        return self.base_s + (median_low(self.busy) if self.busy else busy_s)
+
+    def hear(self, seconds: float, busy_s: float, size_bytes: int) -> None:
+        """An answer came so long after its call. busy_s: the part of it on the node, from 0 to `seconds`."""
+        trip, size, noise = seconds - busy_s, float(max(1, size_bytes)), max(NOISE_S, NOISE * seconds)
+        self.busy = [*self.busy, busy_s][-RECENT:]
+        if self.trips and not 1 / UNLIKE < size / self.size_bytes < UNLIKE:
+            more = size - self.size_bytes
+            self._explain((trip - median_low(self.trips)) / more, noise / abs(more))
+            base_s, sure = max(0.0, trip - size * self.byte_s), abs(more) * self.byte_s > noise
+            self.most_base_s, self.trips = base_s if sure else max(base_s, self.most_base_s), []
+        self.size_bytes, self.trips = size, [*self.trips, trip][-RECENT:]
+        trip = median_low(self.trips)
+        if self.guessed or trip - size * self.byte_s > self.most_base_s:
+            self._explain((trip - self.most_base_s) / size, noise / size)
+        elif trip - size * self.byte_s < self.base_s - noise:
+            self._explain((trip - min(self.base_s, trip)) / size, noise / size)
+        self.base_s = max(0.0, trip - size * self.byte_s)
+
+    def _explain(self, byte_s: float, error: float) -> None:
+        """Take a measured figure, unless the present one is not a guess and lies within its error."""
+        if self.guessed or abs(self.byte_s - byte_s) > error:
+            unmeasurable = min(error / BOLDNESS, self.announced_s, self.byte_s / HOPE)
+            self.byte_s, self.guessed = max(FASTEST_BYTE_S, byte_s, unmeasurable), byte_s < error
+
+
+WINDOW: Final = 6
+"""Rounds with one choice over which a fall is measured."""
+MILDEST: Final = 0.5
+HARSHEST: Final = 2.0
+PULL: Final = 0.25
+"""Weight of a new piece of evidence."""
+CONTRAST: Final = 1.25
+"""Two choices are compared if the table's rounds differ by this factor; a rise of the loss is blamed on a choice that costs as many."""
+FLAT: Final = 0.05
+"""A smaller change of the loss's logarithm within a window is noise."""
+
+
+class LossTrend(Struct, omit_defaults=True):
+    """The job's own evidence on how many rounds compression costs: the fall of its training loss."""
+
+    harshness: float = 1.0
+    """The power to which the table's multiples of rounds are raised."""
+    rounds: float = 1.0
+    """The table's multiple for the choice of the open window."""
+    losses: list[float] = field(default_factory=list)
+    """Logarithms, of that window."""
+    before: tuple[float, float] | None = None
+    """(multiple, fall x round) of the last window, if the loss fell. The factor takes out the slowing of a loss that follows a power law."""
+
+    def hear(self, number: int, loss: float, rounds: float) -> None:
+        """Round `number` had this loss, under a choice with this multiple."""
+        if max(rounds / self.rounds, self.rounds / rounds) >= CONTRAST:
+            self.rounds, self.losses = rounds, []
+        elif isfinite(loss) and loss > 0:  # the round of a change also carries the old residuals
+            self.losses.append(log(loss))
+        if len(self.losses) < WINDOW:
+            return
+        fall = fmean(self.losses[: WINDOW // 2]) - fmean(self.losses[WINDOW // 2 :])
+        pace = fall * (number - WINDOW / 2)
+        if fall < -FLAT and self.rounds >= CONTRAST:
+            self._learn(HARSHEST)
+        elif fall > FLAT and self.before is not None and self.before[0] != self.rounds:
+            self._learn(log(pace / self.before[1]) / log(self.before[0] / self.rounds))
+        self.losses, self.before = [], (self.rounds, pace) if fall > FLAT else None
+
+    def _learn(self, harshness: float) -> None:
+        self.harshness += PULL * (min(max(harshness, MILDEST), HARSHEST) - self.harshness)
+
 
 UNITS: Final = (Cost(1.0, 0.0, 0.0), Cost(0.0, 1.0, 0.0), Cost(0.0, 0.0, 1e6))
 """An objective is linear, so that its prices of these are those of Prices."""

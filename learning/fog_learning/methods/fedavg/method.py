@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
-from fog_learning.compression.auto.checks import checked_auto
+from fog_learning.compression.descriptor import checked_auto
 from fog_learning.core.method import LOSS, RATING, Method, Role
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import JobFile

@@ -14,8 +14,7 @@ from fog_learning.compression.descriptor import check_compression, is_drawn, see
 from fog_learning.compression.error_feedback import Residual
 from fog_learning.compression.follower import Follower
 from fog_learning.compression.held import ChangeLog, HeldModel
-from fog_learning.compression.reference import ReferenceModel
-from fog_learning.compression.trail import ChangeTrail
+from fog_learning.compression.reference import ChangeTrail, ReferenceModel
 from fog_learning.job.checks import refuse_idle
 from fog_learning.job.scheme import Scheme
 from fog_learning.job.sections import JobFile

@@ -8,8 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import RoundRecord
-from fog_learning.compression.descriptor import CODING_COPIES
-from fog_learning.compression.link_bytes import link_bytes
+from fog_learning.compression.descriptor import CODING_COPIES, link_bytes
 from fog_learning.compression.messages import CHANGES
 from fog_learning.core.costs.demands import Demands, role_bytes, value_bytes
 from fog_learning.core.costs.traffic import Count

@@ -6,8 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_learning.compression.descriptor import CODING_COPIES
-from fog_learning.compression.link_bytes import link_bytes
+from fog_learning.compression.descriptor import CODING_COPIES, link_bytes
 from fog_learning.core.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, evaluation, role_bytes, value_bytes
 from fog_learning.core.costs.steps import expected_steps
 from fog_learning.core.op import CODE_FLOPS, combined

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_learning.compression import descriptor as compression
-from fog_learning.compression.auto.checks import checked_auto
+from fog_learning.compression.descriptor import checked_auto
 from fog_learning.core.method import LOSS, RATING, Method, Role
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import JobFile

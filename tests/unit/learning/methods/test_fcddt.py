@@ -25,7 +25,7 @@ from fog_common.runtime.machine import (
     Started,
 )
 from fog_learning.core.registry import resolve_method
-from fog_learning.job.sections import Evaluation, JobFile, Stragglers
+from fog_learning.job.sections import JobFile, Stragglers
 from fog_learning.methods.fcddt.front import Front
 from fog_learning.methods.fcddt.messages import Cut, Features, FrontRows, Go, Heads, Local, NoStep, Plan, Step, cut_at
 from fog_learning.methods.fcddt.trunk import Trunk

@@ -13,9 +13,8 @@ import pytest
 
 from fog_common.facts import NodeLink
 from fog_common.runtime.machine import Measure, Peer
-from fog_learning.compression.auto.chooser import HEADER_BYTES, HOLD, SchemeChooser
+from fog_learning.compression.auto.chooser import HARSHEST, HEADER_BYTES, HOLD, MILDEST, LossTrend, SchemeChooser
 from fog_learning.compression.auto.ladder import CLOSE, ROUNDS, NodeCosts, Pricing, Rung
-from fog_learning.compression.auto.trend import HARSHEST, MILDEST, LossTrend
 from fog_learning.core.costs.codec_sizes import payload_bytes
 from fog_learning.core.job_reader import job_from
 from fog_learning.job.objectives import Prices
