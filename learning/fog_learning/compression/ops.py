@@ -1,6 +1,6 @@
 """The ops of compression; fog_learning.compression.descriptor has their table.
 
-A decoded update lies on the grid of `ops.average`, so that sums do not depend on the order. The sender's residual takes that rounding too.
+A decoded update lies on the grid of `strategies.fedavg`, so that sums do not depend on the order. The sender's residual takes that rounding too.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ class VectorForm:
 
 
 def has_changed(tensor: Array, before: Array) -> bool:
-    """Whether an untrained tensor differs by more than the rounding of training and averaging (the grid of `ops.average`, and float64's own)."""
+    """Whether an untrained tensor differs by more than the rounding of training and averaging (the grid of `strategies.fedavg`, and float64's own)."""
     if tensor.tobytes() == before.tobytes():
         return False
     return tensor.dtype.kind != "f" or not np.allclose(tensor, before, rtol=2.0**-45, atol=2.0**-31, equal_nan=True)

@@ -19,7 +19,7 @@ SMALL_BYTES: Final = 256 * 1024
 
 
 class UpdateBatches(Struct):
-    """Takes the Runs of `merging.take`, whose tags are (name, round, index of the update, …). A batch has these three of its first update."""
+    """Takes the Runs of `commands.take`, whose tags are (name, round, index of the update, …). A batch has these three of its first update."""
 
     held: list[Run] = field(default_factory=list)
     running: dict[int, list[Run]] = field(default_factory=dict)

@@ -84,6 +84,10 @@ def _keeps(mean: Run) -> bool:
 def check_strategy(job: JobFile, plan: OptimizerSettings) -> None:
     """ConfigError for keys that do not go with the job's strategy or server optimiser."""
     custom, optimizer = job.strategy is not UNSET, plan.server_optimizer != "none"
+    if job.averaging.rule == "each" and not custom:
+        raise ConfigError(
+            "aggregation: each keeps every update for the job's `strategy`, and this job has none; use mean, which gives the same model"
+        )
     if job.compression is not None and (custom or optimizer):
         key, what = ("strategy", "a strategy") if custom else ("method.server_optimizer", "a server_optimizer")
         if job.compression.up == "sign":

@@ -61,7 +61,9 @@ def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers:
     )
     state = Arrays(inputs.get("state"), frozen=True).own()
     new = _arrays("aggregate", _call("aggregate", strategy.aggregate, dict(weights), updates, state))
-    new = Arrays({name: narrowed(array, weights[name].dtype) if name in weights else array for name, array in new.items()})
+    for name in new.keys() & weights.keys():
+        if new[name].dtype != (dtype := weights[name].dtype):
+            new[name] = narrowed(new[name], dtype)
     _require("aggregate", new, weights, "return finite arrays with the names and shapes of `weights`")
     state = _arrays("aggregate", state, "left a state")
     beside = beside_model(strategy, new, state, number + 1, configures=CONFIG in sent)

@@ -13,6 +13,7 @@ from fog_sim.world import Simulation
 from support.learner_jobs import PROJECT, learner_spec
 
 TOP = {"compression": {"up": {"topk": 0.5}, "down": {"quantize": 8}}}
+TREE = {"topology": {"layers": [{"size": 2}]}}
 slow = pytest.mark.slow
 
 
@@ -27,6 +28,9 @@ def spec_of(**keys):
         pytest.param({"aggregation": "median", "evaluation": {"where": "federated"}}, marks=slow),
         pytest.param({"aggregation": "each", **TOP}, marks=slow),
         pytest.param({"evaluation": {"where": "none"}}, marks=slow),
+        pytest.param({"method": {"name": "fog", "mode": "vertical"}, **TREE, **TOP}, marks=slow),
+        pytest.param({"method": {"name": "fog", "mode": "vertical"}, **TREE, "aggregation": "each"}, marks=slow),
+        pytest.param({"method": {"name": "fog", "mode": "d2d"}, **TREE}, marks=slow),
     ],
     ids="-".join,
 )
