@@ -31,7 +31,8 @@ def test_every_job_is_valid() -> None:
 
 
 def test_every_robust_rule_and_codec_has_a_job() -> None:
-    assert {spec.get("aggregation", {"rule": "mean"})["rule"] for spec in SPECS} == set(get_args(get_type_hints(Aggregation)["rule"]))
+    rules = set(get_args(get_type_hints(Aggregation)["rule"])) - {"each"}  # that one only serves a user's strategy
+    assert {spec.get("aggregation", {"rule": "mean"})["rule"] for spec in SPECS} == rules
     choices = [spec["compression"]["up"] for spec in SPECS if "compression" in spec]
     assert {codec for choice in choices if isinstance(choice, dict) for codec in choice} >= set(WITH_AMOUNT)
 
