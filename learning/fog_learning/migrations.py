@@ -9,6 +9,7 @@ called again, so its messages are dropped. Every trainer repeats a round from th
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
@@ -21,6 +22,7 @@ from fog_common.runtime.checkpoints import Codebook, Record
 from fog_common.runtime.closed_rounds import saved_rounds
 from fog_common.runtime.machine import Command, Finish, Machine, Peer, RoundRecord, Run, Send
 from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
+from fog_learning.compression.messages import Delivery
 from fog_learning.core.ledger import Ledger
 from fog_learning.core.registry import resolve_method
 from fog_learning.job.scheme import Scheme
@@ -178,7 +180,34 @@ def _buffer_trainer(state: dict[str, Any], job: JobFile) -> None:
     state |= {"coding": channel, "made": old["made"], "saves": old["saves"]}
 
 
-_THIRD: Final[dict[type[Machine], Callable[[dict[str, Any], JobFile], None]]] = {BufferServer: _buffer_server, BufferTrainer: _buffer_trainer}
+def _fog_links(state: dict[str, Any], job: JobFile) -> None:
+    """Convert any machine of fog."""
+    old = state["coding"]
+    if below := state.get("head", {}).get("intake", {}).get("coding"):
+        below["allowed"] = [below["up"]]
+    if "accounts" in old:
+        state["coding"], state["senders"] = _server_channel(job, old, receipts=old["accounts"]["receipts"]), old["accounts"]
+        return
+    member = old["member"]
+    slot = state["slot"] if "slot" in state else zlib.crc32(state["me"].encode())
+    channel = _client_channel(job, slot, follower=member["follower"], started=member["started"])
+    if "slot" not in state:
+        state["residual"] = {**old["residual"], "learner": old.get("learner", False)}
+    else:
+        channel["residual"] = old["residual"]
+        if model := (state["doing"] or {}).get("model"):  # the op that encodes a full residual may stand behind the checkpoint
+            base, last = msgspec.convert(model, Delivery), (old["residual"]["sent"] or [{}])[-1]
+            channel |= {"base": (base.digest, base.whole, base.known), "examples": last.get("examples", 0), "measured": last.get("numbers", {})}
+    state["coding"] = {**member, "channel": channel}
+
+
+_THIRD: Final[dict[type[Machine], Callable[[dict[str, Any], JobFile], None]]] = {
+    BufferServer: _buffer_server,
+    BufferTrainer: _buffer_trainer,
+    Root: _fog_links,
+    Aggregator: _fog_links,
+    Leaf: _fog_links,
+}
 """Machine -> the conversion, in place, of its stored fields of version 2 or 3 if they have a `coding`."""
 
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Self
+from typing import Final, Self
 
-from msgspec import UNSET, UnsetType, field
+from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
@@ -17,28 +17,87 @@ from fog_common.runtime.machine import (
     Left,
     Measure,
     Numbers,
+    OpNumbers,
     Peer,
     Ran,
     Ref,
     Rewound,
+    Run,
     Save,
     Send,
     Started,
+    Tag,
     Waiting,
     Woke,
 )
 from fog_common.runtime.slots import Slots
-from fog_learning.compression.messages import Stamp
-from fog_learning.methods.fog.coding import InnerCoding, without_models
+from fog_learning.compression.channel import CompressedClientChannel
+from fog_learning.compression.descriptor import seed_of
+from fog_learning.compression.follower import Follower
+from fog_learning.compression.held import HeldModel
+from fog_learning.compression.messages import Receipt, Stamp
 from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.protocols.rounds.alarm import Alarm
-from fog_learning.protocols.tree.coded_messages import Lagging
-from fog_learning.protocols.tree.cohort import Cohort
+from fog_learning.protocols.tree.calling import Cohort
+from fog_learning.protocols.tree.compressed import CompressedMember, Downlink, base_of
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.member import ClusterMember
-from fog_learning.protocols.tree.member_coding import base_of
-from fog_learning.protocols.tree.messages import Agreed, Call, Contribution, Lacking, NoContribution, Ready, Settled, Stuck, Unserved
+from fog_learning.protocols.tree.messages import Agreed, Call, Contribution, Lacking, Lagging, NoContribution, Ready, Settled, Stuck, Unserved
+
+KEPT: Final = 2
+"""Residuals that a head keeps of aggregates that have counted, and as many of others; a root that falls back needs the older ones."""
+
+
+class KeptResidual(Struct, frozen=True):
+    """The residual behind one aggregate."""
+
+    round: int
+    stamp: Stamp
+    rest: Ref
+    examples: int
+
+
+class HeadResidual(Struct):
+    """Error feedback at a head (ADR 41), which goes on from the residual behind its last aggregate that has counted.
+
+    Any later one is undone as a whole, because the members take their own updates back. The residual stands for as many examples as its aggregate.
+    """
+
+    learner: bool
+    """The job has a Learner, which does not run here: the first model comes whole from the parent."""
+    carried: list[KeptResidual] = field(default_factory=list)
+    start: KeptResidual | None = None
+    """Of the open round; None: zeros."""
+    aggregate: Agreed | None = None
+    """The cluster's result, while it is being encoded."""
+
+    def open(self, receipt: Receipt | None) -> None:
+        counted = receipt.counted[-KEPT:] if receipt is not None else ()
+        marks = {(each.round, each.stamp.mark): each for each in self.carried}
+        self.start = marks.get(counted[-1]) if counted else None
+        others = [each for mark, each in marks.items() if mark not in counted]
+        self.carried = [
+            *(marks[mark] for mark in counted if mark in marks),
+            *[each for each in others if not counted or each.round > counted[-1][0]][-KEPT:],
+        ]
+
+    def encode(self, aggregate: Agreed, base: HeldModel, channel: CompressedClientChannel, number: int, tag: Tag) -> Run:
+        """Return the op that codes the way from `base` to the cluster's weights; `encoded` takes the outputs."""
+        self.aggregate, refs, seed = aggregate, {"weights": aggregate.weights, **base.inputs}, seed_of(channel.seed, channel.slot, number)
+        numbers: OpNumbers = {"scheme": str(channel.up), "seed": seed, "feedback": int(channel.residual.feedback), "base": base.digest}
+        if self.start is None:
+            return Run("code_update", refs, tag, numbers)
+        return Run("code_update", {**refs, "rest": self.start.rest}, tag, {**numbers, "scale": self.start.examples / aggregate.examples})
+
+    def encoded(self, number: int, refs: Mapping[str, Ref], numbers: Numbers) -> tuple[Agreed, Stamp]:
+        """Return the aggregate with its coded change in place of weights, and its stamp."""
+        aggregate, self.aggregate = self.aggregate, None
+        assert aggregate is not None
+        stamp = Stamp(int(numbers["mark"]), number if self.start is None else self.start.stamp.life, numbers["left"])
+        if "rest" in refs:
+            self.carried.append(KeptResidual(number, stamp, refs["rest"], aggregate.examples))
+        return replace(aggregate, weights=refs["coded"]), stamp
 
 
 class Aggregator(Alarm, kw_only=True):
@@ -65,20 +124,19 @@ class Aggregator(Alarm, kw_only=True):
     """The parent knows that the cluster is empty."""
     saved: int = 0
     since: float = 0.0
-    coding: InnerCoding | UnsetType = UNSET
+    compressed: CompressedMember | UnsetType = field(default=UNSET, name="coding")
+    """For the link above; the head has the links below."""
     evaluation: EvaluationSums | UnsetType = UNSET
     """Of the parent's weights, which only the first in-block round evaluates."""
+    residual: HeadResidual | UnsetType = UNSET
 
     def react(self, event: Event, now: float) -> list[Command]:
-        if not self.coding:
-            return self._react(event, now)
-        if isinstance(event, Rewound):
-            self.coding.member.renew()
-        below, head = self.head.intake.coding, self.head
-        if not below:
-            return self._react(event, now)
-        answer = below.hear(event, self.coding.member.follower.log, head.children)
-        return answer + below.coded(self._react(event, now), self.coding.member.follower.log, head.children, head.intake.places)
+        return self.head.around(lambda: self._react(event, now), event, self._downlink)
+
+    def _downlink(self, name: str) -> Downlink:
+        below = self.head.intake.compressed
+        assert self.compressed and below and below.base is not None
+        return Downlink(below.base, self.compressed.channel.follower.log)
 
     def _react(self, event: Event, now: float) -> list[Command]:
         if isinstance(event, Joined):
@@ -89,6 +147,8 @@ class Aggregator(Alarm, kw_only=True):
                 self.head.meet(roster, self._mine(roster))
                 return []
             case Rewound(_, roster):
+                if self.compressed:
+                    self.compressed.renew()
                 self.member.meet(peer for peer in roster if peer.task == self.me)
                 return self._after(self.head.renew(roster, self._mine(roster), now), now)
             case Joined(peer) if peer.parent == self.me:
@@ -101,15 +161,17 @@ class Aggregator(Alarm, kw_only=True):
                 return []
             case Delivered(sender, said) if not self.member.obeys(sender, said):
                 return [Measure("updates", 1, "bad")]
-            case _ if self.coding and self.coding.member.concerns(event):
-                commands, followed = self.coding.member.step(event)
+            case _ if self.compressed and self.compressed.concerns(event):
+                commands, followed = self.compressed.step(event)
                 return commands if followed is None else [*self.member.called(followed), *self._called(followed, now)]
-            case Delivered(_, Call(model=UnsetType()) as call) if not self.head.intake.coding:
+            case Delivered(_, Call(model=UnsetType()) as call) if not self.head.intake.compressed:
                 return [*self.member.called(call), *self._called(call, now)]
             case Delivered(sender, said):
                 return self.member.hear(sender, said, now)
-            case Ran(("encoded", opening), refs, numbers) if opening == self.head.opening and self.coding and self.doing:
-                return self._encoded(self.coding, self.doing, refs, numbers, now)
+            case Ran(("encoded", opening), refs, numbers) if opening == self.head.opening and self.residual and self.doing:
+                agreed, stamp = self.residual.encoded(self.doing.number, refs, numbers)
+                below = self.head.intake.compressed
+                return self._give(self.doing, agreed, {**(below.counted(self.head.answers) if below else {}), self.me: stamp}, now)
             case Failed(("encoded", opening), why) if opening == self.head.opening:
                 self.head.failed = f"compressing its aggregate failed: {why}"
                 return self._after([], now)
@@ -123,9 +185,12 @@ class Aggregator(Alarm, kw_only=True):
 
     def copied(self) -> Self | None:
         """In a compressed cluster: without models and residuals. The parent sends the model again, and the root names the loss."""
-        if not self.coding or not self.member.stamps:
+        if not self.compressed or not self.residual or not self.member.stamps:
             return None
-        return replace(self, head=without_models(self.head), member=replace(self.member, call=None), coding=self.coding.copied())
+        channel, learner = self.compressed.channel, self.residual.learner
+        channel = replace(channel, follower=Follower(channel.follower.remembers, channel.follower.relays), started=learner)
+        member = replace(self.member, call=None)
+        return replace(self, head=self.head.copied(), member=member, compressed=CompressedMember(channel), residual=HeadResidual(learner))
 
     def times(self) -> tuple[float | None, ...]:
         return (self.member.stuck_at, self.head.wakes_at())
@@ -162,10 +227,10 @@ class Aggregator(Alarm, kw_only=True):
                     self.newest = min(self.newest, call.number - 1)  # the answer is the same call
                     return [Send(call.head, Lacking(call.number, call.line), keep=call.root)]
                 self.doing, self.newest, self.block, self.counts, self.deserted = call, call.number, 0, {}, False
-                if self.coding and (base := base_of(call)) is not None:
-                    self.coding.residual.open(self.coding.member.receipts.get(self.me))
-                    if self.head.intake.coding:
-                        self.head.intake.coding.open(base, self.coding.member.receipts)
+                if self.compressed and self.residual and (base := base_of(call)) is not None:
+                    self.residual.open(self.compressed.receipts.get(self.me))
+                    if self.head.intake.compressed:
+                        self.head.intake.compressed.open(base, self.compressed.receipts)
                 return self._after(self._open(call.weights, now), now)
         return []
 
@@ -217,16 +282,9 @@ class Aggregator(Alarm, kw_only=True):
             return [*commands, *self._after(self._open(agreed.weights, now), now)]
         if self.plan.has_blocks:  # the weight counts all in-block rounds, not the last alone
             agreed = replace(agreed, examples=sum(self.counts.values()), slots=Slots.of(*self.counts))
-        if self.coding and (base := base_of(call)) is not None:
-            return [*commands, self.coding.encode(agreed, base, call.number, ("encoded", self.head.opening))]
+        if self.compressed and self.residual and (base := base_of(call)) is not None:
+            return [*commands, self.residual.encode(agreed, base, self.compressed.channel, call.number, ("encoded", self.head.opening))]
         return [*commands, *self._give(call, agreed, UNSET, now)]
-
-    def _encoded(self, coding: InnerCoding, call: Call, refs: Mapping[str, Ref], numbers: Numbers, now: float) -> list[Command]:
-        agreed, coding.agreed, below = coding.agreed, None, self.head.intake.coding
-        assert agreed is not None
-        stamps = below.counted(self.head.answers) if below else {}
-        stamps[self.me] = coding.residual.encoded(call.number, agreed.examples, refs, numbers)
-        return self._give(call, replace(agreed, weights=refs["coded"]), stamps, now)
 
     def _give(self, call: Call, agreed: Agreed, stamps: dict[str, Stamp] | UnsetType, now: float) -> list[Command]:
         self.doing, self.since = None, now

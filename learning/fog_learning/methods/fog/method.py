@@ -7,7 +7,7 @@ Every aggregate carries its slots and its sum of examples; parents merge disjoin
 federated averaging in a tree: the result equals that of the flat star, to rounding.
 
 Ops: `init`, `train`, `evaluate` as in fedavg, but the number `without` names the blocks that the update of `train` lacks, and `evaluate` takes
-them from `own`; clusters/head.py and clusters/agreement.py list those of the head, clusters/mixing.py those of the members.
+them from `own`; in protocols/tree, head.py and agreement.py list those of the head, mixing.py those of the members.
 
 Schedules: `clusters` is the fraction of a parent's clusters that take part in a round; `period` the number of in-block rounds that an
 inner node runs with its children for each update that it sends up, for all layers or for each. `deep` names blocks that are averaged
@@ -28,6 +28,7 @@ on as they are, and code their cluster's mean with a residual of their own. The 
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterator
 
 from msgspec import UNSET, Struct
@@ -35,6 +36,8 @@ from msgspec import UNSET, Struct
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
+from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
+from fog_learning.compression.descriptor import check_compression
 from fog_learning.core.job_checks.train_options import idle_in_one_step
 from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.core.method import LOSS, RATING, Method, ModelFacts, Role, ledger_of
@@ -42,10 +45,9 @@ from fog_learning.core.op_table import rows
 from fog_learning.job.checks import refuse_idle, refuse_rule
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.fog.aggregator import Aggregator
-from fog_learning.methods.fog.coding import TreeCodecs, check_coding
+from fog_learning.methods.fog.aggregator import Aggregator, HeadResidual
 from fog_learning.methods.fog.plan import Blocks, Plan
-from fog_learning.methods.fog.root import Root
+from fog_learning.methods.fog.root import Root, Senders
 from fog_learning.methods.fog.trainer import Leaf
 from fog_learning.models import MODELS, nominal_spec
 from fog_learning.protocols.evaluator import descriptor as rater
@@ -64,17 +66,19 @@ from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.tree.agreement import Agreement
-from fog_learning.protocols.tree.awaited import Awaited
 from fog_learning.protocols.tree.calling import Calling
-from fog_learning.protocols.tree.coded_messages import Lagging, LeanCall, ModelWay
-from fog_learning.protocols.tree.head import ClusterHead
-from fog_learning.protocols.tree.intake import Vetted
+from fog_learning.protocols.tree.compressed import CompressedHead, CompressedMember
+from fog_learning.protocols.tree.head import Awaited, ClusterHead
+from fog_learning.protocols.tree.intake import Intake
 from fog_learning.protocols.tree.member import ClusterMember
 from fog_learning.protocols.tree.messages import (
     Call,
     Consensus,
     Contribution,
     Lacking,
+    Lagging,
+    LeanCall,
+    ModelWay,
     More,
     Neighbours,
     NoContribution,
@@ -102,7 +106,8 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         above=peer.parent,
         mixing=Mixing(clip=job.averaging.clip or 0.0),
     )
-    codecs = TreeCodecs.of(job, plan)
+    channel = CompressedClientChannel.of(job, peer.slot if peer.slot >= 0 else zlib.crc32(peer.task.encode()))  # the number seeds its codec
+    above = CompressedMember(channel) if channel else UNSET
     if peer.role == "planner" and plan.rows is not None:
         return plan.rows.planner(plan.local_steps)
     if peer.role == sharing.ROLE.name:
@@ -111,8 +116,8 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         return Evaluator()
     if peer.role == "trainer":
         stock = None if plan.rows is None else plan.rows.stock(peer.slot, plan.local_steps, job.train.rounds * plan.in_block(1))
-        sharer, coding = sharing.sharer(job, peer.slot), codecs.leaf() if codecs else UNSET
-        return Leaf(plan=plan, blocks=blocks, slot=peer.slot, member=member, stock=stock, sharer=sharer, coding=coding, state=LearnerState.of(job))
+        sharer, state = sharing.sharer(job, peer.slot), LearnerState.of(job)
+        return Leaf(plan=plan, blocks=blocks, slot=peer.slot, member=member, stock=stock, sharer=sharer, compressed=above, state=state)
     head = ClusterHead(
         me=peer.task,
         seed=job.seed,
@@ -121,18 +126,22 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         agreement=Agreement(peer.task, job.seed, plan.uplink, plan.consensus),
         awaited=Awaited(plan.absent_s),
         closing=Closing(job.stragglers),
-        intake=Vetted(job.averaging, Strikes(job.averaging.strikes), Places(peer.task, heads=peer.layer != 1)),
+        intake=Intake(job.averaging, Strikes(job.averaging.strikes), Places(peer.task, heads=peer.layer != 1)),
         metrics=JobMetrics.of(job) if job.evaluation.where == "federated" else UNSET,
     )
     if plan.rows is not None:
         head.intake.eras, head.intake.conduct.may_have = LostTrainers(), may_have(job)
     if job.participation is not None and job.participation.rule.listens:
         head.intake.showings = {}
-    if codecs and (below := codecs.head(peer)):
-        head.intake.coding, head.chooser.mode, head.calling.downlink = below, "vertical", "direct"
+    if channel and (peer.role == "server" or max(1, peer.layer) > plan.plain_layers):
+        head.intake.compressed, head.chooser.mode, head.calling.downlink = CompressedHead([channel.up]), "vertical", "direct"
     if peer.role == "aggregator":
-        period, above = plan.in_block(max(1, peer.layer)), codecs.inner(peer) if codecs else UNSET
-        return Aggregator(plan=plan, blocks=blocks, me=peer.task, head=head, member=member, period=period, coding=above)
+        period, residual = plan.in_block(max(1, peer.layer)), HeadResidual(job.learner is not UNSET)
+        if channel:
+            channel.follower.relays, channel.started = bool(head.intake.compressed), residual.learner
+        return Aggregator(
+            plan=plan, blocks=blocks, me=peer.task, head=head, member=member, period=period, compressed=above, residual=residual if channel else UNSET
+        )
     if job.participation is not None:
         head.born = (0, 0, 0)  # see Line
     return Root(
@@ -143,7 +152,8 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         head=head,
         sampler=ClientSampler.of(job),
         remote=RemoteEvaluation.of(job, peer),
-        coding=codecs.root(job) if codecs else UNSET,
+        compressed=CompressedServerChannel.of(job) or UNSET,
+        senders=Senders(plan.plain_layers) if channel else UNSET,
         first_weights=first_weights.FirstWeightsRequest.of(job),
         strategy=ServerStrategy.of(job, plan),
     )
@@ -157,7 +167,7 @@ def planners(job: JobFile, plan: Struct) -> int:
 def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, Plan)
     sharing.check_sharing(job)
-    check_coding(job, plan)
+    _check_compression(job, plan)
     check_strategy(job, plan)
     if job.strategy is not UNSET:
         refuse_idle(
@@ -197,6 +207,28 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError("aggregation: clipped measures updates of all blocks, which method.deep leaves out at times; choose another rule")
     if job.stragglers.late == "accept":
         raise ConfigError("stragglers.late: fog drops what comes after its round; expected drop, got accept")
+
+
+def _check_compression(job: JobFile, plan: Plan) -> None:
+    """ConfigError for keys that do not work with the section `compression`, or only with it."""
+    if (section := job.compression) is None:
+        refuse_idle(plan, "method", ("compressed",), "this job has no section compression")
+        return
+    for key in ("up", "down"):
+        if (said := getattr(section, key)) in ("auto", "sign"):
+            why = (
+                "a majority of the clusters' votes is not the majority of the nodes" if said == "sign" else "fog cannot choose a codec for each link"
+            )
+            raise ConfigError(f"compression.{key}: {why}; name a codec, e.g. {{ternary: 0.01}}")
+    check_compression(job)
+    refuse_idle(plan, "method", ("deep",), "compression encodes the change of the whole model")
+    refuse_idle(plan, "method", ("movement",), "moved examples count in one update only, but compression carries a late update over to the next")
+    if plan.mode == "d2d" and plan.compressed == "all":
+        raise ConfigError("method.compressed: all leaves no cluster for mode: d2d, whose exchanges are not compressed; set compressed: upper or root")
+    periods = [plan.period] * 2 if isinstance(plan.period, int) else plan.period
+    if layers := [layer for layer, period in enumerate(periods, 1) if period > 1 and layer > plan.plain_layers]:
+        fix = f"compressed: upper with period: [{periods[0]}]" if layers == [1] or isinstance(plan.period, int) else ""
+        raise ConfigError(f"method.period: rounds within a cluster are not compressed; set {fix and f'{fix}, or '}compressed: root")
 
 
 def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:

@@ -34,7 +34,7 @@ class Plan(OptimizerSettings, frozen=True, forbid_unknown_fields=True, omit_defa
     period: Count | list[Count] = 1
     """The number of rounds that a cluster head runs within its cluster for each round of its parent. Give one number for all layers, or a list that
     starts with the lowest layer. Layers beyond the end of the list use 1."""
-    deep: list[BlockName] = []
+    deep: list[BlockName] = []  # noqa: RUF012 - msgspec copies it
     """Blocks that are averaged only every `deep_every` rounds of the root, and in the last round. In between, they stay on the trainers and are not
     sent."""
     deep_every: Count = 1

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from typing import Literal, Self
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
@@ -28,21 +29,51 @@ from fog_common.runtime.machine import (
     Waiting,
     Woke,
 )
-from fog_learning.compression import held
+from fog_common.runtime.slots import Slots
+from fog_learning.compression.channel import PLAIN_SERVER, SERVER_OPS, CompressedServerChannel, ServerChannel
+from fog_learning.compression.messages import Receipt, Stamp
+from fog_learning.compression.receipts import Receipts
 from fog_learning.core.evaluation_sums import rated_numbers
 from fog_learning.core.ledger import Ledger
-from fog_learning.methods.fog.coding import RootCoding, without_models
 from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
 from fog_learning.protocols.rounds.alarm import Alarm
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.train_metrics import measure_loss
-from fog_learning.protocols.tree.cohort import Cohort
+from fog_learning.protocols.tree.calling import Cohort
+from fog_learning.protocols.tree.compressed import Downlink
 from fog_learning.protocols.tree.evaluation import Evaluate
 from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.messages import Agreed, Contribution, Lacking, NoContribution, Ready, Settled, Stuck, Unserved
+from fog_learning.protocols.tree.places import Places
 from fog_learning.strategies.commands import ServerStrategy
+
+
+class Senders(Struct):
+    """The trainers and heads that send compressed updates, as clients of the root's channel. The root alone says which updates count (ADR 41)."""
+
+    plain_layers: int
+    """The clusters of so many layers, counted from the data, are not compressed."""
+    numbers: dict[str, int] = field(default_factory=dict)
+    """`sender_key` -> its number as a client."""
+    plain: dict[str, bool] = field(default_factory=dict)
+    """Head -> whether its members send plain updates."""
+
+    def meet(self, peers: Iterable[Peer]) -> None:
+        self.plain |= {peer.task: max(1, peer.layer) <= self.plain_layers for peer in peers if peer.role == "aggregator"}
+
+    def close(self, channel: ServerChannel, number: int, stamps: Mapping[str, Stamp]) -> None:
+        """The round has counted the updates with these stamps."""
+        for key, stamp in stamps.items():
+            channel.hear(self.numbers.setdefault(key, len(self.numbers)), stamp)
+        channel.close(number, [(self.numbers[key], number, stamp) for key, stamp in stamps.items()])
+
+    def receipts(self, receipts: Receipts, places: Places, chosen: Slots | None) -> dict[str, Receipt]:
+        """Return those of all senders that may take part in a round. chosen: its slots; None: all."""
+        slots = places.slots if chosen is None else {slot: places.slots[slot] for slot in chosen if slot in places.slots}
+        above = {str(slot): head for slot, head in slots.items()} | {name: head for name, head in places.above.items() if name in self.plain}
+        return {key: receipts.of(self.numbers.get(key, -1)) for key, head in above.items() if not self.plain.get(head)}
 
 
 class Root(Alarm, kw_only=True):
@@ -59,10 +90,16 @@ class Root(Alarm, kw_only=True):
     """deep: the newest whole model; `weights` after a round that averaged all blocks."""
     since: float = 0.0
     remote: RemoteEvaluation | None = None
-    coding: RootCoding | UnsetType = UNSET
+    compressed: CompressedServerChannel | UnsetType = field(default=UNSET, name="coding")
     first_weights: FirstWeightsRequest | UnsetType = UNSET
     strategy: ServerStrategy | UnsetType = UNSET
     """UNSET: the mean of the tree is the next model."""
+    senders: Senders | UnsetType = UNSET
+    """With compression."""
+
+    @property
+    def channel(self) -> ServerChannel:
+        return self.compressed or PLAIN_SERVER
 
     @property
     def federated(self) -> bool:
@@ -73,24 +110,16 @@ class Root(Alarm, kw_only=True):
     def model(self) -> Ref:
         """The weights that are evaluated, and are the result. With compression, trainers can evaluate only their reference model."""
         assert self.weights is not None
-        return self.coding.reference.held.weights if self.federated and self.coding and self.coding.reference else self.weights
+        return self.channel.as_received(self.weights) if self.federated else self.weights
 
     @asks_first_weights
     @evaluated_remotely
     def react(self, event: Event, now: float) -> list[Command]:
-        below, head = self.head.intake.coding, self.head
-        if not self.coding or not below:
-            return self._react(event, now)
-        self.coding.accounts.meet(event)
-        first = below.hear(event, self.coding.log, head.children)
-        match event:
-            case Rewound(label):
-                first = self._restore(label)
-            case Ran(("bound",), refs) if self.coding.trail is not None:
-                self.coding.trail.bound(refs)
-            case Ran(("rebuilt",)):
-                first = below.release(self.coding.log)
-        return first + below.coded(self._react(event, now), self.coding.log, head.children, head.intake.places)
+        return self.head.around(lambda: self._react(event, now), event, self._downlink)
+
+    def _downlink(self, name: str) -> Downlink:
+        assert self.compressed
+        return Downlink(self.compressed.main.held, self.compressed.main.log)
 
     def _react(self, event: Event, now: float) -> list[Command]:
         if self.ledger.over:
@@ -101,14 +130,16 @@ class Root(Alarm, kw_only=True):
             self.head.intake.places.meet(event.peer, self._is_mine(event.peer))
         if self.sampler is not None:
             _follow(self.sampler, event)
+        if self.senders:
+            self.senders.meet(event.roster if isinstance(event, Started | Rewound) else [event.peer] if isinstance(event, Joined) else [])
         match event:
             case Started(roster):
                 self.head.meet(roster, self._mine(roster))
                 self.since = now
-                return [held.first(("init",)) if self.coding else Run("init", {}, ("init",), {"layers": ""})]
-            case Rewound(_, roster):
-                renewed = self.head.renew(roster, self._mine(roster), now)
-                return self._open(now) if self.phase == "idle" else self._after(renewed, now)
+                return [self.channel.first(("init",))]
+            case Rewound(label, roster):
+                restoring, renewed = self._restore(label), self.head.renew(roster, self._mine(roster), now)
+                return [*restoring, *(self._open(now) if self.phase == "idle" else self._after(renewed, now))]
             case Joined(peer) if self._is_mine(peer):
                 joined = self.head.joined(peer, now)
                 return self._open(now) if self.phase == "idle" else self._after(joined, now)
@@ -119,7 +150,7 @@ class Root(Alarm, kw_only=True):
             case Delivered(sender, Lacking() | Unserved() | Ready() | Contribution() | NoContribution() | Settled() | Stuck() as said):
                 return self._after(self.head.hear(sender, said, now), now)
             case Ran(("init",), refs, numbers):
-                self.weights = self.coding.begin(refs, numbers) if self.coding else refs["weights"]
+                self.weights = self.channel.begin(refs, numbers)
                 self.head.size_bytes = int(numbers.get("bytes", 0))
                 self.base = self.weights if self.blocks.deep else None
                 return [Save(0), *self._open(now)]
@@ -130,10 +161,11 @@ class Root(Alarm, kw_only=True):
                 return self._publish(self.head.agreed, now)
             case Failed(("stepped",), why):
                 return self.ledger.fail(f"round {self.ledger.round}: {why}")
-            case Ran(("coded",), refs, numbers) if self.coding and (agreed := self.head.agreed) is not None:
-                return self._close(replace(agreed, weights=self.coding.advanced(agreed.weights, refs, numbers)), now)
-            case Failed(("coded" | "bound" | "rebuilt",), why):
-                return self.ledger.fail(f"compressing the model of round {self.ledger.round} failed: {why}")
+            case Ran((what, *_)) if what in SERVER_OPS:
+                if (weights := self.channel.ran(event)) is not None and self.head.agreed is not None:
+                    return self._close(replace(self.head.agreed, weights=weights), now)
+            case Failed((what, *_), why) if what in SERVER_OPS:
+                return self.ledger.fail(f"{SERVER_OPS[str(what)]} failed in round {self.ledger.shown}: {why}")
             case Ran():
                 return self._after(self.head.ran(event), now)
             case Failed(("init" | "rated" as what, *_), why):
@@ -148,8 +180,7 @@ class Root(Alarm, kw_only=True):
         return (self.head.wakes_at(),) if self.phase == "running" else ()
 
     def note(self) -> str:
-        lost = self.coding.accounts.receipts.note() if self.coding else ""
-        return "; ".join(part for part in (self.head.note(), lost, self.remote and self.remote.note) if part)
+        return "; ".join(part for part in (self.head.note(), self.channel.note(), self.remote and self.remote.note) if part)
 
     def waiting(self, now: float) -> Waiting | None:
         if self.first_weights:
@@ -193,8 +224,8 @@ class Root(Alarm, kw_only=True):
         else:
             cohort = Cohort.of(self.plan.clusters, None if self.sampler is None else self.sampler.chosen, self.head.intake.places)
             cohort = cohort if self.sampler is None else cohort.weighed(self.sampler.gains, self.head.children)
-        if self.coding and self.coding.reference and self.head.intake.coding:
-            self.head.intake.coding.open(self.coding.reference.held, self.coding.accounts.of(self.head.intake.places, cohort.chosen))
+        if self.compressed and self.senders and (below := self.head.intake.compressed):
+            below.open(self.compressed.main.held, self.senders.receipts(self.compressed.receipts, self.head.intake.places, cohort.chosen))
         whole = self.blocks.newest_whole(number) == number - 1 or evaluate == "only"
         calls = self.head.open(number, number, (), self.weights, now, cohort, whole, self.base, self.blocks.without(number), evaluate)
         return self._after(calls, now)  # no chosen trainer may have a live head
@@ -226,23 +257,23 @@ class Root(Alarm, kw_only=True):
 
     def _publish(self, agreed: Agreed, now: float) -> list[Command]:
         """Close the round, once its weights are ready to be sent."""
-        if self.coding and (self.federated or not self.ledger.last):
+        if (self.federated or not self.ledger.last) and (coding := self.channel.publish(agreed.weights, self.ledger.round)):
             self.phase = "coding"
-            return self.coding.advance(agreed.weights, self.ledger.round)
+            return coding
         return self._close(agreed, now)
 
     def _close(self, agreed: Agreed, now: float) -> list[Command]:
         self.head.agreed = None
         self.weights, number = agreed.weights, self.ledger.round
-        if self.coding and self.head.intake.coding:
-            self.coding.accounts.close(number, self.head.intake.coding.counted(self.head.answers))
+        if self.senders and self.head.intake.compressed:
+            self.senders.close(self.channel, number, self.head.intake.compressed.counted(self.head.answers))
         if self.blocks.deep and self.blocks.is_whole(number):
             self.base = self.weights
         if self.sampler is not None:
             self.sampler.note(self.head.intake.shown(agreed.slots))
         slots = agreed.slots.bits() if self.plan.clusters == 1.0 else b""
         unchosen = b"" if self.sampler is None else self.sampler.unchosen().bits()
-        numbers = {**agreed.numbers, "slots": float(len(agreed.slots)), **(self.coding.accounts.receipts.numbers if self.coding else {})}
+        numbers = {**agreed.numbers, "slots": float(len(agreed.slots)), **self.channel.numbers}
         record = RoundRecord(number, now, agreed.members, agreed.examples, numbers, slots, unchosen)
         measured = measure_loss(agreed.numbers)
         if self.federated:
@@ -254,7 +285,7 @@ class Root(Alarm, kw_only=True):
         rating = [Run("evaluate", refs, ("rated", number), {"round": number})] if rated else []
         closed = self.ledger.close(record, rate=rated, weights=self.weights if len(refs) == 1 else None)
         commands = [*closed, Save(number), *measured]
-        if not self.ledger.last and self.coding and self.remote is None:  # an op behind the Save would put the weights into its copy
+        if not self.ledger.last and self.compressed and self.remote is None:  # an op behind the Save would put the weights into its copy
             return [*closed, *rating, Save(number), *measured, *self._open(now)]
         if not self.ledger.last:
             return [*commands, *self._open(now), *rating]  # the evaluation overlaps the next round
@@ -293,37 +324,35 @@ class Root(Alarm, kw_only=True):
             case Ran(("whole",), refs):
                 self.weights = refs["weights"]
                 return self.ledger.finish(self.weights)
-            case Ran(("rebuilt",)) if self.weights is not None:
-                return self.ledger.finish(self.weights)
+            case Ran(("rebuilt",)):
+                return self.ledger.finish(self.model)
             case Failed(("summed" | "whole" | "rebuilt",), why):
                 return self.ledger.fail(f"putting the whole model together failed: {why}")
         return []
 
-    # -- with compression: the copy of a Save (ADR 40) -------------------------------------
+    # -- with compression: the replica of a checkpoint (ADR 40) -------------------------------------
 
     def copied(self) -> Self | None:
-        """Without models, which `coding.trail` rebuilds. Only the job's last weights stay."""
-        if not self.coding:
+        """Without models, which the channel rebuilds. Only the job's last weights stay."""
+        if not self.compressed:
             return None
-        weights = self.weights if self.phase == "rating" else None
-        strategy = self.strategy and self.strategy.for_small_replica()
-        return replace(self, weights=weights, strategy=strategy, head=without_models(self.head), coding=replace(self.coding, reference=None))
+        weights, strategy = self.weights if self.phase == "rating" else None, self.strategy and self.strategy.for_small_replica()
+        return replace(self, weights=weights, strategy=strategy, head=self.head.copied(), compressed=self.compressed.copied())
 
     def _rebuild(self) -> list[Command]:
-        """The op that makes the models which a copy lacks; [] for the root's own Save."""
-        below = self.head.intake.coding
-        if not self.coding or not below or self.coding.reference is not None:
-            return []
-        below.base, run = self.coding.rebuild(lost=self.weights is None)
-        below.held_back, self.weights = {}, self.weights or below.base.weights
-        if self.phase == "running":
-            self.head.calling.weights = self.weights
-        return [run]
+        """Return the op that makes the models which a replica lacks; [] for the root's own checkpoint."""
+        self.weights, ops = self.channel.rebuild(self.weights)
+        if ops and self.compressed and (below := self.head.intake.compressed):
+            below.base, below.held_back = self.compressed.main.held, {}
+            if self.phase == "running":
+                self.head.calling.weights = self.weights
+        return ops
 
     def _restore(self, label: int) -> list[Command]:
-        """The ops that stood before the Save."""
+        """With compression: the ops that stood before the checkpoint."""
         commands = self._rebuild()
-        if self.weights is not None and self.phase != "rating" and self.remote is None and not self.federated and self.ledger.waits_for(label):
+        evaluates = self.compressed and self.remote is None and self.ledger.rates_here(label) and self.ledger.waits_for(label)
+        if evaluates and self.weights is not None and self.phase != "rating":
             commands.append(Run("evaluate", {"weights": self.weights}, ("rated", label), {"round": label}))
         return commands
 

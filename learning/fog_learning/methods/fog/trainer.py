@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, UnsetType, field
 
 from fog_common.runtime.machine import (
     Cancel,
@@ -25,9 +23,8 @@ from fog_common.runtime.machine import (
     Woke,
 )
 from fog_common.runtime.slots import Slots
-from fog_learning.compression.descriptor import seed_of
+from fog_learning.compression.channel import PLAIN_CLIENT, ClientChannel
 from fog_learning.compression.error_feedback import SentUpdate
-from fog_learning.methods.fog.coding import LeafCoding
 from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.protocols.offload.movement.messages import Flows, RowParcel, Used
 from fog_learning.protocols.offload.movement.row_queue import RowQueue
@@ -38,9 +35,9 @@ from fog_learning.protocols.rounds.first_weights import gives_first_weights
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.sampling import gained, reported
 from fog_learning.protocols.rounds.train_metrics import measure_loss
+from fog_learning.protocols.tree.compressed import CompressedMember
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.member import ClusterMember
-from fog_learning.protocols.tree.member_coding import base_of
 from fog_learning.protocols.tree.messages import Call, Lacking, NoContribution
 
 RowMessages = RowParcel | Used | Flows | SharedSet
@@ -79,7 +76,7 @@ class Leaf(Alarm, kw_only=True):
     """Rows that arrive during the job and may move; None: the slot's rows are all here, and stay."""
     sharer: SampleSharer | None = None
     """Rows that nodes share; None: each trains on its own."""
-    coding: LeafCoding | UnsetType = UNSET
+    compressed: CompressedMember | UnsetType = field(default=UNSET, name="coding")
     state: LearnerState | UnsetType = UNSET
     scores: Numbers | UnsetType = UNSET
     """The evaluation of the weights of `doing` on the held-out rows."""
@@ -102,23 +99,21 @@ class Leaf(Alarm, kw_only=True):
             case Rewound(_, roster):
                 self.since = now
                 self.member.meet(peer for peer in roster if peer.slot == self.slot)
-                if self.coding:
-                    self.coding.member.renew()
+                if self.compressed:
+                    self.compressed.renew()
             case Delivered(sender, said) if not self.member.obeys(sender, said):
                 return [Measure("updates", 1, "bad")]
-            case _ if self.coding and self.coding.member.concerns(event):
-                commands, followed = self.coding.member.step(event)
-                return commands if followed is None else self._followed(self.coding, followed)
+            case _ if self.compressed and self.compressed.concerns(event):
+                commands, followed = self.compressed.step(event)
+                return commands if followed is None else self._followed(self.compressed, followed)
             case Delivered(_, Call(model=UnsetType()) as call):
                 return [*self.member.called(call), *self._called(call)]
             case Delivered(sender, said):
                 return self.member.hear(sender, said, now)
             case Ran(("evaluated", _, begun), _, numbers) if begun == self.begun and self.doing:
                 return self._evaluated(self.doing, numbers, now)
-            case Ran(("trained", _, begun), refs, numbers) if begun == self.begun and self.coding and self.doing and self.doing.model:
-                return self._encode(self.coding, self.doing, refs["weights"], numbers)
-            case Ran(("encoded", _, begun), refs, numbers) if begun == self.begun and self.coding and self.doing:
-                return self._encoded(self.coding, self.doing, refs, numbers, now)
+            case Ran(("encoded", _, begun)) if begun == self.begun and self.compressed and self.doing:
+                return self._encoded(self.doing, self.compressed.channel.encoded(self.doing.number, event, now), now)
             case Ran(("trained", _, begun), refs, numbers) if begun == self.begun:
                 return self._trained(refs["weights"], refs.get("own"), numbers, now)
             case Failed(("evaluated" | "trained" | "encoded" as what, _, begun), why) if begun == self.begun and self.doing is not None:
@@ -170,7 +165,7 @@ class Leaf(Alarm, kw_only=True):
         if self.lacks:  # the answer is the same call; for an earlier head this task may have done a later one
             self.newest = min(self.newest, call.number - 1)
             return [Send(call.head, Lacking(call.number, call.line), keep=call.root)]
-        if self.coding and call.model and (sent := self.coding.residual.find(call.number, call.model.digest)):
+        if sent := self._channel(call).repeat(call.number, call.model or call.weights):
             self.newest = call.number
             return self._give(call, sent)
         self.doing, self.newest, self.using, self.scores = call, call.number, own, UNSET
@@ -192,8 +187,8 @@ class Leaf(Alarm, kw_only=True):
         return [*self.member.give(call, call.weights, 1, Slots.of(self.slot), {}), *self._go_on(now)]
 
     def _train(self, call: Call, refs: dict[str, Ref]) -> list[Command]:
-        if self.coding and call.model and self.coding.residual.full:
-            return self._encode(self.coding, call, call.weights, self.coding.trained)
+        if skipping := self._channel(call).skip(call.number, call.model or call.weights, ("encoded", call.number, self.begun)):
+            return [skipping]
         if self.stock is not None:
             return self.stock.train(call.number, call.weights, call.lost, ("trained", call.number, self.begun))
         refs |= {} if self.sharer is None else self.sharer.refs()
@@ -218,7 +213,9 @@ class Leaf(Alarm, kw_only=True):
         call, own = self.doing, self.using
         if call is None:
             return []
-        examples = int(numbers["examples"])
+        examples, tag = int(numbers["examples"]), ("encoded", call.number, self.begun)
+        if encoding := self._channel(call).encode(call.number, call.model or call.weights, weights, tag, examples, reported(numbers)):
+            return [encoding]
         era, used, told = (0, (), []) if self.stock is None else (self.stock.era, *self.stock.trained(examples))
         after = self._go_on(now)
         if after:  # the head has closed this round or begun it anew, so the update would not count
@@ -240,27 +237,21 @@ class Leaf(Alarm, kw_only=True):
 
     # -- in a compressed cluster -----------------------------------------------------------
 
-    def _followed(self, coding: LeafCoding, call: Call) -> list[Command]:
+    def _channel(self, call: Call) -> ClientChannel:
+        """A compressed job may leave the lowest clusters plain, and a trainer may move between the two kinds."""
+        return self.compressed.channel if self.compressed and call.model else PLAIN_CLIENT
+
+    def _followed(self, compressed: CompressedMember, call: Call) -> list[Command]:
         """A call lacks the receipt if this node has just changed its cluster; the updates that wait for one wait until the next."""
-        if (receipt := coding.member.receipts.get(str(self.slot))) is not None:
-            coding.residual.settle(receipt)
+        if (receipt := compressed.receipts.get(str(self.slot))) is not None:
+            compressed.channel.residual.settle(receipt)
         return [*self.member.called(call), *self._called(call)]
 
-    def _encode(self, coding: LeafCoding, call: Call, weights: Ref, numbers: Numbers) -> list[Command]:
-        base, coding.trained = base_of(call), numbers
-        assert base is not None
-        seed = seed_of(coding.seed, self.slot, call.number)
-        return [coding.residual.encode(weights, base, coding.up, call.number, seed, ("encoded", call.number, self.begun))]
-
-    def _encoded(self, coding: LeafCoding, call: Call, refs: Mapping[str, Ref], numbers: Numbers, now: float) -> list[Command]:
+    def _encoded(self, call: Call, sent: SentUpdate, now: float) -> list[Command]:
         """An update that is late already is saved and not sent; it returns to the residual like any other that has not counted."""
-        base, late = base_of(call), self.next is not None
-        assert base is not None
         if self.state:
             self.state.commit()
-        sent = coding.residual.encoded(call.number, base, refs, numbers)
-        sent.examples, sent.numbers = int(coding.trained["examples"]), reported(coding.trained)
-        sent.rating = self.scores or {}
+        sent.rating, late = self.scores or {}, self.next is not None
         given = [Measure("updates", 1, "late")] if late else [*self._give(call, sent), *measure_loss(sent.numbers)]
         self.saved = max(self.saved + 1, call.number)
         return [Save(self.saved), *given, *self._go_on(now)]

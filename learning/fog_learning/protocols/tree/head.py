@@ -1,26 +1,27 @@
 """The head of a cluster calls its members to a round and ends the round with one set of weights, averaged vertically or by d2d.
 
 The round's Call is kept by fog_learning.protocols.tree.calling, averaging among the members is led by fog_learning.protocols.tree.agreement.
-Ops: those of rounds.merging, and `join` (like, slice0, slice1 …; without), which puts the slices of a d2d result together and checks it.
+Ops: those of strategies.commands, and `join` (like, slice0, slice1 …; without), which puts the slices of a d2d result together and checks it.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Collection
 from typing import Literal
 
-import msgspec
 from msgspec import UNSET, Struct, UnsetType, field
+from msgspec.structs import replace
 
-from fog_common.runtime.machine import Blob, Command, Failed, Handle, Measure, Peer, Ran, Ref, Send, Waiting
+from fog_common.runtime.machine import Blob, Command, Event, Failed, Handle, Measure, Peer, Ran, Ref, Send, Waiting
 from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.protocols.rounds.closing import Closing
+from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.tree.agreement import Agreement
-from fog_learning.protocols.tree.awaited import Awaited
-from fog_learning.protocols.tree.calling import Calling, headed
-from fog_learning.protocols.tree.cohort import Cohort
+from fog_learning.protocols.tree.calling import Calling, Cohort, headed
+from fog_learning.protocols.tree.compressed import Downlinks
 from fog_learning.protocols.tree.evaluation import Evaluate, EvaluationSums
-from fog_learning.protocols.tree.intake import Vetted
+from fog_learning.protocols.tree.intake import Intake
 from fog_learning.protocols.tree.messages import (
     Agreed,
     Child,
@@ -38,6 +39,21 @@ from fog_learning.protocols.tree.messages import (
 from fog_learning.protocols.tree.tradeoff import Chooser
 
 
+class Awaited(Struct):
+    absent_s: float = 30.0
+    """Seconds of the wait."""
+    until: dict[str, float] = field(default_factory=dict)
+    """Member -> job time until which the round waits for its new instance."""
+
+    def lose(self, name: str, child: Child, now: float, conduct: Strikes) -> None:
+        if child.heads and self.absent_s > 0.0 and not conduct.is_out(name):
+            self.until = dict(sorted({**self.until, name: now + self.absent_s}.items()))
+
+    def forget(self, now: float, back: Collection[str] = ()) -> None:
+        """Wait no more for those whose time is over, nor for those that are back."""
+        self.until = {name: until for name, until in self.until.items() if until > now and name not in back}
+
+
 class ClusterHead(Struct):
     """State of one cluster, from the side of its parent. Methods return commands; the owner then reads `agreed` and `failed`."""
 
@@ -47,7 +63,7 @@ class ClusterHead(Struct):
     chooser: Chooser
     agreement: Agreement
     closing: Closing
-    intake: Vetted
+    intake: Intake
     born: Line = (0, 0)
     """This instance's part of a Line, so that its epochs are newer than those of an earlier instance."""
     children: dict[str, Child] = field(default_factory=dict)
@@ -68,6 +84,18 @@ class ClusterHead(Struct):
     failed: str = ""
     metrics: JobMetrics | UnsetType = UNSET
     """With federated evaluation, in a job that chooses its metrics."""
+
+    def around(self, step: Callable[[], list[Command]], event: Event, links: Downlinks) -> list[Command]:
+        """Run the owner's step for this event, and compress its calls if the cluster is compressed."""
+        if not (compressed := self.intake.compressed):
+            return step()
+        answers = compressed.hear(event, links, self.children)
+        return answers + compressed.coded(step(), links, self.children, self.intake.places)
+
+    def copied(self) -> ClusterHead:
+        """Return the head without models, for the replica of a checkpoint; no update of an open round has come at that time."""
+        compressed = self.intake.compressed and replace(self.intake.compressed, base=None)
+        return replace(self, calling=replace(self.calling, weights=None), intake=replace(self.intake, compressed=compressed))
 
     # -- members ---------------------------------------------------------------------------
 
@@ -230,7 +258,7 @@ class ClusterHead(Struct):
         match message:
             case Lacking(number, line) if calling.is_of(number, line) and self.phase != "idle" and calling.base is not None:
                 # not `latest`, which would replace a Call that this member must pass on
-                return [Send(sender, msgspec.structs.replace(calling.message(sender), base=calling.base))] if sender in self.children else []
+                return [Send(sender, replace(calling.message(sender), base=calling.base))] if sender in self.children else []
             case Unserved(number, line) if calling.is_of(number, line) and sender in self.called:
                 calling.unserved(sender, now - self.closing.opened_at)
             case Ready() | Contribution(epoch=()):
@@ -375,7 +403,7 @@ class ClusterHead(Struct):
         self.agreed = Agreed.of(weights, counted, self.agreement.error if d2d else None)
         if self.intake.rules.rule == "each":
             each = sorted(((model, self.answers[name]) for name, (model, _) in self.intake.kept.items()), key=lambda pair: pair[1].slots.members)
-            self.agreed = msgspec.structs.replace(self.agreed, each=tuple(each))
+            self.agreed = replace(self.agreed, each=tuple(each))
         self.phase, self.calling.weights = "idle", None
         self.intake.open()
         self.agreement.clear()

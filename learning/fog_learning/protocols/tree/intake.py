@@ -9,12 +9,13 @@ from msgspec import UNSET, Struct, UnsetType, field
 
 from fog_common.runtime.machine import Handle, Ref, Run, Tag
 from fog_common.runtime.slots import Slots
+from fog_learning.compression.channel import decode, merge_decoded
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
 from fog_learning.protocols.offload.movement.messages import Lost
 from fog_learning.protocols.rounds.sampling import Showing
 from fog_learning.protocols.rounds.strikes import Strikes
-from fog_learning.protocols.tree.head_coding import HeadCoding
+from fog_learning.protocols.tree.compressed import CompressedHead
 from fog_learning.protocols.tree.messages import Child, Contribution, Input, Ready
 from fog_learning.protocols.tree.places import Places
 from fog_learning.strategies.commands import few, merge, take
@@ -25,7 +26,7 @@ DISPUTES: Final = (FOREIGN, TWICE)
 """Reasons that cost a member the round, and no strike: an honest head may know less of a slot's moves than this one."""
 
 
-class Vetted(Struct):
+class Intake(Struct):
     """A member that heads a cluster speaks for the slots that the placement has below it, or had in this round."""
 
     rules: Aggregation
@@ -46,7 +47,7 @@ class Vetted(Struct):
     """With moving rows, of members with data."""
     showings: dict[int, Showing] | UnsetType = UNSET
     """Slot -> its last answer, if the rule of `participation` listens."""
-    coding: HeadCoding | UnsetType = UNSET
+    compressed: CompressedHead | UnsetType = field(default=UNSET, name="coding")
     """If the cluster is compressed."""
 
     def open(self) -> None:
@@ -114,14 +115,18 @@ class Vetted(Struct):
         return not (set(missing) - self.disputed.keys()).isdisjoint(self.places.others(name, said.slots))
 
     def take(self, name: str, update: Contribution, like: Ref, total: Handle, tag: Tag, without: str) -> Run:
-        into = total if self.rules.streams else Handle(f"{total.name}-{name}")
-        if self.rules.streams:
+        weighted = (update.weights, float(update.examples))
+        if self.compressed:
+            self.compressed.note_stamps(name, update, self.places)
+            into = total if self.rules.streams else Handle(f"{total.name}-{name}")
+            run, model = decode(self.rules, weighted, like, into, tag, self.compressed.base, self.compressed.allowed)
+        else:
+            run, model = take(self.rules, (update.weights, update.examples), like, total, tag, without), update.weights
+        if model is None or self.rules.streams:
             self.sum = total
         else:
-            self.kept[name] = (into if self.coding else update.weights, float(update.examples))
-        if self.coding:
-            return self.coding.take(name, update, self.places, like, into, self.rules.streams, tag)
-        return take(self.rules, (update.weights, update.examples), like, total, tag, without)
+            self.kept[name] = (model, weighted[1])
+        return run
 
     def refuse(self, name: str, why: str) -> bool:
         """Count a refused update; returns whether the member's node is out of the job."""
@@ -133,9 +138,12 @@ class Vetted(Struct):
         return self.conduct.refuse(name, why)
 
     def merge(self, like: Ref, tag: Tag, without: str) -> Run:
-        if self.coding and self.rules.streams:
-            return Run("apply_sum", {"weights": like} if self.sum is None else {"weights": like, "sum": self.sum}, tag)
-        return merge(self.rules, [self.kept[name] for name in sorted(self.kept)], like, self.sum, tag, without=without)
+        models = [self.kept[name] for name in sorted(self.kept)]
+        if self.compressed:
+            return merge_decoded(self.rules, models, like, self.sum, tag)
+        return merge(self.rules, models, like, self.sum, tag, without=without)
 
     def note(self) -> str:
-        return "; ".join(part for part in ("compressed" if self.coding else "", self.conduct.note(), self.dispute, few(self.rules, self.few)) if part)
+        return "; ".join(
+            part for part in ("compressed" if self.compressed else "", self.conduct.note(), self.dispute, few(self.rules, self.few)) if part
+        )

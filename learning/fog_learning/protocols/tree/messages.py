@@ -14,10 +14,10 @@ from typing import Annotated
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.facts import NodeLink
-from fog_common.runtime.machine import Fading, Numbers, Peer, Ref
+from fog_common.runtime.machine import Catching, Fading, Numbers, Peer, Ref
 from fog_common.runtime.slots import Slots
 from fog_common.wire.types import MANY, Amount, AnyFloat, Finite, Names, Round, SlotNumber, Text, Whole, Wholes, Word
-from fog_learning.compression.messages import Delivery, Stamp
+from fog_learning.compression.messages import Delivery, Receipt, Stamp
 from fog_learning.core.evaluation_sums import credible
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import Count, NotNegative, Positive
@@ -284,3 +284,35 @@ class Agreed(Struct, frozen=True):
             numbers["consensus_error"] = max([*errors, *([] if error is None else [error])])
         counts = {slot: n for each in inputs for slot, n in each.by_slot().items()}
         return cls(weights, examples, Slots.of(*(slot for each in inputs for slot in each.slots)), len(inputs), numbers, counts)
+
+
+class LeanCall(Struct, frozen=True, tag="LeanCall", omit_defaults=True):
+    """Head -> member: as Call, with the way to the root's reference model in place of weights. An older one is only noted."""
+
+    number: Round
+    line: Line
+    model: Delivery
+    receipts: Annotated[dict[Word, Receipt], Meta(max_length=MANY)] = {}
+    """The root's, for the member and the senders below it."""
+    chosen: Slots | None = None
+    gains: Gains | UnsetType = UNSET
+    again: bool = False
+    """One of the two tasks has joined anew, so that the member's last question may stay without an answer."""
+    evaluate: Evaluate | UnsetType = UNSET
+
+
+class Lagging(Struct, frozen=True, tag="Lagging"):
+    """Member -> head: the changes of a call do not begin at the sender's model. Each gets a ModelWay."""
+
+    holds: Whole
+    """Digest of that model; 0: none."""
+
+
+class ModelWay(Catching, frozen=True, tag="ModelWay"):
+    """Head -> member: from the member's model to that of the head's newest call. A later call does not cancel this message."""
+
+    model: Delivery
+
+    @property
+    def catches_up(self) -> bool:
+        return self.model.whole is not None

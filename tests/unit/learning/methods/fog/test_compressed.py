@@ -16,8 +16,7 @@ from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.registry import resolve_method
 from fog_learning.job.scheme import Scheme
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.tree.coded_messages import LeanCall, ModelWay
-from fog_learning.protocols.tree.messages import Call, Contribution
+from fog_learning.protocols.tree.messages import Call, Contribution, LeanCall, ModelWay
 from fog_sim.campaign.carried import CarryBook
 from fog_sim.campaign.vectors import BUFFER, TOLERANCE, VectorBook
 from fog_sim.standins.shares_ops import examples
@@ -134,7 +133,7 @@ def test_the_books_balance_through_crashes_lost_disks_and_fall_backs(seed: int):
     faults = Faults(crashes=seed // len(JOBS) % 4 * 3 + 4, leaves=seed % 7 == 6)
     played = Played(job(rounds=8, **JOBS[seed % len(JOBS)]), tree(2, 1, 2, between=seed % 2 * 2), seed, faults)
     assert [record.round for record in played.schedule.seats["root"].history] == list(range(1, 9))
-    balance, receipts = played.book.balance(played.book.encode(played.weights)), played.root.coding.accounts.receipts
+    balance, receipts = played.book.balance(played.book.encode(played.weights)), played.root.compressed.receipts
     assert balance.error <= TOLERANCE
     assert receipts.lost == pytest.approx(sum(balance.lost_norms), abs=TOLERANCE)
 

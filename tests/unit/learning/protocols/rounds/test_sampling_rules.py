@@ -16,7 +16,7 @@ from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.participation import EXPLORE_EVERY, Participation
 from fog_learning.protocols.rounds.sampling import ClientSampler, Showing, chances, draw, gains
 from fog_learning.protocols.rounds.strikes import Strikes
-from fog_learning.protocols.tree.intake import Vetted
+from fog_learning.protocols.tree.intake import Intake
 from fog_learning.protocols.tree.messages import Ready
 from fog_learning.protocols.tree.places import Places
 from fog_sim.standins.shares_ops import OPS, examples, gain
@@ -119,7 +119,7 @@ def test_fast_measures_all_then_takes_the_fastest_and_notices_changes():
 
 
 def test_a_head_cannot_make_all_its_slots_look_faster_than_it_answered():
-    intake = Vetted(Aggregation(), Strikes(3), Places("root"), showings={})
+    intake = Intake(Aggregation(), Strikes(3), Places("root"), showings={})
     intake.hear(Ready(1, (), 5, Slots.of(0, 1), showings={0: Showing(0.0, 3.0), 1: Showing(1.0), 9: Showing(0.0)}), 10.0)
     assert intake.showings == {0: Showing(9.0, 3.0), 1: Showing(10.0)}
 

@@ -10,10 +10,9 @@ from fog_learning.methods.fog.plan import Plan
 from fog_learning.protocols.rounds.closing import Closing
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.tree.agreement import Agreement
-from fog_learning.protocols.tree.awaited import Awaited
 from fog_learning.protocols.tree.calling import Calling
-from fog_learning.protocols.tree.head import ClusterHead
-from fog_learning.protocols.tree.intake import Vetted
+from fog_learning.protocols.tree.head import Awaited, ClusterHead
+from fog_learning.protocols.tree.intake import Intake
 from fog_learning.protocols.tree.messages import Consensus, Contribution
 from fog_learning.protocols.tree.places import Places
 from fog_learning.protocols.tree.tradeoff import Chooser
@@ -28,7 +27,7 @@ def head_of(*members: Peer) -> ClusterHead:
         chooser=Chooser(plan.mode, plan.costs, plan.objective),
         agreement=Agreement("top", 0, plan.uplink, Consensus()),
         closing=Closing(Stragglers()),
-        intake=Vetted(rules, Strikes(rules.strikes), Places("top")),
+        intake=Intake(rules, Strikes(rules.strikes), Places("top")),
         awaited=Awaited(30.0),
     )
     head.meet(members, tuple(peer.task for peer in members))
