@@ -80,8 +80,8 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """Initial weights that a job may name in `model.weights`, as a map from name to safetensors file. Every `NAME.safetensors` in
     `$FOGLEARN_DATA` is available too. All nodes of a job need the same file, because any of them may have to run the server."""
     allow_models: tuple[Module, ...] = ()
-    """The custom models and environments that a job may import on this node. `pkg.mod:Factory` allows one, and `pkg.mod` allows all that the
-    module itself defines. Append `@` and the SHA-256 of the file to end the permission when the file changes.
+    """The custom models, environments, Learners and Strategies that a job may import on this node. `pkg.mod:Factory` allows one, and `pkg.mod`
+    allows all that the module itself defines. Append `@` and the SHA-256 of the file to end the permission when the file changes.
 
     The module must be installed next to foglearn or be on the agent's `PYTHONPATH`. The agent's working directory is not searched.
     """

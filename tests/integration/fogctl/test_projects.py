@@ -72,6 +72,20 @@ def test_a_job_is_pinned_and_a_second_submit_uploads_nothing(terminal: Terminal,
     assert core_of(terminal).book["other"].job.files == line.files
 
 
+@pytest.mark.thorough
+def test_a_strategy_shares_the_archive_of_its_learner_and_keeps_its_own(terminal: Terminal, tmp_path: Path):
+    (tmp_path / "mine").mkdir()
+    (tmp_path / "mine/rule.py").write_text("")
+    terminal.type(*["submit line/job.yaml --set strategy.import=train:Rule --token once"] * 2)
+    terminal.type("submit line/job.yaml --name two --set strategy.import=rule:Rule --set strategy.project=../mine")
+    core = core_of(terminal)
+    one, two = (core.book[name].job for name in ("line", "two"))
+    assert (len(one.files), len(two.files), list(two.spec["strategy"]["roles"])) == (1, 2, ["server"]) and str(tmp_path) not in str(two.spec)
+    terminal.type("job cancel two")
+    terminal.client.wait(2 * SWEEP_S + 1)
+    assert all(map(core.files.has, two.files))
+
+
 def test_a_project_and_its_base_stay_while_a_job_or_a_result_needs_them(terminal: Terminal):
     def is_kept() -> bool:
         terminal.client.wait(2 * SWEEP_S + 1)

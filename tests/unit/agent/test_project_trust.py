@@ -1,4 +1,4 @@
-"""A node unpacks only the projects that its policy trusts, and only where a task runs the Learner."""
+"""A node unpacks only the projects that its policy trusts, and only where a task runs the Learner or the Strategy."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from fog_common.files.project import pack, unpack
 from fog_common.files.store import stored_file
 from fog_common.runtime.machine import Peer
 from fog_common.wire.messages import DesiredJob, Placement
-from fog_common.wire.projects import ShippedProject
+from fog_common.wire.projects import STRATEGY_BARRED, ShippedProject
 from fog_learning.core.job_reader import job_from
 
 ADA, EVE = (signing.private_key(signing.new_key()) for _ in range(2))
@@ -111,6 +111,46 @@ def test_a_server_that_does_not_evaluate_neither_trusts_nor_fetches(tmp_path: Pa
     assert [with_needed_files(job, "pi-1").files for job in (server, trainer)] == [(), trainer.files]
     given = options(tmp_path, server, ModuleTrust(), ("train",))
     assert "project" not in given and not given["allow_models"]
+
+
+def with_strategy(job: DesiredJob, project: ShippedProject | None, **keys: Any) -> DesiredJob:
+    section = {"import": "train:Line", "shipped": project, "roles": ["server"], **keys}
+    return replace(job, spec={**job.spec, "strategy": msgspec.to_builtins(section)})
+
+
+STRATEGY = replace(UNSIGNED, entry="strategy train:Line")
+
+
+def test_only_the_root_trusts_and_fetches_a_strategy():
+    own = replace(STRATEGY, file=stored_file(b"another folder"))
+    server, trainer = (replace(with_strategy(desired(SIGNED, role), own), files=(SIGNED.file, own.file)) for role in ("server", "trainer"))
+    assert Policy(modules=TRUST).refusal("pi-1", server).startswith(STRATEGY_BARRED) and not Policy(modules=TRUST).refusal("pi-1", trainer)
+    assert [with_needed_files(job, "pi-1").files for job in (server, trainer)] == [(own.file,), (SIGNED.file,)]
+    shared = with_strategy(desired(SIGNED, "server"), STRATEGY)
+    assert with_needed_files(shared, "pi-1").files == (SIGNED.file,)
+
+
+@pytest.mark.parametrize(
+    ("project", "keys", "why"),
+    [
+        (STRATEGY, {"roles": ["nobody"]}, "is unsigned"),
+        (SIGNED, {}, "another entry point"),
+        (replace(SIGNED, entry=STRATEGY.entry), {}, "does not match its signature"),
+        (signing.signed(STRATEGY, ADA), {"import": "train:Other"}, "another entry point"),
+    ],
+    ids=["roles", "a Learner's project", "a Learner's signature", "section"],
+)
+def test_an_untrusted_strategy_is_not_unpacked(tmp_path: Path, project: ShippedProject, keys: dict[str, Any], why: str):
+    with pytest.raises((Refused, ConfigError), match=why):
+        options(tmp_path, with_strategy(desired(SIGNED, "server"), project, **keys))
+    assert not (tmp_path / "jobs").exists()
+
+
+def test_a_path_in_the_job_never_becomes_the_project_of_a_strategy(tmp_path: Path):
+    job = with_strategy(desired(SIGNED, "server"), None)
+    job.spec["strategy"]["project"] = str(tmp_path)
+    with pytest.raises(Refused, match="not among the installed modules that are allowed"):
+        options(tmp_path, job)._strategy.start()
 
 
 def deflated() -> bytes:

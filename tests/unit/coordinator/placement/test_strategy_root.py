@@ -1,0 +1,32 @@
+"""The root of a job with a strategy begins on a node that may run it."""
+
+from __future__ import annotations
+
+from fog_common.wire.projects import STRATEGY_BARRED
+from support.running_jobs import fleet
+from support.stand_ins import World
+
+BARRED = f"{STRATEGY_BARRED}: it is unsigned"
+
+
+def submitted(problem: str, *nodes: str) -> World:
+    world = fleet(edges=2, clouds=3)
+    for node in nodes:
+        world.nodes[node].problems["digits"] = (problem,)
+    world.submit(strategy={"name": "mine"})
+    world.run(6.0)
+    return world
+
+
+def test_each_node_of_the_tier_is_asked_until_one_may_run_it():
+    world = submitted(BARRED, "cloud-1", "cloud-2")
+    assert world.status()["state"] == "running" and world.live()["server"] == "cloud-3"
+
+
+def test_the_job_fails_if_none_may_and_the_root_does_not_go_to_the_data():
+    status = submitted(BARRED, "cloud-1", "cloud-2", "cloud-3").status()
+    assert (status["state"], status["problems"]) == ("failed", [f"cloud-3: {BARRED}"])
+
+
+def test_a_mistake_in_the_code_is_not_tried_elsewhere():
+    assert submitted("aggregate raised KeyError", "cloud-1").status()["problems"] == ["cloud-1: aggregate raised KeyError"]
