@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Blob, Command, Handle, Numbers, OpNumbers, Peer, Ran, Ref, Run, Tag
 from fog_learning.compression.auto.chooser import SchemeChooser
-from fog_learning.compression.descriptor import allowing, is_drawn, seed_of
+from fog_learning.compression.descriptor import is_drawn, seed_of
 from fog_learning.compression.error_feedback import Residual, SentUpdate
 from fog_learning.compression.follower import Follower
 from fog_learning.compression.held import HeldModel, first
@@ -311,7 +311,7 @@ def decode(
 ) -> tuple[Run, Ref | None]:
     """Take a compressed update as `PlainServerChannel.take` describes, at a server or at a head that relays its models."""
     refs = {"add": update[0], "like": like, **({} if base is None else base.context)}
-    numbers: OpNumbers = {"allowed": allowing(allowed)}
+    numbers: OpNumbers = {"allowed": ",".join(map(str, allowed))}
     if rules.streams:
         return Run("accumulate_coded", {**refs, "sum": into}, tag, {**numbers, "n": update[1], "vote": int(vote)}, {"sum": into}), None
     return Run("expand_update", refs, tag, numbers, {"weights": into}), into

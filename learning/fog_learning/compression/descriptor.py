@@ -14,7 +14,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec import UNSET
@@ -33,11 +33,6 @@ from fog_learning.models import ModelSpec, is_own
 OPS: Final = rows("first_reference", "code_change", "follow_changes", "bind_changes", "code_update", "accumulate_coded", "apply_sum", "expand_update")
 CODING_COPIES: Final = 8
 """Models that compression adds to a task's memory: references, the residual, the changes that are kept, the codec's work."""
-
-
-def allowing(schemes: Iterable[Scheme]) -> str:
-    """The number `allowed` of an op that decodes updates."""
-    return ",".join(map(str, schemes))
 
 
 def is_drawn(job: JobFile) -> bool:

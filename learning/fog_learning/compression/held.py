@@ -84,3 +84,8 @@ class ChangeLog(Struct):
             steps.append((self.changes[at].base, self.changes[at].coded))
             at = self.changes[at].base
         return Delivery(end, tuple(reversed(steps)))
+
+    def since(self, digest: int, model: HeldModel) -> Delivery:
+        """For a receiver that holds the model with this digest: the changes that lead to `model`, or all of it."""
+        way = self.way(digest, model.digest)
+        return model.whole if way is None or len(way.steps) > CHANGES else way

@@ -63,7 +63,7 @@ class ReferenceModel(Struct):
 
     def since(self, digest: int) -> Delivery:
         """For a receiver that holds this model: the changes that it lacks, or the whole model."""
-        return self.log.way(digest, self.held.digest) or self.held.whole
+        return self.log.since(digest, self.held)
 
 
 class ChangeTrail(Struct):

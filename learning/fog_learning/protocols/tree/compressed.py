@@ -14,7 +14,7 @@ from msgspec import Struct, field
 from fog_common.runtime.machine import Command, Delivered, Event, Failed, Joined, Left, Ran, Rewound, Run, Send
 from fog_learning.compression.channel import CompressedClientChannel
 from fog_learning.compression.held import ChangeLog, HeldModel
-from fog_learning.compression.messages import CHANGES, Delivery, Receipt, Stamp
+from fog_learning.compression.messages import Delivery, Receipt, Stamp
 from fog_learning.job.scheme import Scheme
 from fog_learning.protocols.tree.messages import Call, Child, Contribution, Lagging, LeanCall, ModelWay, NoContribution
 from fog_learning.protocols.tree.places import Places
@@ -109,8 +109,7 @@ class CompressedHead(Struct):
 
     def _since(self, name: str, holds: int, link: Downlink) -> Delivery:
         self.told[name] = link.model.digest
-        way = link.log.way(holds, link.model.digest)
-        return link.model.whole if way is None or len(way.steps) > CHANGES else way
+        return link.log.since(holds, link.model)
 
     # -- up --------------------------------------------------------------------------------
 
