@@ -6,13 +6,14 @@ from collections.abc import Sequence
 from typing import Any
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import Handle, Ref
+from fog_common.runtime.machine import Handle, Ref, Run
 from fog_learning.core.backend import Backend
 from fog_learning.core.registry import plan_of
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.buffered.messages import Base, TurnUpdate
-from fog_learning.protocols.buffered.server import SlotUpdate, advance
+from fog_learning.protocols.buffered.server import SlotUpdate, advance, strategy_step
+from fog_learning.strategies.commands import ServerStrategy
 
 
 def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[int]]]) -> Any:
@@ -29,9 +30,16 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
     needed_until = {base: version for version, order in enumerate(orders) for _, _, base in order}
     models = {0: backend.run("init", "", {}, {})[0]["weights"]}
     states: dict[int, tuple[int, Any]] = {}  # slot -> (its last turn, a Learner's state after it)
+    strategy = ServerStrategy.of(job, plan)
+    values: dict[Ref, Any] = {}
+
+    def perform(run: Run) -> dict[str, Ref]:
+        outputs = backend.run(run.op, "", {name: values[ref] for name, ref in run.refs.items()}, run.numbers)[0]
+        values.update({Handle(f"{run.op}-{name}"): value for name, value in outputs.items()})
+        return {name: Handle(f"{run.op}-{name}") for name in outputs}
+
     for version, order in enumerate(orders):
-        values: dict[Ref, Any] = {Handle("weights"): models[version]}
-        arrivals = []
+        values[Handle("weights")], arrivals = models[version], list[SlotUpdate]()
         for slot, turn, base in order:
             numbers = {"slot": slot, "round": turn, "steps": plan.local_steps, "prox_mu": plan.prox_mu}
             last, state = states.get(slot, (0, None))
@@ -39,10 +47,11 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
             if turn != last + 1 and (state is not None or "own" in trained):
                 raise ConfigError(f"turn {last + 1} of slot {slot} was refused, so the history does not record what it added to the Learner's state")
             states[slot] = turn, trained.get("own")
-            change = Handle(f"change{slot}")
+            change = Handle(f"change{len(arrivals)}")
             values[change] = backend.run("difference", "", {"trained": trained["weights"], "base": models[base]}, {})[0]["change"]
             arrivals.append(SlotUpdate(slot, TurnUpdate(turn, Base(base, ""), change, int(measured["examples"]))))
-        run = advance(job.averaging, job.rounds.server_lr, version, Handle("weights"), arrivals)
+        made = perform(advance(job.averaging, job.rounds.server_lr, version, Handle("weights"), arrivals))
+        new = strategy.stepped(perform(strategy_step(strategy, version, Handle("weights"), made, arrivals))) if strategy else made["weights"]
         models = {base: model for base, model in models.items() if needed_until.get(base, 0) > version}
-        models[version + 1] = backend.run(run.op, "", {name: values[ref] for name, ref in run.refs.items()}, run.numbers)[0]["weights"]
+        models[version + 1] = values[new]
     return models[len(orders)]

@@ -105,6 +105,8 @@ class CodedBufferBook(BufferBook):
         if op == "advance":
             updates = [self._name(inputs[f"add{i}"]) for i in range(int(numbers["updates"]))]
             self._steps[self._name(outputs["weights"])] = (self._name(inputs["weights"]), updates)
+        if op == "server_opt":
+            self._steps[self._name(outputs["weights"])] = self._steps[self._name(inputs["mean"])]
         if op == "code_change":  # the server goes on from the reference if that is exact, or from a copy
             self._steps[self._name(outputs["reference"])] = self._steps[self._name(inputs["weights"])]
         if op == "code_update":

@@ -185,6 +185,13 @@ BUFFERED = Scenario("buffered", read(JOBS / "buffered.yaml").root, (*uniform(4),
 LEAN: Final = {"compression": {"up": {"ternary": 0.1}, "down": {"quantize": 4}}, "rounds": {"mode": "async", "buffer": 3, "max_staleness": 2}}
 """Two nodes that are away leave too few for a buffer."""
 BUFFERED_CODED = replace(BUFFERED, name="buffered-coded", job={**BUFFERED.job, **LEAN}, book=CodedBufferBook)
+FEDOPT: Final = {
+    "method": {**BUFFERED.job["method"], "server_optimizer": "momentum", "beta1": 0.5},
+    "participation": {"count": 3},
+    "evaluation": {"where": "federated", "every": 3},
+}
+BUFFERED_SAMPLED = replace(BUFFERED, name="buffered-sampled", job={**BUFFERED.job, **FEDOPT})
+BUFFERED_SAMPLED_CODED = replace(BUFFERED_CODED, name="buffered-sampled-coded", job={**BUFFERED_CODED.job, **FEDOPT})
 CODED_TREE: Final[dict[str, Any]] = read(JOBS / "coded-tree.yaml").root
 UPWARDS_CODED = replace(
     UPWARDS,
@@ -244,6 +251,7 @@ LEARNERS: Final = (
     replace(LEARNER, name="learner-coded", job={**UNEVALUATED, **SPARSE, "stragglers": CODED_JOB["stragglers"]}, fleet=CODING),
     replace(LEARNER, name="learner-buffered", job=ANY_TWO, fleet=UNEQUAL),
     replace(LEARNER, name="learner-buffered-coded", job={**ANY_TWO, **SPARSE}, fleet=UNEQUAL),
+    replace(LEARNER, name="learner-buffered-federated", job={**ANY_TWO, **FEDOPT}, fleet=UNEQUAL),
     replace(UPWARDS, name="learner-tree", job=IN_A_TREE, book=LearnerBook),
     replace(UPWARDS, name="learner-tree-adam", job={**IN_A_TREE, "method": {**IN_A_TREE["method"], "server_optimizer": "adam"}}, book=LearnerBook),
     replace(UPWARDS, name="learner-blocks", job={**IN_A_TREE, **IN_BLOCKS}, book=LearnerBook),
@@ -263,6 +271,7 @@ SCENARIOS: Final = (
     *(STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE),
     *(BUFFERED, BUFFERED_CODED, AROUND_CODED, AROUND_BRIEFLY, UPWARDS_CODED, SIDEWAYS_CODED, CODED, CODED_LATE, CODED_SAMPLED, CODED_AUTO),
     TREE_FEDERATED,
+    *(BUFFERED_SAMPLED, BUFFERED_SAMPLED_CODED),
     SCHEDULED,
     OVER_AIR,
     *PERSONAL,
@@ -328,7 +337,7 @@ def play(seed: int, schedule: Schedule, scenario: Scenario = STAR, reference: by
             violations.append(f"sources {status['history'][-1]['absent']} take no part, though all faults were over {BACK_S:g} s before the end")
         if "rounds" in scenario.job and (absent := status["history"][-1]["absent"]) and _over(schedule, began, world.kernel.now - ON_ITS_WAY_S):
             violations.append(f"slots {absent} take no part, though all faults were over {ON_ITS_WAY_S:g} s before the end")
-        if "participation" in scenario.job:
+        if "participation" in scenario.job and "rounds" not in scenario.job:
             calm = status["history"] if look.all_live else status["history"][-1:] if settled else []
             violations += unlike_the_draw(job_from(scenario.job), scenario.slots, books[-1].trainings, calm)
             whole = look.all_live

@@ -9,11 +9,12 @@ whether it is counted or refused. A new instance of either side leads to the sam
 
 With `participation` only so many trainers have an invitation at a time, and a place that becomes free goes to an idle one (`sampling.py`).
 A federated evaluation has calls of its own, for which no round waits (`evaluation.py`).
+A server optimiser or the job's strategy takes the result of `advance` as the round's mean, and makes the next model of it (strategies/commands.py).
 
-| op         | inputs                 | numbers in                                    | outputs | numbers out   |
-|------------|------------------------|-----------------------------------------------|---------|---------------|
-| difference | trained, base          |                                               | change  |               |
-| advance    | weights, add0, add1 …  | rule, byzantine, clip, updates, n0, factor0 … | weights | bytes, median |
+| op         | inputs                 | numbers in                                    | outputs          | numbers out   |
+|------------|------------------------|-----------------------------------------------|------------------|---------------|
+| difference | trained, base          |                                               | change           |               |
+| advance    | weights, add0, add1 …  | rule, byzantine, clip, updates, n0, factor0 … | weights, add0? … | bytes, median |
 
 The other ops are those of fog_learning.protocols.star.descriptor; `train` gets the turn as its round.
 With compression `code_update` takes the place of `difference`, and `expand_update` that of `vet` (fog_learning.compression.channel).
@@ -30,7 +31,7 @@ from fog_learning.compression import descriptor as compression
 from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
 from fog_learning.core.method import Method, Role, ledger_of
 from fog_learning.core.op_table import rows
-from fog_learning.core.round_settings import StarSettings
+from fog_learning.core.round_settings import OptimizerSettings, StarSettings
 from fog_learning.job.checks import refuse_idle
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.buffered import costs
@@ -55,6 +56,7 @@ from fog_learning.protocols.evaluator.task import Evaluator
 from fog_learning.protocols.rounds import first_weights
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.strikes import Strikes
+from fog_learning.strategies.commands import ServerStrategy, check_strategy
 
 
 def asynchronous(method: Method) -> Method:
@@ -78,7 +80,7 @@ def asynchronous(method: Method) -> Method:
             EvaluationCall,
             EvaluationAnswer,
         ),
-        ops=(*rows("init", "train", "evaluate", "evaluate_local", "difference", "vet", "advance"), *compression.OPS),
+        ops=(*rows("init", "train", "evaluate", "evaluate_local", "difference", "vet", "advance", "server_opt", "aggregate"), *compression.OPS),
         summed="",
         build=build,
         check=check,
@@ -105,6 +107,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
 
 def server(job: JobFile, plan: Struct, peer: Peer) -> BufferServer:
     assert job.rounds is not None
+    assert isinstance(plan, OptimizerSettings)
     return BufferServer(
         job.rounds,
         ledger_of(job),
@@ -117,6 +120,7 @@ def server(job: JobFile, plan: Struct, peer: Peer) -> BufferServer:
         first_weights=first_weights.FirstWeightsRequest.of(job),
         sampler=TurnSampler.of(job),
         evaluations=ServerEvaluations.of(job),
+        strategy=ServerStrategy.of(job, plan),
     )
 
 
@@ -129,29 +133,28 @@ def check(job: JobFile, plan: Struct) -> None:
 def check_buffer(job: JobFile, plan: Struct) -> None:
     """The part of `check` that holds for every buffered server, whatever its trainers are."""
     assert job.rounds is not None
+    assert isinstance(plan, OptimizerSettings)
     _refuse_codecs(job)
     compression.check_compression(job)
+    check_strategy(job, plan)
     size, rules, nodes = job.rounds.buffer, job.averaging, job.nodes.count or len(job.nodes.select.names)
-    if size == 1 and job.rounds.server_lr >= 1:
+    if size == 1 and job.rounds.server_lr * plan.server_lr >= 1 and job.strategy is UNSET:
         raise ConfigError(
             "rounds.server_lr: with buffer: 1, full steps of stale updates make the model oscillate; set server_lr: 0.5 or less, or a larger buffer"
         )
     if nodes and size > nodes:
         raise ConfigError(f"rounds.buffer: {size} updates of different nodes in a round, but the job has {nodes} nodes; lower it")
-    if size < (least := rules.least if rules.streams or rules.clip else max(3, rules.least)):
+    if size < (least := rules.least if rules.rule in ("mean", "each") or rules.clip else max(3, rules.least)):
         raise ConfigError(f"rounds.buffer: {rules.rule} compares at least {least} updates, got {size}; raise it, or set aggregation: mean")
 
 
 def _refuse_synchronous(job: JobFile, plan: Struct) -> None:
     mode = "with `rounds: {mode: async}`"
-    refuse_idle(plan, "method", ("layers",), f"{mode} a node cannot keep blocks to itself")
-    refuse_idle(
-        plan, "method", ("server_optimizer", "server_lr", "beta1", "beta2", "eps"), f"{mode} the server's step depends only on rounds.server_lr"
-    )
+    refuse_idle(plan, "method", ("layers",), f"{mode} blocks that stay on a node are not implemented")
     refuse_idle(job.stragglers, "stragglers", ("late", "mad_factor", "grace_s"), f"{mode} rounds.buffer and rounds.max_staleness decide this")
-    refuse_idle(job.data, "data", ("shared",), f"{mode} nodes share no rows")
+    refuse_idle(job.data, "data", ("shared",), f"{mode} sharing rows is not implemented")
     if job.adaptation is not None:
-        raise ConfigError(f"adaptation: {mode} the final model is not sent to all nodes; remove the section")
+        raise ConfigError(f"adaptation: {mode} adapting the final model is not implemented; remove one of the two sections")
     if job.participation is not None and job.participation.rule.weighs:
         raise ConfigError(
             f"participation.by: {job.participation.by} divides each update by its node's chance to be in the round, and {mode} that chance "

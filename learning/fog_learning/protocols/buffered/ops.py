@@ -34,6 +34,7 @@ def advance(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: A
 
     With the rule mean this is weights + Σ n{i} · factor{i} · add{i} / Σ n{i}, added in float64 in the order of i. Other rules and their numbers are
     those of `combine`. allowed: the scheme by which the changes are coded, if they are. OpError if the result is not finite.
+    With the rule each these models are outputs too, as add{i}, for the job's strategy.
     """
     old, count = inputs["weights"], int(numbers["updates"])
     changes, factors = [inputs[f"add{i}"] for i in range(count)], [float(numbers[f"factor{i}"]) for i in range(count)]
@@ -42,7 +43,8 @@ def advance(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: A
         changes = [form.model(*decoded(form, change, None, allowed)) for change in changes]
     if numbers["rule"] != "mean":
         moved = {f"add{i}": _moved(backend, old, [changes[i]], [1.0], [factors[i]]) for i in range(count)}
-        return combine(backend, task, {"like": old, **moved}, {**numbers, "without": ""})
+        outputs, measured = combine(backend, task, {"like": old, **moved}, {**numbers, "without": ""})
+        return outputs | (moved if numbers["rule"] == "each" else {}), measured
     examples = [float(numbers[f"n{i}"]) for i in range(count)]
     weights = _moved(backend, old, changes, [n / sum(examples) for n in examples], factors)
     if bad := next((name for name, tensor in weights.items() if name not in backend.untrained and not is_finite(tensor)), None):

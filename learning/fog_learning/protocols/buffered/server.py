@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, Self
 
 from msgspec import UNSET, Struct, UnsetType, field
@@ -59,7 +59,7 @@ from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, ask
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.rounds.train_metrics import mean_metrics, measure_loss
 from fog_learning.protocols.star.messages import branch_of
-from fog_learning.strategies.commands import few
+from fog_learning.strategies.commands import ServerStrategy, few
 
 
 class Turn(Struct, array_like=True):
@@ -155,6 +155,15 @@ def advance(rules: Aggregation, server_lr: float, version: int, weights: Ref, ar
     return Run("advance", refs, ("advanced", version + 1), numbers)
 
 
+def strategy_step(strategy: ServerStrategy, version: int, weights: Ref, advanced: Mapping[str, Ref], arrivals: Sequence[SlotUpdate]) -> Run:
+    """The op that follows `advance`, whose outputs it takes as the round's mean and updates. It has the tag ("stepped", the next version)."""
+    ordered = sorted(arrivals, key=lambda arrival: arrival.slot)
+    each = [(advanced[f"add{i}"], float(arrival.update.examples)) for i, arrival in enumerate(ordered) if f"add{i}" in advanced]
+    examples, number = sum(arrival.update.examples for arrival in arrivals), version + 1
+    run = strategy.step(weights, advanced["weights"], ("stepped", number), number, len(arrivals), examples, each)
+    return replace(run, numbers={**run.numbers, **{f"slot{i}": ordered[i].slot for i in range(len(each))}})
+
+
 def record_of(version: int, arrivals: Sequence[SlotUpdate], busy: Slots, now: float, learner: bool = False) -> RoundRecord:
     """The record of the round after this version. busy: slots whose updates are left for later rounds. learner: the job has one."""
     stale = [arrival.staleness(version) for arrival in arrivals]
@@ -174,7 +183,13 @@ def record_of(version: int, arrivals: Sequence[SlotUpdate], busy: Slots, now: fl
 
 PATIENCE_S: Final = 30.0
 """A round that any trainer could close names them after so long."""
-_OPS: Final = {"init": "creating the initial weights", "advanced": "averaging", "rated": "the evaluation", **SERVER_OPS}
+_OPS: Final = {
+    "init": "creating the initial weights",
+    "advanced": "averaging",
+    "stepped": "the server's step",
+    "rated": "the evaluation",
+    **SERVER_OPS,
+}
 
 
 class BufferServer(Machine):
@@ -206,6 +221,7 @@ class BufferServer(Machine):
     first_weights: FirstWeightsRequest | UnsetType = UNSET
     sampler: TurnSampler | UnsetType = UNSET
     evaluations: ServerEvaluations | UnsetType = UNSET
+    strategy: ServerStrategy | UnsetType = UNSET
 
     @property
     def channel(self) -> ServerChannel:
@@ -261,7 +277,11 @@ class BufferServer(Machine):
                 return self._refuse(slot, why)
             case Ran(("advanced", number), refs, numbers) if self.taken and number == self.ledger.round:
                 self.few = self.ledger.round if numbers.get("median") else self.few
-                return self.channel.publish(refs["weights"], self.ledger.round) or self._closed(refs["weights"], now)
+                if self.strategy and self.weights is not None:
+                    return [strategy_step(self.strategy, self.base.version, self.weights, refs, self._taken)]
+                return self._publish(refs["weights"], now)
+            case Ran(("stepped", number), refs) if self.strategy and self.taken and number == self.ledger.round:
+                return self._publish(self.strategy.stepped(refs), now)
             case Ran((what, *_)) if what in SERVER_OPS:
                 if (weights := self.channel.ran(event)) is not None:
                     return self._closed(weights, now)
@@ -299,7 +319,8 @@ class BufferServer(Machine):
         """With compression: without the models, which the channel rebuilds (ADR 40). The job's last weights stay."""
         if not self.compressed or not self._is_open:
             return None
-        return replace(self, weights=None, compressed=self.compressed.copied(), evaluations=self.evaluations and ServerEvaluations())
+        evaluations, strategy = self.evaluations and ServerEvaluations(), self.strategy and self.strategy.for_small_replica()
+        return replace(self, weights=None, compressed=self.compressed.copied(), evaluations=evaluations, strategy=strategy)
 
     def _rebuild(self) -> list[Command]:
         """The op that makes the weights which a replica lacks; [] for any other checkpoint."""
@@ -494,6 +515,9 @@ class BufferServer(Machine):
         later = Slots.of(*self.turns.on_time(self._oldest), *list(self.buffer)[self.taken :], *self.unchecked, *self._idle)
         record = record_of(self.base.version, arrivals, later, now, bool(self.learner))
         return replace(record, numbers=record.numbers | self.channel.numbers)
+
+    def _publish(self, weights: Ref, now: float) -> list[Command]:
+        return self.channel.publish(weights, self.ledger.round) or self._closed(weights, now)
 
     def _closed(self, weights: Ref, now: float) -> list[Command]:
         """The next model is ready: close the round, checkpoint, and open the next or finish."""

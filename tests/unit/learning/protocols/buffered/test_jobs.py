@@ -23,7 +23,7 @@ from fog_learning.core.registry import plan_of
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.protocols.buffered.costs import traffic
 from fog_learning.protocols.buffered.ops import advance, difference
-from fog_sim.campaign.buffered import BufferBook, CodedBufferBook, miscounted
+from fog_sim.campaign.buffered import VALUES, BufferBook, CodedBufferBook, miscounted
 from fog_sim.replay import replay
 from support.backends import backend_for, first_of
 from support.few import few
@@ -46,8 +46,8 @@ def job(**sections: Any) -> JobFile:
         ({"nodes": {"count": 1}}, "rounds.buffer: 2 updates of different nodes"),
         ({"aggregation": "median"}, "rounds.buffer: median compares at least 3"),
         ({"method": {"name": "fedavg", "layers": ["head"]}}, "method.layers: with `rounds"),
-        ({"method": {"name": "fedavg", "server_optimizer": "adam"}}, "method.server_optimizer: with `rounds"),
-        ({"method": {"name": "fedavg", "server_lr": 0.5}}, "method.server_lr: .* depends only on rounds.server_lr"),
+        ({"method": {"name": "fedavg", "server_optimizer": "momentum"}, "rounds": {**TWO, "buffer": 1}}, "rounds.server_lr: with buffer: 1"),
+        ({"method": {"name": "fedavg", "server_lr": 0.5}}, "method.server_lr: .*only server_optimizer"),
         ({"stragglers": {"late": "accept"}}, "stragglers.late: with `rounds"),
         ({"compression": {"up": "sign"}}, "compression.up: with `rounds"),
         ({"compression": {"up": {"topk": 0.1}}, "aggregation": "krum"}, "compression.up: krum compares"),
@@ -101,6 +101,7 @@ def test_with_sampling_and_restarts_the_nodes_evaluate_the_model_of_each_round(c
     assert violations(compression, seed, participation=participation, evaluation={"where": "federated", "every": 2}) == []
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("compression", [None, {"up": {"ternary": 0.3}}])
 def test_a_federated_evaluation_is_that_of_all_held_out_rows(compression: dict[str, Any] | None):
     spec = job(train={"rounds": 4}, evaluation={"where": "federated", "every": 2, "keep_every": 2}, compression=compression)
@@ -115,6 +116,7 @@ def test_a_federated_evaluation_is_that_of_all_held_out_rows(compression: dict[s
     assert "accuracy" not in run.closed[3].numbers
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("compression", [None, {"up": {"ternary": 0.05}}])
 def test_the_formula_gives_the_bytes_of_a_job_that_samples_and_evaluates(compression: dict[str, Any] | None):
     sections = {"evaluation": {"where": "federated", "every": 2}, "participation": {"count": 3}, "compression": compression}
@@ -124,6 +126,29 @@ def test_the_formula_gives_the_bytes_of_a_job_that_samples_and_evaluates(compres
     run.run()
     count = traffic(spec, plan_of(spec)[1], backend.models.spec, list(run.closed.values()), None)
     assert count is not None and count.formula == pytest.approx(sum(run.sent_bytes.values()), rel=0.1)
+
+
+@pytest.mark.parametrize("optimizer", ["momentum", "adam", "yogi"])
+def test_a_server_optimiser_takes_the_damped_mean_as_its_gradient_through_restarts(optimizer: str):
+    method = {"name": "fedavg", "server_optimizer": optimizer, "server_lr": 0.3, "beta1": 0.5}
+    spec = job(method=method, rounds={**TWO, "server_lr": 0.7}, train={"rounds": 6})
+    book = BufferBook(spec, {}, 4)
+    run = Inline(spec, book, 4)
+    while 3 not in run.closed:
+        run.turn()
+    run.come_back("server")
+    run.run()
+    models, m, v = [np.zeros(VALUES)], 0.0, 1e-6
+    for version in range(6):
+        order = run.closed[version + 1].order
+        goals = [np.random.default_rng([slot, turn]).standard_normal(VALUES, np.float32) for slot, turn, _ in order]
+        damped = [(goal - models[base]) / 16 / (1 + version - base) ** 0.5 for goal, (_, _, base) in zip(goals, order, strict=True)]
+        delta = 0.7 * np.average(damped, axis=0, weights=[book.count_rows(slot) for slot, _, _ in order])
+        m = 0.5 * m + (delta if optimizer == "momentum" else 0.5 * delta)
+        v = 0.99 * v + 0.01 * delta**2 if optimizer == "adam" else v - 0.01 * delta**2 * np.sign(v - delta**2)
+        models.append(models[-1] + 0.3 * (m if optimizer == "momentum" else m / (np.sqrt(v) + 1e-3)))
+    np.testing.assert_allclose(run.weights()["w"], models[-1], atol=1e-4)
+    assert book.encode(replay(spec, book, [run.closed[number].order for number in range(1, 7)])) == book.encode(run.weights())
 
 
 def test_the_book_finds_a_refused_update_that_does_not_return_to_the_residual(monkeypatch: pytest.MonkeyPatch):
