@@ -186,7 +186,7 @@ LEAN: Final = {"compression": {"up": {"ternary": 0.1}, "down": {"quantize": 4}},
 """Two nodes that are away leave too few for a buffer."""
 BUFFERED_CODED = replace(BUFFERED, name="buffered-coded", job={**BUFFERED.job, **LEAN}, book=CodedBufferBook)
 FEDOPT: Final = {
-    "method": {**BUFFERED.job["method"], "server_optimizer": "momentum", "beta1": 0.5},
+    "method": {"name": "fedavg", "server_optimizer": "momentum", "beta1": 0.5},
     "participation": {"count": 3},
     "evaluation": {"where": "federated", "every": 3},
 }
