@@ -76,6 +76,15 @@ class Residual(Struct):
             self.informed = False
         return again
 
+    def discard(self, number: int) -> None:
+        """Forget the updates that did not count, and those from round `number` on, for a sender whose work must not come back later.
+
+        The residual holds a part of each of them, so it goes too.
+        """
+        valid = [sent for sent in self.sent if sent.round < number and sent.verdict != "returned"]
+        if len(valid) < len(self.sent):
+            self.sent, self.rest = valid, None
+
     def encode(self, weights: Ref, base: HeldModel, scheme: Scheme, number: int, seed: int, tag: Tag) -> Run:
         """Codes the way from `base` to the trained `weights`; `encoded` takes the outputs. seed: another for each sender and round."""
         refs = {"weights": weights, **base.inputs, **({} if self.rest is None else {"rest": self.rest})}

@@ -7,10 +7,16 @@ from collections.abc import Iterable, Mapping
 from random import Random
 from typing import Any
 
+import numpy as np
+
 from fog_common.runtime.machine import Numbers
+from fog_learning.core.array_backend import run_plain
+from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult
+from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.offload.movement.costs import PARTS
+from fog_learning.strategies.fedavg import COUNT
 from fog_sim.campaign.oracles import Verdict
 from fog_sim.standins.shares import SharesBackend
 
@@ -18,6 +24,7 @@ RATE = 3
 """Rows that arrive at each slot in an interval."""
 SETTLED = 4
 """Rounds after which a row that arrived must have been processed, if all trainers took part in them."""
+COUNTS = "rows.weight"
 
 
 class RowBook(SharesBackend):
@@ -96,6 +103,45 @@ class RowBook(SharesBackend):
             if lost:
                 violations.append(f"{len(lost)} rows were neither processed nor discarded: {', '.join(lost[:4])}")
         return Verdict(violations, not any(record["absent"] for record in history), frozenset())
+
+
+class CodedRowBook(RowBook):
+    """For a compressed job, with the real codecs. The model has a weight for each row, to which training on the row adds 1, and the server adds
+    the updates up in place of taking their mean. So a weight counts how often its row has entered the model."""
+
+    untrained: frozenset[str] = frozenset()
+
+    def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
+        super().__init__(job, slots, roster_size)
+        self.method, intervals = method_of(job), range(1, job.train.rounds * self.intervals + 1)
+        self.rows = [f"{slot}.{interval}.{k}" for slot in range(roster_size) for interval in intervals for k in range(RATE)]
+
+    def first_arrays(self) -> Arrays:
+        return Arrays({COUNTS: np.zeros(len(self.rows), np.float32)}, frozen=True)
+
+    def dtype_of(self, name: str) -> np.dtype[Any]:
+        return np.dtype(np.float32)
+
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+        if op == "train_interval":
+            learned, gives = super().run(op, task, {**inputs, "weights": []}, numbers)
+            counts = inputs["weights"][COUNTS].copy()
+            np.add.at(counts, [self.rows.index(row) for row in learned["weights"]], 1)
+            return {"weights": Arrays({COUNTS: counts})}, gives
+        if op in ("plan_rows", "receive_rows", "check_rows", "evaluate"):
+            return super().run(op, task, inputs, numbers)
+        if op == "apply_sum" and inputs.get("sum") is not None:
+            inputs = {**inputs, "sum": Arrays({**inputs["sum"], COUNT: np.ones(())})}
+        return run_plain(self, self.method.op(op), task, inputs, {**numbers, "n": 1} if op == "accumulate_coded" else numbers)
+
+    def encode(self, value: Any) -> bytes:
+        return b"A" + value.encode() if isinstance(value, Arrays) else super().encode(value)
+
+    def decode(self, content: Any) -> Any:
+        return Arrays.decode(bytes(content[1:])) if bytes(content[:1]) == b"A" else super().decode(content)
+
+    def twice(self, weights: Any) -> list[str]:
+        return [self.rows[at] for at in np.flatnonzero(weights[COUNTS] > 1)]
 
 
 def _interval(row: str) -> int:

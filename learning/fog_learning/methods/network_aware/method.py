@@ -12,6 +12,8 @@ from msgspec.structs import asdict, replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
+from fog_learning.compression import descriptor as compression
+from fog_learning.compression.auto.checks import checked_auto
 from fog_learning.core.method import LOSS, RATING, Method, Role
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.checks import refuse_idle
@@ -59,6 +61,7 @@ def planners(job: JobFile, plan: Struct) -> int:
 
 def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, Plan)
+    compression.check_compression(checked_auto(job))
     star.check(job, plan)
     refuse_idle(plan, "method", ("layers", "prox_mu"), "moved examples train the whole model")
     check_movement(job, plan.rows)
@@ -91,11 +94,11 @@ METHOD = Method(
         Role("planner", FlowPlanner, bound="free", light=True, count=planners, talks_to=("trainer",)),
         rater.role("server"),
     ),
-    messages=(*star.MESSAGES, *MESSAGES),
-    ops=(*star.OPS, *OPS),
+    messages=(*star.MESSAGES, *MESSAGES, *star.CODED_MESSAGES),
+    ops=(*star.OPS, *OPS, *compression.OPS),
     root="server",
     build=build,
-    sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation"),
+    sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation", "compression"),
     rows=("arrive",),
     headline=(RATING, LOSS, COST),
     check=check,

@@ -104,6 +104,7 @@ class CodedCall(Catching, frozen=True, tag="C", omit_defaults=True, rename={"num
     gain: Gain | UnsetType = UNSET
     again: bool = False
     """The trainer has joined anew, so that the answer to its last question may be lost."""
+    lost: Annotated[dict[SlotNumber, Lost], Meta(max_length=MANY)] = field(default_factory=dict)
 
     @property
     def branch(self) -> Branch:

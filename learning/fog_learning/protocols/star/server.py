@@ -625,7 +625,7 @@ class Server(Machine):
 
 
 def _coded(call: RoundCall, model: Delivery, up: Scheme | None) -> CodedCall:
-    return CodedCall(call.number, model, train=call.train, rate=call.rate, gain=call.gain, up=up)
+    return CodedCall(call.number, model, train=call.train, rate=call.rate, gain=call.gain, up=up, lost=call.lost)
 
 
 def _call_one(channel: CompressedServerChannel, call: RoundCall, slot: int, again: bool = False) -> CodedCall:

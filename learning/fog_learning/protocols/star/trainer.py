@@ -263,7 +263,9 @@ class Trainer(Machine):
         number, sender, branch = self.doing.round.number, self.doing.sender, self.doing.round.branch
         self._grow(number, branch, refs.get("own"))
         call, examples = self.doing.round, int(numbers["examples"])
-        if encoding := self.channel.encode(number, call.model, refs["weights"], ("encoded", number), examples, reported(numbers), call.up):
+        if examples and (
+            encoding := self.channel.encode(number, call.model, refs["weights"], ("encoded", number), examples, reported(numbers), call.up)
+        ):
             return [encoding]
         weights = refs["weights"] if examples else None
         update, told = self._completed(Update(number, weights, examples, Slots.of(self.slot), reported(numbers), branch, self.scores))
@@ -366,7 +368,7 @@ class Trainer(Machine):
         sent.rating, late = self.scores, sent.verdict == "returned" and self.next is not None
         told = Measure("updates", 1, "late") if late else Send(self.doing.sender, self._message(sent))
         after = self._go_on(now)
-        return [Save(sent.round), told, *measure_loss(sent.numbers), *after]
+        return [Save(self._label(sent.round)), told, *measure_loss(sent.numbers), *after]
 
     def _message(self, sent: SentUpdate) -> CodedUpdate:
         slots, branch = Slots.of(self.slot), branch_at(sent.base)

@@ -15,7 +15,7 @@ TAGS = {
     "Parcel Used Report Flows Given Shared RateModel ModelRated AskFirstWeights FirstWeights",
     **dict.fromkeys(("per_fedavg", "ditto", "fedper"), "Round Update Trouble RateModel ModelRated C U Behind CatchUp"),
     "distill": "Round Update Trouble",
-    "network_aware": "Round Update Trouble RateModel ModelRated Parcel Used Report Flows",
+    "network_aware": "Round Update Trouble RateModel ModelRated Parcel Used Report Flows C U Behind CatchUp",
     "gossip": "Here Silent Model Share Report Trouble Ask Told RateModel ModelRated",
     "fcddt": "Step Go Rows Features Heads Cut Local Trouble Evaluate HeldRows HeldOutputs Evaluated",
     "centralized": "Ask Samples Trouble",

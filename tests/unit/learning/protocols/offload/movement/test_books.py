@@ -5,13 +5,15 @@ from __future__ import annotations
 from random import Random
 
 import pytest
+from msgspec import convert
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Delivered, Event, Joined, Left
 from fog_learning.job.arrivals import Arrivals
+from fog_learning.job.compression import Compression
 from fog_learning.job.participation import Participation
 from fog_learning.job.sections import Data, Evaluation, JobFile, Privacy, Stragglers, Train
-from fog_sim.campaign.moving_rows import RATE, RowBook
+from fog_sim.campaign.moving_rows import RATE, CodedRowBook, RowBook
 from support.few import few
 from support.inline import Inline
 
@@ -63,7 +65,7 @@ class Wandering(Inline):
         while self.finished is None:
             count += 1
             assert count < 20_000, f"no end: {self.machines[self.root].waiting(self.now)}"
-            if count in acts:
+            if count in acts and self.records:
                 name = random.choice(sorted(self.records))
                 if name in self.gone:
                     self.come_back(name)
@@ -77,7 +79,7 @@ class Wandering(Inline):
 
 
 def storm_of(random: Random, job: JobFile = JOB) -> Wandering:
-    storm = Wandering(replace(job, seed=random.randrange(1000)), RowBook(job, {}, SLOTS), SLOTS)
+    storm = Wandering(replace(job, seed=random.randrange(1000)), (CodedRowBook if job.compression else RowBook)(job, {}, SLOTS), SLOTS)
     storm.order = random
     return storm
 
@@ -117,3 +119,28 @@ def test_no_row_is_twice_in_the_model(seed: int, sampled: bool):
     storm = storm_of(random, replace(JOB, participation=Participation(count=2) if sampled else None))
     storm.drive(random, random.choice((1, 2, 6, 12, 24)))
     assert twice(storm) == []
+
+
+@pytest.mark.parametrize("back_in", [4, 6], ids=["in the same round", "later"])
+def test_an_update_that_was_lost_with_its_trainer_does_not_return_to_the_residual(back_in: int):
+    job = replace(JOB, train=Train(rounds=8), compression=convert({"up": {"topk": 0.2}, "down": "none"}, Compression))
+    storm = Wandering(job, CodedRowBook(job, {}, SLOTS), SLOTS)
+    while "trainer-1" not in storm.records or storm.records["trainer-1"].label < 2 * 4:
+        storm.turn()
+    assert storm.machines["trainer-1"].carried[4][1], "its update has rows of others"  # type: ignore[attr-defined]
+    storm.lose("trainer-1")
+    while storm.machines["server"].round < back_in:  # type: ignore[attr-defined]
+        storm.turn()
+    storm.come_back("trainer-1")
+    storm.run()
+    assert twice(storm) == []
+    assert storm.closed[8].updates == SLOTS
+
+
+@pytest.mark.parametrize("seed", few(range(100), 1, 2))
+def test_no_row_comes_back_through_the_residual(seed: int):
+    random, sparse = Random(seed), convert({"up": {"topk": 0.04}, "down": {"topk": 0.05}}, Compression)
+    storm = storm_of(random, replace(JOB, compression=sparse, participation=Participation(count=3) if seed % 2 else None))
+    storm.drive(random, 24)
+    assert twice(storm) == []
+    assert storm.weights()["rows.weight"].any()
