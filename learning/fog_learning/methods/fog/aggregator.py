@@ -136,7 +136,7 @@ class Aggregator(Alarm, kw_only=True):
     def _downlink(self, name: str) -> Downlink:
         below = self.head.intake.compressed
         assert self.compressed and below and below.base is not None
-        return Downlink(below.base, self.compressed.channel.follower.log)
+        return Downlink(below.base, self.compressed.channel.follower.log, self.compressed.call and self.compressed.call.up)
 
     def _react(self, event: Event, now: float) -> list[Command]:
         if isinstance(event, Joined):
@@ -162,7 +162,7 @@ class Aggregator(Alarm, kw_only=True):
             case Delivered(sender, said) if not self.member.obeys(sender, said):
                 return [Measure("updates", 1, "bad")]
             case _ if self.compressed and self.compressed.concerns(event):
-                commands, followed = self.compressed.step(event)
+                commands, followed = self.compressed.step(event, now)
                 return commands if followed is None else [*self.member.called(followed), *self._called(followed, now)]
             case Delivered(_, Call(model=UnsetType()) as call) if not self.head.intake.compressed:
                 return [*self.member.called(call), *self._called(call, now)]
@@ -170,6 +170,8 @@ class Aggregator(Alarm, kw_only=True):
                 return self.member.hear(sender, said, now)
             case Ran(("encoded", opening), refs, numbers) if opening == self.head.opening and self.residual and self.doing:
                 agreed, stamp = self.residual.encoded(self.doing.number, refs, numbers)
+                if self.compressed and (called_at := self.compressed.channel.called_at) is not None:
+                    agreed = replace(agreed, numbers={**agreed.numbers, "busy_s": now - called_at})
                 below = self.head.intake.compressed
                 return self._give(self.doing, agreed, {**(below.counted(self.head.answers) if below else {}), self.me: stamp}, now)
             case Failed(("encoded", opening), why) if opening == self.head.opening:

@@ -23,7 +23,8 @@ A server optimiser, or the job's `strategy`, runs at the root alone, on the mean
 With `participation` the root chooses among all trainers, and each head calls only the members that have a chosen slot, or have one below them.
 
 With `compression` the clusters that `compressed` names are vertical, and their links carry coded changes (ADR 41). Heads pass the root's changes
-on as they are, and code their cluster's mean with a residual of their own. The ops are those of fog_learning.compression.descriptor.
+on as they are, and code their cluster's mean with a residual of their own. With `up: auto` the root chooses a codec for each of its members, and
+all links below that member use it. The ops are those of fog_learning.compression.descriptor.
 """
 
 from __future__ import annotations
@@ -36,8 +37,8 @@ from msgspec import UNSET, Struct
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
+from fog_learning.compression.auto.chooser import SchemeChooser
 from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
-from fog_learning.compression.descriptor import check_compression
 from fog_learning.core.job_checks.train_options import idle_in_one_step
 from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.core.method import LOSS, RATING, Method, ModelFacts, Role, ledger_of
@@ -134,7 +135,8 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     if job.participation is not None and job.participation.rule.listens:
         head.intake.showings = {}
     if channel and (peer.role == "server" or max(1, peer.layer) > plan.plain_layers):
-        head.intake.compressed, head.chooser.mode, head.calling.downlink = CompressedHead([channel.up]), "vertical", "direct"
+        allowed = chooser.ladder if (chooser := SchemeChooser.of(job)) else [channel.up]
+        head.intake.compressed, head.chooser.mode, head.calling.downlink = CompressedHead(allowed), "vertical", "direct"
     if peer.role == "aggregator":
         period, residual = plan.in_block(max(1, peer.layer)), HeadResidual(job.learner is not UNSET)
         if channel:
@@ -152,7 +154,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         head=head,
         sampler=ClientSampler.of(job),
         remote=RemoteEvaluation.of(job, peer),
-        compressed=CompressedServerChannel.of(job) or UNSET,
+        compressed=CompressedServerChannel.of(job, plan.local_steps) or UNSET,
         senders=Senders(plan.plain_layers) if channel else UNSET,
         first_weights=first_weights.FirstWeightsRequest.of(job),
         strategy=ServerStrategy.of(job, plan),
@@ -214,13 +216,12 @@ def _check_compression(job: JobFile, plan: Plan) -> None:
     if (section := job.compression) is None:
         refuse_idle(plan, "method", ("compressed",), "this job has no section compression")
         return
-    for key in ("up", "down"):
-        if (said := getattr(section, key)) in ("auto", "sign"):
-            why = (
-                "a majority of the clusters' votes is not the majority of the nodes" if said == "sign" else "fog cannot choose a codec for each link"
-            )
-            raise ConfigError(f"compression.{key}: {why}; name a codec, e.g. {{ternary: 0.01}}")
-    check_compression(job)
+    if "sign" in (section.up, section.down):
+        key = "up" if section.up == "sign" else "down"
+        raise ConfigError(
+            f"compression.{key}: a majority of the clusters' votes is not the majority of the nodes; name a codec, e.g. {{ternary: 0.01}}"
+        )
+    compression.check_compression(compression.checked_auto(job))
     refuse_idle(plan, "method", ("deep",), "compression encodes the change of the whole model")
     refuse_idle(plan, "method", ("movement",), "moved examples count in one update only, but compression carries a late update over to the next")
     if plan.mode == "d2d" and plan.compressed == "all":

@@ -25,6 +25,7 @@ from fog_common.runtime.machine import (
     RoundRecord,
     Run,
     Save,
+    Send,
     Started,
     Waiting,
     Woke,
@@ -42,10 +43,10 @@ from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, ask
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.train_metrics import measure_loss
 from fog_learning.protocols.tree.calling import Cohort
-from fog_learning.protocols.tree.compressed import Downlink
+from fog_learning.protocols.tree.compressed import Downlink, sender_key
 from fog_learning.protocols.tree.evaluation import Evaluate
 from fog_learning.protocols.tree.head import ClusterHead
-from fog_learning.protocols.tree.messages import Agreed, Contribution, Lacking, NoContribution, Ready, Settled, Stuck, Unserved
+from fog_learning.protocols.tree.messages import Agreed, Contribution, Lacking, LeanCall, ModelWay, NoContribution, Ready, Settled, Stuck, Unserved
 from fog_learning.protocols.tree.places import Places
 from fog_learning.strategies.commands import ServerStrategy
 
@@ -63,10 +64,13 @@ class Senders(Struct):
     def meet(self, peers: Iterable[Peer]) -> None:
         self.plain |= {peer.task: max(1, peer.layer) <= self.plain_layers for peer in peers if peer.role == "aggregator"}
 
+    def number(self, key: str) -> int:
+        return self.numbers.setdefault(key, len(self.numbers))
+
     def close(self, channel: ServerChannel, number: int, stamps: Mapping[str, Stamp]) -> None:
         """The round has counted the updates with these stamps."""
         for key, stamp in stamps.items():
-            channel.hear(self.numbers.setdefault(key, len(self.numbers)), stamp)
+            channel.hear(self.number(key), stamp)
         channel.close(number, [(self.numbers[key], number, stamp) for key, stamp in stamps.items()])
 
     def receipts(self, receipts: Receipts, places: Places, chosen: Slots | None) -> dict[str, Receipt]:
@@ -115,11 +119,15 @@ class Root(Alarm, kw_only=True):
     @asks_first_weights
     @evaluated_remotely
     def react(self, event: Event, now: float) -> list[Command]:
+        if self.compressed and self.compressed.chooser:
+            return self._choosing(self.compressed, event, now)
         return self.head.around(lambda: self._react(event, now), event, self._downlink)
 
     def _downlink(self, name: str) -> Downlink:
         assert self.compressed
-        return Downlink(self.compressed.main.held, self.compressed.main.log)
+        client = self._client(name) if self.compressed.chooser else -1
+        reference, schemes = self.compressed.reference(client), self.compressed.schemes.get(client)
+        return Downlink(reference.held, reference.log, schemes[0] if schemes else None)
 
     def _react(self, event: Event, now: float) -> list[Command]:
         if self.ledger.over:
@@ -131,7 +139,7 @@ class Root(Alarm, kw_only=True):
         if self.sampler is not None:
             _follow(self.sampler, event)
         if self.senders:
-            self.senders.meet(event.roster if isinstance(event, Started | Rewound) else [event.peer] if isinstance(event, Joined) else [])
+            self.senders.meet(_peers(event))
         match event:
             case Started(roster):
                 self.head.meet(roster, self._mine(roster))
@@ -180,7 +188,9 @@ class Root(Alarm, kw_only=True):
         return (self.head.wakes_at(),) if self.phase == "running" else ()
 
     def note(self) -> str:
-        return "; ".join(part for part in (self.head.note(), self.channel.note(), self.remote and self.remote.note) if part)
+        return "; ".join(
+            part for part in (self.head.note(), self.channel.note(self._clients(self.head.children)), self.remote and self.remote.note) if part
+        )
 
     def waiting(self, now: float) -> Waiting | None:
         if self.first_weights:
@@ -257,10 +267,11 @@ class Root(Alarm, kw_only=True):
 
     def _publish(self, agreed: Agreed, now: float) -> list[Command]:
         """Close the round, once its weights are ready to be sent."""
-        if (self.federated or not self.ledger.last) and (coding := self.channel.publish(agreed.weights, self.ledger.round)):
-            self.phase = "coding"
-            return coding
-        return self._close(agreed, now)
+        if not self.compressed or (self.ledger.last and not self.federated):
+            return self._close(agreed, now)
+        self.phase, number, loss = "coding", self.ledger.round, agreed.numbers.get("loss", 0.0)
+        measures = self.compressed.adapt(number, loss, self._clients(self.head.children), self._clients(self.head.missing()))
+        return [*self.compressed.publish(agreed.weights, number), *measures]
 
     def _close(self, agreed: Agreed, now: float) -> list[Command]:
         self.head.agreed = None
@@ -330,6 +341,40 @@ class Root(Alarm, kw_only=True):
                 return self.ledger.fail(f"putting the whole model together failed: {why}")
         return []
 
+    # -- with `up: auto`: the chooser's clients are the root's own members ------------------
+
+    def _choosing(self, channel: CompressedServerChannel, event: Event, now: float) -> list[Command]:
+        """Run one step, and tell the chooser of new members, of what each is sent, and of when it answers."""
+
+        def step() -> list[Command]:
+            commands = self._react(event, now)
+            for peer in _peers(event):
+                if peer.task in self.head.children:
+                    places = self.head.intake.places
+                    rows = sum(rows for slot, rows in places.rows.items() if places.member(slot) == peer.task)
+                    channel.meet(replace(peer, slot=self._client(peer.task), examples=rows))
+            if self.phase != "coding":  # a reference model that began now would miss this round's change
+                channel.place()
+            return commands
+
+        awaited = isinstance(event, Delivered) and event.sender not in self.head.answers
+        commands, waited_s = self.head.around(step, event, self._downlink), now - self.head.closing.opened_at
+        if awaited and isinstance(event, Delivered) and isinstance(update := event.message, Contribution) and event.sender in self.head.answers:
+            for client in self._clients([event.sender]):
+                channel.arrived(client, waited_s, update.weights, update.numbers)
+        for command in commands:
+            if isinstance(command, Send) and isinstance(sent := command.message, LeanCall | ModelWay):
+                channel.calling(self._clients([command.to]), sent.model if isinstance(sent, LeanCall) and not waited_s else None)
+        return commands
+
+    def _client(self, member: str) -> int:
+        assert self.senders
+        return self.senders.number(sender_key(self.head.children[member].slot if member in self.head.children else -1, member))
+
+    def _clients(self, members: Iterable[str]) -> list[int]:
+        """Return the numbers of those that are live; none without a chooser."""
+        return [self._client(name) for name in members if name in self.head.children] if self.compressed and self.compressed.chooser else []
+
     # -- with compression: the replica of a checkpoint (ADR 40) -------------------------------------
 
     def copied(self) -> Self | None:
@@ -355,6 +400,11 @@ class Root(Alarm, kw_only=True):
         if evaluates and self.weights is not None and self.phase != "rating":
             commands.append(Run("evaluate", {"weights": self.weights}, ("rated", label), {"round": label}))
         return commands
+
+
+def _peers(event: Event) -> tuple[Peer, ...]:
+    """Return the live tasks that an event names."""
+    return event.roster if isinstance(event, Started | Rewound) else (event.peer,) if isinstance(event, Joined) else ()
 
 
 def _follow(sampler: ClientSampler, event: Event) -> None:

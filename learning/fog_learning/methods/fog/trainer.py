@@ -104,7 +104,7 @@ class Leaf(Alarm, kw_only=True):
             case Delivered(sender, said) if not self.member.obeys(sender, said):
                 return [Measure("updates", 1, "bad")]
             case _ if self.compressed and self.compressed.concerns(event):
-                commands, followed = self.compressed.step(event)
+                commands, followed = self.compressed.step(event, now)
                 return commands if followed is None else self._followed(self.compressed, followed)
             case Delivered(_, Call(model=UnsetType()) as call):
                 return [*self.member.called(call), *self._called(call)]

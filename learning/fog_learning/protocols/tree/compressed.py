@@ -21,10 +21,11 @@ from fog_learning.protocols.tree.places import Places
 
 
 class Downlink(NamedTuple):
-    """The reference model that a member is to follow, and the changes that have led to it."""
+    """The reference model that a member is to follow, the changes that have led to it, and with `up: auto` the codec of its update."""
 
     model: HeldModel
     log: ChangeLog
+    up: Scheme | None = None
 
 
 Downlinks = Callable[[str], Downlink]
@@ -86,7 +87,7 @@ class CompressedHead(Struct):
         """A member whose model is unknown gets the last change, and asks if that is not enough."""
         again, last = name not in self.told, link.log.changes.get(link.model.digest)
         holds = self.told.get(name, link.model.digest if last is None else last.base)
-        return LeanCall(call.number, call.line, self._since(name, holds, link), receipts, call.chosen, call.gains, again, call.evaluate)
+        return LeanCall(call.number, call.line, self._since(name, holds, link), receipts, call.chosen, call.gains, again, call.evaluate, link.up)
 
     def hear(self, event: Event, links: Downlinks, children: Mapping[str, Child]) -> list[Command]:
         """Take any event before the head does. A Lagging before the first round has no answer: the next call says `again`."""
@@ -153,11 +154,11 @@ class CompressedMember(Struct):
         """Ops and questions are lost; the head calls the new instance."""
         self.running = self.asked = self.due = False
 
-    def step(self, event: Event) -> tuple[list[Command], Call | None]:
+    def step(self, event: Event, now: float) -> tuple[list[Command], Call | None]:
         """Take an event that `concerns` this part; returns commands, and the newest call once its model is here."""
         match event:
             case Delivered(sender, LeanCall() as call):
-                self.channel.hear(call.model, None)
+                self.channel.hear(call.model, None, now)
                 if self.call is None or sender != self.head or (call.line, call.number) >= (self.call.line, self.call.number):
                     self.asked = self.asked and sender == self.head and not call.again
                     self.head, self.call, self.due = sender, call, True
@@ -179,7 +180,7 @@ class CompressedMember(Struct):
         if call is None or not self.due or self.running:
             return [], None
         if (held := self.channel.follower.holds(call.model.digest)) is not None:
-            self.due, number = False, call.number
+            self.due, number, self.channel.up = False, call.number, call.up or self.channel.up
             return [], Call(
                 number, number, held.weights, self.head, call.line, chosen=call.chosen, gains=call.gains, model=held.whole, evaluate=call.evaluate
             )

@@ -20,6 +20,7 @@ from fog_common.wire.types import MANY, Amount, AnyFloat, Finite, Names, Round, 
 from fog_learning.compression.messages import Delivery, Receipt, Stamp
 from fog_learning.core.evaluation_sums import credible
 from fog_learning.job.idle import Idle
+from fog_learning.job.scheme import Scheme
 from fog_learning.job.sections import Count, NotNegative, Positive
 from fog_learning.protocols.offload.movement.messages import Lost, Portions
 from fog_learning.protocols.rounds.sampling import Gains, Showings
@@ -299,6 +300,8 @@ class LeanCall(Struct, frozen=True, tag="LeanCall", omit_defaults=True):
     again: bool = False
     """One of the two tasks has joined anew, so that the member's last question may stay without an answer."""
     evaluate: Evaluate | UnsetType = UNSET
+    up: Scheme | None = None
+    """With `up: auto`: the codec that the root has chosen for the member and all below it."""
 
 
 class Lagging(Struct, frozen=True, tag="Lagging"):

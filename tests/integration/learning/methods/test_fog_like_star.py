@@ -7,10 +7,12 @@ from typing import Any, Final
 import numpy as np
 import pytest
 
+from fog_common.facts import NodeLink
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.torch import TorchBackend
-from fog_sim.costs import Costs, model_costs
-from fog_sim.experiments.stage import Stage, StageTask, star
+from fog_sim.costs import Costs, OpenBackend, model_costs
+from fog_sim.experiments.stage import Finished, Stage, StageTask, star
+from fog_sim.links import LinkModel
 from support.few import few
 
 TREE: Final = [
@@ -33,6 +35,14 @@ class Spied(TorchBackend):
         return super().run(op, task, inputs, numbers)
 
 
+def _backend(spies: list[Spied]) -> OpenBackend:
+    def backend(file: JobFile, slots: dict[str, int], roster_size: int) -> tuple[TorchBackend, Costs]:
+        spies.append(Spied(file, slots, roster_size, device="cpu", threads=1, evaluates=True))
+        return spies[0], model_costs(file, spies[0].models.spec, 1, roster_size)
+
+    return backend
+
+
 def played(method: dict[str, Any], **sections: Any) -> tuple[list[dict[str, float]], Any]:
     """(the numbers of each round, the result)"""
     spies: list[Spied] = []
@@ -45,11 +55,7 @@ def played(method: dict[str, Any], **sections: Any) -> tuple[list[dict[str, floa
         **sections,
     }
 
-    def backend(file: JobFile, slots: dict[str, int], roster_size: int) -> tuple[TorchBackend, Costs]:
-        spies.append(Spied(file, slots, roster_size, device="cpu", threads=1, evaluates=True))
-        return spies[0], model_costs(file, spies[0].models.spec, 1, roster_size)
-
-    done = Stage(job, TREE if method["name"] == "fog" else star(job, 4), backend=backend, seed=1).run()
+    done = Stage(job, TREE if method["name"] == "fog" else star(job, 4), backend=_backend(spies), seed=1).run()
     return [record.numbers for record in done.history], spies[0].last
 
 
@@ -89,3 +95,26 @@ def test_a_tree_reports_the_federated_evaluation_of_the_star(method: dict[str, A
     assert len(found) == 3 and all("accuracy" in numbers for numbers in expected)
     for one, other in zip(expected, found, strict=True):
         assert {name: other.get(name) for name in one} == pytest.approx(one, abs=1e-6)
+
+
+@pytest.mark.slow
+def test_auto_gives_the_site_behind_a_slow_uplink_a_leaner_codec():
+    rates = {"a": 2e3, "b": 1e8}
+    tasks = [
+        TREE[0],
+        *(StageTask(name, "aggregator", parent="server", site=name, link=NodeLink(bandwidth_bytes_s=rate)) for name, rate in rates.items()),
+        *TREE[4:],
+    ]
+
+    def links(task: StageTask) -> tuple[LinkModel, None]:
+        rate = rates.get(task.name, 1e8)
+        return LinkModel(up_bytes_s=rate, down_bytes_s=rate, latency_s=0.001), None
+
+    def run(up: str) -> Finished:
+        job = {"name": "auto", "method": {"name": "fog"}, "model": {"name": "mlp", "hidden": [128]}, "data": {"name": "digits"}}
+        return Stage({**job, "train": {"rounds": 6, "lr": 0.2}, "compression": {"up": up}}, tasks, backend=_backend([]), links=links, seed=1).run()
+
+    auto, dense = run("auto"), run("none")
+    assert auto.virtual_s < dense.virtual_s / 3
+    assert auto.far["trainer-0"].sent < auto.far["trainer-3"].sent / 2
+    assert auto.accuracy() > 0.6

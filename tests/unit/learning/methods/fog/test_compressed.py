@@ -8,8 +8,10 @@ from typing import Any, Final
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
+from fog_common.facts import NodeLink
 from fog_common.runtime.machine import Blob, Command, Delivered, Event, Peer
 from fog_learning.compression.codecs.coding import decode, encode
 from fog_learning.core.arrays import Array, Arrays
@@ -138,6 +140,20 @@ def test_the_books_balance_through_crashes_lost_disks_and_fall_backs(seed: int):
     assert receipts.lost == pytest.approx(sum(balance.lost_norms), abs=TOLERANCE)
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", few(range(40), 1, 1))
+def test_auto_keeps_the_books_while_codecs_differ_between_subtrees(seed: int):
+    slow = {"a0": NodeLink(bandwidth_bytes_s=1.0), "g0": NodeLink(bandwidth_bytes_s=1.0)}
+    peers = tuple(replace(peer, link=slow.get(peer.task, NodeLink(bandwidth_bytes_s=1e9))) for peer in tree(2, 1, 2, between=seed % 2 * 2))
+    spec = job({"up": "auto", "down": {"quantize": 8}}, 6, stragglers=QUORUM if seed % 3 else {})
+    played = Played(spec, peers, seed, Faults(crashes=seed % 4 * 3))
+    assert played.book.balance(played.book.encode(played.weights)).error <= TOLERANCE
+    asked = {(task, message.number): message.up for task, message in played.heard if isinstance(message, LeanCall)}
+    assert None not in asked.values()
+    if not seed:
+        assert all(asked[trainer, number] == asked[head, number] for trainer, head in (("t1", "a0"), ("t4", "a2")) for number in range(1, 7))
+
+
 def test_updates_in_an_aggregate_that_came_late_reach_the_model_later():
     played = Played(job(SPARSE, 8, stragglers=QUORUM), tree(1, 1, 1), 1)
     balance = played.book.balance(played.book.encode(played.weights))
@@ -189,7 +205,7 @@ def test_a_member_with_other_first_weights_gets_the_whole_model():
     [
         (None, {"compressed": "root"}, "method.compressed: this job has no section"),
         ({"up": "sign"}, {}, "compression.up: a majority"),
-        ({"up": "auto"}, {}, "compression.up: fog cannot choose"),
+        ({"up": "auto", "feedback": False}, {}, "compression.feedback: up: auto"),
         ({"up": "float16", "down": "union"}, {}, "compression.down: union"),
         (SPARSE, {"mode": "d2d"}, "method.compressed: all leaves no cluster"),
         (SPARSE, {"period": 2}, r"method.period: .* set compressed: upper with period: \[2\], or compressed: root"),
